@@ -50,7 +50,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// Elects a leader, and registers the sessions.
+    /// Elects a leader, and attaches the sessions.
     fn start() -> Self {
         let ids = [1, 2, 3].map(ReplicaId);
         let process = |id: ReplicaId| ProcessNonce(id.0.into());
@@ -99,16 +99,16 @@ impl Cluster {
         cluster.leader = cluster.members.iter().position(leads).expect("one leads");
         for session in 0..SESSION_COUNT {
             let resources = vec![database(session).into()];
-            let register = Request::Register {
+            let attach = Request::Attach {
                 request: RequestId(0),
                 lineage: None,
                 resources,
             };
-            cluster.ask(session, register);
+            cluster.ask(session, attach);
         }
         cluster.settle();
         for told in take(&mut cluster.told) {
-            if let Response::Registered { lineage, .. } = told.response {
+            if let Response::Attached { lineage, .. } = told.response {
                 cluster.lineage = lineage;
             }
         }
@@ -159,7 +159,7 @@ impl Cluster {
                 Response::Deliver { branch, resource, .. } => {
                     self.ask(session.0, Request::Acknowledge { branch, resource });
                 }
-                Response::Decided {
+                Response::Recorded {
                     decision: Decision::Committed,
                     ..
                 } => self.decided_count += 1,

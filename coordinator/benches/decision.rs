@@ -36,7 +36,7 @@ fn machine() -> Machine {
     let mut machine = Machine::default();
     let first = [
         Command::Establish(LINEAGE).encode(),
-        Command::Register(RESOURCES.map(Into::into).to_vec()).encode(),
+        Command::Attach(RESOURCES.map(Into::into).to_vec()).encode(),
     ];
     machine.apply(Slot(1), &value(&first)).expect("a valid entry");
     let mut apply = |entry: Bytes| {
@@ -183,7 +183,7 @@ fn decisions(criterion: &mut Criterion) {
     });
     group.bench_function("write a session's message", |bencher| {
         bencher.iter(|| {
-            let decided = |number| Response::Decided {
+            let decided = |number| Response::Recorded {
                 request: RequestId(number),
                 decision: Decision::Committed,
             };

@@ -73,7 +73,7 @@ pub(crate) struct Driver {
     storage: Storage,
     writing: Option<Writing>,
     reading: FuturesUnordered<BoxFuture<Read>>,
-    errands: FuturesUnordered<BoxFuture<Option<Input>>>,
+    checkpoint_tasks: FuturesUnordered<BoxFuture<Option<Input>>>,
     log_state: LogState,
     clock: Clocks,
     links: BTreeMap<Peer, LinkSender>,
@@ -102,7 +102,7 @@ impl Driver {
             storage,
             writing: None,
             reading: FuturesUnordered::new(),
-            errands: FuturesUnordered::new(),
+            checkpoint_tasks: FuturesUnordered::new(),
             log_state: LogState::Writable,
             clock: Clocks::new(wall),
             links: BTreeMap::new(),
@@ -166,7 +166,7 @@ impl Driver {
                 () = shutdown.cancelled() => return Ok(()),
                 (batch, result) = ended(&mut self.writing) => self.on_written(batch, result)?,
                 Some((fetch, read)) = self.reading.next() => self.on_read(fetch, read),
-                Some(told) = self.errands.next() => self.inputs.extend(told),
+                Some(told) = self.checkpoint_tasks.next() => self.inputs.extend(told),
                 Some(event) = events.links.recv() => self.on_link(event),
                 Some(event) = events.sessions.recv() => self.on_session(event),
                 () = &mut timer, if due.is_some() => {
@@ -304,8 +304,9 @@ impl Driver {
             );
             self.sessions.end(session, status);
         }
-        if let Some(errand) = effects.take_giving_up() {
-            self.errands.push(Box::pin(self.storage.run_errand(errand)));
+        if let Some(task) = effects.take_giving_up() {
+            self.checkpoint_tasks
+                .push(Box::pin(self.storage.run_checkpoint_task(task)));
         }
         let notices = effects.take_notices();
         if self.log_state != LogState::Broken
@@ -324,8 +325,9 @@ impl Driver {
         for fetch in synced.take_fetches() {
             self.read(fetch);
         }
-        for errand in synced.take_errands() {
-            self.errands.push(Box::pin(self.storage.run_errand(errand)));
+        for task in synced.take_checkpoint_tasks() {
+            self.checkpoint_tasks
+                .push(Box::pin(self.storage.run_checkpoint_task(task)));
         }
         for envelope in synced.into_gated() {
             self.send(envelope);
@@ -447,7 +449,9 @@ impl Driver {
                 %slot,
                 "a peer has come to another state with the same log: was a directory put back from a copy? A replica that differs from most says so itself"
             ),
-            Notice::Said { slot, text } => tracing::info!(%replica, %slot, %text, "an operator's word"),
+            Notice::Intervention { slot, text } => {
+                tracing::info!(%replica, %slot, %text, "an operator intervened");
+            }
             Notice::Conflict { from, slot, ballot } => {
                 tracing::error!(
                     %replica,

@@ -213,7 +213,7 @@ impl Coordinator for Service {
         .await
     }
 
-    async fn records(&self, request: Request<v1::OutboxRecordsRequest>) -> Reply<v1::OutboxRecordsReply> {
+    async fn records(&self, request: Request<v1::RecordsRequest>) -> Reply<v1::RecordsReply> {
         self.records_page(request.get_ref()).await
     }
 

@@ -196,8 +196,8 @@ impl Stream for Responses {
 /// Whether a response answers a counted request.
 fn is_answer(response: &Response) -> bool {
     match response {
-        Response::Registered { .. }
-        | Response::Decided { .. }
+        Response::Attached { .. }
+        | Response::Recorded { .. }
         | Response::Status { .. }
         | Response::Delivered { .. }
         | Response::Listed { .. }
@@ -303,8 +303,8 @@ mod tests {
     use super::*;
     use synod_proto::ids::{Lineage, RequestId};
 
-    fn registered(request: u64) -> Response {
-        Response::Registered {
+    fn attached(request: u64) -> Response {
+        Response::Attached {
             request: RequestId(request),
             lineage: Lineage([1; 16]),
             restore_count: 0,
@@ -321,7 +321,7 @@ mod tests {
         for request in 0..=UNREAD_COUNT_MAX as u64 {
             sessions.tell(Told {
                 session,
-                response: registered(request),
+                response: attached(request),
             });
             sessions.flush();
         }
@@ -332,7 +332,7 @@ mod tests {
         let count = std::future::poll_fn(|cx| responses.poll_many(cx, &mut buffer, 1)).await;
         assert_eq!(
             (count, buffer),
-            (1, vec![registered(0)]),
+            (1, vec![attached(0)]),
             "what was queued before is still read"
         );
     }
@@ -350,7 +350,7 @@ mod tests {
         assert_eq!(sender.admit(), Admitted::Full);
         sessions.tell(Told {
             session,
-            response: registered(1),
+            response: attached(1),
         });
         sessions.flush();
         assert_eq!(sender.admit(), Admitted::Yes);

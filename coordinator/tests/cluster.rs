@@ -47,8 +47,8 @@ fn requested(reason: &str) -> AbortCause {
 async fn single_calls_decide_once() {
     within(async {
         let (_cluster, _, mut client, lineage) = Cluster::led().await;
-        let (_session, registered) = Session::registered(&mut client, resource(1)).await;
-        assert_eq!(registered, lineage);
+        let (_session, attached) = Session::attached(&mut client, resource(1)).await;
+        assert_eq!(attached, lineage);
 
         let one = gtid();
         let branches = [named(1, resource(1)), named(2, resource(1))];
@@ -109,7 +109,7 @@ async fn single_calls_decide_once() {
 async fn a_session_decides_delivers_and_acknowledges() {
     within(async {
         let (_cluster, _, mut client, lineage) = Cluster::led().await;
-        let (mut session, _) = Session::registered(&mut client, resource(1)).await;
+        let (mut session, _) = Session::attached(&mut client, resource(1)).await;
         let gtid = gtid();
         let named = named(7, resource(1));
         let command = commit(gtid, lineage, std::slice::from_ref(&named)).encode();
@@ -125,7 +125,7 @@ async fn a_session_decides_delivers_and_acknowledges() {
         let deliver = deliver(gtid, &named);
         let mut told = vec![session.next().await, session.next().await];
         told.sort_by_key(|response| matches!(response, Response::Deliver { .. }));
-        let committed = Response::Decided {
+        let committed = Response::Recorded {
             request: RequestId(2),
             decision: Decision::Committed,
         };
@@ -192,7 +192,7 @@ async fn followers_send_clients_to_the_leader() {
 
             let mut session = Session::open(&mut client).await;
             session
-                .send([Request::Register {
+                .send([Request::Attach {
                     request: RequestId(1),
                     lineage: None,
                     resources: Vec::new(),
@@ -221,7 +221,7 @@ async fn followers_send_clients_to_the_leader() {
 async fn a_killed_leader_is_replaced_and_nothing_is_forgotten() {
     within(async {
         let (mut cluster, first, mut client, lineage) = Cluster::led().await;
-        let (mut session, _) = Session::registered(&mut client, resource(1)).await;
+        let (mut session, _) = Session::attached(&mut client, resource(1)).await;
         let gtid = gtid();
         let branches = [named(1, resource(1))];
         let call = commit_call(gtid, lineage, &branches);
@@ -237,7 +237,7 @@ async fn a_killed_leader_is_replaced_and_nothing_is_forgotten() {
         let mut client = cluster.client(second).await;
         assert_eq!(decided(&mut client, call).await, Decision::Committed);
         // The delivery that nobody acknowledged is resumed by the new leader.
-        let (mut session, _) = Session::registered(&mut client, resource(1)).await;
+        let (mut session, _) = Session::attached(&mut client, resource(1)).await;
         assert_eq!(session.next().await, deliver(gtid, &branches[0]));
 
         // The one that died comes back, catches up and follows.
@@ -258,7 +258,7 @@ async fn a_killed_leader_is_replaced_and_nothing_is_forgotten() {
 async fn outcomes_survive_the_restart_of_all() {
     within(async {
         let (mut cluster, _, mut client, lineage) = Cluster::led().await;
-        let (session, _) = Session::registered(&mut client, resource(1)).await;
+        let (session, _) = Session::attached(&mut client, resource(1)).await;
         let (one, two) = (gtid(), gtid());
         let branches = [named(1, resource(1))];
         assert_eq!(
@@ -294,7 +294,7 @@ async fn outcomes_survive_the_restart_of_all() {
 async fn a_graceful_shutdown_ends_sessions_and_resigns() {
     within(async {
         let (mut cluster, leader, mut client, lineage) = Cluster::led().await;
-        let (mut session, _) = Session::registered(&mut client, resource(1)).await;
+        let (mut session, _) = Session::attached(&mut client, resource(1)).await;
         let one = gtid();
         session.commit(2, one, lineage, &[named(1, resource(1))]).await;
 
@@ -304,7 +304,7 @@ async fn a_graceful_shutdown_ends_sessions_and_resigns() {
         let (next, _, _) = cluster.roles().await;
         assert_ne!(next, leader);
         let mut client = cluster.client(next).await;
-        let (_session, _) = Session::registered(&mut client, resource(1)).await;
+        let (_session, _) = Session::attached(&mut client, resource(1)).await;
         let aborted = aborted(&mut client, gtid(), lineage, "after").await;
         assert_eq!(aborted, Decision::Aborted(requested("after")));
         // Without a quorum the last replica resigns, and answers only what it knows for certain.

@@ -2,8 +2,8 @@
 
 use crate::log_support::{accepted, batch, create, open, segments_of};
 use std::collections::BTreeSet;
-use synod_coordinator::log::{CrashImage, Disk, Errands, Log, LogError, MemoryDisk, Opened};
-use synod_coordinator_core::effects::Errand;
+use synod_coordinator::log::{CheckpointTasks, CrashImage, Disk, Log, LogError, MemoryDisk, Opened};
+use synod_coordinator_core::effects::CheckpointTask;
 use synod_coordinator_core::entry;
 use synod_coordinator_core::machine::Machine;
 use synod_coordinator_core::paxos::{Place, Slot};
@@ -29,9 +29,9 @@ fn append(log: &mut Log<MemoryDisk>, slots: std::ops::RangeInclusive<u64>) {
 }
 
 fn checkpoint(log: &mut Log<MemoryDisk>, slot: u64) -> Slot {
-    let mut errands = Errands::new(log);
-    let written = errands.run(Errand::Checkpoint(Box::new(state(slot))), log);
-    assert_eq!(errands.run(Errand::Forget, log), None);
+    let mut checkpoint_tasks = CheckpointTasks::new(log);
+    let written = checkpoint_tasks.run(CheckpointTask::Checkpoint(Box::new(state(slot))), log);
+    assert_eq!(checkpoint_tasks.run(CheckpointTask::Forget, log), None);
     match written {
         Some(Input::Checkpointed(Ok(Checkpointed { forgotten_up_to, .. }))) => forgotten_up_to,
         other => panic!("no checkpoint but {other:?}"),
@@ -83,11 +83,11 @@ fn l8_a_crash_at_every_step_of_a_removal_costs_nothing() {
         let mut log = open(&disk, segments_of(BLOCKS)).expect("opens").log;
         append(&mut log, 13..=17);
         let before = disk.list().expect("a list");
-        let mut errands = Errands::with_pieces(&log, 16);
-        let written = errands.run(Errand::Checkpoint(Box::new(state(17))), &mut log);
+        let mut checkpoint_tasks = CheckpointTasks::with_pieces(&log, 16);
+        let written = checkpoint_tasks.run(CheckpointTask::Checkpoint(Box::new(state(17))), &mut log);
         assert!(matches!(written, Some(Input::Checkpointed(Ok(_)))), "{written:?}");
         disk.halt(step_count);
-        errands.run(Errand::Forget, &mut log);
+        checkpoint_tasks.run(CheckpointTask::Forget, &mut log);
         for image in [
             CrashImage::Nothing,
             CrashImage::Everything,
@@ -182,16 +182,16 @@ fn a10_a_log_whose_checkpoints_are_gone_is_refused_by_name() {
 
 /// Takes the newest checkpoint of one log over into another, piece by piece.
 fn take_over(log: &mut Log<MemoryDisk>, other: &mut Log<MemoryDisk>) -> Machine {
-    let mut sender = Errands::with_pieces(log, 50);
-    let mut receiver = Errands::new(other);
+    let mut sender = CheckpointTasks::with_pieces(log, 50);
+    let mut receiver = CheckpointTasks::new(other);
     let mut from: Option<Place> = None;
     loop {
         let to = ReplicaId(2);
-        let Some(Input::PieceRead { piece, .. }) = sender.run(Errand::Read { to, from }, log) else {
+        let Some(Input::PieceRead { piece, .. }) = sender.run(CheckpointTask::Read { to, from }, log) else {
             panic!("a piece can be read");
         };
         from = piece.next();
-        match receiver.run(Errand::Keep(piece), other) {
+        match receiver.run(CheckpointTask::Keep(piece), other) {
             Some(Input::Kept(Kept::Piece)) => {}
             Some(Input::Kept(Kept::Whole(machine))) => return *machine,
             other => panic!("{other:?}"),
@@ -212,8 +212,8 @@ fn l8_after_an_older_state_was_taken_over_the_log_begins_where_it_did() {
     append(&mut peer, 1..=3);
     checkpoint(&mut peer, 3);
     assert_eq!(take_over(&mut peer, &mut log), state(3));
-    let mut errands = Errands::new(&log);
-    let too_early = errands.run(Errand::Checkpoint(Box::new(state(4))), &mut log);
+    let mut checkpoint_tasks = CheckpointTasks::new(&log);
+    let too_early = checkpoint_tasks.run(CheckpointTask::Checkpoint(Box::new(state(4))), &mut log);
     assert!(
         matches!(too_early, Some(Input::Checkpointed(Err(_)))),
         "{too_early:?}"

@@ -9,7 +9,7 @@ use synod_coordinator::config::Settings;
 use synod_coordinator::directory::{Directory, DirectoryError};
 use synod_coordinator::log::{Disk, DiskFile, Log, LogError, MemoryDisk, ReadError, Storage};
 use synod_coordinator_core::durable::Batch;
-use synod_coordinator_core::effects::Errand;
+use synod_coordinator_core::effects::CheckpointTask;
 use synod_coordinator_core::entry;
 use synod_coordinator_core::machine::Machine;
 use synod_coordinator_core::paxos::{Accepted, Slot};
@@ -294,16 +294,16 @@ async fn a_new_checkpoint_does_not_wait_until_the_old_ones_are_looked_at() {
     let mut machine = Machine::default();
     let mut checkpoint = async |slot| {
         machine.apply(Slot(slot), &entry::noop()).expect("an entry");
-        let written = storage.run_errand(Errand::Checkpoint(Box::new(machine.clone())));
+        let written = storage.run_checkpoint_task(CheckpointTask::Checkpoint(Box::new(machine.clone())));
         let written = in_time(written).await;
         assert!(matches!(written, Some(Input::Checkpointed(Ok(_)))), "{written:?}");
     };
     checkpoint(1).await;
     disk.create("wait", 0).expect("a new file");
-    let looked = storage.run_errand(Errand::Verify);
+    let looked = storage.run_checkpoint_task(CheckpointTask::Verify);
     checkpoint(2).await;
     // The core asks again after a full disk: this starts no second check, and does not wait for the first.
-    let again = in_time(storage.run_errand(Errand::Verify)).await;
+    let again = in_time(storage.run_checkpoint_task(CheckpointTask::Verify)).await;
     assert_eq!(again, Some(Input::Verified(true)));
     checkpoint(3).await;
     disk.remove("wait").expect("it is there");

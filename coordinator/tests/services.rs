@@ -27,7 +27,7 @@ use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
 async fn bad_calls_are_refused_by_name() {
     within(async {
         let (_cluster, _, mut client, lineage) = Cluster::led().await;
-        let (_session, _) = Session::registered(&mut client, resource(1)).await;
+        let (_session, _) = Session::attached(&mut client, resource(1)).await;
         let good = commit_call(gtid(), lineage, &[named(1, resource(1))]);
 
         let mut wide = good.clone();
@@ -67,7 +67,7 @@ async fn bad_calls_are_refused_by_name() {
             (late, Code::InvalidArgument, "the deadline is more than"),
             (future, Code::OutOfRange, "ahead of the coordinator's clock"),
             (foreign, Code::FailedPrecondition, "another coordinator"),
-            (unknown, Code::InvalidArgument, "never registered"),
+            (unknown, Code::InvalidArgument, "never attached"),
         ];
         for (call, code, text) in cases {
             let status = client.commit(call).await.expect_err(text);
@@ -98,7 +98,7 @@ async fn the_register_is_as_large_as_configured() {
         let cluster = Cluster::start_with(|settings| settings.outcome_count_max = 21).await;
         let (leader, _, lineage) = cluster.roles().await;
         let mut client = cluster.client(leader).await;
-        let (_session, _) = Session::registered(&mut client, resource(1)).await;
+        let (_session, _) = Session::attached(&mut client, resource(1)).await;
         let calls = [(); 3].map(|()| commit_call(gtid(), lineage, &[named(1, resource(1))]));
         for call in &calls[..2] {
             client.commit(call.clone()).await.expect("there is room");
@@ -119,7 +119,7 @@ async fn the_register_is_as_large_as_configured() {
 async fn messages_over_a_mebibyte_are_refused() {
     within(async {
         let (_cluster, _, mut client, lineage) = Cluster::led().await;
-        let (mut other, _) = Session::registered(&mut client, resource(1)).await;
+        let (mut other, _) = Session::attached(&mut client, resource(1)).await;
 
         let huge = abort_call(gtid(), lineage, &"x".repeat(1 << 20));
         let is_clear = |status: &Status| {
@@ -151,7 +151,7 @@ async fn messages_over_a_mebibyte_are_refused() {
 async fn a_malformed_request_does_not_end_its_session() {
     within(async {
         let (_cluster, _, mut client, lineage) = Cluster::led().await;
-        let (mut session, _) = Session::registered(&mut client, resource(1)).await;
+        let (mut session, _) = Session::attached(&mut client, resource(1)).await;
         let good = Request::Decide {
             request: RequestId(3),
             command: commit(gtid(), lineage, &[named(1, resource(1))]).encode(),
@@ -175,7 +175,9 @@ async fn a_malformed_request_does_not_end_its_session() {
                     request,
                     refusal: Refusal::Invalid { text },
                 } => answers.push((request.0, text)),
-                Response::Decided { request, decision } => answers.push((request.0, format!("{decision:?}"))),
+                Response::Recorded { request, decision } => {
+                    answers.push((request.0, format!("{decision:?}")))
+                }
                 Response::Deliver { .. } => {}
                 other => panic!("{other:?}"),
             }
@@ -214,7 +216,7 @@ async fn a_malformed_request_does_not_end_its_session() {
 async fn a_session_that_asks_too_much_is_told() {
     within(async {
         let (_cluster, _, mut client, lineage) = Cluster::led().await;
-        let (mut session, _) = Session::registered(&mut client, resource(1)).await;
+        let (mut session, _) = Session::attached(&mut client, resource(1)).await;
         let gtid = gtid();
         let named = named(1, resource(1));
         session
@@ -275,7 +277,7 @@ async fn a_session_that_asks_too_much_is_told() {
 async fn a_session_ends_with_its_client() {
     within(async {
         let (cluster, leader, mut client, _) = Cluster::led().await;
-        let (session, _) = Session::registered(&mut client, resource(1)).await;
+        let (session, _) = Session::attached(&mut client, resource(1)).await;
         let count = async || Some(cluster.status(leader).await?.session_count);
         eventually("the session is counted", async || {
             (count().await? == 1).then_some(())

@@ -169,7 +169,7 @@ impl Shop {
         };
         let recorded_at = Instant::now();
         let gtid = committed.as_ref().map(Committed::gtid);
-        tracing::debug!(order = order.id, sku = order.sku, ?gtid, took = ?recorded_at - began_at, "decided");
+        tracing::debug!(order = order.id, sku = order.sku, ?gtid, took = ?recorded_at - began_at, "recorded");
         Ok(Placing {
             index,
             committed,

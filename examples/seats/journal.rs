@@ -32,7 +32,10 @@ pub(crate) enum Record {
     /// In a journal that was written anew: all the seats that are taken.
     Taken(Bookings),
     /// Branches of transactions that began before the watermark are forgotten, except those of `unfinished` ones.
-    Forgot { mark: UnixMillis, unfinished: Vec<Gtid> },
+    Forgot {
+        watermark: UnixMillis,
+        unfinished: Vec<Gtid>,
+    },
 }
 
 /// A branch that has voted, with the seats that are reserved for it.

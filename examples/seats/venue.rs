@@ -60,7 +60,7 @@ struct State {
 struct Content {
     resource: Option<ResourceId>,
     lineage: Option<Lineage>,
-    mark: UnixMillis,
+    watermark: UnixMillis,
     taken: Bookings,
     prepared: BTreeMap<BranchId, PreparedBranch>,
     /// The proof of each finished branch: whether it committed.
@@ -348,10 +348,14 @@ impl Content {
                 self.markers.insert(*branch, false);
             }
             Record::Taken(bookings) => self.taken.clone_from(bookings),
-            Record::Forgot { mark, unfinished } => {
-                self.mark = self.mark.max(*mark);
-                self.markers
-                    .retain(|branch, _| branch.gtid.began_at() >= *mark || unfinished.contains(&branch.gtid));
+            Record::Forgot {
+                watermark,
+                unfinished,
+            } => {
+                self.watermark = self.watermark.max(*watermark);
+                self.markers.retain(|branch, _| {
+                    branch.gtid.began_at() >= *watermark || unfinished.contains(&branch.gtid)
+                });
             }
         }
     }
@@ -362,7 +366,7 @@ impl Content {
         records.extend(self.resource.map(Record::Made));
         records.extend(self.lineage.map(Record::Bound));
         records.push(Record::Forgot {
-            mark: self.mark,
+            watermark: self.watermark,
             unfinished: Vec::new(),
         });
         records.push(Record::Taken(self.taken.clone()));
@@ -401,8 +405,10 @@ impl Content {
             None if self.prepared.contains_key(&branch) => return Err(runs_once(branch)),
             None => {}
         }
-        if branch.gtid.began_at() < self.mark {
-            return Err(ResourceError::BelowWatermark { watermark: self.mark });
+        if branch.gtid.began_at() < self.watermark {
+            return Err(ResourceError::BelowWatermark {
+                watermark: self.watermark,
+            });
         }
         if context.deadline <= now() {
             return Err(ResourceError::DeadlineExceeded);
@@ -543,9 +549,9 @@ impl ResourceManager for SeatMap {
                 branch.gtid.began_at() < watermark.up_to && !watermark.unfinished.contains(&branch.gtid)
             };
             let count = state.content.markers.keys().filter(is_forgotten).count() as u64;
-            let is_news = count > 0 || watermark.up_to > state.content.mark;
+            let is_news = count > 0 || watermark.up_to > state.content.watermark;
             let record = is_news.then_some(Record::Forgot {
-                mark: watermark.up_to,
+                watermark: watermark.up_to,
                 unfinished: watermark.unfinished.clone(),
             });
             Ok((count, record))

@@ -39,20 +39,20 @@ pub(crate) fn page(count_max: u32) -> usize {
 }
 
 /// A page of operators' records, of which `count_max` were asked for.
-pub(crate) fn records(records: Vec<(u64, String)>, count_max: usize) -> v1::OutboxRecordsReply {
+pub(crate) fn records(records: Vec<(u64, String)>, count_max: usize) -> v1::RecordsReply {
     let last = records.last().map(|(number, _)| *number);
-    v1::OutboxRecordsReply {
+    v1::RecordsReply {
         next_before: last.filter(|_| records.len() == count_max),
         records: records.into_iter().map(record).collect(),
     }
 }
 
 /// A stored record begins with its time.
-fn record((number, text): (u64, String)) -> v1::OutboxRecord {
+fn record((number, text): (u64, String)) -> v1::OperatorRecord {
     let timed = text.split_once(" ms: ");
     let timed = timed.and_then(|(at, rest)| Some((at.parse().ok()?, rest.to_owned())));
     let (recorded_at_unix_ms, text) = timed.unwrap_or((0, text));
-    v1::OutboxRecord {
+    v1::OperatorRecord {
         number,
         recorded_at_unix_ms,
         text,

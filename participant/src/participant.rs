@@ -24,7 +24,7 @@ const CONNECT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 
 /// How long a commit waits for the log's answer before it is in doubt, unless told otherwise. Well above the
 /// time in which a cluster replaces a dead leader, so that such a change is a delay and not an error.
-const DECIDE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(15);
+const OUTCOME_TIMEOUT_DEFAULT: Duration = Duration::from_secs(15);
 
 /// This process's connection to the coordinator: begins transactions, and takes part in those of others.
 /// Cheap to clone; one per process is enough, and its session is shared by everything in it.
@@ -68,8 +68,8 @@ impl ParticipantBuilder {
     /// How long a commit waits for the log's answer before it is [in doubt](crate::CommitError::InDoubt); 15
     /// s by default. The request is repeated to each new leader in between.
     #[must_use]
-    pub fn decide_timeout(mut self, timeout: Duration) -> Self {
-        self.session.decide_timeout = timeout;
+    pub fn outcome_timeout(mut self, timeout: Duration) -> Self {
+        self.session.outcome_timeout = timeout;
         self
     }
 
@@ -166,7 +166,7 @@ impl Participant {
             coordinators: Vec::new(),
             connect_timeout: CONNECT_TIMEOUT_DEFAULT,
             session: SessionOptions {
-                decide_timeout: DECIDE_TIMEOUT_DEFAULT,
+                outcome_timeout: OUTCOME_TIMEOUT_DEFAULT,
                 clock: WallClock::system(),
                 connector: Connector::tcp(),
                 open_idle_timeout: Limits::default().idle_timeout,

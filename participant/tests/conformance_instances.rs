@@ -261,7 +261,7 @@ async fn aborts_in_a_processs_memory_are_found() {
 /// T13.
 #[tokio::test]
 async fn a_watermark_in_a_processs_memory_is_found() {
-    let (processes, check) = (Remembering(Remembered::Mark), Check::InstancesHeedEachOther);
+    let (processes, check) = (Remembering(Remembered::Watermark), Check::InstancesHeedEachOther);
     let step = "prepare of what began below the watermark that another instance was told";
     is_found(processes, check, Rule::Must(2), step, "it succeeds").await;
 }

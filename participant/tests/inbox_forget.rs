@@ -24,11 +24,11 @@ async fn origins(inbox: &Inbox) -> Vec<Origin> {
     let origins = inbox.origins(None, 100).await.unwrap();
     let shown = origins.into_iter().map(|origin| {
         assert_eq!(origin.consumer, "billing");
-        let Position(mark) = origin.watermark;
+        let Position(watermark) = origin.watermark;
         let Position(highest) = origin.highest_applied;
         (
             origin.source,
-            mark,
+            watermark,
             origin.row_count,
             highest,
             origin.is_connected,
@@ -157,7 +157,7 @@ async fn t11_an_outbox_that_comes_back_waits_until_its_consumer_is_readmitted() 
     let forgotten = inbox
         .forget(source, "billing", "ada", "retired, she thinks")
         .await;
-    assert_eq!(forgotten.unwrap(), 0, "its mark alone was left");
+    assert_eq!(forgotten.unwrap(), 0, "its watermark alone was left");
 
     let _relay = run(outbox.relay());
     publish(&outbox, &orders, "a", "2").await;

@@ -97,7 +97,7 @@ async fn a_held_key_keeps_its_own_messages_and_no_others() {
 /// A20, H16: the list of unsettled messages below the watermark is bounded. At its limit the watermark waits, and the
 /// inbox keeps the rows of later messages. When the operator has decided, the watermark goes on.
 #[tokio::test]
-async fn the_mark_passes_a_bounded_number_of_messages() {
+async fn the_watermark_passes_a_bounded_number_of_messages() {
     const UNSETTLED_COUNT_MAX: u64 = 4096;
     let (orders, billing) = (memory(), memory());
     let is_mended = Arc::new(AtomicBool::new(false));

@@ -158,7 +158,7 @@ async fn operators_names_have_a_limit() {
     let mut client = admin_client(&outbox).await;
     let long = || "n".repeat(129);
     let (id, by) = (vec![7; 16], "ops".to_owned());
-    let settle = v1::OutboxSettleRequest {
+    let settle = v1::DeadLetterRequest {
         id: id.clone().into(),
         consumer: long(),
         author: by.clone(),
@@ -275,7 +275,7 @@ async fn operators_see_and_settle_dead_letters() {
         })
         .collect();
     assert_eq!(shown, [("billing", 2, "never"); 2]);
-    let request = |id: &synod::MessageId, reason: &str| v1::OutboxSettleRequest {
+    let request = |id: &synod::MessageId, reason: &str| v1::DeadLetterRequest {
         id: id.0.to_vec().into(),
         consumer: String::new(),
         author: "ops".to_owned(),
@@ -316,7 +316,7 @@ async fn operators_see_and_settle_dead_letters() {
     let mut pages = Vec::new();
     let mut before = None;
     loop {
-        let request = v1::OutboxRecordsRequest { before, count_max: 1 };
+        let request = v1::RecordsRequest { before, count_max: 1 };
         let mut page = client.records(request).await.unwrap().into_inner();
         before = page.next_before;
         pages.extend(page.records.pop());
@@ -326,7 +326,7 @@ async fn operators_see_and_settle_dead_letters() {
         }
     }
     let whole = pages.iter().map(|record| {
-        let v1::OutboxRecord {
+        let v1::OperatorRecord {
             recorded_at_unix_ms,
             text,
             ..
@@ -336,7 +336,7 @@ async fn operators_see_and_settle_dead_letters() {
     assert_eq!(whole.collect::<Vec<_>>(), records);
     let numbers: Vec<_> = pages.iter().map(|record| record.number).collect();
     assert_eq!(numbers, [2, 1]);
-    let all = client.records(v1::OutboxRecordsRequest::default()).await.unwrap();
+    let all = client.records(v1::RecordsRequest::default()).await.unwrap();
     assert_eq!(all.into_inner().records, pages);
     assert_eq!(outbox.list(None, Position(2), 10).await.unwrap(), []);
 }
@@ -345,7 +345,7 @@ async fn operators_see_and_settle_dead_letters() {
 /// backup are missing there and will not come again, so nothing is sent until an operator readmits the consumer. Then
 /// its keys go on.
 #[tokio::test]
-async fn a_consumer_put_back_under_the_same_mark_is_noticed() {
+async fn a_consumer_put_back_under_the_same_watermark_is_noticed() {
     let folder = tempfile::tempdir().unwrap();
     let [path, backup] = ["billing.redb", "backup.redb"].map(|name| folder.path().join(name));
     let orders = memory();

@@ -94,7 +94,7 @@ async fn put_back(folder: &Path, billing: &RedbResource) -> (RedbResource, Consu
 /// T11: an outbox that was restored from a backup while its watermark stood still would give positions again that its
 /// consumer has applied. It sends nothing, and says why.
 #[tokio::test]
-async fn t11_an_outbox_put_back_under_the_same_mark_is_noticed() {
+async fn t11_an_outbox_put_back_under_the_same_watermark_is_noticed() {
     let (folder, billing) = (tempfile::tempdir().unwrap(), memory());
     let (orders, stuck) = put_back(folder.path(), &billing).await;
     let outbox = open(&orders, [stuck]).await;

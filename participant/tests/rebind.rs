@@ -79,11 +79,11 @@ async fn a_database_goes_on_with_another_coordinator_by_name() {
 #[tokio::test]
 async fn a_database_with_branches_in_doubt_stays_until_each_is_settled_by_name() {
     let store = store().await;
-    let mark = Watermark {
+    let watermark = Watermark {
         up_to: UnixMillis(500),
         unfinished: Vec::new(),
     };
-    store.forget(&mark).await.unwrap();
+    store.forget(&watermark).await.unwrap();
     prepare_put(&store, branch(1), "t", "1", "x").await;
     prepare_put(&store, branch(2), "t", "2", "x").await;
     let (commit, abort) = ((branch(1), Outcome::Committed), (branch(2), Outcome::Aborted));

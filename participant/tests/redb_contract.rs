@@ -135,7 +135,7 @@ contract_tests!(
     another_instance_finishes,
     instances_heed_each_other,
     proof_is_kept_until_forgotten,
-    work_below_the_mark_is_refused,
+    work_below_the_watermark_is_refused,
     forget_leaves_what_is_prepared,
     proves_only_commits,
     restores_are_kept,
@@ -151,9 +151,9 @@ async fn forget_counts_the_proofs_that_it_deletes() {
         prepare_put(&store, branch(number), "rows", "row", "value").await;
         store.commit(&branch(number), 0).await.unwrap();
     }
-    let forget = async |mark: u64, unfinished: &[u64]| {
+    let forget = async |up_to: u64, unfinished: &[u64]| {
         let watermark = Watermark {
-            up_to: UnixMillis(mark),
+            up_to: UnixMillis(up_to),
             unfinished: unfinished.iter().map(|number| branch(*number).gtid).collect(),
         };
         store.forget(&watermark).await.unwrap()

@@ -368,7 +368,7 @@ async fn a_long_history_is_forgotten_in_portions() {
 
 /// T8: a prepared branch is never forgotten, however old it is.
 #[tokio::test]
-async fn a_prepared_branch_outlives_the_mark() {
+async fn a_prepared_branch_outlives_the_watermark() {
     let store = store().await;
     prepare_put(&store, branch(1), "t", "k", "v").await;
     store

@@ -40,7 +40,7 @@ pub enum Command {
     /// An operator takes the delivery to this branch as settled.
     Settle(BranchId, Signature),
     /// These databases belong to this coordinator: a commit record may name their branches. A new name replaces an old.
-    Register(Vec<Database>),
+    Attach(Vec<Database>),
     /// Aborts every transaction that began before this time and has no outcome. So one number replaces many records.
     AbortBefore(UnixMillis),
     /// An operator confirms this time, however far it is ahead of the log. The leader may do so itself after a restore.
@@ -163,11 +163,11 @@ const TAG_ESTABLISH: u8 = 1;
 const TAG_DECIDE: u8 = 2;
 const TAG_DELIVERED: u8 = 3;
 const TAG_SETTLE: u8 = 4;
-const TAG_REGISTER: u8 = 5;
+const TAG_ATTACH: u8 = 5;
 const TAG_ABORT_BEFORE: u8 = 6;
 const TAG_CONFIRM_CLOCKS: u8 = 7;
-/// As `TAG_REGISTER`, with names. A registration without any name keeps the older tag.
-const TAG_REGISTER_NAMED: u8 = 8;
+/// As `TAG_ATTACH`, with names. An attachment without any name keeps the older tag.
+const TAG_ATTACH_NAMED: u8 = 8;
 /// An admission that leaves voters and learners as they were.
 const TAG_READMIT: u8 = 9;
 const TAG_LOCKS: u8 = 10;
@@ -193,7 +193,7 @@ impl Command {
             | Self::Decide(_)
             | Self::Delivered(_)
             | Self::Settle(..)
-            | Self::Register(_)
+            | Self::Attach(_)
             | Self::AbortBefore(_)
             | Self::ConfirmClocks(..)
             | Self::ChangeMembers(..)
@@ -231,7 +231,7 @@ impl Command {
             | Self::Establish(_)
             | Self::Decide(_)
             | Self::Delivered(_)
-            | Self::Register(_)
+            | Self::Attach(_)
             | Self::AbortBefore(_)
             | Self::Locks(_)
             | Self::RaiseVersion(_) => None,
@@ -271,17 +271,13 @@ impl Command {
                 out.put_u64(branch.execution.0);
                 put_signature(&mut out, signature);
             }
-            Self::Register(databases) => {
+            Self::Attach(databases) => {
                 assert!(
                     databases.len() <= RESOURCE_COUNT_MAX,
                     "a command that no replica could read"
                 );
                 let is_named = databases.iter().any(|database| !database.name.is_empty());
-                out.put_u8(if is_named {
-                    TAG_REGISTER_NAMED
-                } else {
-                    TAG_REGISTER
-                });
+                out.put_u8(if is_named { TAG_ATTACH_NAMED } else { TAG_ATTACH });
                 put_count(&mut out, databases.len());
                 for database in databases {
                     out.put_slice(&database.id.0);
@@ -384,22 +380,22 @@ impl Command {
                 let (call, execution) = reader.call()?;
                 Self::Settle(gtid.branch(call, execution), reader.signature()?)
             }
-            tag @ (TAG_REGISTER | TAG_REGISTER_NAMED) => {
+            tag @ (TAG_ATTACH | TAG_ATTACH_NAMED) => {
                 let count = reader.count("resources", RESOURCE_COUNT_MAX)?;
                 let databases = reader.list(count, |reader| {
                     let id = ResourceId(reader.array()?);
                     let name = match tag {
-                        TAG_REGISTER => DatabaseName::default(),
+                        TAG_ATTACH => DatabaseName::default(),
                         _ => reader.database_name()?,
                     };
                     Ok(Database { id, name })
                 })?;
-                if tag == TAG_REGISTER_NAMED && databases.iter().all(|database| database.name.is_empty()) {
+                if tag == TAG_ATTACH_NAMED && databases.iter().all(|database| database.name.is_empty()) {
                     return Err(CommandError::Malformed {
-                        what: "registration with names",
+                        what: "attachment with names",
                     });
                 }
-                Self::Register(databases)
+                Self::Attach(databases)
             }
             TAG_ABORT_BEFORE => Self::AbortBefore(UnixMillis(reader.u64()?)),
             TAG_CONFIRM_CLOCKS => Self::ConfirmClocks(UnixMillis(reader.u64()?), reader.signature()?),

@@ -57,7 +57,7 @@ impl fmt::Display for DatabaseName {
 pub struct Database {
     /// Its identity.
     pub id: ResourceId,
-    /// Its name, as it was registered last.
+    /// Its name, as it was attached last.
     pub name: DatabaseName,
 }
 

@@ -31,7 +31,7 @@ pub const VALUE_BYTES_MAX: usize = 64 << 10;
 /// beyond seven only the cost grows. While a cluster moves to other machines, it has twice as many.
 pub const REPLICA_COUNT_MAX: usize = 14;
 
-/// The most resources that one session may register.
+/// The most resources that one session may attach.
 pub const RESOURCE_COUNT_MAX: usize = 64;
 
 /// The longest name of a database, in bytes: it stands in a column of a table.
@@ -108,10 +108,10 @@ const _: () = assert!(UNSETTLED_COUNT_MAX * 10 < MESSAGE_BYTES_MAX);
 
 const _: () = assert!(
     WATERMARK_LAG_MS_DEFAULT >= 2 * DEADLINE_MS_MAX,
-    "T14: the lag is at least twice the longest deadline"
+    "the lag is at least twice the longest deadline"
 );
 const _: () = assert!(DEADLINE_MS_DEFAULT <= DEADLINE_MS_MAX);
-const _: () = assert!(DEADLINE_MS_MAX <= 600_000, "T14: at most ten minutes");
+const _: () = assert!(DEADLINE_MS_MAX <= 600_000, "at most ten minutes");
 const _: () = assert!(0 < LIST_COUNT_DEFAULT && LIST_COUNT_DEFAULT <= LIST_COUNT_MAX);
 const _: () = assert!(COMMAND_BYTES_MAX < MESSAGE_BYTES_MAX);
 const _: () = assert!(PROVE_COUNT_MAX * 18 < MESSAGE_BYTES_MAX);

@@ -160,9 +160,9 @@ impl fmt::Display for AbortCause {
 /// What a participant (or a unary call) asks of the coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Request {
-    /// This session delivers to these databases from now on, beside those it registered before. The first message of
+    /// This session delivers to these databases from now on, beside those it attached before. The first message of
     /// every session of the library, with an empty list for a pure initiator.
-    Register {
+    Attach {
         request: RequestId,
         /// The lineage that the databases know; `None` from a database that never met a coordinator.
         lineage: Option<Lineage>,
@@ -271,7 +271,7 @@ impl Request {
     #[must_use]
     pub fn number(&self) -> Option<RequestId> {
         match self {
-            Self::Register { request, .. }
+            Self::Attach { request, .. }
             | Self::Decide { request, .. }
             | Self::PrepareAndDecide { request, .. }
             | Self::Outcome { request, .. }
@@ -320,15 +320,15 @@ pub enum MemberVerb {
 /// What the coordinator says to a session.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Response {
-    /// To `Register`.
-    Registered {
+    /// To `Attach`.
+    Attached {
         request: RequestId,
         lineage: Lineage,
         /// How often the cluster was restored from a backup. A lower number comes from the cluster that was lost.
         restore_count: u32,
     },
     /// To `Decide` and `PrepareAndDecide`, and to every `Intervene` but a change of members.
-    Decided {
+    Recorded {
         request: RequestId,
         decision: Decision,
     },

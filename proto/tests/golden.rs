@@ -165,10 +165,10 @@ fn commands() -> BTreeMap<&'static str, Command> {
                 Signature::new("ann", "disk was öld"),
             ),
         ),
-        ("register", Command::Register(vec![ResourceId([0x22; 16]).into()])),
+        ("attach", Command::Attach(vec![ResourceId([0x22; 16]).into()])),
         (
-            "register with names",
-            Command::Register(vec![
+            "attach with names",
+            Command::Attach(vec![
                 Database {
                     id: ResourceId([0x22; 16]),
                     name: DatabaseName::new("wallets"),
@@ -253,7 +253,7 @@ fn no_command_is_without_a_fixture() {
         Command::Decide(_) => 2,
         Command::Delivered(_) => 3,
         Command::Settle(..) => 4,
-        Command::Register(_) => 5,
+        Command::Attach(_) => 5,
         Command::AbortBefore(_) => 6,
         Command::ConfirmClocks(..) => 7,
         Command::ChangeMembers(..) => 8,
@@ -323,12 +323,12 @@ fn strange_commands_are_refused_by_name() {
         limit("gtids", 1024)
     );
     assert_eq!(
-        decode(patched("register", 1, &65u16.to_be_bytes())),
+        decode(patched("attach", 1, &65u16.to_be_bytes())),
         limit("resources", 64)
     );
-    // A name that no program makes, and no name at all: that would be a registration of the older kind.
+    // A name that no program makes, and no name at all: that would be an attachment of the older kind.
     assert_eq!(
-        decode(patched("register with names", 21, b"\n")),
+        decode(patched("attach with names", 21, b"\n")),
         CommandError::Malformed {
             what: "database name"
         }
@@ -336,7 +336,7 @@ fn strange_commands_are_refused_by_name() {
     assert_eq!(
         decode(Bytes::from_static(&[8, 0, 0])),
         CommandError::Malformed {
-            what: "registration with names"
+            what: "attachment with names"
         }
     );
     // A lease of no time at all, a byte too many, and a varint that is longer than it must be.

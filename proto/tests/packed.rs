@@ -28,7 +28,7 @@ fn deliver(resource: ResourceId, branch: BranchId, outcome: Outcome) -> Response
 }
 
 fn committed(request: u64) -> Response {
-    Response::Decided {
+    Response::Recorded {
         request: RequestId(request),
         decision: Decision::Committed,
     }
@@ -67,7 +67,7 @@ fn packed_messages_have_the_bytes_of_the_fixtures() {
 #[test]
 fn what_is_seldom_travels_by_itself() {
     let aborted = deliver(RESOURCE, branch(7, 9), Outcome::Aborted);
-    let mismatch = Response::Decided {
+    let mismatch = Response::Recorded {
         request: RequestId(6),
         decision: Decision::Mismatch,
     };

@@ -55,8 +55,8 @@ fn ids_are_sixteen_bytes_and_gtids_are_uuids_of_version_7() {
     assert_eq!(query(&[1; 17]), length(field, 17));
     assert_eq!(query(&[1; 16]), malformed(field, Reason::NotGtid));
 
-    let register = |lineage, resources| {
-        refused(WireRequest::Register(v1::Register {
+    let attach = |lineage, resources| {
+        refused(WireRequest::Attach(v1::Attach {
             request: 1,
             lineage,
             resources,
@@ -64,17 +64,14 @@ fn ids_are_sixteen_bytes_and_gtids_are_uuids_of_version_7() {
         }))
     };
     assert_eq!(
-        register(Some(Bytes::from_static(b"short")), Vec::new()),
-        length("Register.lineage", 5)
+        attach(Some(Bytes::from_static(b"short")), Vec::new()),
+        length("Attach.lineage", 5)
     );
     // Absent is "never met a coordinator"; present and empty is a bug.
+    assert_eq!(attach(Some(Bytes::new()), Vec::new()), missing("Attach.lineage"));
     assert_eq!(
-        register(Some(Bytes::new()), Vec::new()),
-        missing("Register.lineage")
-    );
-    assert_eq!(
-        register(None, vec![id(), Bytes::new()]),
-        missing("Register.resources")
+        attach(None, vec![id(), Bytes::new()]),
+        missing("Attach.resources")
     );
 }
 
@@ -113,28 +110,25 @@ fn a_request_without_its_parts_is_refused() {
 fn every_list_text_and_length_has_its_limit() {
     let resources = vec![id(); RESOURCE_COUNT_MAX + 1];
     assert_eq!(
-        refused(WireRequest::Register(v1::Register {
+        refused(WireRequest::Attach(v1::Attach {
             request: 1,
             lineage: None,
             resources,
             names: Vec::new(),
         })),
-        limit("Register.resources", "resources", RESOURCE_COUNT_MAX)
+        limit("Attach.resources", "resources", RESOURCE_COUNT_MAX)
     );
     let named = |names| {
-        refused(WireRequest::Register(v1::Register {
+        refused(WireRequest::Attach(v1::Attach {
             request: 1,
             lineage: None,
             resources: vec![id()],
             names,
         }))
     };
-    assert_eq!(named(vec![String::new(); 2]), limit("Register.names", "names", 1));
+    assert_eq!(named(vec![String::new(); 2]), limit("Attach.names", "names", 1));
     let long = "x".repeat(DATABASE_NAME_BYTES_MAX + 1);
-    assert_eq!(
-        named(vec![long]),
-        malformed("Register.resources", Reason::NotName)
-    );
+    assert_eq!(named(vec![long]), malformed("Attach.resources", Reason::NotName));
     let command = Bytes::from(vec![0; COMMAND_BYTES_MAX + 1]);
     assert_eq!(
         refused(WireRequest::Decide(v1::Decide { request: 1, command })),
@@ -159,7 +153,7 @@ fn every_list_text_and_length_has_its_limit() {
         decision: Some(v1::decision::Decision::Aborted(cause)),
     };
     assert_eq!(
-        refused_response(WireResponse::Decided(v1::Decided {
+        refused_response(WireResponse::Recorded(v1::Recorded {
             request: 1,
             decision: Some(decision)
         })),
@@ -215,12 +209,12 @@ fn unknown_outcomes_are_refused() {
         let expected = unknown("Answered.answer", value.into());
         assert_eq!(refused_response(WireResponse::Answered(answered)), expected);
     }
-    let no_decision = v1::Decided {
+    let no_decision = v1::Recorded {
         request: 1,
         decision: Some(v1::Decision { decision: None }),
     };
     assert_eq!(
-        refused_response(WireResponse::Decided(no_decision)),
+        refused_response(WireResponse::Recorded(no_decision)),
         missing("Decision.decision")
     );
     let cause = |kind, call| {
@@ -234,7 +228,7 @@ fn unknown_outcomes_are_refused() {
         let decision = Some(v1::Decision {
             decision: Some(aborted),
         });
-        refused_response(WireResponse::Decided(v1::Decided { request: 1, decision }))
+        refused_response(WireResponse::Recorded(v1::Recorded { request: 1, decision }))
     };
     assert_eq!(cause(8, None), unknown("AbortCause.kind", 8));
     assert_eq!(cause(1, Some(1)), missing("AbortCause.execution"));

@@ -75,11 +75,11 @@ fn a_hello_and_a_welcome_name_both_sides() {
     );
 
     let welcome = |resource| {
-        let mark = 1;
+        let watermark = 1;
         let highest_applied = 0;
         from_inbox(FromInbox::Welcome(v1::InboxWelcome {
             resource,
-            watermark: mark,
+            watermark,
             highest_applied,
         }))
     };
@@ -191,12 +191,7 @@ fn every_part_of_a_delivery_has_its_limit() {
 /// T13: a watermark is a position and a limited list, which a sender may have put in any order.
 #[test]
 fn a_watermark_is_a_place_and_a_bounded_list() {
-    let watermark = |mark, unsettled| {
-        FromRelay::Watermark(v1::OutboxWatermark {
-            up_to: mark,
-            unsettled,
-        })
-    };
+    let watermark = |up_to, unsettled| FromRelay::Watermark(v1::OutboxWatermark { up_to, unsettled });
     assert_eq!(
         from_relay(watermark(0, Vec::new())),
         unknown("OutboxWatermark.up_to", 0)

@@ -119,7 +119,7 @@ bugs! {
     SecondOutcomeOverwrites: "T9", "a second outcome takes the place of the first", Seeds(100);
     WatermarkNotChecked: "T9", "an outcome is taken for a gtid below the watermark", Seeds(200);
     UnfinishedForgotten: "T9", "a commit with an unacknowledged branch is forgotten below the watermark", Scenario("branch-sleeps-past-watermark");
-    MarkAskedBeforeRecord: "T9", "below the watermark a branch is told aborted before its record is looked up", Scenario("branch-sleeps-past-watermark");
+    WatermarkAskedBeforeRecord: "T9", "below the watermark a branch is told aborted before its record is looked up", Scenario("branch-sleeps-past-watermark");
     LostDecidedAgain: "T9", "after a restore a commit is decided that the lost log may have decided otherwise", Scenario("restored-after-a-month");
     ReleasedDespiteProof: "T5", "a restore ends while one database has committed what another one waits for", Scenario("restored-with-proofs");
     AbortWithoutRecordForgotten: "T9", "an outcome is taken for a transaction that was aborted without a record", Scenario("client-at-a-full-register");
@@ -131,7 +131,7 @@ bugs! {
     FollowerAppliesLess: "A2", "followers leave out what only a leader needs to know", Seeds(20);
     StampedByOneClock: "T14", "an entry's stamp is the leader's clock, whatever the others show", Seeds(300);
     LeapBelieved: "T14", "a clock that leaps ahead while its process runs is believed at once", Scenario("clocks-ahead-for-a-moment");
-    MarkAheadOfLag: "T9", "the watermark passes transactions a minute after their begin", Seeds(5);
+    WatermarkAheadOfLag: "T9", "the watermark passes transactions a minute after their begin", Seeds(5);
     LeapForgets: "T9", "the watermark passes at once what began before a long outage", Seeds(100), Scenario("commit-asked-for-after-long-outage");
     ServesBeforeBarrier: "A4", "a new leader serves before it has applied all that was chosen before it", Seeds(250);
     DeliveryForgottenEarly: "B10", "a delivery is forgotten once one branch has acknowledged", Seeds(20);

@@ -7,7 +7,9 @@ use crate::schedule::Micros;
 use crate::store::{Store, UnsyncedWrite};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
-use synod_coordinator_core::effects::{Effects, Errand, Fetch, GroupCommit, Notice, Synced, Told, Unsynced};
+use synod_coordinator_core::effects::{
+    CheckpointTask, Effects, Fetch, GroupCommit, Notice, Synced, Told, Unsynced,
+};
 use synod_coordinator_core::paxos::{Envelope, Slot};
 use synod_coordinator_core::replica::{Config, Input, Replica, WriteFailure};
 use synod_coordinator_core::time::Now;
@@ -67,7 +69,7 @@ pub struct Output {
     /// Sessions to end after that.
     pub ended: Vec<SessionId>,
     pub fetches: Vec<Fetch>,
-    pub errands: Vec<Errand>,
+    pub checkpoint_tasks: Vec<CheckpointTask>,
     pub notices: Vec<Notice>,
     pub write_began: bool,
     /// The write under way found no room, and is to be tried again.
@@ -201,13 +203,13 @@ impl Host {
         }
     }
 
-    /// Runs an errand, and posts its result to the replica. Returns whether the machine has stopped meanwhile.
-    pub fn run_errand(&mut self, errand: Errand) -> Result<bool, Violation> {
+    /// Runs a checkpoint task, and posts its result to the replica. Returns whether the machine has stopped meanwhile.
+    pub fn run_checkpoint_task(&mut self, task: CheckpointTask) -> Result<bool, Violation> {
         // The model alone has no checkpoints, and none is due.
         let Some(log) = &mut self.log else {
             return Ok(false);
         };
-        match log.run_errand(errand, &mut self.store)? {
+        match log.run_checkpoint_task(task, &mut self.store)? {
             Done::Stopped => return Ok(true),
             Done::Told(input) => {
                 self.post(input);
@@ -346,7 +348,7 @@ impl Host {
         output.told.extend(effects.take_told());
         output.ended.extend(effects.take_ended());
         output.notices.extend(effects.take_notices());
-        output.errands.extend(effects.take_giving_up());
+        output.checkpoint_tasks.extend(effects.take_giving_up());
         let Some(process) = &mut self.process else { return };
         if !process.is_broken
             && let Some(synced) = process.group.push(effects)
@@ -357,7 +359,7 @@ impl Host {
 
     fn send_gated(&mut self, mut synced: Effects<Synced>, output: &mut Output) {
         output.fetches.extend(synced.take_fetches());
-        output.errands.extend(synced.take_errands());
+        output.checkpoint_tasks.extend(synced.take_checkpoint_tasks());
         for envelope in synced.into_gated() {
             self.send(envelope, output);
         }

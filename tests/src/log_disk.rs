@@ -20,11 +20,11 @@ use std::io::ErrorKind;
 use std::ops::Range;
 use std::sync::Arc;
 use synod_coordinator::log::{
-    CrashImage, Disk as _, Errands, Identity, Log, LogError, MemoryDisk, Opened, Operation, Options,
+    CheckpointTasks, CrashImage, Disk as _, Identity, Log, LogError, MemoryDisk, Opened, Operation, Options,
     SECTOR_BYTES,
 };
 use synod_coordinator_core::durable::{Batch, Recovered};
-use synod_coordinator_core::effects::{Errand, Fetch};
+use synod_coordinator_core::effects::{CheckpointTask, Fetch};
 use synod_coordinator_core::machine::Machine;
 use synod_coordinator_core::paxos::{Accepted, Slot};
 use synod_coordinator_core::random::Random;
@@ -67,7 +67,7 @@ pub enum Written {
     Failed(WriteFailure, &'static str),
 }
 
-/// The result of an errand.
+/// The result of a checkpoint task.
 #[derive(Debug)]
 pub enum Done {
     /// The replica is to be told this.
@@ -116,7 +116,7 @@ pub struct LogDisk {
     disk: Arc<MemoryDisk>,
     /// `None` between a crash and the next start.
     log: Option<Log<MemoryDisk>>,
-    errands: Option<Errands<MemoryDisk>>,
+    checkpoint_tasks: Option<CheckpointTasks<MemoryDisk>>,
     /// The machine stopped while a state was written, which may be there: its slot, and whether the replica made it.
     half_kept: Option<(Slot, bool)>,
     placed: Vec<Placed>,
@@ -147,7 +147,7 @@ impl LogDisk {
             random: Random::new(seed),
             disk: Arc::new(MemoryDisk::default()),
             log: None,
-            errands: None,
+            checkpoint_tasks: None,
             half_kept: None,
             placed: Vec::new(),
             is_struck: false,
@@ -161,7 +161,7 @@ impl LogDisk {
         };
         Log::create(&own.disk, &own.identity(), own.options).expect("a sound disk holds a log");
         let log = own.open().expect("an empty log opens").log;
-        own.errands = Some(Errands::with_pieces(&log, PIECE_BYTES));
+        own.checkpoint_tasks = Some(CheckpointTasks::with_pieces(&log, PIECE_BYTES));
         own.log = Some(log);
         own
     }
@@ -196,7 +196,7 @@ impl LogDisk {
             random: self.random.clone(),
             disk: Arc::new(disk),
             log: None,
-            errands: None,
+            checkpoint_tasks: None,
             half_kept: None,
             placed: self.placed.clone(),
             is_struck: self.is_struck,
@@ -303,7 +303,7 @@ impl LogDisk {
         let last_write = self.disk.last_write();
         let is_none_kept =
             end == End::Planned && self.planned.is_some_and(|one| one.image == CrashImage::Nothing);
-        (self.log, self.errands) = (None, None);
+        (self.log, self.checkpoint_tasks) = (None, None);
         match end {
             End::Stop(_) => self.lose_power(),
             End::Planned => self.lose_power_as_planned(),
@@ -399,28 +399,35 @@ impl LogDisk {
                 difference(&opened.recovered, &recovered)
             )
         })?;
-        self.errands = Some(Errands::with_pieces(&opened.log, PIECE_BYTES));
+        self.checkpoint_tasks = Some(CheckpointTasks::with_pieces(&opened.log, PIECE_BYTES));
         self.log = Some(opened.log);
         Ok((recovered, values))
     }
 
-    /// Runs an errand, as the threads beside the storage thread do. Here it runs between two writes.
-    pub fn run_errand(&mut self, errand: Errand, store: &mut Store) -> Result<Done, Violation> {
-        let (Some(log), Some(errands)) = (&mut self.log, &mut self.errands) else {
+    /// Runs a checkpoint task, as the threads beside the storage thread do. Here it runs between two writes.
+    pub fn run_checkpoint_task(
+        &mut self,
+        task: CheckpointTask,
+        store: &mut Store,
+    ) -> Result<Done, Violation> {
+        let (Some(log), Some(checkpoint_tasks)) = (&mut self.log, &mut self.checkpoint_tasks) else {
             return Ok(Done::Nothing);
         };
-        let own = match &errand {
-            Errand::Checkpoint(machine) => Some((**machine).clone()),
-            Errand::Read { .. } | Errand::Keep(_) | Errand::Forget | Errand::Verify => None,
+        let own = match &task {
+            CheckpointTask::Checkpoint(machine) => Some((**machine).clone()),
+            CheckpointTask::Read { .. }
+            | CheckpointTask::Keep(_)
+            | CheckpointTask::Forget
+            | CheckpointTask::Verify => None,
         };
-        let (gives_up, reads) = (errand == Errand::Forget, errand == Errand::Verify);
-        let half_kept = match &errand {
-            Errand::Checkpoint(machine) => Some((machine.applied_up_to(), true)),
-            Errand::Keep(piece) => Some((piece.at.slot, false)),
-            Errand::Read { .. } | Errand::Forget | Errand::Verify => None,
+        let (gives_up, reads) = (task == CheckpointTask::Forget, task == CheckpointTask::Verify);
+        let half_kept = match &task {
+            CheckpointTask::Checkpoint(machine) => Some((machine.applied_up_to(), true)),
+            CheckpointTask::Keep(piece) => Some((piece.at.slot, false)),
+            CheckpointTask::Read { .. } | CheckpointTask::Forget | CheckpointTask::Verify => None,
         };
         let failed_before = self.disk.failed_count();
-        let told = errands.run(errand, log);
+        let told = checkpoint_tasks.run(task, log);
         if self.has_halted() {
             self.half_kept = half_kept;
             return Ok(Done::Stopped);

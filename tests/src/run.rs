@@ -436,7 +436,7 @@ fn serve(world: &mut World, number: u8) -> Check {
     let decide = script::propose(world, gtid, proposal);
     let answer = Desk::at_leader(world).decide(world, &decide)?;
     let committed = Decision::Committed;
-    let is_committed = matches!(&answer, Response::Decided { decision, .. } if *decision == committed);
+    let is_committed = matches!(&answer, Response::Recorded { decision, .. } if *decision == committed);
     // Where most clocks were wrong, the log's time may be years ahead of the true time.
     let may_refuse = world.checkers.clocks.is_beyond_trust || is_crowded(world);
     require(is_committed || may_refuse, || {

@@ -17,7 +17,7 @@ use synod_proto::session::{AbortCause, AbortKind, Decision, Request, Response};
 /// How long a leader may take to be found: two election timeouts and some round trips.
 pub const ELECTION_US: Micros = 2_500_000;
 
-/// A world in which a leader serves and `participant_count` participants are registered with it.
+/// A world in which a leader serves and `participant_count` participants are attached with it.
 pub fn settled(setup: Setup, participant_count: u32) -> Result<(World, Vec<ActorId>), Violation> {
     settled_with(setup, participant_count, |_| {})
 }
@@ -39,7 +39,7 @@ fn settle(mut world: World, participant_count: u32) -> Result<(World, Vec<ActorI
         (participant_count, participant::Habits::PLAIN),
         (0, &habits),
     );
-    let is_registered = |world: &World| {
+    let is_attached = |world: &World| {
         (0..participant_count).all(|number| {
             world
                 .checkers
@@ -49,7 +49,7 @@ fn settle(mut world: World, participant_count: u32) -> Result<(World, Vec<ActorI
                 .contains(resource(number))
         })
     };
-    world.run_while_not(ELECTION_US, "participants are registered", is_registered)?;
+    world.run_while_not(ELECTION_US, "participants are attached", is_attached)?;
     // Until the answers have reached them.
     world.run_for(100_000)?;
     Ok((world, participants))
@@ -120,7 +120,7 @@ impl Desk {
     /// Proposes an outcome, and waits for the one in the log.
     pub fn decision(&mut self, world: &mut World, decide: &Decide) -> Result<Decision, Violation> {
         match self.decide(world, decide)? {
-            Response::Decided { decision, .. } => Ok(decision),
+            Response::Recorded { decision, .. } => Ok(decision),
             other => Err(Violation(format!("a proposal is answered {other:?}"))),
         }
     }

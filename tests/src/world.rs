@@ -29,7 +29,7 @@ use crate::trace::{Detail, Trace};
 use crate::workloads::Workload;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use synod_coordinator_core::effects::{Errand, Fetch};
+use synod_coordinator_core::effects::{CheckpointTask, Fetch};
 use synod_coordinator_core::machine::Machine;
 use synod_coordinator_core::paxos::{Envelope, Slot};
 use synod_coordinator_core::random::Random;
@@ -55,10 +55,10 @@ pub(crate) enum Event {
         life: u64,
         fetch: Fetch,
     },
-    Errand {
+    CheckpointTask {
         replica: ReplicaId,
         life: u64,
-        errand: Errand,
+        task: CheckpointTask,
     },
     Connected {
         replica: ReplicaId,
@@ -538,11 +538,7 @@ impl World {
                 }
                 Ok(())
             }
-            Event::Errand {
-                replica,
-                life,
-                errand,
-            } => self.on_errand(replica, life, errand),
+            Event::CheckpointTask { replica, life, task } => self.on_checkpoint_task(replica, life, task),
             Event::Connected { replica, peer } => {
                 self.on_connected(replica, peer);
                 Ok(())
@@ -617,6 +613,6 @@ fn kind(event: &Event) -> u64 {
         Event::Look => 13 << 16,
         Event::Disconnected { replica, .. } => 14 << 16 | u64::from(replica.0),
         Event::Double(replica, _) => 15 << 16 | u64::from(replica.0),
-        Event::Errand { replica, .. } => 16 << 16 | u64::from(replica.0),
+        Event::CheckpointTask { replica, .. } => 16 << 16 | u64::from(replica.0),
     }
 }

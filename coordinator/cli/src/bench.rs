@@ -133,7 +133,7 @@ async fn measure(args: &Args) -> Result<Shared, Failure> {
         sessions.spawn(keep(session, args.endpoints.list.clone(), load.clone()));
     }
     if !until(args.endpoints.timeout_or(LEADER_TIMEOUT), || {
-        lock(&load).is_registered()
+        lock(&load).is_attached()
     })
     .await
     {

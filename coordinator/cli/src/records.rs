@@ -26,7 +26,7 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
-    let page = async |request: v1::OutboxRecordsRequest| {
+    let page = async |request: v1::RecordsRequest| {
         client::at_leader(&args.asked.endpoints, async |client| {
             client.coordinator.records(request).await
         })
@@ -39,14 +39,14 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
 pub(super) async fn show(
     count: usize,
     is_json: bool,
-    mut page: impl AsyncFnMut(v1::OutboxRecordsRequest) -> Result<v1::OutboxRecordsReply, Failure>,
+    mut page: impl AsyncFnMut(v1::RecordsRequest) -> Result<v1::RecordsReply, Failure>,
 ) -> Result<Exit, Failure> {
     let listed = Listed::collect(count, None, async |before, count_max| {
-        let reply = page(v1::OutboxRecordsRequest { before, count_max }).await?;
+        let reply = page(v1::RecordsRequest { before, count_max }).await?;
         Ok((reply.records, reply.next_before.map(Some)))
     })
     .await?;
-    let record = |record: &v1::OutboxRecord| {
+    let record = |record: &v1::OperatorRecord| {
         json!({
             "number": record.number,
             "recorded_at_unix_ms": record.recorded_at_unix_ms,
@@ -54,7 +54,7 @@ pub(super) async fn show(
         })
     };
     let now = now_unix_ms();
-    let row = |record: &v1::OutboxRecord| {
+    let row = |record: &v1::OperatorRecord| {
         vec![
             record.number.to_string(),
             age(now, record.recorded_at_unix_ms),

@@ -90,7 +90,7 @@ async fn a_restored_cluster_loses_nothing_that_the_backup_held_and_asks_for_the_
         let (stock, orders) = (named(7, resource(2)), named(8, resource(3)));
         let (mut at_leader, status) = leader(&addresses).await;
         let lineage = Lineage(status.lineage[..].try_into().expect("16 bytes"));
-        let (session, _) = Session::registered(&mut at_leader, stock.resource).await;
+        let (session, _) = Session::attached(&mut at_leader, stock.resource).await;
         let branches = std::slice::from_ref(&stock);
         at_leader
             .commit(commit_call(before, lineage, branches))
@@ -139,7 +139,7 @@ async fn a_restored_cluster_loses_nothing_that_the_backup_held_and_asks_for_the_
             "{:?}",
             status.warnings
         );
-        let (mut session, same) = Session::registered(&mut at_leader, stock.resource).await;
+        let (mut session, same) = Session::attached(&mut at_leader, stock.resource).await;
         assert_eq!(same, lineage);
         let inquire = |gtid: Gtid| Request::Inquire {
             branch: stock.id(gtid),
@@ -148,7 +148,7 @@ async fn a_restored_cluster_loses_nothing_that_the_backup_held_and_asks_for_the_
             deadline: gtid.began_at().plus(1),
         };
         session.send([behind, known, undone].map(inquire)).await;
-        let (mut proving, _) = Session::registered(&mut at_leader, orders.resource).await;
+        let (mut proving, _) = Session::attached(&mut at_leader, orders.resource).await;
         prove(&mut proving, orders.id(behind), orders.resource).await;
         let endpoints = ["--endpoints", &addresses];
         eventually("the commit is proven", async || {

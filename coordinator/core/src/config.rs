@@ -35,7 +35,7 @@ pub struct Limits {
     /// The most outcomes in the register. Beyond them, new gtids are refused as overloaded. A commit that waits for a
     /// database counts as [`WHOLE_ROOM`](crate::machine::outcomes::WHOLE_ROOM) outcomes.
     pub register_count_max: usize,
-    /// Registered databases.
+    /// Attached databases.
     pub resource_count_max: usize,
     /// Bytes of decided values held in memory for replicas that lag; older ones are read from disk.
     pub retained_bytes_max: usize,

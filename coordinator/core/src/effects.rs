@@ -1,12 +1,12 @@
 //! What a step asks its driver to do, and the gate that holds back what must wait for the disk.
 //!
-//! | lane | holds | leaves |
+//! | kind | holds | leaves |
 //! |---|---|---|
-//! | [`early`](Effects::take_early) | requests that promise nothing: `Accept`, `Prepare`, `Heartbeat`, ... | at once |
-//! | gated | `Promise`, `Accepted` (to peers and itself, for counting), `HelloAnswer` | after the sync of all records so far |
+//! | [`early`](Effects::take_early) | requests that promise nothing: `Accept`, `Heartbeat`, ... | at once |
+//! | gated | `Prepare`, `Promise`, `Accepted` (to peers and itself, for counting), `HelloAnswer` | after the sync of all records so far |
 //! | told | answers and deliveries to sessions | at once: they follow from decided slots, which a quorum has synced |
-//! | fetches | reads of the log for lagging peers | with the gated lane: a value that was dropped from memory may not be on disk yet |
-//! | errands | work on checkpoints | with the gated lane: a peer with a checkpoint may ask for the records after it |
+//! | fetches | reads of the log for lagging peers | with the gated messages: a value that was dropped from memory may not be on disk yet |
+//! | checkpoint tasks | work on checkpoints | with the gated messages: a peer with a checkpoint may ask for the records after it |
 //! | giving up | the removal of files that a checkpoint replaces | at once: that checkpoint is on disk |
 //!
 //! From `Effects<Unsynced>` nobody can take the gated messages. [`GroupCommit`] turns it into `Effects<Synced>` when
@@ -25,7 +25,7 @@
 //! }
 //! ```
 //!
-//! What does not compile: taking gated messages or fetches before the sync, reading the lane, passing off unsynced
+//! What does not compile: taking gated messages or fetches before the sync, reading their field, passing off unsynced
 //! effects as synced, and building synced effects from parts.
 //!
 //! ```compile_fail,E0599
@@ -137,7 +137,7 @@ impl Fetch {
 
 /// Work on checkpoints, which the driver does beside the writes of the log. It may take long.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Errand {
+pub enum CheckpointTask {
     /// "Write this state beside the log." Answered with [`Input::Checkpointed`](crate::replica::Input::Checkpointed).
     Checkpoint(Box<Machine>),
     /// "Remove the files that the newest checkpoint replaces." Not answered.
@@ -198,7 +198,7 @@ pub enum Notice {
         slot: Slot,
     },
     /// A command of an operator was applied.
-    Said {
+    Intervention {
         slot: Slot,
         text: alloc::string::String,
     },
@@ -250,13 +250,13 @@ pub struct Effects<S> {
     told: Vec<Told>,
     ended: Vec<SessionId>,
     fetches: Vec<Fetch>,
-    errands: Vec<Errand>,
+    checkpoint_tasks: Vec<CheckpointTask>,
     gives_up: bool,
     notices: Vec<Notice>,
     state: PhantomData<S>,
 }
 
-/// For checkers: only what waits for a sync, since the other lanes have been taken by then. A message that waits twice
+/// For checkers: only what waits for a sync, since the other effects have been taken by then. A message that waits twice
 /// counts once, as if the network had repeated it.
 impl<S> Hash for Effects<S> {
     fn hash<H: Hasher>(&self, state: &mut H) {
@@ -265,7 +265,7 @@ impl<S> Hash for Effects<S> {
                 envelope.hash(state);
             }
         }
-        (&self.batch, &self.fetches, &self.errands).hash(state);
+        (&self.batch, &self.fetches, &self.checkpoint_tasks).hash(state);
     }
 }
 
@@ -275,10 +275,10 @@ impl<S> Effects<S> {
         core::mem::take(&mut self.early)
     }
 
-    /// [`Errand::Forget`], if files that the newest checkpoint replaces are to be removed. This waits for no write,
+    /// [`CheckpointTask::Forget`], if files that the newest checkpoint replaces are to be removed. This waits for no write,
     /// because a write may be waiting for the room that it frees.
-    pub fn take_giving_up(&mut self) -> Option<Errand> {
-        core::mem::take(&mut self.gives_up).then_some(Errand::Forget)
+    pub fn take_giving_up(&mut self) -> Option<CheckpointTask> {
+        core::mem::take(&mut self.gives_up).then_some(CheckpointTask::Forget)
     }
 
     /// Answers and deliveries, in order. They follow from decided slots and wait for no write of this replica.
@@ -340,7 +340,7 @@ impl Effects<Unsynced> {
     pub(crate) fn drop_gated(&mut self) {
         self.gated.clear();
         self.fetches.clear();
-        self.errands.clear();
+        self.checkpoint_tasks.clear();
     }
 
     pub(crate) fn tell(&mut self, session: SessionId, response: Response) {
@@ -355,8 +355,8 @@ impl Effects<Unsynced> {
         self.fetches.push(fetch);
     }
 
-    pub(crate) fn send_on(&mut self, errand: Errand) {
-        self.errands.push(errand);
+    pub(crate) fn send_on(&mut self, task: CheckpointTask) {
+        self.checkpoint_tasks.push(task);
     }
 
     pub(crate) fn give_up(&mut self) {
@@ -376,7 +376,7 @@ impl Effects<Unsynced> {
         self.told.extend(later.told);
         self.ended.extend(later.ended);
         self.fetches.extend(later.fetches);
-        self.errands.extend(later.errands);
+        self.checkpoint_tasks.extend(later.checkpoint_tasks);
         self.gives_up |= later.gives_up;
         self.notices.extend(later.notices);
     }
@@ -395,7 +395,10 @@ impl Effects<Unsynced> {
     }
 
     fn is_gated(&self) -> bool {
-        self.batch.is_some() || !self.gated.is_empty() || !self.fetches.is_empty() || !self.errands.is_empty()
+        self.batch.is_some()
+            || !self.gated.is_empty()
+            || !self.fetches.is_empty()
+            || !self.checkpoint_tasks.is_empty()
     }
 
     fn into_synced(self) -> Effects<Synced> {
@@ -407,7 +410,7 @@ impl Effects<Unsynced> {
             told: self.told,
             ended: self.ended,
             fetches: self.fetches,
-            errands: self.errands,
+            checkpoint_tasks: self.checkpoint_tasks,
             gives_up: self.gives_up,
             notices: self.notices,
             state: PhantomData,
@@ -423,8 +426,8 @@ impl Effects<Synced> {
     }
 
     /// What is to be done with checkpoints, in order.
-    pub fn take_errands(&mut self) -> Vec<Errand> {
-        core::mem::take(&mut self.errands)
+    pub fn take_checkpoint_tasks(&mut self) -> Vec<CheckpointTask> {
+        core::mem::take(&mut self.checkpoint_tasks)
     }
 
     /// The messages that waited for the sync: to peers, and to this replica itself (feed those back into `step`).
@@ -436,7 +439,7 @@ impl Effects<Synced> {
 
 /// Queues the effects of steps for the disk. At most one write is under way, and the next one takes all that waits.
 ///
-/// The driver's loop: [`push`](Self::push) the effects of every step (after taking the free lanes), start a write with
+/// The driver's loop: [`push`](Self::push) the effects of every step (after taking those that need no sync), start a write with
 /// [`next_write`](Self::next_write) whenever none is under way, and report it with [`on_synced`](Self::on_synced).
 ///
 /// Every process of a replica has exactly one `GroupCommit`, because effects without a batch rest on the batches before

@@ -60,7 +60,7 @@
 //!    arrived, and may leave work for a further step, to be done after the write.
 //! 3. Send the early messages of a step and tell the sessions. Give the other effects to
 //!    [`GroupCommit`](effects::GroupCommit). Write and sync its batches, one at a time and in order, and report each
-//!    sync. Then do the fetches and errands that it returns, and send the gated messages, or give them to `step` if
+//!    sync. Then do the fetches and checkpoint tasks that it returns, and send the gated messages, or give them to `step` if
 //!    they are to this replica.
 //! 4. A write or sync that fails is reported as an input and never tried again, except one that found no room.
 //!

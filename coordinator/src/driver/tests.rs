@@ -144,7 +144,7 @@ async fn one_replica_leads_itself_and_ends_in_good_order() {
     let mut responses = alone.open(1).await;
     let lineage = alone.lineage().await;
     alone.abort(1, 1, lineage).await;
-    let Some(Response::Decided {
+    let Some(Response::Recorded {
         request: RequestId(1),
         decision: Decision::Aborted(_),
     }) = next(&mut responses).await
@@ -175,7 +175,7 @@ async fn a_full_disk_leaves_the_replica_up_and_read_only_until_there_is_room() {
         request += 1;
         alone.abort(1, request, lineage).await;
         match next(&mut responses).await {
-            Some(Response::Decided { .. }) => {}
+            Some(Response::Recorded { .. }) => {}
             // The request that waited for the full disk is refused, or its session ends.
             None
             | Some(Response::Refused {
@@ -204,7 +204,7 @@ async fn a_full_disk_leaves_the_replica_up_and_read_only_until_there_is_room() {
     alone.abort(3, 2_000_000, lineage).await;
     assert!(matches!(
         next(&mut responses).await,
-        Some(Response::Decided { .. })
+        Some(Response::Recorded { .. })
     ));
     alone.shutdown.cancel();
     assert_eq!(alone.end().await, Ok(()));

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Instant;
-use synod_coordinator_core::effects::Errand;
+use synod_coordinator_core::effects::CheckpointTask;
 use synod_coordinator_core::machine::Machine;
 use synod_coordinator_core::paxos::learner::CATCH_UP_BYTES_MAX;
 use synod_coordinator_core::paxos::{Piece, Place, Slot};
@@ -300,9 +300,9 @@ impl<D: Disk> Lender<D> for RefCell<&mut Log<D>> {
     }
 }
 
-/// Runs the core's errands: slow work on checkpoints, while the log goes on writing.
+/// Runs the core's checkpoint tasks: slow work on checkpoints, while the log goes on writing.
 #[derive(Debug)]
-pub struct Errands<D: Disk> {
+pub struct CheckpointTasks<D: Disk> {
     disk: Arc<D>,
     cluster: ClusterId,
     /// The file for a peer's checkpoint, and the place of the next piece.
@@ -311,7 +311,7 @@ pub struct Errands<D: Disk> {
     piece_bytes: usize,
 }
 
-impl<D: Disk> Errands<D> {
+impl<D: Disk> CheckpointTasks<D> {
     #[must_use]
     pub fn new(log: &Log<D>) -> Self {
         Self::with_pieces(log, CATCH_UP_BYTES_MAX)
@@ -328,9 +328,9 @@ impl<D: Disk> Errands<D> {
         }
     }
 
-    /// Runs an errand, and returns the input that the core gets from it. For a caller that owns the log.
-    pub fn run(&mut self, errand: Errand, log: &mut Log<D>) -> Option<Input> {
-        self.run_beside(errand, &RefCell::new(log), &|| true)
+    /// Runs a checkpoint task, and returns the input that the core gets from it. For a caller that owns the log.
+    pub fn run(&mut self, task: CheckpointTask, log: &mut Log<D>) -> Option<Input> {
+        self.run_beside(task, &RefCell::new(log), &|| true)
     }
 
     pub(super) fn remove(&self, useless: Useless, may_go_on: &dyn Fn() -> bool) {
@@ -344,12 +344,12 @@ impl<D: Disk> Errands<D> {
     /// As [`run`](Self::run), while another thread writes to the log. Stops, without effect, if `may_go_on` says so.
     pub(crate) fn run_beside(
         &mut self,
-        errand: Errand,
+        task: CheckpointTask,
         log: &impl Lender<D>,
         may_go_on: &dyn Fn() -> bool,
     ) -> Option<Input> {
-        match errand {
-            Errand::Checkpoint(machine) => {
+        match task {
+            CheckpointTask::Checkpoint(machine) => {
                 let begun = Instant::now();
                 let written = self.checkpoint(&machine, log, may_go_on);
                 let (slot, seconds) = (machine.applied_up_to(), begun.elapsed().as_secs());
@@ -366,11 +366,11 @@ impl<D: Disk> Errands<D> {
                 };
                 Some(Input::Checkpointed(written))
             }
-            Errand::Forget => {
+            CheckpointTask::Forget => {
                 self.remove(log.lend(Log::give_up).unwrap_or_default(), may_go_on);
                 None
             }
-            Errand::Verify => {
+            CheckpointTask::Verify => {
                 let checkpoints = log.lend(|log| log.checkpoints.clone())?;
                 let is_damaged = |one: &Checkpoint| {
                     // Otherwise the page cache would answer, and not the disk.
@@ -389,14 +389,14 @@ impl<D: Disk> Errands<D> {
                 log.lend(|log| log.mistrust(&damaged));
                 Some(Input::Verified(damaged.is_empty()))
             }
-            Errand::Read { to, from } => match self.piece(from, log) {
+            CheckpointTask::Read { to, from } => match self.piece(from, log) {
                 Ok(piece) => Some(Input::PieceRead { to, piece }),
                 Err(error) => {
                     tracing::warn!(peer = %to, error = chain(&error), "cannot read a checkpoint for a peer");
                     None
                 }
             },
-            Errand::Keep(piece) => match self.keep(&piece, log, may_go_on) {
+            CheckpointTask::Keep(piece) => match self.keep(&piece, log, may_go_on) {
                 Ok(kept) => Some(Input::Kept(kept)),
                 Err(error) => {
                     self.incoming = None;

@@ -34,7 +34,7 @@ pub mod report;
 mod segment;
 pub mod storage;
 
-pub use checkpoints::Errands;
+pub use checkpoints::CheckpointTasks;
 pub use disk::{BLOCK_BYTES, Disk, DiskFile};
 pub use error::{LogError, ReadError};
 pub use file_disk::FileDisk;

@@ -2,7 +2,7 @@
 //!
 //! It writes batches, with one write and one sync for each. It also looks up reads, and a second thread carries them
 //! out, so that a peer's catch-up delays no acknowledgement. A third, short-lived thread makes the next segment. A
-//! fourth runs the core's [errands](super::checkpoints::Errands), and starts threads that write, verify or remove
+//! fourth runs the core's [checkpoint tasks](super::checkpoints::CheckpointTasks), and starts threads that write, verify or remove
 //! checkpoints. The driver sends it commands by a channel; the answer to an append means that the batch is synced.
 //!
 //! While this thread is idle, a caller that has nothing else to do may write in its own thread
@@ -14,7 +14,7 @@
 use super::checkpoints::Lender;
 use super::disk::Disk;
 use super::segment::Segment;
-use super::{Errands, Log, LogError, ReadError, ReadPlan};
+use super::{CheckpointTasks, Log, LogError, ReadError, ReadPlan};
 use crate::driver::chain;
 use std::cell::Cell;
 use std::fmt;
@@ -25,7 +25,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use synod_coordinator_core::durable::Batch;
-use synod_coordinator_core::effects::Errand;
+use synod_coordinator_core::effects::CheckpointTask;
 use synod_coordinator_core::paxos::{Accepted, Slot};
 use synod_coordinator_core::replica::{Input, Kept};
 use tokio::sync::oneshot;
@@ -81,14 +81,14 @@ enum Command {
         is_scrub: bool,
         answer: oneshot::Sender<ReadAnswer>,
     },
-    Errand(Sent),
+    CheckpointTask(Sent),
     Stop {
         answer: Option<oneshot::Sender<Result<(), LogError>>>,
     },
 }
 
-/// An errand, and the channel for its result.
-type Sent = (Errand, oneshot::Sender<Option<Input>>);
+/// A checkpoint task, and the channel for its result.
+type Sent = (CheckpointTask, oneshot::Sender<Option<Input>>);
 type ReadAnswer = Result<Vec<Accepted>, ReadError>;
 type Preparing<F> = JoinHandle<Result<Segment<F>, LogError>>;
 
@@ -105,7 +105,7 @@ impl Storage {
         let (commands, receiver) = mpsc::channel();
         let (reads, reads_receiver) = mpsc::sync_channel(READ_COUNT_MAX);
         let reader = spawn("synod-log-read", move || run_reads::<D>(&reads_receiver))?;
-        let own_errands = Errands::new(&log);
+        let own_checkpoint_tasks = CheckpointTasks::new(&log);
         let shared = Arc::new(Shared(Mutex::new(Some(Worker {
             log,
             reads,
@@ -113,18 +113,23 @@ impl Storage {
             prepare_after: None,
             slow_until: None,
         }))));
-        let (errands, errands_receiver) = mpsc::channel();
+        let (checkpoint_tasks, checkpoint_tasks_receiver) = mpsc::channel();
         let is_stopping = Arc::new(AtomicBool::new(false));
         let (lender, may_end) = (shared.clone(), is_stopping.clone());
-        let runner = spawn("synod-errands", move || {
-            run_errands(&errands_receiver, own_errands, &lender, &may_end);
+        let runner = spawn("synod-checkpoint_tasks", move || {
+            run_checkpoint_tasks(
+                &checkpoint_tasks_receiver,
+                own_checkpoint_tasks,
+                &lender,
+                &may_end,
+            );
         })?;
         let append_count = Arc::new(AtomicUsize::new(0));
         let (worker, counted) = (shared.clone(), append_count.clone());
         let thread = spawn("synod-log", move || {
-            let answer = worker.run(&receiver, &counted, &errands);
+            let answer = worker.run(&receiver, &counted, &checkpoint_tasks);
             is_stopping.store(true, Ordering::Release);
-            drop(errands);
+            drop(checkpoint_tasks);
             runner.join().ok();
             // The log is closed, and its files are released, before the caller of `stop` gets the answer.
             let result = worker
@@ -150,12 +155,14 @@ impl Storage {
     /// simulation, whose virtual time would run ahead of a thread. A write whose future is dropped is lost, as by a
     /// crash.
     pub fn inline<D: Disk>(log: Log<D>, latency: Duration) -> Self {
-        let errands = Errands::new(&log);
-        let open = Mutex::new(Some((log, errands)));
+        let checkpoint_tasks = CheckpointTasks::new(&log);
+        let open = Mutex::new(Some((log, checkpoint_tasks)));
         let run = move |command| {
             // If a command panicked half way, the log is used as it is.
             let mut open = open.lock().unwrap_or_else(PoisonError::into_inner);
-            let Some((log, errands)) = &mut *open else { return };
+            let Some((log, checkpoint_tasks)) = &mut *open else {
+                return;
+            };
             match command {
                 Command::Append { batch, answer } => drop(answer.send(log.append(&batch))),
                 Command::Read {
@@ -164,7 +171,7 @@ impl Storage {
                     is_scrub: _,
                     answer,
                 } => drop(answer.send(log.read_range(range, bytes_max))),
-                Command::Errand((errand, answer)) => drop(answer.send(errands.run(errand, log))),
+                Command::CheckpointTask((task, answer)) => drop(answer.send(checkpoint_tasks.run(task, log))),
                 Command::Stop { answer } => {
                     let closed = open.take().map_or(Err(LogError::Stopped), |(log, _)| log.close());
                     drop(answer.map(|answer| answer.send(closed)));
@@ -238,17 +245,22 @@ impl Storage {
         async move { answered.await.unwrap_or(Err(ReadError::Stopped)) }
     }
 
-    /// Runs an errand while writes go on. Resolves to the input that the core gets from it, if any.
-    pub fn run_errand(&self, errand: Errand) -> impl Future<Output = Option<Input>> + Send + 'static + use<> {
-        // The core waits for the answer to these errands, so it gets one even if a thread panicked or could not start.
-        let unanswered = match &errand {
-            Errand::Checkpoint(_) => Some(Input::Checkpointed(Err("no thread has written it".to_owned()))),
-            Errand::Keep(_) => Some(Input::Kept(Kept::Nothing)),
-            Errand::Verify => Some(Input::Verified(true)),
-            Errand::Forget | Errand::Read { .. } => None,
+    /// Runs a checkpoint task while writes go on. Resolves to the input that the core gets from it, if any.
+    pub fn run_checkpoint_task(
+        &self,
+        task: CheckpointTask,
+    ) -> impl Future<Output = Option<Input>> + Send + 'static + use<> {
+        // The core waits for the answer to these checkpoint tasks, so it gets one even if a thread panicked or could not start.
+        let unanswered = match &task {
+            CheckpointTask::Checkpoint(_) => {
+                Some(Input::Checkpointed(Err("no thread has written it".to_owned())))
+            }
+            CheckpointTask::Keep(_) => Some(Input::Kept(Kept::Nothing)),
+            CheckpointTask::Verify => Some(Input::Verified(true)),
+            CheckpointTask::Forget | CheckpointTask::Read { .. } => None,
         };
         let (answer, answered) = oneshot::channel();
-        let answered = self.to.give(Command::Errand((errand, answer)), answered);
+        let answered = self.to.give(Command::CheckpointTask((task, answer)), answered);
         async move { answered.await.unwrap_or(unanswered) }
     }
 
@@ -358,13 +370,13 @@ impl<D: Disk> Shared<D> {
         &self,
         receiver: &mpsc::Receiver<Command>,
         append_count: &AtomicUsize,
-        errands: &mpsc::Sender<Sent>,
+        checkpoint_tasks: &mpsc::Sender<Sent>,
     ) -> StopAnswer {
         // `Storage` sends `Stop` when it is dropped. If the channel closes without that, nobody waits for an answer.
         while let Ok(command) = receiver.recv() {
             match command {
                 Command::Stop { answer } => return answer,
-                Command::Errand(sent) => drop(errands.send(sent)),
+                Command::CheckpointTask(sent) => drop(checkpoint_tasks.send(sent)),
                 Command::Append { batch, answer } => {
                     let mut worker = self.lock();
                     let worker = worker.as_mut()?;
@@ -477,32 +489,32 @@ impl<D: Disk> Worker<D> {
     }
 }
 
-/// The thread that runs errands. Those that take long run in further threads: peers may ask for pieces meanwhile.
-fn run_errands<D: Disk>(
+/// The thread that runs checkpoint tasks. Those that take long run in further threads: peers may ask for pieces meanwhile.
+fn run_checkpoint_tasks<D: Disk>(
     receiver: &mpsc::Receiver<Sent>,
-    mut errands: Errands<D>,
+    mut checkpoint_tasks: CheckpointTasks<D>,
     log: &Arc<Shared<D>>,
     is_stopping: &Arc<AtomicBool>,
 ) {
     // A new checkpoint does not wait while those on disk are verified, which may take minutes.
     let [mut writing, mut verifying]: [Option<JoinHandle<()>>; 2] = [None, None];
-    while let Ok((errand, answer)) = receiver.recv() {
+    while let Ok((task, answer)) = receiver.recv() {
         if is_stopping.load(Ordering::Acquire) {
             break;
         }
-        if matches!(errand, Errand::Read { .. } | Errand::Keep(_)) {
-            let told = errands.run_beside(errand, log, &|| !is_stopping.load(Ordering::Acquire));
+        if matches!(task, CheckpointTask::Read { .. } | CheckpointTask::Keep(_)) {
+            let told = checkpoint_tasks.run_beside(task, log, &|| !is_stopping.load(Ordering::Acquire));
             answer.send(told).ok();
             continue;
         }
-        let is_verifying = matches!(errand, Errand::Verify);
+        let is_verifying = matches!(task, CheckpointTask::Verify);
         let running = if is_verifying {
             &mut verifying
         } else {
             &mut writing
         };
         match running.take() {
-            // The core gave up waiting for this thread while the disk was full. The new errand counts as done.
+            // The core gave up waiting for this thread while the disk was full. The new checkpoint task counts as done.
             Some(thread) if is_verifying && !thread.is_finished() => {
                 *running = Some(thread);
                 continue;
@@ -512,12 +524,12 @@ fn run_errands<D: Disk>(
             None => {}
         }
         let (log, is_stopping) = (log.clone(), is_stopping.clone());
-        let Some(mut errands) = log.lend(|log| Errands::new(log)) else {
+        let Some(mut checkpoint_tasks) = log.lend(|log| CheckpointTasks::new(log)) else {
             break;
         };
         // Done here: the new thread has the lowest priority, and must not hold the lock that writes wait for.
-        let useless = match errand {
-            Errand::Forget => log.lend(Log::give_up),
+        let useless = match task {
+            CheckpointTask::Forget => log.lend(Log::give_up),
             _ => None,
         };
         // If no thread can start, the answer's sender is dropped, as by a panic: there is no checkpoint.
@@ -536,10 +548,10 @@ fn run_errands<D: Disk>(
             };
             let told = match useless {
                 Some(useless) => {
-                    errands.remove(useless, &may_go_on);
+                    checkpoint_tasks.remove(useless, &may_go_on);
                     None
                 }
-                None => errands.run_beside(errand, &log, &may_go_on),
+                None => checkpoint_tasks.run_beside(task, &log, &may_go_on),
             };
             answer.send(told).ok();
         })

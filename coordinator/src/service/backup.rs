@@ -26,25 +26,22 @@ impl Service {
         state.map_err(not_leading)
     }
 
-    pub(super) async fn records_page(
-        &self,
-        page: &v1::OutboxRecordsRequest,
-    ) -> Reply<v1::OutboxRecordsReply> {
+    pub(super) async fn records_page(&self, page: &v1::RecordsRequest) -> Reply<v1::RecordsReply> {
         let _place = self.enter(&self.shared.calls, "calls", CALL_COUNT_MAX)?;
         let machine = self.leading_state().await?;
-        let mut words = machine.audit_log().page(page.before).peekable();
-        let record = |(number, word): (u64, &AuditRecord)| v1::OutboxRecord {
+        let mut older = machine.audit_log().page(page.before).peekable();
+        let record = |(number, audited): (u64, &AuditRecord)| v1::OperatorRecord {
             number,
-            recorded_at_unix_ms: word.at.0,
-            text: word.text(),
+            recorded_at_unix_ms: audited.at.0,
+            text: audited.text(),
         };
-        let records: Vec<_> = words
+        let records: Vec<_> = older
             .by_ref()
             .take(page_length(page.count_max))
             .map(record)
             .collect();
-        let next_before = words.peek().and(records.last()).map(|last| last.number);
-        Ok(Response::new(v1::OutboxRecordsReply { records, next_before }))
+        let next_before = older.peek().and(records.last()).map(|last| last.number);
+        Ok(Response::new(v1::RecordsReply { records, next_before }))
     }
 
     pub(super) async fn backup_parts(&self) -> Reply<Parts> {

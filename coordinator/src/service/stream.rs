@@ -193,7 +193,7 @@ mod tests {
     async fn queued_responses_leave_together_and_watermarks_in_their_turn() {
         let (mut sessions, mut stream) = stream();
         let session = SessionId(1);
-        let registered = |request| Response::Registered {
+        let attached = |request| Response::Attached {
             request: RequestId(request),
             lineage: Lineage([1; 16]),
             restore_count: 0,
@@ -203,7 +203,7 @@ mod tests {
             up_to: UnixMillis(3),
             unfinished: Vec::new(),
         };
-        for response in [registered(1), registered(2), watermark, registered(4)] {
+        for response in [attached(1), attached(2), watermark, attached(4)] {
             sessions.tell(Told { session, response });
         }
         sessions.flush();

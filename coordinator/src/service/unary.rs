@@ -51,7 +51,7 @@ impl Service {
 
     pub(super) async fn decide(&self, request: Result<Request, Malformed>) -> Reply<v1::Decision> {
         self.call(request, |answer| match answer {
-            Response::Decided { decision, .. } => Ok(decision.into()),
+            Response::Recorded { decision, .. } => Ok(decision.into()),
             other => Err(other),
         })
         .await

@@ -252,24 +252,21 @@ impl Session {
         }
     }
 
-    /// Opens a session and registers a database.
-    pub async fn registered(
-        client: &mut CoordinatorClient<Channel>,
-        resource: ResourceId,
-    ) -> (Self, Lineage) {
+    /// Opens a session and attaches a database.
+    pub async fn attached(client: &mut CoordinatorClient<Channel>, resource: ResourceId) -> (Self, Lineage) {
         let mut session = Self::open(client).await;
-        let register = Request::Register {
+        let attach = Request::Attach {
             request: RequestId(1),
             lineage: None,
             resources: vec![resource.into()],
         };
-        session.send([register]).await;
-        // Deliveries may come before the answer to the registration, or after it.
+        session.send([attach]).await;
+        // Deliveries may come before the answer to the attachment, or after it.
         let mut before = Vec::new();
         loop {
             let response = session.next_wire().await.expect("no status").expect("a response");
             match Response::try_from(response.clone()).expect("well formed") {
-                Response::Registered {
+                Response::Attached {
                     request: RequestId(1),
                     lineage,
                     ..
@@ -278,7 +275,7 @@ impl Session {
                     return (session, lineage);
                 }
                 Response::Deliver { .. } => before.push(response),
-                other => panic!("not registered: {other:?}"),
+                other => panic!("not attached: {other:?}"),
             }
         }
     }
@@ -293,7 +290,7 @@ impl Session {
         let request = RequestId(number);
         let command = commit(gtid, lineage, branches).encode();
         self.send([Request::Decide { request, command }]).await;
-        let committed = Response::Decided {
+        let committed = Response::Recorded {
             request,
             decision: Decision::Committed,
         };
@@ -351,7 +348,7 @@ impl Session {
 fn each_alone(message: v1::SessionResponses) -> Vec<v1::SessionResponse> {
     let mut all = message.responses;
     all.extend(message.committed.into_iter().map(|request| {
-        v1::SessionResponse::from(Response::Decided {
+        v1::SessionResponse::from(Response::Recorded {
             request: RequestId(request),
             decision: Decision::Committed,
         })

@@ -251,9 +251,9 @@ impl<'harness, H: Harness> Trial<'harness, H> {
         }
     }
 
-    pub(super) fn watermark(&self, mark: UnixMillis, unfinished: &[u64]) -> Watermark {
+    pub(super) fn watermark(&self, up_to: UnixMillis, unfinished: &[u64]) -> Watermark {
         Watermark {
-            up_to: mark,
+            up_to,
             unfinished: unfinished
                 .iter()
                 .map(|number| self.branch(*number).gtid)

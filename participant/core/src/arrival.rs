@@ -37,7 +37,7 @@ pub enum ArrivalRefused {
     /// The transaction's branches have given up.
     DeadlinePassed { gtid: Gtid },
     /// The transaction has its outcome already: this work could never be part of it.
-    Decided { gtid: Gtid },
+    Recorded { gtid: Gtid },
 }
 
 impl fmt::Display for ArrivalRefused {
@@ -60,7 +60,7 @@ impl fmt::Display for ArrivalRefused {
                 )
             }
             Self::DeadlinePassed { gtid } => write!(f, "the deadline of {gtid} has passed"),
-            Self::Decided { gtid } => write!(f, "{gtid} has its outcome already: this is late work"),
+            Self::Recorded { gtid } => write!(f, "{gtid} has its outcome already: this is late work"),
         }
     }
 }
@@ -95,7 +95,7 @@ impl CallContext {
             return Err(ArrivalRefused::DeadlinePassed { gtid });
         }
         if is_settled {
-            return Err(ArrivalRefused::Decided { gtid });
+            return Err(ArrivalRefused::Recorded { gtid });
         }
         Ok(())
     }
@@ -142,7 +142,7 @@ mod tests {
         let one = context(NOW.0, NOW.0 + 1);
         assert_eq!(
             one.check(OWN, NOW, true),
-            Err(ArrivalRefused::Decided { gtid: one.gtid })
+            Err(ArrivalRefused::Recorded { gtid: one.gtid })
         );
         let found = Lineage([2; 16]);
         let foreign = CallContext {

@@ -9,9 +9,9 @@
 //! ledger over to the coordinator.
 //!
 //! ```text
-//!   Open --hand_over--> HandedOver --on_decision--> Decided
+//!   Open --hand_over--> HandedOver --on_decision--> Recorded
 //!     |  <--take_back--    (nothing was sent, or every send was refused)
-//!     `--propose_abort / on_drop--> AbortProposed --on_decision--> Decided
+//!     `--propose_abort / on_drop--> AbortProposed --on_decision--> Recorded
 //! ```
 
 mod vocabulary;
@@ -325,9 +325,9 @@ impl Ledger {
     /// [`Ignored::Closed`] if the other outcome was told before.
     pub fn on_decision(&mut self, decision: Decision) -> Result<(), Ignored> {
         match &self.state {
-            State::Decided(first) if *first != decision => Err(Ignored::Closed),
+            State::Recorded(first) if *first != decision => Err(Ignored::Closed),
             _ => {
-                self.state = State::Decided(decision);
+                self.state = State::Recorded(decision);
                 Ok(())
             }
         }

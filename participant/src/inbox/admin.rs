@@ -76,8 +76,8 @@ impl v1::inbox_admin_server::InboxAdmin for InboxAdmin {
 
     async fn records(
         &self,
-        request: Request<v1::OutboxRecordsRequest>,
-    ) -> Result<Response<v1::OutboxRecordsReply>, Status> {
+        request: Request<v1::RecordsRequest>,
+    ) -> Result<Response<v1::RecordsReply>, Status> {
         let request = request.into_inner();
         let count_max = page(request.count_max);
         let found = self

@@ -119,13 +119,13 @@ impl Inbox {
             consumer: consumer.to_owned(),
         };
         let held_off = HeldOff::new(&self.shared, origin.clone())?;
-        let word = Forget {
+        let request = Forget {
             origin,
             author: author.to_owned(),
             reason: reason.to_owned(),
         };
         // In a task of its own: even if the operator hangs up, no stream of this outbox may open before the end.
-        let forgotten = tokio::spawn(forget(held_off, word)).await;
+        let forgotten = tokio::spawn(forget(held_off, request)).await;
         forgotten.unwrap_or_else(|_| Err(ResourceError::Closed.into()))
     }
 
@@ -139,16 +139,16 @@ impl Inbox {
     }
 }
 
-async fn forget(held_off: HeldOff, word: Forget) -> Result<u64, InboxError> {
+async fn forget(held_off: HeldOff, request: Forget) -> Result<u64, InboxError> {
     let mut count = None;
     // In parts, so that deliveries from others get their turn in between.
-    while let Some((part_count, has_more)) = held_off.shared.tables.forget(&word).await? {
+    while let Some((part_count, has_more)) = held_off.shared.tables.forget(&request).await? {
         count = Some(count.unwrap_or(0) + part_count);
         if !has_more {
             break;
         }
     }
-    let Origin { source, consumer } = word.origin;
+    let Origin { source, consumer } = request.origin;
     count.ok_or(InboxError::UnknownOrigin {
         outbox: source,
         consumer,

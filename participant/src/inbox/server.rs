@@ -196,7 +196,7 @@ pub(super) async fn admit(
              behind to the other one's coordinator, with `synod-rebind`"
         )));
     }
-    let (mut mark, mut highest_applied, mut other) = (Position(0), Position(0), None);
+    let (mut watermark, mut highest_applied, mut other) = (Position(0), Position(0), None);
     let mut after = Origin {
         source: hello.source,
         consumer: String::new(),
@@ -206,7 +206,7 @@ pub(super) async fn admit(
     {
         after.consumer.clone_from(&origin.consumer);
         if origin.consumer == hello.consumer {
-            (mark, highest_applied) = (origin.watermark, origin.highest_applied);
+            (watermark, highest_applied) = (origin.watermark, origin.highest_applied);
         } else if origin.highest_applied > Position(0) {
             other = Some(origin.consumer);
         }
@@ -216,7 +216,7 @@ pub(super) async fn admit(
     }
     Ok(Welcome {
         resource: identity.resource,
-        watermark: mark,
+        watermark,
         highest_applied,
     })
 }
@@ -514,11 +514,11 @@ async fn receive(
                 shared.start_ready();
             }
             RelayFrame::Watermark(watermark) => {
-                let mark = watermark.up_to;
+                let up_to = watermark.up_to;
                 // In parts, so that deliveries get their turn in between. If this is interrupted, the next watermark
                 // continues. Meanwhile the stream waits, since what follows was sent later.
                 while shared.tables.raise(&stream.origin, &watermark).await? {}
-                let _ = answers.send(InboxFrame::WatermarkReached(mark)).await;
+                let _ = answers.send(InboxFrame::WatermarkReached(up_to)).await;
             }
         }
     }

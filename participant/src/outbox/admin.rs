@@ -127,16 +127,16 @@ impl OutboxAdmin {
     async fn settle(
         &self,
         action: Action,
-        request: v1::OutboxSettleRequest,
-    ) -> Result<Response<v1::OutboxSettleReply>, Status> {
+        request: v1::DeadLetterRequest,
+    ) -> Result<Response<v1::DeadLetterReply>, Status> {
         check_names(&request.consumer, "")?;
-        let id = message_id("OutboxSettleRequest.id", &request.id)?;
+        let id = message_id("DeadLetterRequest.id", &request.id)?;
         let words = (&*request.author, &*request.reason);
         let settled = self
             .queues
             .settle_letter(action, id, some(&request.consumer), words);
         let consumers = settled.await?;
-        Ok(Response::new(v1::OutboxSettleReply { consumers }))
+        Ok(Response::new(v1::DeadLetterReply { consumers }))
     }
 }
 
@@ -227,15 +227,15 @@ impl v1::outbox_admin_server::OutboxAdmin for OutboxAdmin {
 
     async fn requeue(
         &self,
-        request: Request<v1::OutboxSettleRequest>,
-    ) -> Result<Response<v1::OutboxSettleReply>, Status> {
+        request: Request<v1::DeadLetterRequest>,
+    ) -> Result<Response<v1::DeadLetterReply>, Status> {
         self.settle(Action::Requeue, request.into_inner()).await
     }
 
     async fn discard(
         &self,
-        request: Request<v1::OutboxSettleRequest>,
-    ) -> Result<Response<v1::OutboxSettleReply>, Status> {
+        request: Request<v1::DeadLetterRequest>,
+    ) -> Result<Response<v1::DeadLetterReply>, Status> {
         self.settle(Action::Discard, request.into_inner()).await
     }
 
@@ -322,8 +322,8 @@ impl v1::outbox_admin_server::OutboxAdmin for OutboxAdmin {
 
     async fn records(
         &self,
-        request: Request<v1::OutboxRecordsRequest>,
-    ) -> Result<Response<v1::OutboxRecordsReply>, Status> {
+        request: Request<v1::RecordsRequest>,
+    ) -> Result<Response<v1::RecordsReply>, Status> {
         let request = request.into_inner();
         let count_max = page(request.count_max);
         let found = self

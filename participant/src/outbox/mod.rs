@@ -67,7 +67,6 @@
 //! where the coordinator [elects](OutboxBuilder::elected_by) the process that relays.
 
 mod admin;
-mod again;
 mod consumer;
 mod error;
 mod message;
@@ -76,7 +75,8 @@ mod operate;
 pub mod parts;
 mod queue;
 mod relay;
-mod standing;
+mod status;
+mod supervise;
 #[doc(hidden)]
 pub mod tables;
 mod worker;
@@ -94,8 +94,8 @@ use tokio::task::JoinHandle;
 use crate::participant::Participant;
 use crate::resource::ResourceError;
 use crate::resource::redb::RedbResource;
-use again::run_again;
 use queue::{Queue, QueueWriter};
+use supervise::run_again;
 use tables::{Connection, OutboxStore, OutboxTables, Subscription};
 use worker::ConsumerWorker;
 
@@ -104,7 +104,7 @@ pub use consumer::Consumer;
 pub use error::OutboxError;
 pub use message::{Message, PublishError};
 pub use relay::Relay;
-pub use standing::{ConsumerStatus, Content, DeadLetter, Entry, OutboxStatus};
+pub use status::{ConsumerStatus, Content, DeadLetter, Entry, OutboxStatus};
 pub use synod_participant_core::relay::DeadLetterPolicy;
 pub use tables::{Attempts, MessageHead};
 
@@ -232,7 +232,7 @@ impl<S: OutboxStore> OutboxBuilder<S> {
         self
     }
 
-    /// Opens the outbox, and registers its consumers in the store: from then on messages are kept for them, whether or
+    /// Opens the outbox, and subscribes its consumers in the store: from then on messages are kept for them, whether or
     /// not they can be reached. Messages are also kept for consumers that were named earlier and are not any more,
     /// until they are [unsubscribed](Queues::unsubscribe): a warning names them. Must be called within a tokio runtime.
     /// If the future is dropped, the outbox stays closed.
@@ -275,7 +275,7 @@ impl<S: OutboxStore> OutboxBuilder<S> {
                     running.tasks.extend(ConsumerWorker::start(&worker));
                     workers.insert(name.clone(), worker);
                 }
-                None => tracing::warn!("the consumer `{name}` is {}", standing::not_named(&name)),
+                None => tracing::warn!("the consumer `{name}` is {}", status::not_named(&name)),
             }
             writers.insert(name, writer);
         }
@@ -322,7 +322,7 @@ impl<S: OutboxStore> OutboxBuilder<S> {
     }
 }
 
-/// Registers the named consumers with their topics. Other consumers keep theirs. A topic that would lose its last
+/// Subscribes the named consumers with their topics. Other consumers keep theirs. A topic that would lose its last
 /// subscriber keeps it, since messages of the topic may still become visible. Where other processes may have the outbox
 /// open, no consumer loses a topic here: a process of another version may still publish to it.
 async fn subscribe(

@@ -99,9 +99,9 @@ impl QueueWriter {
 }
 
 /// Another process has opened the outbox with a new consumer since this one did.
-fn registered_later(consumer: &str) -> OutboxError {
+fn attached_later(consumer: &str) -> OutboxError {
     OutboxError::Invalid(format!(
-        "the process that relays does not know `{consumer}`, which was registered after its start: restart that process"
+        "the process that relays does not know `{consumer}`, which was subscribed after its start: restart that process"
     ))
 }
 
@@ -120,7 +120,7 @@ impl Queues {
         let (inner, consumer) = (self.inner.clone(), consumer.to_owned());
         to_its_end(async move {
             let Some(writer) = inner.writers.get(&consumer) else {
-                return Err(registered_later(&consumer));
+                return Err(attached_later(&consumer));
             };
             let mut writer = writer.lock().await;
             let done = writer.operate(&operation).await;
@@ -360,7 +360,7 @@ impl Queues {
             match (inner.workers.get(&name), inner.writers.get(&name)) {
                 (Some(worker), _) => worker.readmit(&author, &reason).await?,
                 (None, Some(writer)) => writer.lock().await.readmit(&author, &reason).await?,
-                (None, None) => return Err(registered_later(&name)),
+                (None, None) => return Err(attached_later(&name)),
             }
             Ok(())
         })
@@ -386,7 +386,7 @@ impl Queues {
         self.check_not_named(consumer, topic)?;
         self.names(Some(consumer)).await?;
         if !self.inner.writers.contains_key(consumer) {
-            return Err(registered_later(consumer));
+            return Err(attached_later(consumer));
         }
         // First the subscription ends: otherwise new messages would follow while the old ones are dropped.
         {
@@ -442,7 +442,7 @@ impl Queues {
         }
     }
 
-    /// Refuses what is still named where the outbox was opened: it would be registered again at the next start.
+    /// Refuses what is still named where the outbox was opened: it would be subscribed again at the next start.
     fn check_not_named(&self, consumer: &str, topic: Option<&str>) -> Result<(), OutboxError> {
         let Some(worker) = self.inner.workers.get(consumer) else {
             return Ok(());

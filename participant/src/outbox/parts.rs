@@ -24,7 +24,7 @@ pub struct OpenStore {
 }
 
 impl OpenStore {
-    /// Registers the consumers, each with its topics.
+    /// Subscribes the consumers, each with its topics.
     ///
     /// # Errors
     /// The store's; it is open already.

@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use synod_participant_core::relay::{Marks, Of, Read, Relay, RelayOptions, Row, Rows, Send, Settlement};
+use synod_participant_core::relay::{
+    Of, Read, Relay, RelayOptions, Row, Rows, Send, Settlement, WatermarkTracker,
+};
 use synod_proto::ids::{Fence, Position, ResourceId};
 use synod_proto::limits::DELIVERY_BYTES_FULL;
 use synod_proto::message::{Delivery, Watermark, Welcome};
@@ -264,7 +266,7 @@ pub fn row(queued: &Queued) -> Row {
 pub struct QueueWriter {
     queue: Queue,
     /// What the store knows of the consumer; `None` until that is read.
-    known: Option<(Reached, Marks)>,
+    known: Option<(Reached, WatermarkTracker)>,
 }
 
 impl QueueWriter {
@@ -346,14 +348,14 @@ impl QueueWriter {
         self.write(change).await.map(drop)
     }
 
-    async fn known(&mut self) -> Result<&mut (Reached, Marks), ResourceError> {
+    async fn known(&mut self) -> Result<&mut (Reached, WatermarkTracker), ResourceError> {
         let known = match self.known.take() {
             Some(known) => known,
             None => {
                 // This comes before the queue is read: messages that get their position meanwhile are above `next`.
                 let (reached, next) = self.queue.reached().await?;
-                let marks = Marks::new(reached.watermark, next);
-                (reached, marks)
+                let tracker = WatermarkTracker::new(reached.watermark, next);
+                (reached, tracker)
             }
         };
         Ok(self.known.insert(known))
@@ -366,9 +368,9 @@ impl QueueWriter {
     pub async fn write(&mut self, mut change: Change) -> Result<Watermark, ResourceError> {
         self.known().await?;
         // If the change fails, the state of the store is unknown, and is read again.
-        let (before, mut marks) = self.known.take().expect("just read");
-        self.advance(&mut marks, &change).await?;
-        let watermark = marks.watermark();
+        let (before, mut tracker) = self.known.take().expect("just read");
+        self.advance(&mut tracker, &change).await?;
+        let watermark = tracker.watermark();
         let reached = Reached {
             watermark: watermark.up_to,
             ..change.reached.take().unwrap_or_else(|| before.clone())
@@ -380,21 +382,21 @@ impl QueueWriter {
         if !change.is_empty() {
             self.queue.tables.change(change).await?;
         }
-        self.known = Some((reached, marks));
+        self.known = Some((reached, tracker));
         Ok(watermark)
     }
 
     /// Moves the watermark on through the queue, as it is after the change.
-    async fn advance(&self, marks: &mut Marks, change: &Change) -> Result<(), ResourceError> {
+    async fn advance(&self, tracker: &mut WatermarkTracker, change: &Change) -> Result<(), ResourceError> {
         let settled: BTreeSet<_> = change.settled.iter().copied().collect();
         let noted: BTreeMap<_, _> = change
             .attempts
             .iter()
             .map(|(position, noted)| (*position, noted))
             .collect();
-        settled.iter().for_each(|position| marks.settle(*position));
+        settled.iter().for_each(|position| tracker.settle(*position));
         let mut find = Find {
-            after: marks.looked_up_to(),
+            after: tracker.looked_up_to(),
             count_max: settled.len() + LOOKED_COUNT,
             ..Find::default()
         };
@@ -403,16 +405,16 @@ impl QueueWriter {
             for queued in &page.rows {
                 let position = queued.position;
                 if settled.contains(&position) {
-                    marks.skip(position);
+                    tracker.skip(position);
                     continue;
                 }
                 let attempts = noted.get(&position).copied().unwrap_or(&queued.attempts);
-                if !marks.pass(position, &row(queued).key, !attempts.reason.is_empty()) {
+                if !tracker.pass(position, &row(queued).key, !attempts.reason.is_empty()) {
                     return Ok(());
                 }
             }
             if page.is_end {
-                marks.end();
+                tracker.end();
                 return Ok(());
             }
             find.after = page.up_to;

@@ -17,8 +17,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
 use super::Queues;
-use super::again::run_again;
 use super::queue::Frames;
+use super::supervise::run_again;
 use super::worker::{ConsumerWorker, Opened, ToStream};
 use crate::error::BoxError;
 use crate::participant::random_u64;
@@ -168,7 +168,7 @@ async fn receive(
         match frame {
             None => return Err("the consumer has ended the stream".into()),
             Some(InboxFrame::Answers(answers)) => worker.on_answers(stream, answers),
-            Some(InboxFrame::WatermarkReached(mark)) => worker.on_watermark_reached(stream, mark),
+            Some(InboxFrame::WatermarkReached(watermark)) => worker.on_watermark_reached(stream, watermark),
             Some(InboxFrame::Welcome(_)) => return Err("the consumer has sent a second welcome".into()),
         }
     }

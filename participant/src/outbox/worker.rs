@@ -19,9 +19,9 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::again::run_again;
 use super::operate::Action;
 use super::queue::{Queue, another_database, row};
+use super::supervise::run_again;
 use super::tables::Queued;
 use super::{Consumer, Turn, Writer};
 use crate::error::BoxError;
@@ -208,7 +208,7 @@ impl ConsumerWorker {
 
     // ---- what streams tell ----
 
-    /// Registers an open stream, unless another database than this one is known for the consumer, or an operator has
+    /// Keeps an open stream, unless another database than this one is known for the consumer, or an operator has
     /// readmitted the consumer since the stream `began`.
     pub(super) fn open_stream(&self, began: Began, welcome: &Welcome) -> Result<Opened, BoxError> {
         // The core bounds what is in flight on one stream, and with that this channel.
@@ -270,8 +270,8 @@ impl ConsumerWorker {
         });
     }
 
-    pub(super) fn on_watermark_reached(&self, stream: RelayStream, mark: Position) {
-        self.step(|relay, _| relay.on_watermark_reached(stream, mark));
+    pub(super) fn on_watermark_reached(&self, stream: RelayStream, watermark: Position) {
+        self.step(|relay, _| relay.on_watermark_reached(stream, watermark));
     }
 
     pub(super) fn on_published(&self) {

@@ -39,7 +39,7 @@ struct State {
 struct Content {
     resource: ResourceId,
     lineage: Option<Lineage>,
-    mark: UnixMillis,
+    watermark: UnixMillis,
     rows: BTreeMap<String, String>,
     /// At most one branch, since there is one lock: its context, the time of its prepare, its writes.
     prepared: Option<(BranchContext, UnixMillis, BTreeMap<String, Option<String>>)>,
@@ -108,7 +108,7 @@ impl FileStore {
             let content = Content {
                 resource,
                 lineage: None,
-                mark: UnixMillis(0),
+                watermark: UnixMillis(0),
                 rows: BTreeMap::new(),
                 prepared: None,
                 markers: BTreeMap::new(),
@@ -198,9 +198,9 @@ impl Content {
             Some(_) => Err(ResourceError::Aborted {
                 branch: context.branch,
             }),
-            None if context.branch.gtid.began_at() < self.mark => {
-                Err(ResourceError::BelowWatermark { watermark: self.mark })
-            }
+            None if context.branch.gtid.began_at() < self.watermark => Err(ResourceError::BelowWatermark {
+                watermark: self.watermark,
+            }),
             None if context.deadline <= now() => Err(ResourceError::DeadlineExceeded),
             None => Ok(()),
         }
@@ -347,7 +347,7 @@ impl ResourceManager for FileStore {
     async fn forget(&self, watermark: &Watermark) -> Result<u64, ResourceError> {
         let watermark = watermark.clone();
         self.change(move |_, next| {
-            next.mark = next.mark.max(watermark.up_to);
+            next.watermark = next.watermark.max(watermark.up_to);
             let before = next.markers.len();
             let is_kept =
                 |gtid: Gtid| gtid.began_at() >= watermark.up_to || watermark.unfinished.contains(&gtid);

@@ -53,7 +53,7 @@ pub(super) enum Command {
         restore_count: u32,
         /// Whether the database belongs to this session's coordinator already.
         is_bound: bool,
-        registered: oneshot::Sender<Result<(), Refusal>>,
+        attached: oneshot::Sender<Result<(), Refusal>>,
     },
     Ask {
         ticket: Ticket,
@@ -92,7 +92,7 @@ impl Shared {
         Ticket(self.ticket_count.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// `Err` if the session has as many databases as it may register.
+    /// `Err` if the session has as many databases as it may attach.
     pub(super) fn add_resource(&self, id: ResourceId, resource: Arc<dyn ErasedResource>) -> Result<(), ()> {
         let mut resources = unpoisoned(self.resources.lock());
         if resources.len() >= RESOURCE_COUNT_MAX && !resources.contains_key(&id) {
@@ -123,7 +123,7 @@ type Spawned = (
 /// Starts the task. It ends with a `Shutdown`, or when every sender of commands is dropped.
 pub(super) fn spawn(config: Config, options: SessionOptions) -> Spawned {
     let SessionOptions {
-        decide_timeout: _,
+        outcome_timeout: _,
         clock,
         connector,
         open_idle_timeout,
@@ -197,7 +197,7 @@ struct Driver {
     working: BTreeMap<BranchId, CancellationToken>,
     /// New databases, which belong to no coordinator yet.
     unbound: Vec<Database>,
-    /// The callers that wait until a database is registered.
+    /// The callers that wait until a database is attached.
     attaching: BTreeMap<ResourceId, Vec<oneshot::Sender<Result<(), Refusal>>>>,
     finishing_count: usize,
     shutdown: Option<Shutdown>,
@@ -271,9 +271,9 @@ impl Driver {
                 resource,
                 restore_count,
                 is_bound,
-                registered,
+                attached,
             } => {
-                self.attaching.entry(resource.id).or_default().push(registered);
+                self.attaching.entry(resource.id).or_default().push(attached);
                 if is_bound {
                     inputs.push(Input::Attach {
                         resource,
@@ -391,8 +391,8 @@ impl Driver {
                 self.bind_new_databases();
                 self.trace.connected(lineage);
             }
-            Effect::Registered { resource } => self.answer_attach(resource, &Ok(())),
-            Effect::RegistrationRefused { resource, refusal } => {
+            Effect::Attached { resource } => self.answer_attach(resource, &Ok(())),
+            Effect::AttachmentRefused { resource, refusal } => {
                 let database = self.shared.database(resource);
                 tracing::warn!(%database, %refusal, "the coordinator does not take this database now");
                 self.answer_attach(resource, &Err(refusal));

@@ -23,13 +23,13 @@ use tokio_util::sync::CancellationToken;
 /// How long a question about an outcome waits before it is "unavailable".
 const OUTCOME_PATIENCE: Duration = Duration::from_secs(5);
 
-/// How long to wait for the registration of a database: a leader change must fit in.
+/// How long to wait for the attachment of a database: a leader change must fit in.
 const ATTACH_PATIENCE: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug)]
 pub(crate) struct SessionOptions {
     /// How long a proposal waits for its answer before the outcome is in doubt.
-    pub(crate) decide_timeout: Duration,
+    pub(crate) outcome_timeout: Duration,
     pub(crate) clock: WallClock,
     pub(crate) connector: Connector,
     /// How long an open branch waits for its next call, or for the commit.
@@ -42,9 +42,9 @@ pub(crate) struct SessionOptions {
 pub(crate) struct SessionHandle {
     commands: mpsc::UnboundedSender<Command>,
     shared: Arc<Shared>,
-    /// The lineage of the first leader that has registered this session.
+    /// The lineage of the first leader that has attached this session.
     met: watch::Receiver<Option<Lineage>>,
-    decide_timeout: Duration,
+    outcome_timeout: Duration,
 }
 
 impl SessionHandle {
@@ -66,13 +66,13 @@ impl SessionHandle {
                 return invalid(format!("`{address}` is no address of a replica: {reason}"));
             }
         }
-        let decide_timeout = options.decide_timeout;
+        let outcome_timeout = options.outcome_timeout;
         let (commands, shared, met) = driver::spawn(config, options);
         Ok(Self {
             commands,
             shared,
             met,
-            decide_timeout,
+            outcome_timeout,
         })
     }
 
@@ -87,19 +87,19 @@ impl SessionHandle {
                 open: open.to_vec(),
             },
         };
-        self.ask(question, self.decide_timeout).await.decision()
+        self.ask(question, self.outcome_timeout).await.decision()
     }
 
     /// Proposes an outcome, and waits for what the log says, at most for the configured time. Once this has been called
     /// the proposal goes on even if the future is dropped.
     pub(crate) async fn decide(&self, decide: Decide) -> Result<Decision, Failure> {
         let question = proposal(&decide);
-        self.ask(question, self.decide_timeout).await.decision()
+        self.ask(question, self.outcome_timeout).await.decision()
     }
 
     /// Proposes an outcome, and waits for nothing: for dropped transactions. If it is lost, the branches inquire.
     pub(crate) fn decide_in_background(&self, decide: &Decide) {
-        let _unawaited = self.hand_over(proposal(decide), self.decide_timeout);
+        let _unawaited = self.hand_over(proposal(decide), self.outcome_timeout);
     }
 
     /// The outcome of a transaction, as the coordinator's log has it.
@@ -138,7 +138,7 @@ impl SessionHandle {
         self.shared.core().last_seen().to_owned()
     }
 
-    /// Waits for the first registration.
+    /// Waits for the first attachment.
     pub(crate) async fn ready(&self, timeout: Duration) -> Result<Lineage, Failure> {
         let mut met = self.met.clone();
         let known = tokio::time::timeout(timeout, met.wait_for(Option::is_some)).await;
@@ -151,9 +151,9 @@ impl SessionHandle {
         }
     }
 
-    /// Serves a database: binds it to the coordinator if it is new, registers it for deliveries, and resolves every
+    /// Serves a database: binds it to the coordinator if it is new, attaches it for deliveries, and resolves every
     /// prepared branch that it lists, now and later. All of that waits for the coordinator in the background, for ever.
-    /// Once a leader was met, this waits for the registration, so that the first branch is not refused.
+    /// Once a leader was met, this waits for the attachment, so that the first branch is not refused.
     pub(crate) async fn attach(&self, store: Arc<dyn ErasedResource>) -> Result<ResourceId, AttachError> {
         let met = *self.met.borrow();
         let mut identity = store.identity_bound_to(None).await?;
@@ -181,20 +181,20 @@ impl SessionHandle {
                 "more than {RESOURCE_COUNT_MAX} databases in one process"
             ));
         }
-        let (answer, registered) = oneshot::channel();
+        let (answer, attached) = oneshot::channel();
         self.send(Command::Attach {
             resource: database,
             restore_count,
             is_bound: identity.lineage.is_some(),
-            registered: answer,
+            attached: answer,
         });
         if met.is_none() {
             return Ok(id);
         }
-        match tokio::time::timeout(ATTACH_PATIENCE, registered).await {
+        match tokio::time::timeout(ATTACH_PATIENCE, attached).await {
             Ok(Ok(Err(refusal))) => refused(&refusal),
             Ok(Err(_ended)) => refused(&Failure::Closed),
-            // Without an answer the registration goes on in the background.
+            // Without an answer the attachment goes on in the background.
             Ok(Ok(Ok(()))) | Err(_) => Ok(id),
         }
     }
@@ -245,7 +245,7 @@ impl SessionHandle {
                 gtid,
                 text: "it has its outcome already".to_owned(),
             }),
-            Some(lineage) if core.is_registered(resource) => Ok(lineage),
+            Some(lineage) if core.is_attached(resource) => Ok(lineage),
             _ => Err(BranchFailure::NotAttached(core.last_seen().to_owned())),
         }
     }

@@ -97,7 +97,7 @@ async fn converse(
     if inputs.send(vec![Input::Opened { connection }]).await.is_err() {
         return Ok(());
     }
-    // The replica may read the registration before it answers the call, so the requests are sent from here on.
+    // The replica may read the attachment before it answers the call, so the requests are sent from here on.
     let mut client = CoordinatorClient::new(channel).max_decoding_message_size(4 * MESSAGE_BYTES_MAX);
     let mut responses = client
         .session(Batches::new(requests))
@@ -122,7 +122,7 @@ fn read_all(connection: ConnectionId, message: v1::SessionResponses) -> Vec<Inpu
         response,
         leader: None,
     };
-    let committed = |request| Response::Decided {
+    let committed = |request| Response::Recorded {
         request: RequestId(request),
         decision: Decision::Committed,
     };
@@ -144,7 +144,7 @@ fn read_all(connection: ConnectionId, message: v1::SessionResponses) -> Vec<Inpu
     inputs
 }
 
-/// Reads one response, and its addresses: a refusal may name the leader's, and a registration names all replicas'.
+/// Reads one response, and its addresses: a refusal may name the leader's, and an attachment names all replicas'.
 fn read(connection: ConnectionId, wire: v1::SessionResponse, inputs: &mut Vec<Input>) {
     let (mut leader, mut addresses) = (None, Vec::new());
     match &wire.response {
@@ -152,8 +152,8 @@ fn read(connection: ConnectionId, wire: v1::SessionResponse, inputs: &mut Vec<In
             refusal: Some(refusal),
             ..
         })) => leader = wire::leader_address(refusal).map(str::to_owned),
-        Some(WireResponse::Registered(registered)) => {
-            let valid = registered.addresses.iter().take(REPLICA_COUNT_MAX);
+        Some(WireResponse::Attached(attached)) => {
+            let valid = attached.addresses.iter().take(REPLICA_COUNT_MAX);
             addresses.extend(valid.filter(|address| endpoint(address).is_ok()).cloned());
         }
         _ => {}

@@ -32,9 +32,9 @@ fn config(addresses: &[&str]) -> Config {
     }
 }
 
-fn options(decide_timeout: Duration) -> SessionOptions {
+fn options(outcome_timeout: Duration) -> SessionOptions {
     SessionOptions {
-        decide_timeout,
+        outcome_timeout,
         clock: WallClock::system(),
         connector: Connector::tcp(),
         open_idle_timeout: PATIENCE,
@@ -46,7 +46,7 @@ fn start(addresses: &[&str]) -> SessionHandle {
 }
 
 fn committed(request: RequestId) -> Response {
-    Response::Decided {
+    Response::Recorded {
         request,
         decision: Decision::Committed,
     }
@@ -76,11 +76,11 @@ fn context(branch: BranchId) -> BranchContext {
     }
 }
 
-/// Starts a session, and plays its registration.
+/// Starts a session, and plays its attachment.
 async fn connected(fake: &mut Fake) -> (SessionHandle, fake::Stream) {
     let session = start(&[&fake.address]);
     let mut stream = fake.stream().await;
-    assert_eq!(stream.register().await, (None, vec![]));
+    assert_eq!(stream.attach().await, (None, vec![]));
     assert_eq!(within(session.ready(PATIENCE)).await, Ok(LINEAGE));
     (session, stream)
 }
@@ -91,12 +91,12 @@ fn deciding(session: &SessionHandle, number: u8) -> JoinHandle<Result<Decision, 
     tokio::spawn(async move { within(session.decide(decide(number))).await })
 }
 
-/// Starts a session that has registered, and attaches the store.
+/// Starts a session that has attached, and attaches the store.
 async fn serving(fake: &mut Fake, store: &Arc<Store>) -> (SessionHandle, fake::Stream) {
     let (session, mut stream) = connected(fake).await;
-    let (attached, registration) = tokio::join!(session.attach(store.clone()), stream.register());
+    let (attached, attachment) = tokio::join!(session.attach(store.clone()), stream.attach());
     assert_eq!(
-        (attached.expect("attaches"), registration),
+        (attached.expect("attaches"), attachment),
         (RESOURCE, (Some(LINEAGE), vec![database()]))
     );
     (session, stream)
@@ -158,14 +158,14 @@ async fn a_stream_that_breaks_in_the_middle_of_a_decision() {
     let (mut first, mut second) = (Fake::start().await, Fake::start().await);
     let session = start(&[&first.address, &second.address]);
     let mut stream = first.stream().await;
-    stream.register().await;
+    stream.attach().await;
     within(session.ready(PATIENCE)).await.unwrap();
     let deciding = deciding(&session, 1);
     let sent = stream.proposal().await;
     stream.break_off();
 
     let mut stream = second.stream().await;
-    assert_eq!(stream.register().await, (Some(LINEAGE), vec![]));
+    assert_eq!(stream.attach().await, (Some(LINEAGE), vec![]));
     let again = stream.proposal().await;
     assert_eq!(
         again, sent,
@@ -174,7 +174,7 @@ async fn a_stream_that_breaks_in_the_middle_of_a_decision() {
     let (request, _) = again;
     let cause = AbortCause::new(AbortKind::Deadline, "too late");
     stream
-        .say(Response::Decided {
+        .say(Response::Recorded {
             request,
             decision: Decision::Aborted(cause.clone()),
         })
@@ -188,12 +188,12 @@ async fn a_redirect_leads_to_the_leader() {
     let (mut follower, mut leader) = (Fake::start().await, Fake::start().await);
     let session = start(&[&follower.address]);
     let mut stream = follower.stream().await;
-    let Request::Register { request, .. } = stream.request().await else {
-        panic!("not a registration")
+    let Request::Attach { request, .. } = stream.request().await else {
+        panic!("not an attachment")
     };
     stream.redirect(request, &leader.address).await;
     let mut stream = leader.stream().await;
-    stream.register().await;
+    stream.attach().await;
     assert_eq!(within(session.ready(PATIENCE)).await, Ok(LINEAGE));
 
     // A leader may also step down while a proposal waits for its answer.
@@ -201,7 +201,7 @@ async fn a_redirect_leads_to_the_leader() {
     let (request, _) = stream.proposal().await;
     stream.redirect(request, &follower.address).await;
     let mut stream = follower.stream().await;
-    stream.register().await;
+    stream.attach().await;
     assert_eq!(stream.proposal().await.0, request);
     stream.say(committed(request)).await;
     assert_eq!(deciding.await.unwrap(), Ok(Decision::Committed));
@@ -220,7 +220,7 @@ async fn the_end_of_the_patience_says_whether_it_was_handed_over() {
     );
 
     let mut stream = fake.stream().await;
-    stream.register().await;
+    stream.attach().await;
     within(session.ready(PATIENCE)).await.unwrap();
     let waiting = within(session.decide(decide(2))).await;
     assert!(matches!(&waiting, Err(Failure::Unanswered { .. })), "{waiting:?}");
@@ -289,11 +289,11 @@ async fn t13_a_watermark_reaches_the_store() {
     let mut fake = Fake::start().await;
     let store = Store::new();
     let (_session, stream) = serving(&mut fake, &store).await;
-    let (mark, unfinished) = (UnixMillis(500), vec![gtid(1)]);
+    let (watermark, unfinished) = (UnixMillis(500), vec![gtid(1)]);
     stream
         .say(Response::Watermark {
             resource: RESOURCE,
-            up_to: mark,
+            up_to: watermark,
             unfinished: unfinished.clone(),
         })
         .await;
@@ -306,7 +306,7 @@ async fn t13_a_watermark_reaches_the_store() {
     assert_eq!(
         store.forgotten(),
         vec![Watermark {
-            up_to: mark,
+            up_to: watermark,
             unfinished
         }]
     );
@@ -331,15 +331,15 @@ async fn a_store_that_fails_first_and_then_succeeds() {
     assert_eq!(session.in_doubt(), vec![]);
 }
 
-/// On a new stream the session registers every database again, and the new leader's deliveries are applied.
+/// On a new stream the session attaches every database again, and the new leader's deliveries are applied.
 #[tokio::test]
-async fn a_reconnect_registers_every_database_again() {
+async fn a_reconnect_attaches_every_database_again() {
     let mut fake = Fake::start().await;
     let store = Store::new();
     let (_session, stream) = serving(&mut fake, &store).await;
     stream.break_off();
     let mut stream = fake.stream().await;
-    assert_eq!(stream.register().await, (Some(LINEAGE), vec![database()]));
+    assert_eq!(stream.attach().await, (Some(LINEAGE), vec![database()]));
     stream.say(deliver(branch(1), Outcome::Committed)).await;
     store.call().await;
     assert_eq!(stream.request().await, acknowledge(branch(1)));
@@ -429,7 +429,7 @@ async fn a_database_that_was_bound_elsewhere_meanwhile_is_left_alone() {
     let attached = within(session.attach(store.clone())).await;
     assert_eq!(attached.expect("nobody contradicts"), RESOURCE);
     store.bind_meanwhile(OTHER);
-    assert_eq!(stream.register().await, (None, vec![]));
+    assert_eq!(stream.attach().await, (None, vec![]));
     let refused = async {
         while store.refused_bind_count() == 0 {
             tokio::time::sleep(Duration::from_millis(2)).await;

@@ -76,7 +76,7 @@ fn write(notice: &Notice, database: impl Fn(ResourceId) -> Database) {
             text,
         } => {
             let database = database(*resource);
-            tracing::error!(%branch, %database, %text, "HAZARD: this branch did not end as its transaction did: `synod txn get {}` says how that was decided; an operator must look", branch.gtid);
+            tracing::error!(%branch, %database, %text, "HAZARD: this branch did not end as its transaction did: `synod txn get {}` shows its outcome; an operator must look", branch.gtid);
         }
         Notice::Contradiction {
             branch,

@@ -22,13 +22,13 @@ pub enum Remembered {
     NoOutcomes,
     Locks,
     Aborts,
-    Mark,
+    Watermark,
 }
 
 #[derive(Clone)]
 struct Content {
     identity: Identity,
-    mark: UnixMillis,
+    watermark: UnixMillis,
     numbers: BTreeMap<String, u64>,
     /// The branch that changed each item last. The item is locked until that branch is over.
     locks: BTreeMap<String, BranchId>,
@@ -82,7 +82,7 @@ impl Content {
     }
 
     fn forget(&mut self, watermark: &Watermark) -> u64 {
-        self.mark = self.mark.max(watermark.up_to);
+        self.watermark = self.watermark.max(watermark.up_to);
         let Some(markers) = &mut self.markers else {
             return 0;
         };
@@ -139,7 +139,7 @@ impl Process {
             }
             Some(_) => {}
         }
-        let mark = self.ask(Remembered::Mark, |content| content.mark);
+        let watermark = self.ask(Remembered::Watermark, |content| content.watermark);
         let is_aborted = |content: &Content| content.marker(&branch) == Some(false);
         if self.ask(Remembered::Aborts, is_aborted) {
             Err(ResourceError::Aborted { branch })
@@ -147,8 +147,8 @@ impl Process {
             || self.database().marker(&branch) == Some(true)
         {
             Err(invalid("an execution runs once"))
-        } else if branch.gtid.began_at() < mark {
-            Err(ResourceError::BelowWatermark { watermark: mark })
+        } else if branch.gtid.began_at() < watermark {
+            Err(ResourceError::BelowWatermark { watermark })
         } else if context.deadline <= now() {
             Err(ResourceError::DeadlineExceeded)
         } else {
@@ -299,7 +299,7 @@ impl Harness for Remembering {
                 resource,
                 lineage: None,
             },
-            mark: UnixMillis(0),
+            watermark: UnixMillis(0),
             numbers: BTreeMap::new(),
             locks: BTreeMap::new(),
             working: BTreeSet::new(),

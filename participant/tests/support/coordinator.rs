@@ -139,17 +139,17 @@ impl State {
     fn on_request(&mut self, session: usize, request: Request) {
         let outbox = self.sessions[session].outbox.clone();
         match request {
-            Request::Register {
+            Request::Attach {
                 request, resources, ..
             } => {
                 let resources = resources.into_iter().map(|database| database.id);
                 self.sessions[session].resources.extend(resources);
-                let registered = Response::Registered {
+                let attached = Response::Attached {
                     request,
                     lineage: self.lineage,
                     restore_count: 0,
                 };
-                say(&outbox, registered);
+                say(&outbox, attached);
                 let gtids: Vec<Gtid> = self.records.keys().copied().collect();
                 gtids.into_iter().for_each(|gtid| self.deliver(gtid));
             }
@@ -157,7 +157,7 @@ impl State {
                 let decide = Decide::decode(&command).unwrap();
                 let decision = self.decide(&decide);
                 if !self.is_silent {
-                    say(&outbox, Response::Decided { request, decision });
+                    say(&outbox, Response::Recorded { request, decision });
                 }
                 self.deliver(decide.gtid);
             }

@@ -44,9 +44,9 @@ impl Service {
     }
 
     /// A commit that is not answered in this time is in doubt.
-    pub async fn impatient(coordinator: &TestCoordinator, decide_timeout: Duration) -> Self {
+    pub async fn impatient(coordinator: &TestCoordinator, outcome_timeout: Duration) -> Self {
         let builder = Participant::builder().coordinators([coordinator.address()]);
-        let participant = builder.decide_timeout(decide_timeout).connect().await;
+        let participant = builder.outcome_timeout(outcome_timeout).connect().await;
         Self::with(participant.unwrap(), MemoryStore::default()).await
     }
 

@@ -21,7 +21,7 @@ pub mod session_request {
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Request {
         #[prost(message, tag = "1")]
-        Register(super::Register),
+        Attach(super::Attach),
         #[prost(message, tag = "2")]
         Decide(super::Decide),
         #[prost(message, tag = "3")]
@@ -50,7 +50,7 @@ pub mod session_request {
 pub struct SessionResponses {
     #[prost(message, repeated, tag = "1")]
     pub responses: ::prost::alloc::vec::Vec<SessionResponse>,
-    /// Requests whose decision is `committed`: the same as one `decided` for each, after the responses above.
+    /// Requests whose decision is `committed`: the same as one `recorded` for each, after the responses above.
     #[prost(uint64, repeated, tag = "2")]
     pub committed: ::prost::alloc::vec::Vec<u64>,
     /// The same as one `deliver` with the outcome committed for each branch, after the responses above.
@@ -70,9 +70,9 @@ pub mod session_response {
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Response {
         #[prost(message, tag = "1")]
-        Registered(super::Registered),
+        Attached(super::Attached),
         #[prost(message, tag = "2")]
-        Decided(super::Decided),
+        Recorded(super::Recorded),
         #[prost(message, tag = "3")]
         Answered(super::Answered),
         #[prost(message, tag = "4")]
@@ -112,7 +112,7 @@ pub struct PackedBranches {
     pub branches: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Register {
+pub struct Attach {
     #[prost(uint64, tag = "1")]
     pub request: u64,
     /// Absent from a database that never met a coordinator.
@@ -256,7 +256,7 @@ pub struct AnsweredLocks {
     pub answer: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Registered {
+pub struct Attached {
     #[prost(uint64, tag = "1")]
     pub request: u64,
     #[prost(bytes = "bytes", tag = "2")]
@@ -269,7 +269,7 @@ pub struct Registered {
     pub addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Decided {
+pub struct Recorded {
     #[prost(uint64, tag = "1")]
     pub request: u64,
     #[prost(message, optional, tag = "2")]
@@ -367,8 +367,9 @@ pub mod decision {
         /// Below the watermark: the outcome can no longer be told.
         #[prost(message, tag = "4")]
         Expired(super::Empty),
+        /// The answer to an operator's intervention: the log has it.
         #[prost(message, tag = "5")]
-        Settled(super::Empty),
+        Done(super::Empty),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -735,7 +736,7 @@ pub struct InquiringBranch {
 }
 /// What operators did: to the coordinator, or to a service's messages (`OutboxAdmin.Records`, `InboxAdmin.Records`).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct OutboxRecordsRequest {
+pub struct RecordsRequest {
     /// Only records with a number below this one; absent for the latest.
     #[prost(uint64, optional, tag = "1")]
     pub before: ::core::option::Option<u64>,
@@ -744,15 +745,15 @@ pub struct OutboxRecordsRequest {
     pub count_max: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct OutboxRecordsReply {
+pub struct RecordsReply {
     #[prost(message, repeated, tag = "1")]
-    pub records: ::prost::alloc::vec::Vec<OutboxRecord>,
+    pub records: ::prost::alloc::vec::Vec<OperatorRecord>,
     /// Where the next page begins; absent after the last one.
     #[prost(uint64, optional, tag = "2")]
     pub next_before: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct OutboxRecord {
+pub struct OperatorRecord {
     /// Rising with each record.
     #[prost(uint64, tag = "1")]
     pub number: u64,
@@ -1326,11 +1327,8 @@ pub mod coordinator_client {
         /// What operators did to the coordinator, as `OutboxAdmin.Records` lists it for an outbox.
         pub async fn records(
             &mut self,
-            request: impl tonic::IntoRequest<super::OutboxRecordsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::OutboxRecordsReply>,
-            tonic::Status,
-        > {
+            request: impl tonic::IntoRequest<super::RecordsRequest>,
+        ) -> std::result::Result<tonic::Response<super::RecordsReply>, tonic::Status> {
             self.inner
                 .ready()
                 .await
@@ -1531,11 +1529,8 @@ pub mod coordinator_server {
         /// What operators did to the coordinator, as `OutboxAdmin.Records` lists it for an outbox.
         async fn records(
             &self,
-            request: tonic::Request<super::OutboxRecordsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::OutboxRecordsReply>,
-            tonic::Status,
-        >;
+            request: tonic::Request<super::RecordsRequest>,
+        ) -> std::result::Result<tonic::Response<super::RecordsReply>, tonic::Status>;
         /// An operator confirms clocks that are further ahead of the log than the coordinator believes by itself. The log
         /// keeps it, with author and reason.
         async fn confirm_clocks(
@@ -1971,16 +1966,16 @@ pub mod coordinator_server {
                     struct RecordsSvc<T: Coordinator>(pub Arc<T>);
                     impl<
                         T: Coordinator,
-                    > tonic::server::UnaryService<super::OutboxRecordsRequest>
+                    > tonic::server::UnaryService<super::RecordsRequest>
                     for RecordsSvc<T> {
-                        type Response = super::OutboxRecordsReply;
+                        type Response = super::RecordsReply;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::OutboxRecordsRequest>,
+                            request: tonic::Request<super::RecordsRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -3853,7 +3848,7 @@ pub struct OutboxContentReply {
     pub body: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct OutboxSettleRequest {
+pub struct DeadLetterRequest {
     #[prost(bytes = "bytes", tag = "1")]
     pub id: ::prost::bytes::Bytes,
     /// Empty for every consumer to which it is dead.
@@ -3866,7 +3861,7 @@ pub struct OutboxSettleRequest {
     pub reason: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct OutboxSettleReply {
+pub struct DeadLetterReply {
     /// The consumers for which it was done.
     #[prost(string, repeated, tag = "1")]
     pub consumers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
@@ -4540,9 +4535,9 @@ pub mod outbox_admin_client {
         /// Sends a dead letter again, as if it had never been tried. Answers NOT_FOUND where it is no dead letter.
         pub async fn requeue(
             &mut self,
-            request: impl tonic::IntoRequest<super::OutboxSettleRequest>,
+            request: impl tonic::IntoRequest<super::DeadLetterRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::OutboxSettleReply>,
+            tonic::Response<super::DeadLetterReply>,
             tonic::Status,
         > {
             self.inner
@@ -4565,9 +4560,9 @@ pub mod outbox_admin_client {
         /// Gives a dead letter up: it is never sent again, and its key goes on.
         pub async fn discard(
             &mut self,
-            request: impl tonic::IntoRequest<super::OutboxSettleRequest>,
+            request: impl tonic::IntoRequest<super::DeadLetterRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::OutboxSettleReply>,
+            tonic::Response<super::DeadLetterReply>,
             tonic::Status,
         > {
             self.inner
@@ -4742,11 +4737,8 @@ pub mod outbox_admin_client {
         /// What operators did, the latest first, page by page. The last 10,000 are kept.
         pub async fn records(
             &mut self,
-            request: impl tonic::IntoRequest<super::OutboxRecordsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::OutboxRecordsReply>,
-            tonic::Status,
-        > {
+            request: impl tonic::IntoRequest<super::RecordsRequest>,
+        ) -> std::result::Result<tonic::Response<super::RecordsReply>, tonic::Status> {
             self.inner
                 .ready()
                 .await
@@ -4807,19 +4799,13 @@ pub mod outbox_admin_server {
         /// Sends a dead letter again, as if it had never been tried. Answers NOT_FOUND where it is no dead letter.
         async fn requeue(
             &self,
-            request: tonic::Request<super::OutboxSettleRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::OutboxSettleReply>,
-            tonic::Status,
-        >;
+            request: tonic::Request<super::DeadLetterRequest>,
+        ) -> std::result::Result<tonic::Response<super::DeadLetterReply>, tonic::Status>;
         /// Gives a dead letter up: it is never sent again, and its key goes on.
         async fn discard(
             &self,
-            request: tonic::Request<super::OutboxSettleRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::OutboxSettleReply>,
-            tonic::Status,
-        >;
+            request: tonic::Request<super::DeadLetterRequest>,
+        ) -> std::result::Result<tonic::Response<super::DeadLetterReply>, tonic::Status>;
         /// Requeues all dead letters of one consumer, or those of one of its topics.
         async fn requeue_all(
             &self,
@@ -4873,11 +4859,8 @@ pub mod outbox_admin_server {
         /// What operators did, the latest first, page by page. The last 10,000 are kept.
         async fn records(
             &self,
-            request: tonic::Request<super::OutboxRecordsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::OutboxRecordsReply>,
-            tonic::Status,
-        >;
+            request: tonic::Request<super::RecordsRequest>,
+        ) -> std::result::Result<tonic::Response<super::RecordsReply>, tonic::Status>;
     }
     /// Served by the service that has the outbox.
     #[derive(Debug)]
@@ -5141,16 +5124,16 @@ pub mod outbox_admin_server {
                     struct RequeueSvc<T: OutboxAdmin>(pub Arc<T>);
                     impl<
                         T: OutboxAdmin,
-                    > tonic::server::UnaryService<super::OutboxSettleRequest>
+                    > tonic::server::UnaryService<super::DeadLetterRequest>
                     for RequeueSvc<T> {
-                        type Response = super::OutboxSettleReply;
+                        type Response = super::DeadLetterReply;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::OutboxSettleRequest>,
+                            request: tonic::Request<super::DeadLetterRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -5186,16 +5169,16 @@ pub mod outbox_admin_server {
                     struct DiscardSvc<T: OutboxAdmin>(pub Arc<T>);
                     impl<
                         T: OutboxAdmin,
-                    > tonic::server::UnaryService<super::OutboxSettleRequest>
+                    > tonic::server::UnaryService<super::DeadLetterRequest>
                     for DiscardSvc<T> {
-                        type Response = super::OutboxSettleReply;
+                        type Response = super::DeadLetterReply;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::OutboxSettleRequest>,
+                            request: tonic::Request<super::DeadLetterRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -5501,16 +5484,16 @@ pub mod outbox_admin_server {
                     struct RecordsSvc<T: OutboxAdmin>(pub Arc<T>);
                     impl<
                         T: OutboxAdmin,
-                    > tonic::server::UnaryService<super::OutboxRecordsRequest>
+                    > tonic::server::UnaryService<super::RecordsRequest>
                     for RecordsSvc<T> {
-                        type Response = super::OutboxRecordsReply;
+                        type Response = super::RecordsReply;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::OutboxRecordsRequest>,
+                            request: tonic::Request<super::RecordsRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -5727,11 +5710,8 @@ pub mod inbox_admin_client {
         /// What operators did in this database, to its inbox or to its outbox, as `OutboxAdmin.Records` has it.
         pub async fn records(
             &mut self,
-            request: impl tonic::IntoRequest<super::OutboxRecordsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::OutboxRecordsReply>,
-            tonic::Status,
-        > {
+            request: impl tonic::IntoRequest<super::RecordsRequest>,
+        ) -> std::result::Result<tonic::Response<super::RecordsReply>, tonic::Status> {
             self.inner
                 .ready()
                 .await
@@ -5784,11 +5764,8 @@ pub mod inbox_admin_server {
         /// What operators did in this database, to its inbox or to its outbox, as `OutboxAdmin.Records` has it.
         async fn records(
             &self,
-            request: tonic::Request<super::OutboxRecordsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::OutboxRecordsReply>,
-            tonic::Status,
-        >;
+            request: tonic::Request<super::RecordsRequest>,
+        ) -> std::result::Result<tonic::Response<super::RecordsReply>, tonic::Status>;
     }
     /// Served by the service that has the inbox.
     #[derive(Debug)]
@@ -5962,16 +5939,16 @@ pub mod inbox_admin_server {
                     struct RecordsSvc<T: InboxAdmin>(pub Arc<T>);
                     impl<
                         T: InboxAdmin,
-                    > tonic::server::UnaryService<super::OutboxRecordsRequest>
+                    > tonic::server::UnaryService<super::RecordsRequest>
                     for RecordsSvc<T> {
-                        type Response = super::OutboxRecordsReply;
+                        type Response = super::RecordsReply;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::OutboxRecordsRequest>,
+                            request: tonic::Request<super::RecordsRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {

@@ -157,7 +157,7 @@ impl TryFrom<v1::InboxFrame> for InboxFrame {
                 const FIELD: &str = "DeliveryAnswers.answers";
                 Self::Answers(read_list(FIELD, "answers", answers.answers, DELIVERY_COUNT_MAX)?)
             }
-            FromInbox::WatermarkReached(mark) => Self::WatermarkReached(Position(mark)),
+            FromInbox::WatermarkReached(up_to) => Self::WatermarkReached(Position(up_to)),
         })
     }
 }
@@ -198,7 +198,7 @@ impl From<InboxFrame> for v1::InboxFrame {
             InboxFrame::Answers(answers) => FromInbox::Answers(v1::DeliveryAnswers {
                 answers: answers.into_iter().map(Into::into).collect(),
             }),
-            InboxFrame::WatermarkReached(mark) => FromInbox::WatermarkReached(mark.0),
+            InboxFrame::WatermarkReached(watermark) => FromInbox::WatermarkReached(watermark.0),
         };
         Self { frame: Some(frame) }
     }

@@ -80,7 +80,7 @@ pub fn responses(
     let mut delivered = BranchPacker::default();
     for one in responses {
         match one {
-            Response::Decided {
+            Response::Recorded {
                 request,
                 decision: Decision::Committed,
             } => message.committed.push(request.0),

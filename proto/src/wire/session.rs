@@ -19,7 +19,7 @@ use crate::v1::session_response::Response as WireResponse;
 #[must_use]
 pub fn request_number(wire: &v1::SessionRequest) -> Option<RequestId> {
     match wire.request.as_ref()? {
-        WireRequest::Register(register) => Some(RequestId(register.request)),
+        WireRequest::Attach(attach) => Some(RequestId(attach.request)),
         WireRequest::Decide(decide) => Some(RequestId(decide.request)),
         WireRequest::Outcome(outcome) => Some(RequestId(outcome.request)),
         WireRequest::AwaitDelivery(delivery) => Some(RequestId(delivery.request)),
@@ -39,11 +39,11 @@ pub fn request_number(wire: &v1::SessionRequest) -> Option<RequestId> {
 impl From<Request> for v1::SessionRequest {
     fn from(request: Request) -> Self {
         let request = match request {
-            Request::Register {
+            Request::Attach {
                 request,
                 lineage,
                 resources,
-            } => WireRequest::Register(v1::Register {
+            } => WireRequest::Attach(v1::Attach {
                 request: request.0,
                 lineage: lineage.map(Into::into),
                 resources: resources.iter().map(|resource| resource.id.into()).collect(),
@@ -131,16 +131,16 @@ impl TryFrom<v1::SessionRequest> for Request {
 
     fn try_from(wire: v1::SessionRequest) -> Result<Self, Malformed> {
         Ok(match present("SessionRequest.request", wire.request)? {
-            WireRequest::Register(wire) => {
-                const RESOURCES: &str = "Register.resources";
+            WireRequest::Attach(wire) => {
+                const RESOURCES: &str = "Attach.resources";
                 limited(RESOURCES, "resources", wire.resources.len(), RESOURCE_COUNT_MAX)?;
-                limited("Register.names", "names", wire.names.len(), wire.resources.len())?;
+                limited("Attach.names", "names", wire.names.len(), wire.resources.len())?;
                 let names = wire.names.into_iter().chain(core::iter::repeat(String::new()));
                 let resources = wire.resources.iter().zip(names);
                 let resources = resources.map(|(id, name)| database(RESOURCES, id, name));
-                Self::Register {
+                Self::Attach {
                     request: RequestId(wire.request),
-                    lineage: optional_lineage("Register.lineage", wire.lineage.as_ref())?,
+                    lineage: optional_lineage("Attach.lineage", wire.lineage.as_ref())?,
                     resources: resources.collect::<Result<_, _>>()?,
                 }
             }
@@ -204,21 +204,21 @@ impl TryFrom<v1::SessionRequest> for Request {
 }
 
 /// Writes a response. `address` gives the host:port of a replica, for a refusal that sends the client to the leader,
-/// and for a registration, which lists all replicas.
+/// and for an attachment, which lists all replicas.
 #[must_use]
 pub fn response(response: Response, address: impl Fn(ReplicaId) -> Option<String>) -> v1::SessionResponse {
     let response = match response {
-        Response::Registered {
+        Response::Attached {
             request,
             lineage,
             restore_count,
-        } => WireResponse::Registered(v1::Registered {
+        } => WireResponse::Attached(v1::Attached {
             request: request.0,
             lineage: lineage.into(),
             restore_count,
             addresses: (1..=u8::MAX).filter_map(|id| address(ReplicaId(id))).collect(),
         }),
-        Response::Decided { request, decision } => WireResponse::Decided(v1::Decided {
+        Response::Recorded { request, decision } => WireResponse::Recorded(v1::Recorded {
             request: request.0,
             decision: Some(decision.into()),
         }),
@@ -250,11 +250,11 @@ pub fn response(response: Response, address: impl Fn(ReplicaId) -> Option<String
         }),
         Response::Watermark {
             resource,
-            up_to: mark,
+            up_to: watermark,
             unfinished,
         } => WireResponse::Watermark(v1::Watermark {
             resource: resource.into(),
-            up_to_unix_ms: mark.0,
+            up_to_unix_ms: watermark.0,
             unfinished: unfinished.into_iter().map(Into::into).collect(),
         }),
         Response::Prove {
@@ -303,14 +303,14 @@ impl TryFrom<v1::SessionResponse> for Response {
 
     fn try_from(wire: v1::SessionResponse) -> Result<Self, Malformed> {
         Ok(match present("SessionResponse.response", wire.response)? {
-            WireResponse::Registered(wire) => Self::Registered {
+            WireResponse::Attached(wire) => Self::Attached {
                 request: RequestId(wire.request),
-                lineage: lineage("Registered.lineage", &wire.lineage)?,
+                lineage: lineage("Attached.lineage", &wire.lineage)?,
                 restore_count: wire.restore_count,
             },
-            WireResponse::Decided(wire) => Self::Decided {
+            WireResponse::Recorded(wire) => Self::Recorded {
                 request: RequestId(wire.request),
-                decision: present("Decided.decision", wire.decision)?.try_into()?,
+                decision: present("Recorded.decision", wire.decision)?.try_into()?,
             },
             WireResponse::Answered(wire) => Self::Answered {
                 branch: branch("Answered.branch", wire.branch)?,

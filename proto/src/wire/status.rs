@@ -20,7 +20,7 @@ impl From<Decision> for v1::Decision {
             Decision::Aborted(cause) => WireDecision::Aborted(cause.into()),
             Decision::Mismatch => WireDecision::Mismatch(EMPTY),
             Decision::Expired => WireDecision::Expired(EMPTY),
-            Decision::Done => WireDecision::Settled(EMPTY),
+            Decision::Done => WireDecision::Done(EMPTY),
         };
         Self {
             decision: Some(decision),
@@ -37,7 +37,7 @@ impl TryFrom<v1::Decision> for Decision {
             WireDecision::Aborted(cause) => Self::Aborted(cause.try_into()?),
             WireDecision::Mismatch(_) => Self::Mismatch,
             WireDecision::Expired(_) => Self::Expired,
-            WireDecision::Settled(_) => Self::Done,
+            WireDecision::Done(_) => Self::Done,
         })
     }
 }

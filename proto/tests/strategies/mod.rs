@@ -284,7 +284,7 @@ pub(crate) fn command() -> impl Strategy<Value = Command> {
         2 => vec(gtid(), 0..40).prop_map(Command::Delivered),
         1 => gtid().prop_map(|gtid| Command::Delivered(vec![gtid; DELIVERED_COUNT_MAX])),
         2 => (branch(), signature()).prop_map(|(branch, by)| Command::Settle(branch, by)),
-        2 => vec(database(), 0..=RESOURCE_COUNT_MAX).prop_map(Command::Register),
+        2 => vec(database(), 0..=RESOURCE_COUNT_MAX).prop_map(Command::Attach),
         1 => millis().prop_map(Command::AbortBefore),
         1 => (millis(), signature()).prop_map(|(time, by)| Command::ConfirmClocks(time, by)),
         2 => (change, signature()).prop_map(|(change, by)| Command::ChangeMembers(change, by)),
@@ -294,12 +294,12 @@ pub(crate) fn command() -> impl Strategy<Value = Command> {
 }
 
 pub(crate) fn request() -> impl Strategy<Value = Request> {
-    let register = (
+    let attach = (
         request_number(),
         option::of(lineage()),
         vec(database(), 0..=RESOURCE_COUNT_MAX),
     )
-        .prop_map(|(request, lineage, resources)| Request::Register {
+        .prop_map(|(request, lineage, resources)| Request::Attach {
             request,
             lineage,
             resources,
@@ -338,7 +338,7 @@ pub(crate) fn request() -> impl Strategy<Value = Request> {
             }
         });
     prop_oneof![
-        register,
+        attach,
         decide,
         prepare_and_decide,
         voted,
@@ -519,14 +519,14 @@ pub(crate) fn response() -> impl Strategy<Value = Response> {
     let outcome = prop::sample::select(&[Outcome::Committed, Outcome::Aborted]);
     prop_oneof![
         (request_number(), lineage(), any::<u32>()).prop_map(|(request, lineage, restore_count)| {
-            Response::Registered {
+            Response::Attached {
                 request,
                 lineage,
                 restore_count,
             }
         }),
         (request_number(), decision())
-            .prop_map(|(request, decision)| Response::Decided { request, decision }),
+            .prop_map(|(request, decision)| Response::Recorded { request, decision }),
         (branch(), answer).prop_map(|(branch, answer)| Response::Answered { branch, answer }),
         (branch(), resource(), outcome, any::<u64>()).prop_map(|(branch, resource, outcome, proof)| {
             Response::Deliver {
@@ -544,10 +544,10 @@ pub(crate) fn response() -> impl Strategy<Value = Response> {
                 call_count,
             }
         ),
-        (resource(), millis(), vec(gtid(), 0..20)).prop_map(|(resource, mark, unfinished)| {
+        (resource(), millis(), vec(gtid(), 0..20)).prop_map(|(resource, watermark, unfinished)| {
             Response::Watermark {
                 resource,
-                up_to: mark,
+                up_to: watermark,
                 unfinished,
             }
         }),
@@ -579,8 +579,8 @@ fn watermark() -> impl Strategy<Value = Watermark> {
         4 => prop::collection::btree_set(position(), 0..20),
         1 => Just((1..=UNSETTLED_COUNT_MAX as u64).map(Position).collect()),
     ];
-    (position(), unsettled).prop_map(|(mark, unsettled)| Watermark {
-        up_to: mark,
+    (position(), unsettled).prop_map(|(up_to, unsettled)| Watermark {
+        up_to,
         unsettled: unsettled.into_iter().collect(),
     })
 }
@@ -658,14 +658,14 @@ fn answered() -> impl Strategy<Value = Answered> {
 
 pub(crate) fn inbox_frame() -> impl Strategy<Value = InboxFrame> {
     prop_oneof![
-        (resource(), any::<u64>(), any::<u64>()).prop_map(|(resource, mark, applied)| {
+        (resource(), any::<u64>(), any::<u64>()).prop_map(|(resource, up_to, applied)| {
             InboxFrame::Welcome(Welcome {
                 resource,
-                watermark: Position(mark),
+                watermark: Position(up_to),
                 highest_applied: Position(applied),
             })
         }),
         vec(answered(), 0..=DELIVERY_COUNT_MAX).prop_map(InboxFrame::Answers),
-        any::<u64>().prop_map(|mark| InboxFrame::WatermarkReached(Position(mark))),
+        any::<u64>().prop_map(|up_to| InboxFrame::WatermarkReached(Position(up_to))),
     ]
 }

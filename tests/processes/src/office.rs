@@ -15,15 +15,15 @@ use super::program::command;
 use super::service::Service;
 
 /// How long a commit waits for the log before it is in doubt, unless a test wants it otherwise.
-pub const DECIDE_TIMEOUT: Duration = Duration::from_secs(15);
+pub const OUTCOME_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug)]
 pub struct Office {
     service: Service,
     coordinators: String,
     other: String,
-    /// See [`DECIDE_TIMEOUT`]. A change takes effect at the next start.
-    pub decide_timeout: Duration,
+    /// See [`OUTCOME_TIMEOUT`]. A change takes effect at the next start.
+    pub outcome_timeout: Duration,
 }
 
 impl Deref for Office {
@@ -49,7 +49,7 @@ impl Office {
             service,
             coordinators: coordinators.to_owned(),
             other,
-            decide_timeout: DECIDE_TIMEOUT,
+            outcome_timeout: OUTCOME_TIMEOUT,
         })
     }
 
@@ -67,8 +67,8 @@ impl Office {
             &self.coordinators,
             "--other",
             &self.other,
-            "--decide-timeout-ms",
-            &self.decide_timeout.as_millis().to_string(),
+            "--outcome-timeout-ms",
+            &self.outcome_timeout.as_millis().to_string(),
         ]);
         self.service.start_by(serve).await;
     }

@@ -269,7 +269,7 @@ async fn bad_requests_are_refused_and_leave_no_trace() {
             Code::InvalidArgument,
             "`CommitRequest.branches` has 65 branches, more than 64",
         ),
-        (nobody, Code::InvalidArgument, "never registered"),
+        (nobody, Code::InvalidArgument, "never attached"),
         (
             foreign,
             Code::FailedPrecondition,

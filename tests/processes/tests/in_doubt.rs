@@ -11,13 +11,13 @@ use synod_proto::ids::Gtid;
 use synod_proto::session::{AbortCause, AbortKind, TransactionStatus};
 
 /// Much longer than a round trip, and much shorter than a session takes to notice a silent leader.
-const DECIDE_TIMEOUT: Duration = Duration::from_millis(300);
+const OUTCOME_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Stops the leader before the initiator sends its commit request, which then gets no reply. Returns the stage with the
 /// initiator in doubt, the stopped replica, the transaction, and the answer to come.
 async fn in_doubt(cluster: &str) -> (Stage, u32, Gtid, tokio::task::JoinHandle<(Verdict, bool)>) {
     let mut stage = Stage::without_offices(cluster).await;
-    stage.here.decide_timeout = DECIDE_TIMEOUT;
+    stage.here.outcome_timeout = OUTCOME_TIMEOUT;
     stage.here.start().await;
     stage.there.start().await;
     stage.here.arm(Point::Voted).await;

@@ -367,7 +367,7 @@ impl Actor for Initiator {
 
     fn on_response(&mut self, scene: &mut Scene<'_>, session: SessionId, response: Response) {
         match self.link.on_response(scene, session, response) {
-            Heard::Registered(lineage) => {
+            Heard::Attached(lineage) => {
                 self.lineage = Some(lineage);
                 for token in self.transactions.keys().copied().collect::<Vec<_>>() {
                     if let Some(Stage::Deciding { .. }) = self.transactions.get(&token).map(|one| &one.stage)
@@ -376,7 +376,7 @@ impl Actor for Initiator {
                     }
                 }
             }
-            Heard::Response(Response::Decided { request, decision }) => {
+            Heard::Response(Response::Recorded { request, decision }) => {
                 if let Some(token) = self.token_of(request) {
                     self.on_decision(scene, token, &decision);
                 }

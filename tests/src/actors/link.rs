@@ -6,8 +6,8 @@ use crate::schedule::Micros;
 use synod_proto::ids::{Lineage, ReplicaId, RequestId, ResourceId, SessionId};
 use synod_proto::session::{Refusal, Request, Response};
 
-/// How long a registration may go unanswered before another replica is tried.
-const REGISTER_TIMEOUT_US: Micros = 600_000;
+/// How long an attachment may go unanswered before another replica is tried.
+const ATTACH_TIMEOUT_US: Micros = 600_000;
 
 /// How long a session may be silent while it owes an answer, before it is taken for dead.
 const SILENCE_US: Micros = 2_000_000;
@@ -18,7 +18,7 @@ pub enum Heard {
     /// The response concerned only the link.
     Nothing,
     /// The session has become usable.
-    Registered(Lineage),
+    Attached(Lineage),
     Response(Response),
 }
 
@@ -29,7 +29,7 @@ pub struct Link {
     resources: Vec<ResourceId>,
     target: usize,
     session: Option<SessionId>,
-    is_registered: bool,
+    is_attached: bool,
     next_request: u64,
     attempt: u64,
     /// When something was asked, if nothing was heard since.
@@ -46,7 +46,7 @@ impl Link {
             resources,
             target: 0,
             session: None,
-            is_registered: false,
+            is_attached: false,
             next_request: 0,
             attempt: 0,
             waiting_since: None,
@@ -55,12 +55,12 @@ impl Link {
 
     /// The session, if it can be used.
     pub fn ready(&self) -> Option<SessionId> {
-        self.session.filter(|_| self.is_registered)
+        self.session.filter(|_| self.is_attached)
     }
 
     /// Whether the session has been silent for so long that it is time to try another replica.
     pub fn is_silent(&self, now: Micros) -> bool {
-        self.is_registered && self.waiting_since.is_some_and(|since| now - since > SILENCE_US)
+        self.is_attached && self.waiting_since.is_some_and(|since| now - since > SILENCE_US)
     }
 
     /// A number for the next request, which is about to be asked.
@@ -98,15 +98,15 @@ impl Link {
         }
         self.waiting_since = None;
         match response {
-            Response::Registered { lineage, .. } => {
+            Response::Attached { lineage, .. } => {
                 for resource in &self.resources {
                     scene.databases.set_lineage(*resource, lineage);
                 }
-                if self.is_registered {
+                if self.is_attached {
                     return Heard::Nothing;
                 }
-                self.is_registered = true;
-                Heard::Registered(lineage)
+                self.is_attached = true;
+                Heard::Attached(lineage)
             }
             Response::Refused {
                 refusal: Refusal::NotLeader { leader },
@@ -131,7 +131,7 @@ impl Link {
         if self.session == Some(session) {
             self.session = None;
             self.waiting_since = None;
-            self.is_registered = false;
+            self.is_attached = false;
             let pause = scene.random.between(5_000, 60_000);
             self.target = (self.target + 1) % self.replicas.len();
             self.wait(scene, pause);
@@ -139,7 +139,7 @@ impl Link {
     }
 
     pub fn on_wake(&mut self, scene: &mut Scene<'_>, token: u64) {
-        if token != Self::TOKEN_FLOOR + self.attempt || self.is_registered {
+        if token != Self::TOKEN_FLOOR + self.attempt || self.is_attached {
             return;
         }
         if self.session.is_some() {
@@ -154,13 +154,13 @@ impl Link {
             .and_then(|resource| scene.databases.lineage(*resource));
         scene.ask(
             session,
-            Request::Register {
+            Request::Attach {
                 request,
                 lineage,
                 resources: self.resources.iter().copied().map(Into::into).collect(),
             },
         );
-        self.wait(scene, REGISTER_TIMEOUT_US);
+        self.wait(scene, ATTACH_TIMEOUT_US);
     }
 
     fn leave(&mut self, scene: &mut Scene<'_>) {
@@ -168,7 +168,7 @@ impl Link {
             scene.close(session);
         }
         self.waiting_since = None;
-        self.is_registered = false;
+        self.is_attached = false;
     }
 
     fn wait(&mut self, scene: &mut Scene<'_>, delay: Micros) {

@@ -345,7 +345,7 @@ impl Actor for Locker {
 
     fn on_response(&mut self, scene: &mut Scene<'_>, session: SessionId, response: Response) {
         match self.link.on_response(scene, session, response) {
-            Heard::Registered(lineage) => {
+            Heard::Attached(lineage) => {
                 self.lineage = Some(lineage);
                 self.asked.clear();
             }

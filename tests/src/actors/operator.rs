@@ -117,7 +117,7 @@ impl Actor for Operator {
     fn on_response(&mut self, scene: &mut Scene<'_>, session: SessionId, response: Response) {
         let transactions = match self.link.on_response(scene, session, response) {
             Heard::Response(Response::Listed { transactions, .. }) => transactions,
-            Heard::Registered(lineage) => {
+            Heard::Attached(lineage) => {
                 self.lineage = Some(lineage);
                 return;
             }

@@ -144,7 +144,7 @@ impl Actor for Participant {
 
     fn on_response(&mut self, scene: &mut Scene<'_>, session: SessionId, response: Response) {
         match self.link.on_response(scene, session, response) {
-            Heard::Registered(_) => self.inquire(scene),
+            Heard::Attached(_) => self.inquire(scene),
             Heard::Response(Response::Deliver { branch, outcome, .. }) => {
                 self.on_outcome(scene, session, branch, outcome);
             }

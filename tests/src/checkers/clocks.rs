@@ -52,7 +52,7 @@ pub struct ClockChecker {
     office: Option<Office>,
     /// The times without a leader, until one has served for long.
     outages: Vec<(Micros, Micros)>,
-    mark: UnixMillis,
+    watermark: UnixMillis,
 }
 
 impl ClockChecker {
@@ -118,7 +118,7 @@ impl ClockChecker {
         self.is_beyond_trust |= 2 * self.ahead.intersection(voters).count() >= voters.len();
         let drift_ms = now / 1_000 * u64::from(self.drift_ppm_max) / 1_000_000;
         let latest = true_wall(now).plus(TOLERANCE_MS + drift_ms + self.gained_ms);
-        let before = core::mem::replace(&mut self.mark, reference.watermark());
+        let before = core::mem::replace(&mut self.watermark, reference.watermark());
         if self.is_beyond_trust {
             return Ok(());
         }
@@ -183,7 +183,7 @@ mod tests {
         checker.after_turn(NOW, &voters(), &machine)
     }
 
-    /// T9: found where `MarkAheadOfLag` is planted.
+    /// T9: found where `WatermarkAheadOfLag` is planted.
     #[test]
     fn t9_a_watermark_before_its_time_is_found() {
         let mut checker = ClockChecker::default();
@@ -234,7 +234,7 @@ mod tests {
             round,
             ..Ballot::default()
         };
-        let mut mark = log();
+        let mut watermark = log();
         let lag = WATERMARK_LAG_MS_DEFAULT;
         let after = |leap_at: Micros| {
             let mut checker = ClockChecker::default();
@@ -245,23 +245,23 @@ mod tests {
             checker
         };
         let mut checker = after(BACK + 5_000_000);
-        assert_eq!(mark(&mut checker, BEGAN, lag), Ok(()));
-        assert_eq!(mark(&mut checker, BACK + 5_000_000, lag + 1_800_000), Ok(()));
-        assert!(mark(&mut checker, BACK + 5_000_000, lag).is_err());
+        assert_eq!(watermark(&mut checker, BEGAN, lag), Ok(()));
+        assert_eq!(watermark(&mut checker, BACK + 5_000_000, lag + 1_800_000), Ok(()));
+        assert!(watermark(&mut checker, BACK + 5_000_000, lag).is_err());
         let mut checker = after(BACK + 60_000_000);
-        assert_eq!(mark(&mut checker, BACK + 59_000_000, lag), Ok(()));
+        assert_eq!(watermark(&mut checker, BACK + 59_000_000, lag), Ok(()));
         assert_eq!(
-            mark(&mut checker, BACK + 60_000_000, lag),
+            watermark(&mut checker, BACK + 60_000_000, lag),
             Ok(()),
             "there was time to ask"
         );
 
         // With clocks that gain a fifth, and a new leader within each minute. (Found by seed 16583116192623594022.)
-        let (mut checker, mut mark) = (after(BACK + 5_000_000), log());
+        let (mut checker, mut watermark) = (after(BACK + 5_000_000), log());
         checker.drift_ppm_max = 200_000;
         (6..=100).for_each(|second| checker.on_serving(BACK + second * 1_000_000, ballot(2 + second / 40)));
-        assert_eq!(mark(&mut checker, BEGAN, lag), Ok(()));
-        let mut look = |gained_ms| mark(&mut checker, BACK + 100_000_000, lag + 1_800_000 - gained_ms);
+        assert_eq!(watermark(&mut checker, BEGAN, lag), Ok(()));
+        let mut look = |gained_ms| watermark(&mut checker, BACK + 100_000_000, lag + 1_800_000 - gained_ms);
         assert_eq!(look(20_000), Ok(()));
         assert!(look(22_000).is_err());
     }

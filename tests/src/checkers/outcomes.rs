@@ -127,7 +127,7 @@ impl OutcomeChecker {
         self.told_count += 1;
         let reference = log.reference();
         match &told.response {
-            Response::Decided { request, decision } => {
+            Response::Recorded { request, decision } => {
                 let (_, question) = self.question(told.session, *request)?;
                 let (command, open) = match question {
                     Request::Decide { command, .. } => (command, Vec::new()),
@@ -197,9 +197,9 @@ impl OutcomeChecker {
             }
             Response::Watermark {
                 resource,
-                up_to: mark,
+                up_to: watermark,
                 unfinished,
-            } => self.check_watermark(*resource, *mark, unfinished, reference, databases),
+            } => self.check_watermark(*resource, *watermark, unfinished, reference, databases),
             Response::Delivered { gtid, .. } => self.check_delivered(*gtid, databases),
             Response::Listed { transactions, .. } => transactions
                 .iter()
@@ -212,7 +212,7 @@ impl OutcomeChecker {
             }
             // The checker of locks looks at the log, and the workload at what holders believe.
             Response::Locks { .. } => Ok(()),
-            Response::Registered { lineage, .. } => require(Some(*lineage) == reference.lineage(), || {
+            Response::Attached { lineage, .. } => require(Some(*lineage) == reference.lineage(), || {
                 format!("session {} was told lineage {lineage}", told.session)
             }),
             Response::Refused {
@@ -359,18 +359,21 @@ impl OutcomeChecker {
     fn check_watermark(
         &self,
         resource: ResourceId,
-        mark: UnixMillis,
+        watermark: UnixMillis,
         unfinished: &[Gtid],
         reference: &Machine,
         databases: &Databases,
     ) -> Check {
-        require(mark <= reference.watermark(), || {
+        require(watermark <= reference.watermark(), || {
             format!(
-                "the watermark {mark:?} is above the log's {:?}",
+                "the watermark {watermark:?} is above the log's {:?}",
                 reference.watermark()
             )
         })?;
-        let below = self.records.iter().take_while(|(gtid, _)| gtid.began_at() < mark);
+        let below = self
+            .records
+            .iter()
+            .take_while(|(gtid, _)| gtid.began_at() < watermark);
         for (gtid, record) in below.filter(|(gtid, _)| !unfinished.contains(gtid)) {
             let Verdict::Committed { branches, .. } = &record.verdict else {
                 continue;
@@ -573,8 +576,9 @@ mod tests {
             decide(over, Vec::new(), 1),
         ];
         let mut machine = Machine::default();
-        for (slot, mark, commands) in [(1, UnixMillis(0), &commands[..]), (2, BEGAN_AT.plus(1_000), &[])] {
-            let value = entry::encode(BEGAN_AT.max(mark), mark, commands);
+        for (slot, watermark, commands) in [(1, UnixMillis(0), &commands[..]), (2, BEGAN_AT.plus(1_000), &[])]
+        {
+            let value = entry::encode(BEGAN_AT.max(watermark), watermark, commands);
             machine.apply(Slot(slot), &value).expect("an entry");
         }
         (machine, unfinished, over)

@@ -55,7 +55,7 @@ const REQUIRED: &[Point] = &[
     ("sent", "state"),
     ("sent", "piece of a checkpoint"),
     ("sent", "next piece of a checkpoint"),
-    ("told", "registered"),
+    ("told", "attached"),
     ("told", "decided committed"),
     ("told", "decided aborted"),
     ("told", "answered committed"),
@@ -286,8 +286,8 @@ fn name_of_message(message: &Message) -> &'static str {
 
 fn name_of_response(response: &Response) -> &'static str {
     match response {
-        Response::Registered { .. } => "registered",
-        Response::Decided { decision, .. } => match decision {
+        Response::Attached { .. } => "attached",
+        Response::Recorded { decision, .. } => match decision {
             Decision::Committed => "decided committed",
             Decision::Aborted(_) => "decided aborted",
             Decision::Mismatch => "decided mismatch",
@@ -347,7 +347,7 @@ fn name_of_notice(notice: &Notice) -> &'static str {
         Notice::PeerKeptOut { .. } => "peer kept out",
         Notice::CannotApply { .. } => "cannot apply",
         Notice::PeerDiffers { .. } => "a peer differs",
-        Notice::Said { .. } => "an operator's word",
+        Notice::Intervention { .. } => "an operator intervened",
         Notice::RaisingVersion(_) => "the log reaches a newer version",
         Notice::Conflict { .. } => "conflict",
         Notice::Restored { .. } => "restored",

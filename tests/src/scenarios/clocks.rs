@@ -94,7 +94,7 @@ fn confirm(world: &mut World) -> Check {
     })?;
     let is_settled = matches!(
         &confirmed,
-        Response::Decided {
+        Response::Recorded {
             decision: Decision::Done,
             ..
         }

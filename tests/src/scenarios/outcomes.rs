@@ -15,17 +15,17 @@ use synod_proto::session::{Answer, Decision, Outcome, Refusal, Request, Response
 /// The database of a service that sleeps.
 const SLEEPER: ResourceId = ResourceId([0x51; 16]);
 
-/// A session in which the sleeper's database is registered.
-fn registered(world: &mut World) -> Result<Desk, Violation> {
+/// A session in which the sleeper's database is attached.
+fn attached(world: &mut World) -> Result<Desk, Violation> {
     let lineage = lineage(world);
     let mut desk = Desk::at_leader(world);
-    let answer = desk.ask(world, |request| Request::Register {
+    let answer = desk.ask(world, |request| Request::Attach {
         request,
         lineage: Some(lineage),
         resources: vec![SLEEPER.into()],
     })?;
-    require(matches!(answer, Response::Registered { .. }), || {
-        format!("a service that registers was answered {answer:?}")
+    require(matches!(answer, Response::Attached { .. }), || {
+        format!("a service that attaches was answered {answer:?}")
     })?;
     Ok(desk)
 }
@@ -35,7 +35,7 @@ fn registered(world: &mut World) -> Result<Desk, Violation> {
 /// leader must keep it, too, if the first one did not last.
 pub(super) fn commit_asked_for_after_long_outage() -> Check {
     let (mut world, _) = settled(Setup::scripted(32, 3), 1)?;
-    let mut desk = registered(&mut world)?;
+    let mut desk = attached(&mut world)?;
     let (named, decide) = prepared_commit(&mut world, 1, SLEEPER);
     let gtid = decide.gtid;
     desk.decide(&mut world, &decide)?;
@@ -73,13 +73,13 @@ pub(super) fn commit_asked_for_after_long_outage() -> Check {
 /// branch sleeps until the watermark has passed its transaction, and is told Committed all the same.
 pub(super) fn branch_sleeps_past_watermark() -> Check {
     let (mut world, _) = settled(Setup::scripted(31, 3), 1)?;
-    let mut desk = registered(&mut world)?;
+    let mut desk = attached(&mut world)?;
     let (named, decide) = prepared_commit(&mut world, 1, SLEEPER);
     let gtid = decide.gtid;
     let answer = desk.decide(&mut world, &decide)?;
     let is_committed = matches!(
         &answer,
-        Response::Decided {
+        Response::Recorded {
             decision: Decision::Committed,
             ..
         } | Response::Deliver { .. }
@@ -98,7 +98,7 @@ pub(super) fn branch_sleeps_past_watermark() -> Check {
         "the script is out of step: the watermark has not passed".to_string()
     })?;
 
-    let desk = registered(&mut world)?;
+    let desk = attached(&mut world)?;
     let branch = branch(gtid, &named);
     let lineage = lineage(&world);
     let inquiry = Request::Inquire {

@@ -93,7 +93,7 @@ pub(super) fn restored_after_a_month() -> Check {
     let answer = operator(&mut world, Intervention::CommitLost(lost))?;
     let is_committed = matches!(
         &answer,
-        Response::Decided {
+        Response::Recorded {
             decision: Decision::Committed,
             ..
         }

@@ -7,7 +7,7 @@ use crate::clocks::Clocks;
 use crate::host::{Disk, Output};
 use crate::log_disk::End;
 use crate::schedule::Micros;
-use synod_coordinator_core::effects::Errand;
+use synod_coordinator_core::effects::CheckpointTask;
 use synod_coordinator_core::replica::Input;
 use synod_proto::ids::ReplicaId;
 
@@ -111,19 +111,19 @@ impl World {
     }
 
     /// Does some work with checkpoints, beside the writes of the log.
-    pub(super) fn on_errand(&mut self, id: ReplicaId, life: u64, errand: Errand) -> Check {
+    pub(super) fn on_checkpoint_task(&mut self, id: ReplicaId, life: u64, task: CheckpointTask) -> Check {
         let host = self.hosts.get_mut(&id).expect("a replica of this world");
         if host.life != life || host.process.is_none() {
             return Ok(());
         }
-        let name = match &errand {
-            Errand::Checkpoint(_) => "written",
-            Errand::Forget => "records given up",
-            Errand::Verify => "read again",
-            Errand::Read { .. } => "read for a peer",
-            Errand::Keep(_) => "a piece of a peer's kept",
+        let name = match &task {
+            CheckpointTask::Checkpoint(_) => "written",
+            CheckpointTask::Forget => "records given up",
+            CheckpointTask::Verify => "read again",
+            CheckpointTask::Read { .. } => "read for a peer",
+            CheckpointTask::Keep(_) => "a piece of a peer's kept",
         };
-        let has_stopped = host.run_errand(errand)?;
+        let has_stopped = host.run_checkpoint_task(task)?;
         self.checkers.points.pass("checkpoint", name);
         if has_stopped {
             let point = "the machine stopped meanwhile";
@@ -183,13 +183,13 @@ impl World {
                 },
             );
         }
-        for errand in output.errands {
+        for task in output.checkpoint_tasks {
             // In the order in which they were asked for. A state takes longer than a record.
             let after = 3 * self.setup.sync_us;
-            let event = Event::Errand {
+            let event = Event::CheckpointTask {
                 replica: id,
                 life,
-                errand,
+                task,
             };
             self.schedule.after(after, event);
         }

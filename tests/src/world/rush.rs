@@ -38,7 +38,7 @@ impl World {
             let session = self.rush_session(replica);
             // Nobody waits for the answers; the checkers have seen them.
             let answers = self.take_responses(session);
-            let is_decided = |answer: &&Response| matches!(answer, Response::Decided { .. });
+            let is_decided = |answer: &&Response| matches!(answer, Response::Recorded { .. });
             let decided_count = answers.iter().filter(is_decided).count() as u64;
             if decided_count > 0 {
                 self.checkers.points.count("rush", "decided", decided_count);

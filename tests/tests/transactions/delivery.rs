@@ -1,6 +1,6 @@
 //! Delivery: every named branch is told until it acknowledges, whoever leads (T6, T8, T16, B10, J7).
 
-use super::{decide, register_silent, stage, status, two_branches};
+use super::{attach_silent, decide, stage, status, two_branches};
 use synod_proto::command::Proposal;
 use synod_proto::ids::ExecutionId;
 use synod_proto::session::{
@@ -49,7 +49,7 @@ fn t6_an_abort_is_told_to_the_branches_it_names() -> Check {
 #[test]
 fn j7_an_operator_settles_a_branch_that_never_acknowledges() -> Check {
     let (mut world, mut desk) = stage(9);
-    let silent = register_silent(&mut world, &mut desk);
+    let silent = attach_silent(&mut world, &mut desk);
     let gtid = gtid(&world, 1, 0);
     let named = named(1, silent);
     let id = branch(gtid, &named);
@@ -67,7 +67,7 @@ fn j7_an_operator_settles_a_branch_that_never_acknowledges() -> Check {
         told,
         vec![
             delivery,
-            Response::Decided {
+            Response::Recorded {
                 request,
                 decision: Decision::Committed
             }
@@ -146,7 +146,7 @@ fn j7_an_operator_settles_a_branch_that_never_acknowledges() -> Check {
         "{told:?}"
     );
     assert!(
-        told.contains(&Response::Decided {
+        told.contains(&Response::Recorded {
             request: settling,
             decision: Decision::Done
         }),
@@ -163,7 +163,7 @@ fn j7_an_operator_settles_a_branch_that_never_acknowledges() -> Check {
 #[test]
 fn t16_waiting_for_delivery_goes_on_at_the_next_leader() -> Check {
     let (mut world, mut desk) = stage(10);
-    let silent = register_silent(&mut world, &mut desk);
+    let silent = attach_silent(&mut world, &mut desk);
     let gtid = gtid(&world, 1, 0);
     let named = named(1, silent);
     let id = branch(gtid, &named);
@@ -201,12 +201,12 @@ fn t16_waiting_for_delivery_goes_on_at_the_next_leader() -> Check {
             gtid,
         },
     );
-    let registering = desk.number();
+    let attaching = desk.number();
     let lineage = Some(lineage(&world));
     world.ask(
         desk.session,
-        Request::Register {
-            request: registering,
+        Request::Attach {
+            request: attaching,
             lineage,
             resources: vec![silent.into()],
         },

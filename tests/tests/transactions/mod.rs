@@ -68,16 +68,16 @@ pub(crate) fn is_invalid(refusal: &Refusal, part: &str) -> bool {
     matches!(refusal, Refusal::Invalid { text } if text.contains(part))
 }
 
-/// The test's own session registers a database that never acknowledges.
-pub(crate) fn register_silent(world: &mut World, desk: &mut Desk) -> ResourceId {
+/// The test's own session attaches a database that never acknowledges.
+pub(crate) fn attach_silent(world: &mut World, desk: &mut Desk) -> ResourceId {
     let silent = resource(99);
     let answer = desk
-        .ask(world, |request| Request::Register {
+        .ask(world, |request| Request::Attach {
             request,
             lineage: None,
             resources: vec![silent.into()],
         })
         .expect("an answer");
-    assert!(matches!(answer, Response::Registered { .. }), "{answer:?}");
+    assert!(matches!(answer, Response::Attached { .. }), "{answer:?}");
     silent
 }

@@ -34,7 +34,7 @@ fn what_breaks_a_rule_is_refused_by_name_and_leaves_no_trace() {
     };
     assert!(is_invalid(
         &refusal(&mut world, &mut desk, &unknown),
-        "never registered"
+        "never attached"
     ));
 
     let empty = commit(&world, ours, vec![]);
@@ -64,7 +64,7 @@ fn what_breaks_a_rule_is_refused_by_name_and_leaves_no_trace() {
     });
     assert!(matches!(answer, Ok(Response::Refused { refusal, .. }) if is_invalid(&refusal, "malformed")));
 
-    let answer = desk.ask(&mut world, |request| Request::Register {
+    let answer = desk.ask(&mut world, |request| Request::Attach {
         request,
         lineage: Some(Lineage([7; 16])),
         resources: vec![resource(0).into()],

@@ -1,6 +1,6 @@
 //! Watermark and clocks (T9, T14, A3, B10, B11, B21).
 
-use super::{decide, inquire, register_silent, stage, status, two_branches};
+use super::{attach_silent, decide, inquire, stage, status, two_branches};
 use synod_proto::ids::{Gtid, UnixMillis};
 use synod_proto::session::{Answer, Decision, Outcome, Request, TransactionStatus};
 use synod_tests::actors::databases::RowState;
@@ -13,7 +13,7 @@ use synod_tests::script::{branch, commit, gtid, named, prepare};
 #[test]
 fn t9_the_watermark_passes_what_is_finished_and_keeps_what_is_not() -> Check {
     let (mut world, mut desk) = stage(11);
-    let silent = register_silent(&mut world, &mut desk);
+    let silent = attach_silent(&mut world, &mut desk);
     let (finished, open) = (gtid(&world, 1, 0), gtid(&world, 2, 0));
     let branches = two_branches(&mut world, finished);
     let first = commit(&world, finished, branches.clone());

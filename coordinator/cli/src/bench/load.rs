@@ -57,7 +57,7 @@ struct Session {
     database: ResourceId,
     /// The number of the session's connection, so that an old connection takes no message of the next.
     connection: u64,
-    is_registered: bool,
+    is_attached: bool,
     /// The session's next message. All that gathers while the transport is busy leaves as one message, since each one
     /// costs the leader time.
     message: v1::SessionRequests,
@@ -80,7 +80,7 @@ impl Load {
         let session = |_| Session {
             database: ResourceId(random.bytes16()),
             connection: 0,
-            is_registered: false,
+            is_attached: false,
             message: v1::SessionRequests::default(),
             waker: None,
         };
@@ -111,8 +111,8 @@ impl Load {
 
     // ---- the run ----
 
-    pub(super) fn is_registered(&self) -> bool {
-        self.sessions.iter().all(|session| session.is_registered)
+    pub(super) fn is_attached(&self) -> bool {
+        self.sessions.iter().all(|session| session.is_attached)
     }
 
     /// Begins a transaction in each place: at once, or spread over the first `pause`. Counts those from `since` on.
@@ -146,19 +146,19 @@ impl Load {
 
     // ---- a session's connections ----
 
-    /// The session has a new connection, and registers its database first of all. Returns the connection's number.
+    /// The session has a new connection, and attaches its database first of all. Returns the connection's number.
     pub(super) fn connect(&mut self, session: usize) -> u64 {
         let one = &mut self.sessions[session];
-        let register = Request::Register {
+        let attach = Request::Attach {
             request: RequestId(u64::MAX),
             lineage: None,
             resources: vec![one.database.into()],
         };
         one.message = v1::SessionRequests {
-            requests: vec![register.into()],
+            requests: vec![attach.into()],
             acknowledged: Vec::new(),
         };
-        one.is_registered = false;
+        one.is_attached = false;
         one.connection += 1;
         one.connection
     }
@@ -196,12 +196,12 @@ impl Load {
     ) -> Result<(), String> {
         for response in message.responses {
             match Response::try_from(response).map_err(|malformed| malformed.to_string())? {
-                Response::Registered { lineage, .. } => self.on_registered(session, lineage),
-                Response::Decided {
+                Response::Attached { lineage, .. } => self.on_attached(session, lineage),
+                Response::Recorded {
                     request,
                     decision: Decision::Aborted(_),
                 } => self.aborted_count += u64::from(self.settle(request.0, u64::MAX, now)),
-                Response::Decided { decision, .. } => {
+                Response::Recorded { decision, .. } => {
                     return Err(format!("a commit was answered with {decision:?}"));
                 }
                 Response::Refused { refusal, .. } => {
@@ -229,9 +229,9 @@ impl Load {
         Ok(())
     }
 
-    fn on_registered(&mut self, session: usize, lineage: Lineage) {
+    fn on_attached(&mut self, session: usize, lineage: Lineage) {
         self.lineage = lineage;
-        self.sessions[session].is_registered = true;
+        self.sessions[session].is_attached = true;
         for place in (session..self.transactions.len()).step_by(self.sessions.len()) {
             if self.transactions[place].waits_for & DECISION != 0 {
                 self.resent_count += 1;
@@ -282,7 +282,7 @@ impl Load {
         self.ask(place);
     }
 
-    /// Asks for the decision. A session that is not registered asks once it is.
+    /// Asks for the decision. A session that is not attached asks once it is.
     fn ask(&mut self, place: usize) {
         let transaction = &self.transactions[place];
         let decide = Request::Decide {
@@ -290,7 +290,7 @@ impl Load {
             command: transaction.command.clone(),
         };
         let session = place % self.sessions.len();
-        if self.sessions[session].is_registered {
+        if self.sessions[session].is_attached {
             self.message(session).requests.push(decide.into());
         }
     }

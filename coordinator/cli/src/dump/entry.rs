@@ -83,8 +83,8 @@ fn command(command: &Command) -> Value {
             "call": number(branch.call.0),
             "execution": number(branch.execution.0),
         }),
-        Command::Register(databases) => json!({
-            "kind": "register",
+        Command::Attach(databases) => json!({
+            "kind": "attach",
             "resources": databases.iter().map(|database| database.id).collect::<Vec<_>>(),
             "names": texts(databases.iter().map(|database| &database.name)),
         }),

@@ -109,8 +109,8 @@ pub(super) fn requeue(requeue: Requeue) -> Result<Exit, Failure> {
     )
 }
 
-fn settling(id: MessageId, signed: Signed, scope: &Scope) -> v1::OutboxSettleRequest {
-    v1::OutboxSettleRequest {
+fn settling(id: MessageId, signed: Signed, scope: &Scope) -> v1::DeadLetterRequest {
+    v1::DeadLetterRequest {
         id: id.into(),
         consumer: scope.consumer.clone(),
         author: signed.author,
@@ -121,7 +121,7 @@ fn settling(id: MessageId, signed: Signed, scope: &Scope) -> v1::OutboxSettleReq
 fn show_settled(
     id: MessageId,
     action: &str,
-    reply: &v1::OutboxSettleReply,
+    reply: &v1::DeadLetterReply,
     service: &Service,
 ) -> Result<Exit, Failure> {
     let found = json!({ "id": id, "action": action, "consumers": reply.consumers });

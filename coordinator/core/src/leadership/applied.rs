@@ -33,21 +33,21 @@ impl Leadership {
                 origin,
             ) => {
                 self.deliver(cx, gtid, (&decision, first), named);
-                self.inquiries.in_vain.forget(gtid);
+                self.inquiries.unresolved.forget(gtid);
                 self.conclude_voting(cx, gtid, &decision);
                 match origin {
                     Origin::Session(session, request) => {
-                        cx.effects.tell(session, Response::Decided { request, decision });
+                        cx.effects.tell(session, Response::Recorded { request, decision });
                     }
                     Origin::Inquiry(gtid) => self.answer_inquiries(cx, gtid),
-                    Origin::Internal | Origin::Register(..) => {}
+                    Origin::Internal | Origin::Attach(..) => {}
                 }
             }
             (Applied::Settled(branch, is_settled), Origin::Session(session, request)) => {
                 let response = if is_settled {
                     self.finish(cx, branch, FinishedBy::Operator);
                     let decision = Decision::Done;
-                    Response::Decided { request, decision }
+                    Response::Recorded { request, decision }
                 } else {
                     let text = format!("no unfinished commit names branch {branch}");
                     let refusal = Refusal::NotFound { text };
@@ -60,10 +60,10 @@ impl Leadership {
                 cx.effects
                     .tell(session, Response::MembersChanged { request, slot });
             }
-            (Applied::Registered, Origin::Register(session, request, resources))
-                if self.registering.contains(&session) =>
+            (Applied::Attached, Origin::Attach(session, request, resources))
+                if self.attaching.contains(&session) =>
             {
-                self.register(cx, (session, request), &resources);
+                self.attach(cx, (session, request), &resources);
             }
             (Applied::Locks(answer), Origin::Session(session, request)) => {
                 cx.effects.tell(session, Response::Locks { request, answer });
@@ -81,7 +81,7 @@ impl Leadership {
                 // The log's time may have been set back.
                 self.clock = LogClock::new(cx.now.monotonic, cx.machine.stamp(), cx.machine.watermark());
                 let decision = Decision::Done;
-                cx.effects.tell(session, Response::Decided { request, decision });
+                cx.effects.tell(session, Response::Recorded { request, decision });
             }
             _ => {}
         }
@@ -95,7 +95,7 @@ impl Leadership {
         if self.is_serving {
             self.on_locks_applied(cx);
         }
-        if !self.is_serving && slot >= self.barrier {
+        if !self.is_serving && slot >= self.first_own_slot {
             self.begin_serving(cx);
         }
     }
@@ -123,7 +123,7 @@ impl Leadership {
     /// The leader's own first entry is applied: it begins to take up the unfinished deliveries, and what has waited.
     fn begin_serving(&mut self, cx: &mut Context<'_>) {
         self.is_serving = true;
-        self.inquiries.in_vain.begin(cx.now.wall);
+        self.inquiries.unresolved.begin(cx.now.wall);
         self.proofs = Proofs::new(cx.now.monotonic);
         self.inherit(cx);
         self.begin_leases(cx);

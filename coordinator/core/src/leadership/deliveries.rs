@@ -1,6 +1,6 @@
 //! Delivery (step 5): the leader tells each branch of a commit its outcome, again and again, until it acknowledges.
 //!
-//! Any session that registered the branch's database may get the outcome, since any instance that reaches the database
+//! Any session that attached the branch's database may get the outcome, since any instance that reaches the database
 //! can finish the branch. Repeats take the sessions in turn. For each database, only a window of branches is told at a
 //! time, so that a participant that comes back to a long list is not flooded. A branch that was told often without an
 //! answer leaves the window, so that stuck branches hold up no others.
@@ -126,7 +126,7 @@ impl Deliveries {
     }
 
     /// The session delivers to these databases from now on. What waits for them goes out.
-    pub(super) fn register(
+    pub(super) fn attach(
         &mut self,
         session: SessionId,
         resources: &[ResourceId],

@@ -25,13 +25,13 @@ const _: () = assert!(
 );
 
 /// The most transactions remembered for operators: more than anybody reads, and 10 MB with all their branches.
-pub(crate) const IN_VAIN_COUNT_MAX: usize = 4096;
+pub(crate) const UNRESOLVED_COUNT_MAX: usize = 4096;
 
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct Inquiries {
     /// Branches that wait until an abort is in the log, or until a quorum has confirmed that there was one.
     waiting: BTreeMap<Gtid, BTreeSet<(SessionId, BranchId)>>,
-    pub(super) in_vain: InVain,
+    pub(super) unresolved: Unresolved,
 }
 
 impl Inquiries {
@@ -79,11 +79,11 @@ impl Leadership {
         let watermark = cx.machine.outcomes().settled_before();
         // Before a restore, another branch may have been told an outcome that is lost now. An operator has to find out.
         let may_be_lost = cx.machine.outcomes().may_be_lost(branch.gtid);
-        if may_be_lost && !self.inquiries.in_vain.contains(branch.gtid) {
+        if may_be_lost && !self.inquiries.unresolved.contains(branch.gtid) {
             self.proofs.ask_for_more();
         }
         self.inquiries
-            .in_vain
+            .unresolved
             .note(cx.now.wall, watermark, branch, resource, deadline);
         let is_past_deadline = self.deadline_clock(cx).of(branch.gtid) >= deadline;
         if may_be_lost
@@ -126,7 +126,7 @@ impl Leadership {
         }
         if waiting_count == 0 {
             if !self.has_room(cx, 0) {
-                self.crowded.want_abort(gtid);
+                self.bulk_abort.want_abort(gtid);
                 let again = Request::Inquire {
                     branch,
                     resource,
@@ -176,7 +176,7 @@ fn tell(effects: &mut Effects<Unsynced>, session: SessionId, branch: BranchId, a
 /// Only this leader remembers them, and no outcome follows from them without an operator. Their number is limited: an
 /// inquiry may name any gtid, and a branch that never asks again stays here until the outcome or the watermark comes.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct InVain {
+pub(crate) struct Unresolved {
     since: UnixMillis,
     transactions: BTreeMap<Gtid, Undecided>,
     dropped_count: u64,
@@ -216,11 +216,11 @@ impl Undecided {
 }
 
 /// For checkers: left out, since without an operator no outcome depends on it.
-impl Hash for InVain {
+impl Hash for Unresolved {
     fn hash<H: Hasher>(&self, _: &mut H) {}
 }
 
-impl InVain {
+impl Unresolved {
     pub(super) fn begin(&mut self, now: UnixMillis) {
         self.since = now;
     }
@@ -235,9 +235,9 @@ impl InVain {
         resource: ResourceId,
         deadline: UnixMillis,
     ) {
-        if self.transactions.len() >= IN_VAIN_COUNT_MAX && !self.transactions.contains_key(&branch.gtid) {
+        if self.transactions.len() >= UNRESOLVED_COUNT_MAX && !self.transactions.contains_key(&branch.gtid) {
             self.transactions.retain(|gtid, _| gtid.began_at() >= watermark);
-            if self.transactions.len() >= IN_VAIN_COUNT_MAX {
+            if self.transactions.len() >= UNRESOLVED_COUNT_MAX {
                 self.dropped_count += 1;
                 return;
             }

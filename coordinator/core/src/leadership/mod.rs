@@ -10,7 +10,7 @@
 //! | `voting` | commits whose branches are asked to prepare (step 3) |
 //! | `inquiries` | prepared branches that ask for an outcome |
 //! | `proofs` | after a restore: which of the lost outcomes databases can prove |
-//! | `crowded` | transactions to be aborted while the register is full |
+//! | `bulk_abort` | transactions to be aborted while the register is full |
 //! | `deliveries` | branches that are told an outcome until they acknowledge it (step 5) |
 //! | `locks` | until when leases live, and who waits for a lock or a change |
 //!
@@ -19,7 +19,7 @@
 //! says when the log moves to a newer version of the protocol.
 
 mod applied;
-mod crowded;
+mod bulk_abort;
 mod deliveries;
 pub(crate) mod inquiries;
 mod locks;
@@ -53,9 +53,9 @@ use crate::peers::Peers;
 use crate::time::{Now, Timestamp};
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
+use bulk_abort::BulkAbort;
 use bytes::Bytes;
 use core::hash::{Hash, Hasher};
-use crowded::Crowded;
 use deliveries::Deliveries;
 use inquiries::Inquiries;
 use locks::Locks;
@@ -120,18 +120,18 @@ pub(crate) struct Leadership {
     clock: LogClock,
     /// The slot of the leader's own first entry. The leader serves nothing before it has applied this slot, and so
     /// everything that phase 1 found.
-    barrier: Slot,
+    first_own_slot: Slot,
     is_serving: bool,
     parked: Parked,
     reads: Reads,
     voting: Voting,
     inquiries: Inquiries,
     proofs: Proofs,
-    crowded: Crowded,
+    bulk_abort: BulkAbort,
     deliveries: Deliveries,
     locks: Locks,
     /// Open sessions whose databases are on their way into the log. If one closes first, it must get no deliveries.
-    registering: BTreeSet<SessionId>,
+    attaching: BTreeSet<SessionId>,
     watermark_told_at: Timestamp,
     /// An operator wants this very replica removed. It resigns, and the next leader removes it.
     is_to_resign: bool,
@@ -146,23 +146,26 @@ impl Hash for Leadership {
             paxos,
             queue,
             clock,
-            barrier,
+            first_own_slot,
             is_serving,
             parked,
             reads,
             voting,
             inquiries,
             proofs,
-            crowded,
+            bulk_abort,
             deliveries,
             locks,
-            registering,
+            attaching,
             watermark_told_at: _,
             is_to_resign,
             newer_since: _,
         } = self;
-        (paxos, queue, clock, barrier, is_serving, parked, reads).hash(state);
-        (voting, inquiries, proofs, crowded, deliveries, locks, registering).hash(state);
+        (paxos, queue, clock, first_own_slot, is_serving, parked, reads).hash(state);
+        (
+            voting, inquiries, proofs, bulk_abort, deliveries, locks, attaching,
+        )
+            .hash(state);
         is_to_resign.hash(state);
     }
 }
@@ -174,17 +177,17 @@ impl Leadership {
             paxos,
             queue: Queue::default(),
             clock: LogClock::new(now, machine.stamp(), machine.watermark()),
-            barrier: Slot(u64::MAX),
+            first_own_slot: Slot(u64::MAX),
             is_serving: false,
             parked: Parked::default(),
             reads: Reads::default(),
             voting: Voting::default(),
             inquiries: Inquiries::default(),
             proofs: Proofs::new(now),
-            crowded: Crowded::default(),
+            bulk_abort: BulkAbort::default(),
             deliveries: Deliveries::new(seed),
             locks: Locks::default(),
-            registering: BTreeSet::new(),
+            attaching: BTreeSet::new(),
             watermark_told_at: now,
             is_to_resign: false,
             newer_since: None,
@@ -194,8 +197,8 @@ impl Leadership {
     // ---- entries ----
 
     /// The next entry is the leader's own first one.
-    pub(crate) fn note_barrier(&mut self) {
-        self.barrier = self.paxos.next_slot();
+    pub(crate) fn note_first_own_slot(&mut self) {
+        self.first_own_slot = self.paxos.next_slot();
     }
 
     pub(crate) fn propose(&mut self, now: Timestamp, value: &Bytes, barrier: Option<Barrier>) -> Slot {
@@ -306,7 +309,7 @@ impl Leadership {
     pub(crate) fn close_session(&mut self, session: SessionId) {
         self.deliveries.close_session(session);
         self.voting.close_session(session);
-        self.registering.remove(&session);
+        self.attaching.remove(&session);
         self.parked.close_session(session);
         self.reads.close_session(session);
         self.inquiries.close_session(session);
@@ -322,7 +325,7 @@ impl Leadership {
             effects.tell(session, Response::Refused { request, refusal });
         };
         for origin in self.queue.take_all() {
-            if let Origin::Session(session, request) | Origin::Register(session, request, _) = origin {
+            if let Origin::Session(session, request) | Origin::Attach(session, request, _) = origin {
                 refuse(session, request);
             }
         }

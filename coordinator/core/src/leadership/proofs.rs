@@ -1,10 +1,10 @@
 //! After a restore: what databases prove of the transactions whose outcome the backup did not hold.
 //!
-//! A prepared branch asks for an outcome that is lost. Another database of its transaction may have been told of the commit before, and has
-//! proof of that. Nobody knows which databases took part, so each one that a session serves is asked. One that proves nothing may have
-//! committed all the same.
+//! A prepared branch asks for an outcome that the restore has lost. Another database of the same transaction may have
+//! committed its branch before the loss, and can prove that. The log no longer says which databases took part, so the
+//! leader asks every connected database. No proof does not mean aborted: the database may have deleted its proof.
 
-use super::inquiries::IN_VAIN_COUNT_MAX;
+use super::inquiries::UNRESOLVED_COUNT_MAX;
 use super::requests::invalid;
 use super::{Context, Leadership};
 use crate::machine::outcomes::Lost;
@@ -17,7 +17,7 @@ use synod_proto::ids::{BranchId, Gtid, ResourceId};
 use synod_proto::limits::{LIST_COUNT_MAX, PROVE_COUNT_MAX};
 use synod_proto::session::{OpenRestore, Refusal, Response, UnheardDatabase};
 
-const _: () = assert!(IN_VAIN_COUNT_MAX <= PROVE_COUNT_MAX);
+const _: () = assert!(UNRESOLVED_COUNT_MAX <= PROVE_COUNT_MAX);
 
 /// The least time between two questions to a database: right after a start, more and more branches inquire.
 const PAUSE_US: u64 = 1_000_000;
@@ -113,7 +113,7 @@ impl Leadership {
         if due.is_empty() {
             return;
         }
-        let undecided = self.inquiries.in_vain.gtids();
+        let undecided = self.inquiries.unresolved.gtids();
         let lost = undecided.filter(|gtid| outcomes.may_be_lost(*gtid) && outcomes.record(*gtid).is_none());
         let gtids: Vec<Gtid> = lost.collect();
         for (resource, session) in due {
@@ -131,7 +131,7 @@ impl Leadership {
         let outcomes = cx.machine.outcomes();
         outcomes.may_be_lost(branch.gtid)
             && outcomes.record(branch.gtid).is_none()
-            && self.inquiries.in_vain.note_committed(branch, resource)
+            && self.inquiries.unresolved.note_committed(branch, resource)
     }
 
     /// What an operator has to know to settle lost outcomes.
@@ -170,7 +170,7 @@ impl Leadership {
             ));
         }
         self.check_gathered(cx)?;
-        match self.inquiries.in_vain.proven_count() {
+        match self.inquiries.unresolved.proven_count() {
             0 => Ok(()),
             count => Err(invalid(format!(
                 "{count} transactions have committed in one database and wait in another: `synod restore check` shows them, and `synod txn \
@@ -183,7 +183,7 @@ impl Leadership {
 #[cfg(test)]
 mod tests {
     use super::{PATIENCE_US, PAUSE_US, Proofs};
-    use crate::leadership::inquiries::InVain;
+    use crate::leadership::inquiries::Unresolved;
     use crate::time::Timestamp;
     use alloc::vec::Vec;
     use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid, ResourceId, UnixMillis};
@@ -218,17 +218,20 @@ mod tests {
             call: CallId(call),
             execution: ExecutionId(execution),
         };
-        let mut in_vain = InVain::default();
+        let mut unresolved = Unresolved::default();
         let now = UnixMillis(9);
         for waiting in [branch(1, 11), branch(2, 21)] {
-            in_vain.note(now, UnixMillis(0), waiting, STOCK, now);
+            unresolved.note(now, UnixMillis(0), waiting, STOCK, now);
         }
-        assert_eq!((in_vain.proven_count(), in_vain.is_proven(gtid)), (0, false));
-        assert!(in_vain.note_committed(branch(1, 12), ORDERS));
-        let named = in_vain.to_commit(gtid).into_iter();
+        assert_eq!(
+            (unresolved.proven_count(), unresolved.is_proven(gtid)),
+            (0, false)
+        );
+        assert!(unresolved.note_committed(branch(1, 12), ORDERS));
+        let named = unresolved.to_commit(gtid).into_iter();
         let calls: Vec<CallId> = named.map(|named| named.call).collect();
-        assert_eq!((in_vain.proven_count(), calls), (1, [CallId(2)].into()));
-        assert!(in_vain.note_committed(branch(2, 22), ORDERS));
-        assert_eq!((in_vain.proven_count(), in_vain.is_proven(gtid)), (0, true));
+        assert_eq!((unresolved.proven_count(), calls), (1, [CallId(2)].into()));
+        assert!(unresolved.note_committed(branch(2, 22), ORDERS));
+        assert_eq!((unresolved.proven_count(), unresolved.is_proven(gtid)), (0, true));
     }
 }

@@ -44,7 +44,7 @@ impl Leadership {
         if is_operators_abort(&decide) {
             return Err(full_register());
         }
-        self.crowded.want_abort(decide.gtid);
+        self.bulk_abort.want_abort(decide.gtid);
         match decide.proposal {
             Proposal::Commit { .. } => Err(full_register()),
             Proposal::Abort { .. } => {
@@ -69,7 +69,7 @@ impl Leadership {
             return Ok(());
         }
         if !self.has_room(cx, 0) {
-            self.crowded.want_abort(decide.gtid);
+            self.bulk_abort.want_abort(decide.gtid);
             return Err(full_register());
         }
         let now = cx.now.monotonic;
@@ -87,9 +87,9 @@ impl Leadership {
         let record = cx.machine.outcomes().record(decide.gtid);
         let known = record.map(|record| record.decision_for(&decide.proposal, open));
         self.check_decide(cx, decide, open, known.as_ref())?;
-        // A leader that was deposed and does not know it may not know a registered database, either. So it refuses only
+        // A leader that was deposed and does not know it may not know an attached database, either. So it refuses only
         // after a quorum has confirmed that no other replica leads.
-        if let Some(refusal) = check_registered(cx.machine, decide, open) {
+        if let Some(refusal) = check_attached(cx.machine, decide, open) {
             self.read(cx, asked, Question::Refused(refusal));
             return Ok(true);
         }
@@ -102,7 +102,7 @@ impl Leadership {
             return Ok(is_over);
         };
         let (session, request) = asked;
-        cx.effects.tell(session, Response::Decided { request, decision });
+        cx.effects.tell(session, Response::Recorded { request, decision });
         Ok(true)
     }
 
@@ -142,7 +142,7 @@ impl Leadership {
                 return Err(maybe_lost());
             }
         }
-        if is_operators_abort(decide) && self.inquiries.in_vain.is_proven(decide.gtid) {
+        if is_operators_abort(decide) && self.inquiries.unresolved.is_proven(decide.gtid) {
             return Err(invalid(format!(
                 "{} has committed in another of its databases: `--commit` commits the branches that wait",
                 decide.gtid
@@ -173,8 +173,8 @@ fn decode(command: &Bytes) -> Result<Decide, Refusal> {
     Decide::decode(command).map_err(|error| invalid(format!("malformed proposal: {error}")))
 }
 
-/// The refusal of a commit that names a database which never registered.
-fn check_registered(machine: &Machine, decide: &Decide, open: &[OpenBranch]) -> Option<Refusal> {
+/// The refusal of a commit that names a database which was never attached.
+fn check_attached(machine: &Machine, decide: &Decide, open: &[OpenBranch]) -> Option<Refusal> {
     let Proposal::Commit { branches, .. } = &decide.proposal else {
         return None;
     };
@@ -184,7 +184,7 @@ fn check_registered(machine: &Machine, decide: &Decide, open: &[OpenBranch]) -> 
         .chain(asked)
         .find(|(_, _, resource)| !machine.databases().contains(*resource))?;
     Some(invalid(format!(
-        "branch {:016x}/{:016x} is of resource {resource}, which never registered with this coordinator",
+        "branch {:016x}/{:016x} is of resource {resource}, which was never attached to this coordinator",
         call.0, execution.0
     )))
 }

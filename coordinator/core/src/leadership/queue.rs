@@ -25,8 +25,8 @@ pub(crate) enum Origin {
     Internal,
     /// A session that waits for the decision.
     Session(SessionId, RequestId),
-    /// A session that registers databases and waits to be registered with them.
-    Register(SessionId, RequestId, Vec<ResourceId>),
+    /// A session that attaches databases and waits to be attached with them.
+    Attach(SessionId, RequestId, Vec<ResourceId>),
     /// Branches that inquired after the deadline.
     Inquiry(Gtid),
 }

@@ -159,7 +159,7 @@ impl Leadership {
                 },
                 Question::Proposal(decide) => {
                     match self.outcome_without_record(cx.machine, &decide, cx.effects) {
-                        Some(decision) => Response::Decided { request, decision },
+                        Some(decision) => Response::Recorded { request, decision },
                         // An operator has just set back the log's time. The client proposes again.
                         None => Response::Refused {
                             request,
@@ -201,12 +201,12 @@ impl Leadership {
     /// What keeps databases waiting: unacknowledged commits in the log, and inquiries in vain that this leader
     /// remembers.
     fn page_in_doubt(&self, cx: &Context<'_>, after: Option<Gtid>, count_max: usize) -> InDoubtPage {
-        let (machine, in_vain) = (cx.machine, &self.inquiries.in_vain);
+        let (machine, unresolved) = (cx.machine, &self.inquiries.unresolved);
         let outcomes = machine.outcomes();
         let unfinished = outcomes.unfinished_above(after);
         let unfinished =
             unfinished.filter_map(|(gtid, record)| Some((gtid, self.unfinished_state(cx, gtid, record)?)));
-        let undecided = in_vain.above(after, |id| machine.databases().get(id));
+        let undecided = unresolved.above(after, |id| machine.databases().get(id));
         let undecided = undecided.filter(|(gtid, _)| {
             outcomes.record(*gtid).is_none() && outcomes.outcome_without_record(*gtid).is_none()
         });
@@ -232,8 +232,8 @@ impl Leadership {
         transactions.truncate(fitting_count);
         InDoubtPage {
             transactions,
-            inquiries_since: in_vain.since(),
-            inquiries_dropped_count: in_vain.dropped_count(),
+            inquiries_since: unresolved.since(),
+            inquiries_dropped_count: unresolved.dropped_count(),
             restore: self.open_restore(cx),
         }
     }

@@ -46,11 +46,11 @@ impl Leadership {
             return self.parked.push(session, request, &cx.config.limits);
         }
         match request {
-            Request::Register {
+            Request::Attach {
                 request,
                 lineage,
                 resources,
-            } => return self.on_register(cx, (session, request), lineage, resources),
+            } => return self.on_attach(cx, (session, request), lineage, resources),
             Request::Decide { request, command } => return self.on_decide(cx, (session, request), command),
             Request::PrepareAndDecide {
                 request,
@@ -137,7 +137,7 @@ impl Leadership {
             Intervention::ConfirmClocks => Command::ConfirmClocks(self.time_to_confirm(cx)?, signature),
             Intervention::CommitLost(gtid) => {
                 self.check_gathered(cx)?;
-                let branches = self.inquiries.in_vain.to_commit(gtid);
+                let branches = self.inquiries.unresolved.to_commit(gtid);
                 if branches.is_empty() || !cx.machine.outcomes().may_be_lost(gtid) {
                     return Err(invalid(format!(
                         "no branch of {gtid} waits for an outcome that a restore has lost: look at `synod txn list --in-doubt`"
@@ -168,7 +168,7 @@ impl Leadership {
         self.queue.push(command.encode(), origin, &cx.config.limits)
     }
 
-    fn on_register(
+    fn on_attach(
         &mut self,
         cx: &mut Context<'_>,
         (session, request): Asked,
@@ -188,37 +188,36 @@ impl Leadership {
         let resources: Vec<ResourceId> = databases.iter().map(|database| database.id).collect();
         let unknown_count = resources.iter().filter(|id| !known.contains(**id)).count();
         if known.count() + unknown_count > limits.resource_count_max {
-            return Err(overloaded("registered databases"));
+            return Err(overloaded("attached databases"));
         }
         let news: Vec<Database> = databases.into_iter().filter(|one| known.is_news(one)).collect();
         if news.is_empty() {
-            self.register(cx, (session, request), &resources);
+            self.attach(cx, (session, request), &resources);
             return Ok(());
         }
-        let origin = Origin::Register(session, request, resources);
-        self.queue
-            .push(Command::Register(news).encode(), origin, limits)?;
-        self.registering.insert(session);
+        let origin = Origin::Attach(session, request, resources);
+        self.queue.push(Command::Attach(news).encode(), origin, limits)?;
+        self.attaching.insert(session);
         Ok(())
     }
 
     /// The session delivers to these databases from now on.
-    pub(super) fn register(
+    pub(super) fn attach(
         &mut self,
         cx: &mut Context<'_>,
         (session, request): Asked,
         resources: &[ResourceId],
     ) {
-        // The answer first: a session takes no delivery before it knows that it is registered.
+        // The answer first: a session takes no delivery before it knows that it is attached.
         let lineage = cx.lineage();
-        let registered = Response::Registered {
+        let attached = Response::Attached {
             request,
             lineage,
             restore_count: cx.machine.restore_count(),
         };
-        cx.effects.tell(session, registered);
+        cx.effects.tell(session, attached);
         self.deliveries
-            .register(session, resources, cx.now.monotonic, cx.effects);
+            .attach(session, resources, cx.now.monotonic, cx.effects);
     }
 
     fn on_acknowledge(&mut self, cx: &mut Context<'_>, branch: BranchId, resource: ResourceId) {

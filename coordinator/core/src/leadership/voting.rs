@@ -364,7 +364,8 @@ impl Leadership {
         );
         for (session, request) in &pending.waiting {
             let (request, decision) = (*request, decision.clone());
-            cx.effects.tell(*session, Response::Decided { request, decision });
+            cx.effects
+                .tell(*session, Response::Recorded { request, decision });
         }
         if matches!(decision, Decision::Aborted(_)) {
             self.voting.tell_abort(&pending, cx.effects);

@@ -7,14 +7,14 @@ use serde::{Deserialize, Serialize};
 use synod_proto::database::{Database, DatabaseName};
 use synod_proto::ids::ResourceId;
 
-/// The databases that registered, and what people call them.
+/// The databases that were attached, and what people call them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Databases {
     names: BTreeMap<ResourceId, DatabaseName>,
 }
 
 impl Databases {
-    pub(super) fn apply_register(&mut self, databases: Vec<Database>) -> Applied {
+    pub(super) fn apply_attach(&mut self, databases: Vec<Database>) -> Applied {
         for Database { id, name } in databases {
             let known = self.names.entry(id).or_default();
             // A service that gives no name leaves the known one.
@@ -22,7 +22,7 @@ impl Databases {
                 *known = name;
             }
         }
-        Applied::Registered
+        Applied::Attached
     }
 
     #[must_use]
@@ -30,7 +30,7 @@ impl Databases {
         self.names.contains_key(&id)
     }
 
-    /// Whether a registration of the database would change anything.
+    /// Whether an attachment of the database would change anything.
     pub(crate) fn is_news(&self, database: &Database) -> bool {
         match self.names.get(&database.id) {
             Some(known) => !database.name.is_empty() && *known != database.name,

@@ -1,8 +1,8 @@
 //! Records that stay when the watermark has passed them, in the order of their gtids.
 //!
-//! There may be millions of these records, spread over many days. A leaf holds up to 1,024 of them, whatever time they
-//! began at, or those of one chapter of [`Records`](super::records::Records). A clone shares every leaf until one of
-//! the two changes it, as with the chapters.
+//! There may be millions of these records, so they are kept in *leaves*. A leaf holds up to 1,024 records, or all that
+//! one chapter of [`Records`](super::records::Records) has left. A checkpoint clones the state cheaply: the clone shares
+//! each leaf with the original until one of them changes that leaf.
 
 use super::record::Record;
 use alloc::collections::BTreeMap;

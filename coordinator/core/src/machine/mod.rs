@@ -5,7 +5,7 @@
 //! | machine | holds | changed by |
 //! |---|---|---|
 //! | [`outcomes`] | what became of each transaction | `Decide`, `Delivered`, `Settle`, `AbortBefore`, `CommitLost`, `EndRestore`, the watermark |
-//! | [`databases`] | the databases that may take part | `Register` |
+//! | [`databases`] | the databases that may take part | `Attach` |
 //! | [`locks`] | leases, locks and values | `Locks`; a commit that requires locks, and its `Delivered` |
 //! | [`members`](crate::paxos::members) | which replicas count | `ChangeMembers` |
 //! | [`audit`] | what operators did, and why | their commands |
@@ -109,7 +109,7 @@ pub enum Applied {
     ForeignLineage,
     /// A `Settle`; `false` where the branch is not among the unfinished.
     Settled(BranchId, bool),
-    Registered,
+    Attached,
     ClocksConfirmed,
     RestoreEnded,
     MembersChanged,
@@ -305,7 +305,7 @@ impl Machine {
             Command::Locks(change) => self.locks.apply(change),
             Command::Settle(branch, _) => Applied::Settled(branch, self.outcomes.settle(branch)),
             Command::AbortBefore(time) => self.outcomes.apply_abort_before(time),
-            Command::Register(databases) => self.databases.apply_register(databases),
+            Command::Attach(databases) => self.databases.apply_attach(databases),
             Command::CommitLost(gtid, branches, _) => {
                 let commit = Proposal::Commit {
                     branches,

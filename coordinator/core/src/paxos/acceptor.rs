@@ -176,7 +176,7 @@ impl Acceptor {
     /// Paxos phase 2b, on a leader's request.
     ///
     /// If the record of a decided slot is lost, this replica accepts no value there, but learns it from its peers. It
-    /// may have learned the lost value without a promise to the ballot in which that was chosen. A leader that was
+    /// may have learned the lost value without a promise to the ballot in which that was decided. A leader that was
     /// deposed before could then propose another value, which this replica would take for the decided one, now and
     /// after every later start. The vote is not needed: a quorum could read the slot when the leader was elected, and
     /// suffices while it stays up.
@@ -196,7 +196,7 @@ impl Acceptor {
 
     /// Paxos phase 2b, at a leader's own acceptor. No window applies: the values that a new leader proposes again may
     /// fill it, and its own first entry comes on top. A lost record does no harm: the leader's ballot is newer than
-    /// every decision on this disk, so the leader proposes the value that was chosen (P2c).
+    /// every decision on this disk, so the leader proposes the value that was decided (P2c).
     pub(crate) fn accept(&mut self, ballot: Ballot, slot: Slot, value: &Bytes) -> AcceptVerdict {
         if ballot < self.meta.promised {
             return AcceptVerdict::Nack(self.meta.promised);
@@ -205,7 +205,7 @@ impl Acceptor {
         match self.value(slot) {
             Some((held, held_value)) if is_decided || held >= ballot => {
                 if held_value != value {
-                    // A value learned as decided says nothing of the ballot in which it was chosen.
+                    // A value learned as decided says nothing of the ballot in which it was decided.
                     let is_older = held == Ballot::DECIDED || ballot < held;
                     return if is_older {
                         AcceptVerdict::Superseded

@@ -1,4 +1,4 @@
-//! The proposer: phase 1 as [`Candidate`], phase 2 as [`Leader`]. It proposes again what may have been chosen before.
+//! The proposer: phase 1 as [`Candidate`], phase 2 as [`Leader`]. It proposes again what may have been decided before.
 
 use super::acceptor::ACCEPT_WINDOW_SLOTS;
 use super::members::Members;
@@ -262,7 +262,7 @@ impl Leader {
     }
 
     /// Takes the value of a slot that a quorum has accepted in this ballot.
-    pub(crate) fn take_chosen(&mut self, slot: Slot, members: &Members) -> Option<Bytes> {
+    pub(crate) fn take_decided(&mut self, slot: Slot, members: &Members) -> Option<Bytes> {
         let accepted_by = &self.in_flight.get(&slot)?.accepted_by;
         if !members.is_quorum(accepted_by) {
             return None;

@@ -3,7 +3,7 @@
 //! A replica finds that the record of a decided slot has rotted. Perhaps no other replica knows that the slot is
 //! decided, so none can send the value as such. But a quorum has accepted it, and any value that was accepted there in
 //! a higher ballot is the same (P2c). So once a member of every quorum has answered, the value of the highest ballot is
-//! the decided one. No promise is needed, since no other value can be chosen any more. As in phase 1, a replica that
+//! the decided one. No promise is needed, since no other value can be decided any more. As in phase 1, a replica that
 //! cannot read its own record does not answer.
 //!
 //! This needs the quorums of that slot. After a later change of members nobody knows them, and only a replica that has

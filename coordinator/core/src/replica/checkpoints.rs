@@ -7,7 +7,7 @@
 //! only once all of it is on the peer's disk.
 
 use super::{Checkpointed, Ignored, Kept, Replica, Role};
-use crate::effects::{Effects, Errand, Notice, Unsynced};
+use crate::effects::{CheckpointTask, Effects, Notice, Unsynced};
 use crate::entry::too_old;
 use crate::machine::Machine;
 use crate::paxos::{Message, Piece, Place, Slot};
@@ -122,7 +122,7 @@ impl Replica {
             self.checkpoints.under_way = Some(self.machine.applied_up_to());
             self.checkpoints.grown_bytes = 0;
             self.checkpoints.is_wanted = false;
-            effects.send_on(Errand::Checkpoint(Box::new(self.machine.clone())));
+            effects.send_on(CheckpointTask::Checkpoint(Box::new(self.machine.clone())));
         }
     }
 
@@ -174,7 +174,7 @@ impl Replica {
             false if self.peers.version(to).is_some_and(|known| known < needed) => {
                 effects.send_early(to, Message::TooOld(needed));
             }
-            false => effects.send_on(Errand::Read { to, from }),
+            false => effects.send_on(CheckpointTask::Read { to, from }),
         }
     }
 
@@ -231,7 +231,7 @@ impl Replica {
             self.checkpoints.last_bytes = piece.length;
         }
         self.checkpoints.taking = Some(Taking::Keeping { from, next });
-        effects.send_on(Errand::Keep(piece));
+        effects.send_on(CheckpointTask::Keep(piece));
     }
 
     /// One piece at a time: however slow the disk is, no more lies in memory.

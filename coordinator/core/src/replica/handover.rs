@@ -34,7 +34,7 @@ impl Replica {
             None => {
                 let slot = self.acceptor.meta().decided_up_to;
                 let text = format!("{author} has replica {own} lead: {reason}");
-                effects.notice(Notice::Said { slot, text });
+                effects.notice(Notice::Intervention { slot, text });
                 self.asked_to_lead = Some((session, request));
                 return self.begin_phase_one(now, effects);
             }

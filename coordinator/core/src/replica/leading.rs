@@ -21,7 +21,7 @@ const KEPT_COMMAND_COUNT_MAX: usize = 4_096;
 
 impl Replica {
     /// Phase 1 is done. The leader proposes `values` again, and then its own first entry. Once that entry is applied,
-    /// so is everything that was chosen before, and the coordinator has its lineage.
+    /// so is everything that was decided before, and the coordinator has its lineage.
     pub(super) fn begin_leading(
         &mut self,
         now: Now,
@@ -53,7 +53,7 @@ impl Replica {
             None => (self.machine.stamp(), self.machine.watermark()),
         };
         if let Role::Leader(leadership) = &mut self.role {
-            leadership.note_barrier();
+            leadership.note_first_own_slot();
         }
         let value = entry::encode(stamp, watermark, &[command.encode()]);
         self.propose(now, &value, None, effects);
@@ -129,7 +129,7 @@ impl Replica {
     fn advance_leading(&mut self, now: Now, effects: &mut Effects<Unsynced>) {
         while let Role::Leader(leadership) = &mut self.role {
             let slot = self.acceptor.meta().decided_up_to.next();
-            let Some(value) = leadership.paxos.take_chosen(slot, &self.members) else {
+            let Some(value) = leadership.paxos.take_decided(slot, &self.members) else {
                 return;
             };
             let origins = leadership.queue.take_origins(slot);
@@ -225,9 +225,9 @@ impl Replica {
 
     /// Every replica writes operators' interventions to its trace when it applies them.
     fn note_interventions(&self, slot: Slot, effects: &mut Effects<Unsynced>) {
-        for word in self.machine.audit_log().in_last_entry(slot) {
-            let text = word.text();
-            effects.notice(Notice::Said { slot, text });
+        for record in self.machine.audit_log().in_last_entry(slot) {
+            let text = record.text();
+            effects.notice(Notice::Intervention { slot, text });
         }
     }
 

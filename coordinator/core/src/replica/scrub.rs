@@ -6,7 +6,7 @@
 
 use super::Replica;
 use super::catching_up::CATCH_UP_SLOTS_MAX;
-use crate::effects::{Effects, Errand, Fetch, Notice, Unsynced};
+use crate::effects::{CheckpointTask, Effects, Fetch, Notice, Unsynced};
 use crate::paxos::Slot;
 use crate::time::{Now, Timestamp};
 
@@ -38,7 +38,7 @@ impl Replica {
             let decided_up_to = self.acceptor.meta().decided_up_to;
             (self.scrub.read_up_to, self.scrub.round_up_to) = (forgotten_up_to, decided_up_to);
             if !core::mem::replace(&mut self.checkpoints.is_verifying, true) {
-                effects.send_on(Errand::Verify);
+                effects.send_on(CheckpointTask::Verify);
             }
         }
         let (first, round_up_to) = (self.scrub.read_up_to.next(), self.scrub.round_up_to);

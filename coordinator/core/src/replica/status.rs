@@ -48,7 +48,7 @@ pub struct Status {
     pub unfinished_count: usize,
     /// Branches under a reported hazard; known to the leader only.
     pub hazard_count: usize,
-    /// Registered sessions; at the leader only.
+    /// Attached sessions; at the leader only.
     pub session_count: usize,
     /// Whether it may promise and accept.
     pub admission: Admission,
@@ -98,7 +98,7 @@ pub enum RoleName {
     Follower,
     /// In phase 1.
     Candidate,
-    /// In phase 2, but still applying what was chosen before.
+    /// In phase 2, but still applying what was decided before.
     Leading,
     Serving,
 }

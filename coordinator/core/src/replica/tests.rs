@@ -24,7 +24,7 @@ mod writes;
 
 use super::{Admission, Config, Ignored, Input, Replica, RoleName, WriteFailure};
 use crate::durable::{Batch, Meta, PeerSeen, Recovered};
-use crate::effects::{Effects, Errand, Fetch, GroupCommit, Notice, Told, Unsynced};
+use crate::effects::{CheckpointTask, Effects, Fetch, GroupCommit, Notice, Told, Unsynced};
 use crate::entry;
 use crate::paxos::{Accepted, Ballot, Claim, Descent, Envelope, Finding, Message, Slot, ballot};
 use crate::time::{Now, Timestamp};
@@ -68,7 +68,7 @@ struct Out {
     told: Vec<Told>,
     ended: Vec<SessionId>,
     fetches: Vec<Fetch>,
-    errands: Vec<Errand>,
+    checkpoint_tasks: Vec<CheckpointTask>,
     notices: Vec<Notice>,
 }
 
@@ -101,7 +101,7 @@ fn open(mut effects: Effects<Unsynced>) -> Out {
         told: effects.take_told(),
         ended: effects.take_ended(),
         fetches: Vec::new(),
-        errands: Vec::from_iter(effects.take_giving_up()),
+        checkpoint_tasks: Vec::from_iter(effects.take_giving_up()),
         notices: effects.take_notices(),
         gated: Vec::new(),
     };
@@ -115,7 +115,7 @@ fn open(mut effects: Effects<Unsynced>) -> Out {
     };
     for mut synced in synced {
         out.fetches.extend(synced.take_fetches());
-        out.errands.extend(synced.take_errands());
+        out.checkpoint_tasks.extend(synced.take_checkpoint_tasks());
         out.gated.extend(synced.into_gated());
     }
     out
@@ -606,8 +606,8 @@ fn propose_as(request: u64, decide: &Decide) -> Request {
     }
 }
 
-fn register(request: u64, database: impl Into<Database>) -> Request {
-    Request::Register {
+fn attach(request: u64, database: impl Into<Database>) -> Request {
+    Request::Attach {
         request: RequestId(request),
         lineage: Some(LINEAGE),
         resources: vec![database.into()],
@@ -666,8 +666,8 @@ fn told(response: Response) -> Told {
     told_to(SESSION, response)
 }
 
-fn registered(request: u64) -> Told {
-    told(Response::Registered {
+fn attached(request: u64) -> Told {
+    told(Response::Attached {
         request: RequestId(request),
         lineage: LINEAGE,
         restore_count: 0,
@@ -676,7 +676,7 @@ fn registered(request: u64) -> Told {
 
 fn decided(request: u64, decision: Decision) -> Told {
     let request = RequestId(request);
-    told(Response::Decided { request, decision })
+    told(Response::Recorded { request, decision })
 }
 
 fn committed(request: u64) -> Told {
@@ -767,7 +767,7 @@ fn rolled_back(branch: BranchId) -> Told {
 fn log(commands: &[Command]) -> Vec<Accepted> {
     let first = [
         Command::Establish(LINEAGE),
-        Command::Register(vec![DATABASE.into()]),
+        Command::Attach(vec![DATABASE.into()]),
     ];
     let values = first.iter().chain(commands).map(value);
     let records = (1..).zip(values);
@@ -775,7 +775,7 @@ fn log(commands: &[Command]) -> Vec<Accepted> {
     records.collect()
 }
 
-/// A replica alone that serves, with these commands in its log. The session has registered the database.
+/// A replica alone that serves, with these commands in its log. The session has attached the database.
 fn serving_after(commands: &[Command]) -> (Bench, Out) {
     serving_on(log(commands))
 }
@@ -790,7 +790,7 @@ fn serving_on(records: Vec<Accepted>) -> (Bench, Out) {
         assert!(!out.gated.is_empty(), "a replica alone leads at once");
         out = bench.sync(&out);
     }
-    let out = bench.ask(register(0, DATABASE));
+    let out = bench.ask(attach(0, DATABASE));
     (bench, out)
 }
 

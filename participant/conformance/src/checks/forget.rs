@@ -53,7 +53,7 @@ pub(super) async fn proof_is_kept_until_forgotten<H: Harness>(mut trial: Trial<'
     Ok(())
 }
 
-pub(super) async fn work_below_the_mark_is_refused<H: Harness>(mut trial: Trial<'_, H>) -> Checked {
+pub(super) async fn work_below_the_watermark_is_refused<H: Harness>(mut trial: Trial<'_, H>) -> Checked {
     const RULE: Rule = Must(2);
     if !trial.harness.claims().remembers_outcomes {
         return Err(Stop::Skipped(
@@ -67,24 +67,30 @@ pub(super) async fn work_below_the_mark_is_refused<H: Harness>(mut trial: Trial<
         .forget("while a branch works", &trial.watermark(trial.began_at(10), &[3]))
         .await?;
     let step = "prepare of what began below the watermark";
-    refused_below_the_mark(step, trial.vote(&slow, tx).await.err())?;
+    refused_below_the_watermark(step, trial.vote(&slow, tx).await.err())?;
     trial.expect_in_doubt(Must(7), step, []).await?;
     for step in ["begin below the watermark", "begin below it, after a crash"] {
         for number in [1, 3, 9] {
             let begun = trial.store().begin(&trial.context(number)).await;
-            refused_below_the_mark(&format!("{step}, number {number}"), begun.err())?;
+            refused_below_the_watermark(&format!("{step}, number {number}"), begun.err())?;
         }
         trial.crash(()).await?;
     }
     trial.expect_effect(Must(1), "after all of it", "item", 0).await?;
-    let at_the_mark = trial.prepared(10, "item").await?;
+    let at_the_watermark = trial.prepared(10, "item").await?;
     trial
-        .expect_finish(RULE, "at the watermark", &at_the_mark.branch, Commit, Applied)
+        .expect_finish(
+            RULE,
+            "at the watermark",
+            &at_the_watermark.branch,
+            Commit,
+            Applied,
+        )
         .await
 }
 
 /// Expects the error [`ResourceError::BelowWatermark`].
-pub(super) fn refused_below_the_mark(step: &str, answer: Option<ResourceError>) -> Checked {
+pub(super) fn refused_below_the_watermark(step: &str, answer: Option<ResourceError>) -> Checked {
     const RULE: Rule = Must(2);
     match answer {
         Some(ResourceError::BelowWatermark { .. }) => Ok(()),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::forget::refused_below_the_mark;
+use super::forget::refused_below_the_watermark;
 use super::prepare::refused;
 use crate::trial::{
     Abort, AlreadyApplied, Applied, Checked, Commit, Done, Must, Stop, Trial, Unknown, broken,
@@ -103,7 +103,7 @@ pub(super) async fn heed_each_other<H: Harness>(one: Trial<'_, H>) -> Checked {
     }
     an_abort_reaches_the_worker(&one, &other, 50, effect).await?;
     if one.harness.claims().remembers_outcomes {
-        the_mark_binds_both(&one, &other, 60, effect).await?;
+        the_watermark_binds_both(&one, &other, 60, effect).await?;
     }
     Ok(())
 }
@@ -206,7 +206,7 @@ async fn an_abort_reaches_the_worker<H: Harness>(
 }
 
 /// The coordinator tells the watermark to one process, and the proofs below it are gone for all.
-async fn the_mark_binds_both<H: Harness>(
+async fn the_watermark_binds_both<H: Harness>(
     told: &Trial<'_, H>,
     other: &Trial<'_, H>,
     number: u64,
@@ -217,9 +217,9 @@ async fn the_mark_binds_both<H: Harness>(
     let watermark = told.watermark(told.began_at(number + 10), &[]);
     told.forget("while another instance works", &watermark).await?;
     let step = "prepare of what began below the watermark that another instance was told";
-    refused_below_the_mark(step, other.vote(&slow, tx).await.err())?;
+    refused_below_the_watermark(step, other.vote(&slow, tx).await.err())?;
     let step = "begin below the watermark that another instance was told";
-    refused_below_the_mark(step, other.store().begin(&other.context(number + 1)).await.err())?;
+    refused_below_the_watermark(step, other.store().begin(&other.context(number + 1)).await.err())?;
     let next = other.prepared(number + 10, "item").await?;
     let step = "at the watermark";
     other.commit(step, &next.branch).await?;

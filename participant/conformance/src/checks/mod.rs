@@ -86,7 +86,7 @@ pub enum Check {
     /// MUST 11: a commit can be proven until the coordinator lets the proof go.
     ProofIsKeptUntilForgotten,
     /// MUST 2: what began below the watermark neither begins nor prepares, also after a crash.
-    WorkBelowTheMarkIsRefused,
+    WorkBelowTheWatermarkIsRefused,
     /// MUST 5, 12: a prepared branch below the watermark stays, and can be finished.
     ForgetLeavesWhatIsPrepared,
     /// MUST 15: to a coordinator that has lost its outcomes a store names branches that have committed, and no others.
@@ -129,7 +129,7 @@ impl Check {
         Self::AnotherInstanceFinishes,
         Self::InstancesHeedEachOther,
         Self::ProofIsKeptUntilForgotten,
-        Self::WorkBelowTheMarkIsRefused,
+        Self::WorkBelowTheWatermarkIsRefused,
         Self::ForgetLeavesWhatIsPrepared,
         Self::ProvesOnlyCommits,
         Self::RestoresAreKept,
@@ -215,7 +215,9 @@ async fn run<H: Harness>(harness: &H, check: Check) -> Checked {
         Check::AnotherInstanceFinishes => instances::another_finishes(bound().await?).await,
         Check::InstancesHeedEachOther => instances::heed_each_other(bound().await?).await,
         Check::ProofIsKeptUntilForgotten => forget::proof_is_kept_until_forgotten(bound().await?).await,
-        Check::WorkBelowTheMarkIsRefused => forget::work_below_the_mark_is_refused(bound().await?).await,
+        Check::WorkBelowTheWatermarkIsRefused => {
+            forget::work_below_the_watermark_is_refused(bound().await?).await
+        }
         Check::ForgetLeavesWhatIsPrepared => forget::leaves_what_is_prepared(bound().await?).await,
         Check::ProvesOnlyCommits => restore::proves_only_commits(bound().await?).await,
         Check::RestoresAreKept => restore::restores_are_kept(bound().await?).await,

@@ -29,7 +29,7 @@ directory=$1
 shift
 
 watch() {
-    if read -r signal; then doomed=; else signal=KILL doomed=$directory; fi
+    if read -r signal; then to_remove=; else signal=KILL to_remove=$directory; fi
     if [ "$signal" = KILL ]; then
         # PostgreSQL is many processes. Once the first one is stopped, there will be no new ones.
         kill -STOP $$
@@ -44,7 +44,7 @@ watch() {
         [ ! -f "$lock" ] || ipcrm -m "$(sed -n '7s/.* //p' "$lock")"
     fi
     kill -s "$signal" $$
-    [ -z "$doomed" ] || rm -rf "$doomed"
+    [ -z "$to_remove" ] || rm -rf "$to_remove"
 }
 
 exec 3<&0

@@ -40,16 +40,16 @@ fn message(number: u8) -> MessageId {
     MessageId([number; 16])
 }
 
-fn watermark(mark: u64, unsettled: &[u64]) -> Watermark {
+fn watermark(up_to: u64, unsettled: &[u64]) -> Watermark {
     Watermark {
-        up_to: Position(mark),
+        up_to: Position(up_to),
         unsettled: unsettled.iter().copied().map(Position).collect(),
     }
 }
 
 /// H7, H8, G1: a delivery is compared with its row, then with the watermark, then with the message before it.
 #[test]
-fn a_delivery_is_next_duplicate_gap_or_below_the_mark() {
+fn a_delivery_is_next_duplicate_gap_or_below_the_watermark() {
     let at = Position(7);
     let decide = |previous: Option<u64>, row, watermark: &Watermark, has_previous| {
         super::decide(

@@ -28,12 +28,12 @@
 
 mod entries;
 mod keys;
-mod marks;
 mod reading;
 mod sending;
 mod settling;
 mod topics;
 mod vocabulary;
+mod watermark;
 
 #[cfg(test)]
 mod tests;
@@ -51,7 +51,6 @@ use reading::Reading;
 use synod_proto::time::{Timers, Timestamp};
 use topics::Topics;
 
-pub use marks::Marks;
 pub use vocabulary::{
     DeadLetterPolicy, FAILING_COUNT, Failure, Ignored, KEY_QUEUE_COUNT_MAX, Of, READ_COUNT_MAX, Read,
     RelayOptions, RelayStream, Row, Rows, SETTLEMENT_COUNT_MAX, STREAM_BYTES_MAX, STREAM_COUNT_MAX, Send,
@@ -59,6 +58,7 @@ pub use vocabulary::{
     UNWRITTEN_COUNT_MAX, WAITING_COUNT_MAX, WAITING_TOPIC_COUNT, WATERMARK_COUNT, WATERMARK_DELAY,
     WINDOW_COUNT_MAX,
 };
+pub use watermark::WatermarkTracker;
 
 /// The relay of one outbox to one consumer. The [module](self) says what it guarantees.
 #[derive(Clone, Debug)]

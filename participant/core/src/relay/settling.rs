@@ -187,11 +187,11 @@ impl Relay {
     }
 
     /// The inbox has confirmed the watermark with this position, which was sent on this stream.
-    pub fn on_watermark_reached(&mut self, stream: RelayStream, mark: Position) {
-        let is_told = |(to, told): &mut (RelayStream, Watermark)| *to == stream && told.up_to == mark;
+    pub fn on_watermark_reached(&mut self, stream: RelayStream, watermark: Position) {
+        let is_told = |(to, told): &mut (RelayStream, Watermark)| *to == stream && told.up_to == watermark;
         if let Some((_, told)) = self.told.take_if(is_told) {
             self.confirmed = told;
-            self.settlement.confirmed = Some(mark);
+            self.settlement.confirmed = Some(watermark);
         }
     }
 

@@ -1,9 +1,9 @@
-//! Unit tests of the relay: set up, one step, compare the whole output. `trouble.rs` tests keys and topics that fail or
+//! Unit tests of the relay: set up, one step, compare the whole output. `failures.rs` tests keys and topics that fail or
 //! wait, `late.rs` late news from the store, and `random.rs` runs the relay in a model of its surroundings.
 
+mod failures;
 mod late;
 mod random;
-mod trouble;
 
 use super::*;
 use alloc::vec;
@@ -41,9 +41,9 @@ fn serving(options: RelayOptions, found: Vec<Row>) -> Relay {
     relay
 }
 
-fn watermark(mark: u64) -> Watermark {
+fn watermark(up_to: u64) -> Watermark {
     Watermark {
-        up_to: Position(mark),
+        up_to: Position(up_to),
         unsettled: Vec::new(),
     }
 }

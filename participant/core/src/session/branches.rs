@@ -33,7 +33,7 @@ pub(super) struct Resource {
     pub(super) name: DatabaseName,
     /// When the running listing was asked for, if one runs.
     listing_since: Option<Timestamp>,
-    pub(super) registration: Registration,
+    pub(super) attachment: Attachment,
     /// How many restores of the coordinator the database knows of.
     pub(super) restore_count: u32,
     /// Whether a listing was answered. The first one has branches of earlier processes, whose outcomes are asked for at
@@ -45,9 +45,9 @@ pub(super) struct Resource {
 
 /// Whether the coordinator knows a database. It takes only commits whose databases it knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Registration {
+pub(super) enum Attachment {
     New,
-    Registered,
+    Attached,
     Refused,
 }
 
@@ -165,15 +165,15 @@ impl Session {
         let Database { id: resource, name } = database;
         if let Some(known) = self.resources.get(&resource) {
             effects.push(Effect::Ignored(Ignored::SameResource));
-            return match known.registration {
-                Registration::Registered => effects.push(Effect::Registered { resource }),
-                Registration::New | Registration::Refused => self.register_late(resource, effects),
+            return match known.attachment {
+                Attachment::Attached => effects.push(Effect::Attached { resource }),
+                Attachment::New | Attachment::Refused => self.attach_late(resource, effects),
             };
         }
         let state = Resource {
             name,
             listing_since: Some(now.monotonic),
-            registration: Registration::New,
+            attachment: Attachment::New,
             restore_count,
             is_listed: false,
             told_at: None,
@@ -181,7 +181,7 @@ impl Session {
         self.resources.insert(resource, state);
         self.compare_restores(now, restore_count, effects);
         effects.push(Effect::List { resource });
-        self.register_late(resource, effects);
+        self.attach_late(resource, effects);
     }
 
     pub(super) fn on_list_timer(&mut self, now: Now, resource: ResourceId, effects: &mut Vec<Effect>) {
@@ -190,24 +190,24 @@ impl Session {
         {
             state.listing_since = Some(now.monotonic);
             effects.push(Effect::List { resource });
-            if state.registration == Registration::Refused {
-                self.register_late(resource, effects);
+            if state.attachment == Attachment::Refused {
+                self.attach_late(resource, effects);
             }
         }
     }
 
-    pub(super) fn note_registered(&mut self, offered: &[ResourceId], effects: &mut Vec<Effect>) {
+    pub(super) fn note_attached(&mut self, offered: &[ResourceId], effects: &mut Vec<Effect>) {
         for resource in offered {
             if let Some(state) = self.resources.get_mut(resource)
-                && state.registration != Registration::Registered
+                && state.attachment != Attachment::Attached
             {
-                state.registration = Registration::Registered;
-                effects.push(Effect::Registered { resource: *resource });
+                state.attachment = Attachment::Attached;
+                effects.push(Effect::Attached { resource: *resource });
             }
         }
     }
 
-    pub(super) fn note_registration_refused(
+    pub(super) fn note_attachment_refused(
         &mut self,
         offered: &[ResourceId],
         refusal: &Refusal,
@@ -215,11 +215,11 @@ impl Session {
     ) {
         for resource in offered {
             if let Some(state) = self.resources.get_mut(resource)
-                && state.registration != Registration::Registered
+                && state.attachment != Attachment::Attached
             {
-                state.registration = Registration::Refused;
+                state.attachment = Attachment::Refused;
                 let (resource, refusal) = (*resource, refusal.clone());
-                effects.push(Effect::RegistrationRefused { resource, refusal });
+                effects.push(Effect::AttachmentRefused { resource, refusal });
             }
         }
     }
@@ -442,7 +442,7 @@ impl Session {
         }
     }
 
-    /// Asks for the outcomes of all branches in doubt, right after a registration. What a former leader sent may be
+    /// Asks for the outcomes of all branches in doubt, right after an attachment. What a former leader sent may be
     /// lost, above all an abort, and the branches hold their locks until they know the outcome.
     pub(super) fn send_inquiries(&mut self, now: Now, effects: &mut Vec<Effect>) {
         for branch in self.in_doubt(..) {

@@ -1,11 +1,11 @@
 //! The session's link to a replica. The session tries the leader that a replica has named, then every address in turn,
-//! and waits longer each time. On a new link it registers its databases, and compares lineages and restores.
+//! and waits longer each time. On a new link it attaches its databases, and compares lineages and restores.
 //!
 //! After a restore from a backup, a replica of the old cluster may start again, and tell other outcomes than the
 //! restored cluster. So every database stores how many restores it knows of, before the session takes anything else
 //! from the restored cluster. Sessions leave a replica that knows of fewer restores.
 
-use super::branches::{Registration, Resource};
+use super::branches::{Attachment, Resource};
 use super::{ConnectionId, Effect, Ignored, Notice, Session, Timer};
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -27,9 +27,9 @@ enum State {
     Waiting,
     /// The driver opens the stream; the link timer ends it.
     Opening,
-    /// `Register` was sent; the link timer ends it.
-    Registering { request: RequestId },
-    /// The replica leads, and has registered the session.
+    /// `Attach` was sent; the link timer ends it.
+    Attaching { request: RequestId },
+    /// The replica leads, and has attached the session.
     Serving { last_heard: Timestamp },
 }
 
@@ -40,9 +40,9 @@ pub(super) struct Link {
     address: String,
     /// The stream that served before this one. Its late responses count, since they come from the same coordinator.
     previous: Option<ConnectionId>,
-    /// The databases that each unanswered registration offers: the first one of the stream, and later ones.
-    registrations: BTreeMap<RequestId, Vec<ResourceId>>,
-    /// The first registration's answer, which waits until every database has noted the restore.
+    /// The databases that each unanswered attachment offers: the first one of the stream, and later ones.
+    attachments: BTreeMap<RequestId, Vec<ResourceId>>,
+    /// The first attachment's answer, which waits until every database has noted the restore.
     held: Option<(RequestId, Lineage, u32)>,
     /// Addresses of replicas besides the configured ones, as the last leader named them.
     located: Vec<String>,
@@ -56,7 +56,7 @@ pub(super) struct Link {
 impl Hash for Link {
     fn hash<H: Hasher>(&self, state: &mut H) {
         core::mem::discriminant(&self.state).hash(state);
-        (self.connection, &self.address, self.previous, &self.registrations).hash(state);
+        (self.connection, &self.address, self.previous, &self.attachments).hash(state);
         (self.held, &self.located, self.next_address).hash(state);
         (&self.hint, self.hop_count).hash(state);
     }
@@ -69,7 +69,7 @@ impl Link {
             connection: ConnectionId(0),
             address: String::new(),
             previous: None,
-            registrations: BTreeMap::new(),
+            attachments: BTreeMap::new(),
             held: None,
             located: Vec::new(),
             next_address: 0,
@@ -92,8 +92,8 @@ impl Link {
         }
     }
 
-    pub(super) fn is_registering(&self, connection: ConnectionId) -> bool {
-        connection == self.connection && matches!(self.state, State::Registering { .. })
+    pub(super) fn is_attaching(&self, connection: ConnectionId) -> bool {
+        connection == self.connection && matches!(self.state, State::Attaching { .. })
     }
 
     /// Whether a response on this stream counts. Notes the time if the stream serves.
@@ -104,7 +104,7 @@ impl Link {
             *last_heard = now.monotonic;
             return true;
         }
-        self.is_registering(connection) || self.previous == Some(connection)
+        self.is_attaching(connection) || self.previous == Some(connection)
     }
 }
 
@@ -116,10 +116,10 @@ impl Session {
                 self.link.hop_count = 0;
                 self.connect(now, effects);
             }
-            State::Opening | State::Registering { .. } => {
+            State::Opening | State::Attaching { .. } => {
                 self.give_up_link(
                     now,
-                    String::from("the replica did not register the session in time"),
+                    String::from("the replica did not attach the session in time"),
                     effects,
                 );
             }
@@ -132,17 +132,17 @@ impl Session {
             return effects.push(Effect::Ignored(Ignored::StaleConnection));
         }
         let request = self.next_request();
-        self.link.state = State::Registering { request };
+        self.link.state = State::Attaching { request };
         // A database that the coordinator refused is offered on its own, so that it does not keep the others out.
         let taken = self
             .resources
             .iter()
-            .filter(|(_, state)| state.registration != Registration::Refused);
+            .filter(|(_, state)| state.attachment != Attachment::Refused);
         let resources: Vec<ResourceId> = taken.map(|(resource, _)| *resource).collect();
-        self.register(request, resources, effects);
+        self.attach(request, resources, effects);
     }
 
-    fn register(&mut self, request: RequestId, resources: Vec<ResourceId>, effects: &mut Vec<Effect>) {
+    fn attach(&mut self, request: RequestId, resources: Vec<ResourceId>, effects: &mut Vec<Effect>) {
         let database = |id: &ResourceId| Database {
             id: *id,
             name: self
@@ -151,15 +151,15 @@ impl Session {
                 .map(|state| state.name.clone())
                 .unwrap_or_default(),
         };
-        effects.push(Effect::Send(Request::Register {
+        effects.push(Effect::Send(Request::Attach {
             request,
             lineage: self.lineage,
             resources: resources.iter().map(database).collect(),
         }));
-        self.link.registrations.insert(request, resources);
+        self.link.attachments.insert(request, resources);
     }
 
-    pub(super) fn on_registered(
+    pub(super) fn on_attached(
         &mut self,
         now: Now,
         connection: ConnectionId,
@@ -170,11 +170,11 @@ impl Session {
         if connection != self.link.connection {
             return effects.push(Effect::Ignored(Ignored::StaleConnection));
         }
-        let Some(offered) = self.link.registrations.remove(&request) else {
+        let Some(offered) = self.link.attachments.remove(&request) else {
             return effects.push(Effect::Ignored(Ignored::UnknownRequest));
         };
         if self.link.serving().is_some() {
-            return self.note_registered(&offered, effects);
+            return self.note_attached(&offered, effects);
         }
         if self.lineage.is_some_and(|expected| expected != lineage) {
             let reason = self.note_foreign(lineage, effects);
@@ -193,7 +193,7 @@ impl Session {
         if !unaware.is_empty() {
             // The stream goes on when every database has stored the number. If one does not in time, the link's timer
             // ends the stream, and they are asked again.
-            self.link.registrations.insert(request, offered);
+            self.link.attachments.insert(request, offered);
             self.link.held = Some((request, lineage, restore_count));
             let note = |resource| Effect::NoteRestore {
                 resource,
@@ -210,8 +210,8 @@ impl Session {
         self.timers.cancel(Timer::Link);
         self.last_seen = format!("connected to {}", self.link.address);
         effects.push(Effect::Ready(lineage));
-        self.note_registered(&offered, effects);
-        self.register_missing(&offered, effects);
+        self.note_attached(&offered, effects);
+        self.attach_missing(&offered, effects);
         // This comes before the questions: one of them may be a commit of branches that are open here.
         if let Some(instance) = self.instance {
             effects.push(Effect::Send(Request::Introduce { instance }));
@@ -243,7 +243,7 @@ impl Session {
             && let Some((request, lineage, restore_count)) = self.link.held.take()
         {
             let connection = self.link.connection;
-            self.on_registered(now, connection, request, (lineage, restore_count), effects);
+            self.on_attached(now, connection, request, (lineage, restore_count), effects);
         }
     }
 
@@ -252,7 +252,7 @@ impl Session {
         let is_the_same = restore_count == self.restore_count;
         self.restore_count = self.restore_count.max(restore_count);
         if self.link.serving().is_some() && !is_the_same {
-            let reason = "a database knows of another number of restores: the session registers again";
+            let reason = "a database knows of another number of restores: the session attaches again";
             self.give_up_link(now, String::from(reason), effects);
         }
     }
@@ -281,9 +281,9 @@ impl Session {
         self.leave(now, reason, None, effects);
     }
 
-    /// The session leaves a replica that does not lead, or that refuses the first registration. A later refusal
+    /// The session leaves a replica that does not lead, or that refuses the first attachment. A later refusal
     /// concerns only the database that was offered.
-    pub(super) fn on_registration_refused(
+    pub(super) fn on_attachment_refused(
         &mut self,
         now: Now,
         request: RequestId,
@@ -291,10 +291,10 @@ impl Session {
         leader: Option<String>,
         effects: &mut Vec<Effect>,
     ) {
-        let offered = self.link.registrations.remove(&request).unwrap_or_default();
+        let offered = self.link.attachments.remove(&request).unwrap_or_default();
         let is_first = self.link.serving().is_none();
         if !matches!(refusal, Refusal::NotLeader { .. }) {
-            self.note_registration_refused(&offered, refusal, effects);
+            self.note_attachment_refused(&offered, refusal, effects);
             if !is_first {
                 return;
             }
@@ -340,8 +340,8 @@ impl Session {
         format!("the replica belongs to coordinator {found}")
     }
 
-    pub(super) fn is_registration(&self, connection: ConnectionId, request: RequestId) -> bool {
-        connection == self.link.connection && self.link.registrations.contains_key(&request)
+    pub(super) fn is_attachment(&self, connection: ConnectionId, request: RequestId) -> bool {
+        connection == self.link.connection && self.link.attachments.contains_key(&request)
     }
 
     /// Closes a stream that is silent or answers wrongly.
@@ -352,20 +352,20 @@ impl Session {
     }
 
     /// Offers a database to the leader while the stream serves.
-    pub(super) fn register_late(&mut self, resource: ResourceId, effects: &mut Vec<Effect>) {
+    pub(super) fn attach_late(&mut self, resource: ResourceId, effects: &mut Vec<Effect>) {
         let is_offered = self
             .link
-            .registrations
+            .attachments
             .values()
             .any(|offered| offered.contains(&resource));
         if self.link.serving().is_some() && !is_offered {
             let request = self.next_request();
-            self.register(request, Vec::from([resource]), effects);
+            self.attach(request, Vec::from([resource]), effects);
         }
     }
 
-    /// Offers the databases that were attached while the first registration was under way, or were refused before.
-    fn register_missing(&mut self, offered: &[ResourceId], effects: &mut Vec<Effect>) {
+    /// Offers the databases that were attached while the first attachment was under way, or were refused before.
+    fn attach_missing(&mut self, offered: &[ResourceId], effects: &mut Vec<Effect>) {
         let missing: Vec<ResourceId> = self
             .resources
             .keys()
@@ -373,7 +373,7 @@ impl Session {
             .copied()
             .collect();
         for resource in missing {
-            self.register_late(resource, effects);
+            self.attach_late(resource, effects);
         }
     }
 
@@ -382,7 +382,7 @@ impl Session {
             self.link.previous = Some(self.link.connection);
         }
         self.link.state = State::Waiting;
-        self.link.registrations.clear();
+        self.link.attachments.clear();
         self.link.held = None;
         let address = self.link.address.clone();
         self.last_seen = format!("{address}: {reason}");
@@ -416,7 +416,7 @@ impl Session {
         self.link.address.clone_from(&address);
         self.timers.set(
             Timer::Link,
-            now.monotonic.plus_duration(self.config.register_timeout),
+            now.monotonic.plus_duration(self.config.attach_timeout),
         );
         effects.push(Effect::Connect {
             connection: self.link.connection,

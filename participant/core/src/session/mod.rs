@@ -12,7 +12,7 @@
 //! | file | holds |
 //! |---|---|
 //! | `vocabulary.rs` | inputs, effects, configuration |
-//! | `link.rs` | which replica, registration, lineage |
+//! | `link.rs` | which replica, attachment, lineage |
 //! | `questions.rs` | numbered requests and their answers |
 //! | `branches.rs` | branches in doubt: listings, inquiries |
 //! | `branches/delivery.rs` | deliveries, stores' answers, acknowledgements |
@@ -34,7 +34,7 @@ use crate::store::Watermark;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
-use branches::{Branch, Registration, Resource};
+use branches::{Attachment, Branch, Resource};
 use core::hash::{Hash, Hasher};
 use link::Link;
 use questions::Pending;
@@ -197,24 +197,24 @@ impl Session {
         if !self.link.hears(now, connection) {
             return effects.push(Effect::Ignored(Ignored::StaleConnection));
         }
-        // Until it has registered the session, the replica may belong to another coordinator. No other response counts.
-        let is_registration = matches!(response, Response::Registered { .. } | Response::Refused { .. });
-        if self.link.is_registering(connection) && !is_registration {
+        // Until it has attached the session, the replica may belong to another coordinator. No other response counts.
+        let is_attachment = matches!(response, Response::Attached { .. } | Response::Refused { .. });
+        if self.link.is_attaching(connection) && !is_attachment {
             return effects.push(Effect::Ignored(Ignored::StaleConnection));
         }
         match response {
-            Response::Registered {
+            Response::Attached {
                 request,
                 lineage,
                 restore_count,
             } => {
-                self.on_registered(now, connection, request, (lineage, restore_count), effects);
+                self.on_attached(now, connection, request, (lineage, restore_count), effects);
             }
             Response::Refused { request, refusal } => {
                 self.on_refused(now, connection, request, refusal, leader, effects);
             }
-            Response::Decided { request, decision } => {
-                self.on_reply(now, request, Reply::Decided(decision), effects);
+            Response::Recorded { request, decision } => {
+                self.on_reply(now, request, Reply::Recorded(decision), effects);
             }
             Response::Status { request, status } => {
                 self.on_reply(now, request, Reply::Status(status), effects);
@@ -239,13 +239,10 @@ impl Session {
             }
             Response::Watermark {
                 resource,
-                up_to: mark,
+                up_to,
                 unfinished,
             } => {
-                let watermark = Watermark {
-                    up_to: mark,
-                    unfinished,
-                };
+                let watermark = Watermark { up_to, unfinished };
                 effects.push(Effect::Forget { resource, watermark });
             }
             Response::Prove {
@@ -285,7 +282,7 @@ impl Session {
         (&self.resources, &self.branches, &self.settled, self.is_closing).hash(state);
     }
 
-    /// The lineage of this process's coordinator, once a leader has registered the session or a database has named it.
+    /// The lineage of this process's coordinator, once a leader has attached the session or a database has named it.
     #[must_use]
     pub const fn lineage(&self) -> Option<Lineage> {
         self.lineage
@@ -305,9 +302,9 @@ impl Session {
 
     /// Whether the coordinator knows this database. It refuses every commit that names another one.
     #[must_use]
-    pub fn is_registered(&self, resource: ResourceId) -> bool {
+    pub fn is_attached(&self, resource: ResourceId) -> bool {
         let known = self.resources.get(&resource);
-        known.is_some_and(|known| known.registration == Registration::Registered)
+        known.is_some_and(|known| known.attachment == Attachment::Attached)
     }
 
     /// The last thing that was seen of the coordinator, for people.
@@ -356,7 +353,7 @@ impl Session {
         RequestId(self.request_count)
     }
 
-    /// Sends on the registered stream. `false` without one: then the sender's own timer repeats the request.
+    /// Sends on the attached stream. `false` without one: then the sender's own timer repeats the request.
     fn send(&self, request: Request, effects: &mut Vec<Effect>) -> bool {
         let is_serving = self.link.serving().is_some();
         if is_serving {

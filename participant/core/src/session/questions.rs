@@ -67,7 +67,7 @@ impl Pending {
             (&self.question, reply),
             (
                 Question::Decide { .. } | Question::PrepareAndDecide { .. },
-                Reply::Decided(_)
+                Reply::Recorded(_)
             ) | (Question::Outcome(_), Reply::Status(_))
                 | (Question::AwaitDelivery { .. }, Reply::Delivered)
                 | (Question::Locks(_), Reply::Locks(_))
@@ -175,7 +175,7 @@ impl Session {
         let gtid = pending.gtid();
         let is_aborted = matches!(
             reply,
-            Reply::Decided(Decision::Aborted(_)) | Reply::Status(TransactionStatus::Aborted(_))
+            Reply::Recorded(Decision::Aborted(_)) | Reply::Status(TransactionStatus::Aborted(_))
         );
         let is_undecided = matches!(reply, Reply::Status(TransactionStatus::Undecided));
         self.conclude(request, reply, effects);
@@ -197,13 +197,13 @@ impl Session {
         leader: Option<String>,
         effects: &mut Vec<Effect>,
     ) {
-        if self.is_registration(connection, request) {
-            return self.on_registration_refused(now, request, &refusal, leader, effects);
+        if self.is_attachment(connection, request) {
+            return self.on_attachment_refused(now, request, &refusal, leader, effects);
         }
         let Some(pending) = self.questions.get_mut(&request) else {
             return effects.push(Effect::Ignored(Ignored::UnknownRequest));
         };
-        // Requests go only to a replica that registered this session, as the leader. If it does not lead now, it has
+        // Requests go only to a replica that attached this session, as the leader. If it does not lead now, it has
         // resigned, and the next leader may re-propose the slot with the request: so this send may still take effect.
         if let Refusal::NotLeader { .. } = refusal {
             if self.link.serving() == Some(connection) {
@@ -266,7 +266,7 @@ impl Session {
         self.timers.set(Timer::Question(request), next);
     }
 
-    /// After a registration: everything that waits goes to this leader, in the order in which it was asked.
+    /// After an attachment: everything that waits goes to this leader, in the order in which it was asked.
     pub(super) fn send_all_questions(&mut self, now: Now, effects: &mut Vec<Effect>) {
         let requests: Vec<RequestId> = self.questions.keys().copied().collect();
         for request in requests {

@@ -70,8 +70,8 @@ pub(super) fn attach(resource: ResourceId) -> Input {
     }
 }
 
-pub(super) fn registered(request: u64, lineage: Lineage, restore_count: u32) -> Response {
-    Response::Registered {
+pub(super) fn attached(request: u64, lineage: Lineage, restore_count: u32) -> Response {
+    Response::Attached {
         request: RequestId(request),
         lineage,
         restore_count,
@@ -117,7 +117,7 @@ pub(super) fn disconnect(connection: u64) -> Effect {
 
 /// Offers these databases to the coordinator.
 pub(super) fn offer(request: u64, lineage: Option<Lineage>, resources: &[ResourceId]) -> Effect {
-    Effect::Send(Request::Register {
+    Effect::Send(Request::Attach {
         request: RequestId(request),
         lineage,
         resources: resources.iter().map(|resource| (*resource).into()).collect(),
@@ -131,30 +131,30 @@ pub(super) fn connect(connection: u64, address: &str) -> Effect {
     }
 }
 
-/// Opens and registers this connection, which the session has asked for. Returns the other effects.
-pub(super) fn register(session: &mut Session, now: Now, connection: u64) -> Vec<Effect> {
-    let mut effects = register_with(session, now, connection, 0);
+/// Opens and attaches this connection, which the session has asked for. Returns the other effects.
+pub(super) fn open_and_attach(session: &mut Session, now: Now, connection: u64) -> Vec<Effect> {
+    let mut effects = attach_with(session, now, connection, 0);
     assert_eq!(effects.remove(0), Effect::Ready(LINEAGE));
     effects
 }
 
 /// The same, with a cluster that was restored `restore_count` times.
-fn register_with(session: &mut Session, now: Now, connection: u64, restore_count: u32) -> Vec<Effect> {
+fn attach_with(session: &mut Session, now: Now, connection: u64, restore_count: u32) -> Vec<Effect> {
     let effects = session.step(now, opened(connection));
-    let [Effect::Send(Request::Register { request, .. })] = effects[..] else {
+    let [Effect::Send(Request::Attach { request, .. })] = effects[..] else {
         panic!("{effects:?}")
     };
-    let answer = registered(request.0, LINEAGE, restore_count);
+    let answer = attached(request.0, LINEAGE, restore_count);
     session.step(now, received(connection, answer))
 }
 
-/// A session that is registered with the first address on connection 1, and serves [`RESOURCE`], which lists nothing.
+/// A session that is attached with the first address on connection 1, and serves [`RESOURCE`], which lists nothing.
 pub(super) fn serving() -> Session {
     let mut session = session();
     session.step(at(0), attach(RESOURCE));
     let (resource, branches) = (RESOURCE, Some(vec![]));
     session.step(at(0), Input::Listed { resource, branches });
-    register(&mut session, at(0), 1);
+    open_and_attach(&mut session, at(0), 1);
     session
 }
 
@@ -195,12 +195,12 @@ pub(super) fn lose(session: &mut Session, now: Now, connection: u64) -> Vec<Effe
 // ---- the link ----
 
 #[test]
-fn a_session_connects_registers_and_learns_the_lineage() {
+fn a_session_connects_attaches_and_learns_the_lineage() {
     let mut session = session();
     assert_eq!(session.next_timeout(), Some(Timestamp(0)));
     assert_eq!(session.step(at(0), Input::Tick), vec![connect(1, "http://a:1")]);
     assert_eq!(session.step(at(1), opened(1)), vec![offer(1, None, &[])]);
-    let told = session.step(at(2), received(1, registered(1, LINEAGE, 0)));
+    let told = session.step(at(2), received(1, attached(1, LINEAGE, 0)));
     assert_eq!(told, vec![Effect::Ready(LINEAGE)]);
     assert_eq!(session.lineage(), Some(LINEAGE));
     assert_eq!(session.next_timeout(), None);
@@ -305,7 +305,7 @@ fn a_foreign_coordinator_is_refused() {
 
     let other = Lineage([9; 16]);
     assert_eq!(
-        session.step(at(31), received(2, registered(2, other, 0))),
+        session.step(at(31), received(2, attached(2, other, 0))),
         vec![
             Effect::Notice(Notice::ForeignCoordinator {
                 address: "http://b:1".to_string(),
@@ -322,11 +322,11 @@ fn a_foreign_coordinator_is_refused() {
     assert_eq!(session.lineage(), Some(LINEAGE));
 }
 
-/// Loses the stream, opens the next one, and registers it with a cluster that was restored `restore_count` times.
+/// Loses the stream, opens the next one, and attaches it with a cluster that was restored `restore_count` times.
 fn meet(session: &mut Session, connection: u64, at_ms: u64, restore_count: u32) -> Vec<Effect> {
     lose(session, at(at_ms), connection - 1);
     run_until(session, at_ms + 500);
-    register_with(session, at(at_ms + 500), connection, restore_count)
+    attach_with(session, at(at_ms + 500), connection, restore_count)
 }
 
 fn is_refused(effects: &[Effect], connection: u64) -> bool {
@@ -385,7 +385,7 @@ fn a_database_remembers_a_restore_for_its_next_service() {
     // This service meets the lost cluster before it attaches the database.
     let mut late = session();
     late.step(at(0), Input::Tick);
-    register(&mut late, at(0), 1);
+    open_and_attach(&mut late, at(0), 1);
     assert!(is_refused(&late.step(at(1), attach), 1));
     assert!(is_refused(&meet(&mut late, 2, 1_000, 0), 2));
     assert_eq!(meet(&mut late, 3, 3_000, 1)[0], Effect::Ready(LINEAGE));
@@ -410,7 +410,7 @@ fn replicas_that_moved_are_found_where_the_last_leader_said() {
 }
 
 #[test]
-fn every_database_is_registered_again_on_every_stream() {
+fn every_database_is_attached_again_on_every_stream() {
     let mut session = serving();
     let second = ResourceId([3; 16]);
     let offered = offer(2, Some(LINEAGE), &[second]);
@@ -418,8 +418,8 @@ fn every_database_is_registered_again_on_every_stream() {
         session.step(at(5), attach(second)),
         vec![Effect::List { resource: second }, offered]
     );
-    let told = Effect::Registered { resource: second };
-    let answer = received(1, registered(2, LINEAGE, 0));
+    let told = Effect::Attached { resource: second };
+    let answer = received(1, attached(2, LINEAGE, 0));
     assert_eq!(session.step(at(6), answer), vec![told.clone()]);
     assert_eq!(
         session.step(at(6), attach(second)),
@@ -433,12 +433,12 @@ fn every_database_is_registered_again_on_every_stream() {
 }
 
 #[test]
-fn a_replica_that_does_not_register_in_time_is_given_up() {
+fn a_replica_that_does_not_attach_in_time_is_given_up() {
     let mut session = session();
     session.step(at(0), Input::Tick);
     session.step(at(1), opened(1));
     assert_eq!(run_until(&mut session, 1_999), vec![]);
-    let reason = "the replica did not register the session in time";
+    let reason = "the replica did not attach the session in time";
     assert_eq!(
         effects_until(&mut session, 2_000),
         vec![disconnect(1), lost("http://a:1", reason)]
@@ -479,13 +479,13 @@ fn a_refused_database_does_not_keep_the_others_out() {
     let second = ResourceId([3; 16]);
     session.step(at(5), attach(second));
     let refusal = Refusal::Overloaded {
-        what: "registered databases".to_string(),
+        what: "attached databases".to_string(),
     };
     let refused = Response::Refused {
         request: RequestId(2),
         refusal: refusal.clone(),
     };
-    let told = Effect::RegistrationRefused {
+    let told = Effect::AttachmentRefused {
         resource: second,
         refusal,
     };
@@ -500,7 +500,7 @@ fn a_refused_database_does_not_keep_the_others_out() {
     run_until(&mut session, 6_020);
     assert_eq!(session.step(at(6_020), opened(2)), vec![offer(4, RESOURCE)]);
     assert_eq!(
-        session.step(at(6_021), received(2, registered(4, LINEAGE, 0))),
+        session.step(at(6_021), received(2, attached(4, LINEAGE, 0))),
         vec![Effect::Ready(LINEAGE), offer(5, second)]
     );
 }

@@ -52,7 +52,7 @@ pub enum Question {
 /// The answer to a [`Question`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    Decided(Decision),
+    Recorded(Decision),
     Status(TransactionStatus),
     /// Every branch has acknowledged.
     Delivered,
@@ -66,7 +66,7 @@ impl Reply {
     /// No outcome was told. After [`Failure::Unanswered`] only the log says whether there will be one.
     pub fn decision(self) -> Result<Decision, Failure> {
         match self {
-            Self::Decided(decision) => Ok(decision),
+            Self::Recorded(decision) => Ok(decision),
             other => Err(other.failure()),
         }
     }
@@ -102,7 +102,7 @@ impl Reply {
         match self {
             Self::Failed(failure) => failure,
             // The answer does not fit the question, so nothing is known.
-            Self::Decided(_) | Self::Status(_) | Self::Delivered | Self::Locks(_) => Failure::Unanswered {
+            Self::Recorded(_) | Self::Status(_) | Self::Delivered | Self::Locks(_) => Failure::Unanswered {
                 last: String::from("an answer of another kind"),
             },
         }
@@ -153,7 +153,7 @@ pub enum Input {
     },
     /// The caller of this ticket no longer waits. A question that may change something goes on without it.
     Abandon { ticket: Ticket },
-    /// This process serves this database from now on, and waits for its registration. The lineage was compared.
+    /// This process serves this database from now on, and waits for its attachment. The lineage was compared.
     Attach {
         /// The database's id and name.
         resource: Database,
@@ -260,13 +260,13 @@ pub enum Effect {
         resource: ResourceId,
         restore_count: u32,
     },
-    /// The session is registered: this is the coordinator's lineage.
+    /// The session is attached: this is the coordinator's lineage.
     Ready(Lineage),
     /// The coordinator knows this database for good: commits may name its branches. Comes once per attachment.
-    Registered { resource: ResourceId },
+    Attached { resource: ResourceId },
     /// The coordinator does not take this database now. The session resolves its branches by inquiry, and offers the
     /// database again from time to time.
-    RegistrationRefused { resource: ResourceId, refusal: Refusal },
+    AttachmentRefused { resource: ResourceId, refusal: Refusal },
     /// For the trace. Decides nothing.
     Notice(Notice),
     /// The input has changed nothing.
@@ -322,7 +322,7 @@ pub enum Notice {
 /// Why an input changed nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ignored {
-    /// The input is about a stream that was given up, or that never registered.
+    /// The input is about a stream that was given up, or that never attached.
     StaleConnection,
     /// No question with this number waits: a late or repeated answer.
     UnknownRequest,
@@ -396,8 +396,8 @@ pub struct Config {
     pub connect_backoff: Duration,
     /// The longest such delay. A killed leader is replaced in about half a second, so this stays below that.
     pub connect_backoff_max: Duration,
-    /// How long a replica may take to open and register the stream.
-    pub register_timeout: Duration,
+    /// How long a replica may take to open and attach the stream.
+    pub attach_timeout: Duration,
     /// A stream that is silent for this long while an answer is awaited is given up.
     pub silence_timeout: Duration,
     pub question_count_max: usize,
@@ -425,7 +425,7 @@ impl Config {
             addresses,
             connect_backoff: Duration::from_millis(10),
             connect_backoff_max: Duration::from_millis(100),
-            register_timeout: Duration::from_secs(2),
+            attach_timeout: Duration::from_secs(2),
             silence_timeout: Duration::from_secs(3),
             question_count_max: 8192,
             branch_count_max: 65_536,

@@ -328,7 +328,7 @@ fn after_the_hand_over_there_is_no_way_back() {
     assert_eq!(ledger.on_decision(Decision::Committed), Ok(()));
     assert_eq!(ledger.on_decision(Decision::Committed), Ok(()));
     assert_eq!(ledger.on_decision(Decision::Mismatch), Err(Ignored::Closed));
-    assert_eq!(*ledger.state(), State::Decided(Decision::Committed));
+    assert_eq!(*ledger.state(), State::Recorded(Decision::Committed));
 }
 
 /// T7: a Commit request that was not sent can be taken back. The open transaction then gives the same one.

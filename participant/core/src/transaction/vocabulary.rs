@@ -106,7 +106,7 @@ pub enum State {
     HandedOver,
     /// Given up, with no Commit request ever handed over.
     AbortProposed,
-    Decided(Decision),
+    Recorded(Decision),
 }
 
 /// Why no call was opened.

@@ -339,7 +339,7 @@ impl Inner {
 }
 
 /// This setting ends with the transaction, so the vote notices if the work has ended the transaction itself.
-const MARK: &str = "SET LOCAL synod.branch = 'open'";
+const SET_BRANCH_OPEN: &str = "SET LOCAL synod.branch = 'open'";
 
 const READ_ONLY: &str = "synod: read only";
 const ENDED: &str = "synod: ended";
@@ -425,7 +425,7 @@ impl ResourceManager for PostgresResource {
     async fn begin(&self, context: &BranchContext) -> Result<PostgresTransaction, ResourceError> {
         let left_ms = self.inner.ours.admit(context)?;
         // Settings of an earlier branch stay with the connection, even if that branch was rolled back after it was prepared.
-        let text = format!("RESET ALL; {}; {MARK}", self.begin_text("", left_ms));
+        let text = format!("RESET ALL; {}; {SET_BRANCH_OPEN}", self.begin_text("", left_ms));
         let beginning = self.inner.ours.connections.begin(|_| text.clone());
         let begun = tokio::time::timeout(Duration::from_millis(left_ms), beginning).await;
         let Ok(begun) = begun else {

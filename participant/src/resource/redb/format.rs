@@ -104,10 +104,10 @@ pub(super) fn branch_key(branch: &BranchId) -> [u8; BRANCH_BYTES] {
     key
 }
 
-/// Every branch of a transaction that began before `mark` has a key below this one.
-pub(super) fn mark_key(mark: UnixMillis) -> [u8; 6] {
+/// Every branch of a transaction that began before `watermark` has a key below this one.
+pub(super) fn watermark_key(watermark: UnixMillis) -> [u8; 6] {
     let mut key = [0; 6];
-    key.copy_from_slice(&mark.0.min(0xffff_ffff_ffff).to_be_bytes()[2..]);
+    key.copy_from_slice(&watermark.0.min(0xffff_ffff_ffff).to_be_bytes()[2..]);
     key
 }
 
@@ -249,7 +249,7 @@ mod tests {
                 execution: ExecutionId(execution),
             };
             prop_assert_eq!(parse_branch_key("t", &branch_key(&id(a))).unwrap(), id(a));
-            prop_assert_eq!(branch_key(&id(a))[..] < mark_key(UnixMillis(b.into()))[..], a < b);
+            prop_assert_eq!(branch_key(&id(a))[..] < watermark_key(UnixMillis(b.into()))[..], a < b);
         }
     }
 }

@@ -98,13 +98,13 @@ fn next_origin(snapshot: &Snapshot, after: Option<&Origin>) -> Result<Option<Ori
     let last = rows()?.next_back().transpose().map_err(failed)?;
     let highest = last.map(|(key, _)| last_number(INBOX_NAME, key.value()));
     let highest = Position(highest.transpose().map_err(damaged)?.unwrap_or_default());
-    let mark = watermark(snapshot, &key)?.up_to;
+    let up_to = watermark(snapshot, &key)?.up_to;
     Ok(Some(OriginStatus {
         source: origin.source,
         consumer: origin.consumer,
-        watermark: mark,
+        watermark: up_to,
         row_count: rows()?.count() as u64,
-        highest_applied: highest.max(Position(mark.0.saturating_sub(1))),
+        highest_applied: highest.max(Position(up_to.0.saturating_sub(1))),
         is_connected: false,
     }))
 }
@@ -156,8 +156,8 @@ fn forget(
         }
     }
     let has_more = last.len() == SWEEP_COUNT_MAX;
-    let had_mark = !has_more && tx.open_table(ORIGIN)?.remove(&origin[..])?.is_some();
-    if last.is_empty() && !had_mark {
+    let had_watermark = !has_more && tx.open_table(ORIGIN)?.remove(&origin[..])?.is_some();
+    if last.is_empty() && !had_watermark {
         return Ok(None);
     }
     let places = last.last().copied().zip(last.first().copied());

@@ -65,7 +65,7 @@ use super::{
 use file::open_error;
 use format::{PreparedRow, byte_count};
 use rows::{Rows, WriteError};
-use snapshot::next_mark;
+use snapshot::next_watermark;
 use state::{Core, Opener, Stage, State};
 use tokio::sync::oneshot;
 use writer::{Reply, Request, Work, Writer};
@@ -572,8 +572,8 @@ impl ResourceManager for RedbResource {
     }
 
     async fn forget(&self, watermark: &Watermark) -> Result<u64, ResourceError> {
-        let (watermark, mark) = (watermark.clone(), watermark.up_to);
-        let settle = move |state: &mut State, _: &_| state.watermark = next_mark(state.watermark, mark);
+        let (watermark, up_to) = (watermark.clone(), watermark.up_to);
+        let settle = move |state: &mut State, _: &_| state.watermark = next_watermark(state.watermark, up_to);
         let forget = move |rows: &mut Rows<'_>| rows.forget(&watermark).map(Ok);
         self.inner.change(0, forget, settle).await
     }

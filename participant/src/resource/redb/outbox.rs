@@ -231,7 +231,7 @@ fn read_consumer(row: &[u8]) -> Result<ConsumerRow, DamagedRow> {
 }
 
 fn subscribe(tx: &WriteTransaction, consumers: BTreeMap<String, Subscription>) -> Result<(), WriteError> {
-    let mark = Position(
+    let watermark = Position(
         tx.open_table(COUNTER)?
             .get(COUNTER_POSITION)?
             .map_or(1, |next| next.value()),
@@ -252,7 +252,7 @@ fn subscribe(tx: &WriteTransaction, consumers: BTreeMap<String, Subscription>) -
             }
         };
         let new = Reached {
-            watermark: mark,
+            watermark,
             ..Reached::default()
         };
         let reached = known.map_or(new, |row| row.reached);

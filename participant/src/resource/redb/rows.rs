@@ -12,7 +12,7 @@ use super::format::{
 use super::locks::{LockKey, Owner};
 use super::outbox::{self, NEW};
 use super::own::record;
-use super::snapshot::{is_unfinished, next_mark};
+use super::snapshot::{is_unfinished, next_watermark};
 use super::state::{Core, Stage};
 use super::{FENCE, RedbOptions};
 
@@ -87,9 +87,9 @@ impl<'tx> Rows<'tx> {
     ) -> Result<Result<(), ResourceError>, WriteError> {
         let branch = row.context.branch;
         // Checked in the transaction that writes the row: no `forget` can come between the check and the row.
-        let mark = self.watermark()?;
-        if branch.gtid.began_at() < mark {
-            return Ok(Err(ResourceError::BelowWatermark { watermark: mark }));
+        let watermark = self.watermark()?;
+        if branch.gtid.began_at() < watermark {
+            return Ok(Err(ResourceError::BelowWatermark { watermark }));
         }
         if let Err(refused) = check_lineage(self.lineage()?, row.context.lineage) {
             return Ok(Err(refused));
@@ -237,12 +237,12 @@ impl<'tx> Rows<'tx> {
 
     pub(super) fn forget(&mut self, watermark: &Watermark) -> Result<u64, WriteError> {
         let known = self.watermark()?;
-        let mark = next_mark(known, watermark.up_to);
-        if mark != known {
-            self.identity.insert(NAME_WATERMARK, &mark.0.to_be_bytes()[..])?;
+        let up_to = next_watermark(known, watermark.up_to);
+        if up_to != known {
+            self.identity.insert(NAME_WATERMARK, &up_to.0.to_be_bytes()[..])?;
             self.is_dirty = true;
         }
-        let end = format::mark_key(watermark.up_to);
+        let end = format::watermark_key(watermark.up_to);
         let mut deleted = Vec::new();
         for row in self.marker.range::<&[u8]>(..&end[..])? {
             if deleted.len() == FORGET_ROWS_MAX {
@@ -319,8 +319,8 @@ impl<'tx> Rows<'tx> {
     }
 
     fn watermark(&self) -> Result<UnixMillis, WriteError> {
-        let mark = self.own(NAME_WATERMARK)?;
-        Ok(UnixMillis(mark.map_or(0, u64::from_be_bytes)))
+        let up_to = self.own(NAME_WATERMARK)?;
+        Ok(UnixMillis(up_to.map_or(0, u64::from_be_bytes)))
     }
 
     fn lineage(&self) -> Result<Option<Lineage>, WriteError> {

@@ -218,9 +218,9 @@ impl Snapshot {
     pub fn watermark(&self) -> Result<UnixMillis, ResourceError> {
         let table = self.tx.open_table(IDENTITY).map_err(failed)?;
         let value = table.get(NAME_WATERMARK).map_err(failed)?;
-        let mark = value.map(|value| format::array(NAME_WATERMARK, value.value()));
-        let mark = mark.transpose().map_err(damaged)?;
-        Ok(UnixMillis(mark.map_or(0, u64::from_be_bytes)))
+        let up_to = value.map(|value| format::array(NAME_WATERMARK, value.value()));
+        let up_to = up_to.transpose().map_err(damaged)?;
+        Ok(UnixMillis(up_to.map_or(0, u64::from_be_bytes)))
     }
 
     /// Every prepared branch whose outcome was not applied yet, in the order of their ids.
@@ -309,7 +309,7 @@ pub(super) fn too_many_rows(table: &str) -> ResourceError {
 
 /// The new watermark after the coordinator has told one. It only rises, unless an operator has set the coordinator's
 /// time back.
-pub(super) fn next_mark(known: UnixMillis, told: UnixMillis) -> UnixMillis {
+pub(super) fn next_watermark(known: UnixMillis, told: UnixMillis) -> UnixMillis {
     match told.plus(SET_BACK_MS_MIN) <= known {
         true => told,
         false => known.max(told),

@@ -96,9 +96,9 @@ pub(in crate::resource) fn found(
                 let id = id.bytes().try_into().map_err(|_| damaged())?;
                 ids.insert(position.integer(), MessageId(id));
             }
-            [mark, unsettled, _] => {
+            [up_to, unsettled, _] => {
                 watermark = Watermark {
-                    up_to: Position(mark.integer()),
+                    up_to: Position(up_to.integer()),
                     unsettled: codec::decode(unsettled.bytes()).map_err(|_| damaged())?,
                 }
             }
@@ -169,14 +169,14 @@ impl InboxTables for Inbox {
         let values = vec![source.into(), source.into(), consumer.into()];
         let found = self.database.run(&select, values).await?;
         let origins = found.rows.iter().map(|row| {
-            let [source, consumer, mark, row_count, highest] = row.first_chunk()?;
-            let mark = Position(mark.integer());
+            let [source, consumer, watermark, row_count, highest] = row.first_chunk()?;
+            let watermark = Position(watermark.integer());
             Some(OriginStatus {
                 source: ResourceId(source.bytes().try_into().ok()?),
                 consumer: consumer.text().to_owned(),
-                watermark: mark,
+                watermark,
                 row_count: row_count.integer(),
-                highest_applied: Position(highest.integer().max(mark.0.saturating_sub(1))),
+                highest_applied: Position(highest.integer().max(watermark.0.saturating_sub(1))),
                 is_connected: false,
             })
         });
@@ -192,15 +192,15 @@ impl InboxTables for Inbox {
         // messages are only ever settled.
         let raise = "UPDATE synod_inbox_origin SET mark = ?, unsettled = ?, unsettled_count = ? WHERE source = ? AND consumer = ? \
                      AND (mark < ? OR mark = ? AND unsettled_count >= ?)";
-        let (mark, count): (Value, Value) = (
+        let (up_to, count): (Value, Value) = (
             watermark.up_to.0.into(),
             (watermark.unsettled.len() as u64).into(),
         );
         let unsettled: Value = codec::encode(&watermark.unsettled)[..].into();
         let raised = [
-            vec![mark.clone(), unsettled.clone(), count.clone()],
+            vec![up_to.clone(), unsettled.clone(), count.clone()],
             of(origin),
-            vec![mark.clone(), mark.clone(), count],
+            vec![up_to.clone(), up_to.clone(), count],
         ];
         let kept: Vec<_> = watermark
             .unsettled
@@ -221,7 +221,7 @@ impl InboxTables for Inbox {
         let select = |part| {
             format!(
                 "SELECT position {} ORDER BY position {part}",
-                settled_before(mark.clone())
+                settled_before(up_to.clone())
             )
         };
         if self.database.dialect().deletes_lock_neighbours {
@@ -246,7 +246,7 @@ impl InboxTables for Inbox {
             .change(&[select(format!("LIMIT 1 OFFSET {SWEEP_COUNT_MAX}"))])
             .await?;
         let next = next.value().cloned();
-        let delete = format!("DELETE {}", settled_before(next.clone().unwrap_or(mark.clone())));
+        let delete = format!("DELETE {}", settled_before(next.clone().unwrap_or(up_to.clone())));
         self.database.change(&[script, vec![delete]].concat()).await?;
         Ok(next.is_some())
     }

@@ -240,7 +240,7 @@ impl OutboxTables for Outbox {
             next_position: Position(0),
         };
         for row in &found.rows {
-            let [next, name, mark, confirmed, acknowledged, resource, topic] = &row[..] else {
+            let [next, name, up_to, confirmed, acknowledged, resource, topic] = &row[..] else {
                 return Err(damaged());
             };
             consumers.next_position = Position(next.integer());
@@ -250,7 +250,7 @@ impl OutboxTables for Outbox {
             let new = || ConsumerRow {
                 topics: BTreeSet::new(),
                 reached: Reached {
-                    watermark: Position(mark.integer()),
+                    watermark: Position(up_to.integer()),
                     confirmed: Position(confirmed.integer()),
                     acknowledged: Position(acknowledged.integer()),
                     resource: resource.bytes().try_into().ok().map(ResourceId),

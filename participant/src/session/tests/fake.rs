@@ -117,17 +117,17 @@ impl Stream {
         }
     }
 
-    /// Takes the registration and answers it.
-    pub(super) async fn register(&mut self) -> (Option<Lineage>, Vec<Database>) {
-        let Request::Register {
+    /// Takes the attachment and answers it.
+    pub(super) async fn attach(&mut self) -> (Option<Lineage>, Vec<Database>) {
+        let Request::Attach {
             request,
             lineage,
             resources,
         } = self.request().await
         else {
-            panic!("not a registration");
+            panic!("not an attachment");
         };
-        self.say(Response::Registered {
+        self.say(Response::Attached {
             request,
             lineage: LINEAGE,
             restore_count: 0,

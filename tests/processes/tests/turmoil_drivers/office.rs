@@ -27,7 +27,7 @@ use crate::store::{self, BlockingStore};
 pub const PORT: u16 = 9_000;
 
 /// How long a commit waits before it is in doubt: short, so that a change of leaders matters.
-const DECIDE_TIMEOUT: Duration = Duration::from_millis(1_500);
+const OUTCOME_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// How many transactions an initiator begins for one transfer.
 const ATTEMPT_COUNT_MAX: u32 = 3;
@@ -72,7 +72,7 @@ pub fn channel(office: usize) -> Channel {
 pub async fn run(start: Start) -> turmoil::Result {
     let participant = Participant::builder()
         .coordinators(COORDINATORS)
-        .decide_timeout(DECIDE_TIMEOUT)
+        .outcome_timeout(OUTCOME_TIMEOUT)
         .clock(start.clock.clone())
         .connector(net::connector())
         .connect_lazy()?;

@@ -280,7 +280,7 @@ impl Process {
                     self.tasks.spawn(Box::pin(attach(self.desk.clone())));
                 }
             }
-            Effect::Registered { .. } => self.desk.is_attached.set(true),
+            Effect::Attached { .. } => self.desk.is_attached.set(true),
             Effect::Prepare {
                 branch,
                 resource,
@@ -299,7 +299,7 @@ impl Process {
                 }
             }
             Effect::Ignored(reason) => self.desk.count(name_of_ignored(reason)),
-            Effect::RegistrationRefused { .. } => self.desk.count("a database was refused"),
+            Effect::AttachmentRefused { .. } => self.desk.count("a database was refused"),
         }
     }
 
@@ -310,7 +310,7 @@ impl Process {
     }
 }
 
-/// As `Participant::attach` does: binds the database, then registers it (T11).
+/// As `Participant::attach` does: binds the database, then attaches it (T11).
 async fn attach(desk: Rc<Desk>) {
     let (Some(store), Some(lineage)) = (&desk.store, desk.lineage.get()) else {
         return;

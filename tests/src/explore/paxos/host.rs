@@ -170,7 +170,7 @@ impl Host {
             self.send(envelope, output);
         }
         for Told { response, .. } in effects.take_told() {
-            if let Response::Decided { decision, .. } = response {
+            if let Response::Recorded { decision, .. } = response {
                 self.told.insert(match decision {
                     Decision::Committed | Decision::Mismatch => Outcome::Committed,
                     Decision::Aborted(_) | Decision::Expired | Decision::Done => Outcome::Aborted,

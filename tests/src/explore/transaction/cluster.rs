@@ -194,7 +194,7 @@ impl Cluster {
             .copied()
             .unwrap_or(0);
         match request {
-            Request::Register { .. } if connection > last => {
+            Request::Attach { .. } if connection > last => {
                 if let Some(earlier) = self.open.insert(from, connection) {
                     self.closed.insert(from, earlier);
                     self.give(Input::SessionClosed(session_of(from, earlier)), output);

@@ -175,7 +175,7 @@ impl Initiator {
 
     fn on_reply(&mut self, reply: Reply) -> Result<(), String> {
         let outcome = match reply {
-            Reply::Decided(decision) => {
+            Reply::Recorded(decision) => {
                 let outcome = match &decision {
                     Decision::Committed => Outcome::Committed,
                     Decision::Aborted(_) => Outcome::Aborted,

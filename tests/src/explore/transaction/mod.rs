@@ -2,7 +2,7 @@
 //!
 //! Four processes: the coordinator (one or three real replicas, see [`cluster`]), an initiator (the real ledger and
 //! session), two participants (the real session, the real gate between prepare and vote, a database of a few rows). It
-//! begins when the sessions are registered and the two calls are on their way. As in the first world, whatever was sent
+//! begins when the sessions are attached and the two calls are on their way. As in the first world, whatever was sent
 //! may arrive at any later time, never, or again and again: calls (which run as further executions, T2), replies with
 //! votes, requests, answers, deliveries, acknowledgements; only a stream that has ended carries nothing more.
 //!
@@ -371,7 +371,7 @@ impl Model for TransactionWorld {
             sent.extend(asks);
         }
         let mut state: Vec<u32> = players.iter().map(|player| self.troupe.local(player)).collect();
-        // The calls are what is explored; everybody's registration comes before.
+        // The calls are what is explored; everybody's attachment comes before.
         let (calls, rest): (Vec<Event>, Vec<Event>) = sent
             .into_iter()
             .partition(|event| matches!(event, Event::Call { .. }));

@@ -58,9 +58,9 @@ impl Leadership {
             }
             None => return,
         };
-        let mark = survey.watermark;
+        let up_to = survey.watermark;
         let unfinished = cx.machine.outcomes().unfinished_above(survey.after);
-        let mut below = unfinished.take_while(|(gtid, _)| gtid.began_at() < mark);
+        let mut below = unfinished.take_while(|(gtid, _)| gtid.began_at() < up_to);
         for (gtid, record) in below.by_ref().take(SURVEYED_COUNT) {
             survey.after = Some(gtid);
             if let Verdict::Committed { branches, .. } = &record.verdict {
@@ -79,20 +79,20 @@ impl Leadership {
 impl Deliveries {
     /// Tells each reachable database up to where it may delete its proofs, except for the commits listed.
     fn tell_watermark(&mut self, mut survey: Survey, effects: &mut Effects<Unsynced>) {
-        let mark = survey.watermark;
+        let watermark = survey.watermark;
         for (id, resource) in &mut self.resources {
             let unfinished = survey.unfinished.remove(id).unwrap_or_default();
             let Some(session) = resource.sessions.first() else {
                 continue;
             };
             // The watermark is lower than before if an operator has set the log's time back.
-            if resource.watermark != mark && unfinished.len() <= WATERMARK_UNFINISHED_COUNT_MAX {
-                resource.watermark = mark;
+            if resource.watermark != watermark && unfinished.len() <= WATERMARK_UNFINISHED_COUNT_MAX {
+                resource.watermark = watermark;
                 effects.tell(
                     *session,
                     Response::Watermark {
                         resource: *id,
-                        up_to: mark,
+                        up_to: watermark,
                         unfinished,
                     },
                 );

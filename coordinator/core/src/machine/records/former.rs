@@ -37,7 +37,7 @@ struct Compressed {
     databases: Vec<ResourceId>,
 }
 
-/// The first number is how many milliseconds after the gtid's time the record was decided.
+/// The first number is how many milliseconds after the gtid's time the outcome was recorded.
 #[derive(Deserialize)]
 enum Form {
     Aborted(i64, AbortCause),

@@ -207,7 +207,7 @@ fn any_request(random: &mut Random) -> Request {
         _ => commit(&[1]).proposal,
     };
     match random.between(0, 10) {
-        0 => Request::Register {
+        0 => Request::Attach {
             request,
             lineage: Some(lineage),
             resources: vec![

@@ -154,7 +154,7 @@ fn a20_a_request_for_too_many_databases_is_refused() {
     let resources = (0..=RESOURCE_COUNT_MAX)
         .map(|one| ResourceId([u8::try_from(one).expect("small"); 16]).into())
         .collect();
-    let out = bench.ask(Request::Register {
+    let out = bench.ask(Request::Attach {
         request: RequestId(1),
         lineage: Some(LINEAGE),
         resources,

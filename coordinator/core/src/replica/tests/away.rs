@@ -89,12 +89,12 @@ fn b20_a_new_leader_takes_up_what_is_unfinished_part_by_part() {
 #[test]
 fn t13_a_watermark_is_told_however_much_is_unfinished_below_it() {
     let mut records = log_with(10_000);
-    let mark = WALL.minus(600_000);
-    let later = entry::encode(WALL, mark, &[Command::Noop.encode()]);
+    let watermark = WALL.minus(600_000);
+    let later = entry::encode(WALL, watermark, &[Command::Noop.encode()]);
     records.push(accepted(4, ballot(1, 2), later));
     let mut bench = serving_on(records).0;
     let (session, resource) = (SessionId(6), ResourceId([4; 16]));
-    let out = bench.ask_as(session, register(9, resource));
+    let out = bench.ask_as(session, attach(9, resource));
     bench.settled(out);
     let is_watermark = |one: &Told| matches!(one.response, Response::Watermark { .. });
     let mut watermarks = |micros| -> Vec<Told> {
@@ -104,7 +104,7 @@ fn t13_a_watermark_is_told_however_much_is_unfinished_below_it() {
     assert_eq!(watermarks(16_000_000), vec![], "not all of them are known");
     let response = Response::Watermark {
         resource,
-        up_to: mark,
+        up_to: watermark,
         unfinished: vec![],
     };
     assert_eq!(watermarks(50_000), vec![told_to(session, response)]);

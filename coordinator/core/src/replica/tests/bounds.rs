@@ -17,8 +17,8 @@ fn what_breaks_a_rule_does_not_enter_the_log() {
     let invalid = |text: &str| Refusal::Invalid {
         text: text.to_string(),
     };
-    let not_registered = format!(
-        "branch {:016x}/{:016x} is of resource {unknown}, which never registered with this coordinator",
+    let not_attached = format!(
+        "branch {:016x}/{:016x} is of resource {unknown}, which was never attached to this coordinator",
         1, 101
     );
     let cases: [(Decide, Refusal); 4] = [
@@ -40,7 +40,7 @@ fn what_breaks_a_rule_does_not_enter_the_log() {
             },
             invalid("the deadline is more than 300000 ms after the begin"),
         ),
-        (commit_of(vec![elsewhere], 0), invalid(&not_registered)),
+        (commit_of(vec![elsewhere], 0), invalid(&not_attached)),
     ];
     for (decide, refusal) in cases {
         assert_eq!(bench.decide(1, &decide), [refused(1, refusal)], "{decide:?}");

@@ -41,11 +41,15 @@ fn half(slot: u64, offset: u64) -> Piece {
 fn l8_a_checkpoint_is_due_when_the_log_has_grown() {
     let mut bench = Bench::fresh(3);
     bench.replica.config.limits.checkpoint_bytes_min = 3 * 4096;
-    let errands = |out: Out| out.errands;
-    assert_eq!(errands(bench.hear(2, decided(1, 2))), vec![]);
-    let due = vec![Errand::Checkpoint(Box::new(state(3)))];
-    assert_eq!(errands(bench.hear(2, decided(3, 3))), due);
-    assert_eq!(errands(bench.hear(2, decided(4, 9))), vec![], "one at a time");
+    let checkpoint_tasks = |out: Out| out.checkpoint_tasks;
+    assert_eq!(checkpoint_tasks(bench.hear(2, decided(1, 2))), vec![]);
+    let due = vec![CheckpointTask::Checkpoint(Box::new(state(3)))];
+    assert_eq!(checkpoint_tasks(bench.hear(2, decided(3, 3))), due);
+    assert_eq!(
+        checkpoint_tasks(bench.hear(2, decided(4, 9))),
+        vec![],
+        "one at a time"
+    );
     let written = |bytes, forgotten_up_to| {
         let forgotten_up_to = Slot(forgotten_up_to);
         Input::Checkpointed(Ok(Checkpointed {
@@ -53,11 +57,17 @@ fn l8_a_checkpoint_is_due_when_the_log_has_grown() {
             forgotten_up_to,
         }))
     };
-    let due = vec![Errand::Forget, Errand::Checkpoint(Box::new(state(9)))];
-    assert_eq!(errands(bench.step(written(10, 0))), due);
-    assert_eq!(errands(bench.step(written(100 * 4096, 3))), vec![Errand::Forget]);
+    let due = vec![
+        CheckpointTask::Forget,
+        CheckpointTask::Checkpoint(Box::new(state(9))),
+    ];
+    assert_eq!(checkpoint_tasks(bench.step(written(10, 0))), due);
+    assert_eq!(
+        checkpoint_tasks(bench.step(written(100 * 4096, 3))),
+        vec![CheckpointTask::Forget]
+    );
     let small_beside_the_state = bench.hear(2, decided(10, 19));
-    assert_eq!(errands(small_beside_the_state), vec![]);
+    assert_eq!(checkpoint_tasks(small_beside_the_state), vec![]);
 }
 
 /// After a failure the log goes on growing, so the next attempt comes sooner than after a success.
@@ -65,7 +75,7 @@ fn l8_a_checkpoint_is_due_when_the_log_has_grown() {
 fn a_checkpoint_that_failed_is_told_and_tried_again_soon() {
     let mut bench = Bench::fresh(3);
     bench.replica.config.limits.checkpoint_bytes_min = 2 * 4096;
-    let is_due = |out: &Out| matches!(out.errands[..], [Errand::Checkpoint(_)]);
+    let is_due = |out: &Out| matches!(out.checkpoint_tasks[..], [CheckpointTask::Checkpoint(_)]);
     assert!(is_due(&bench.hear(2, decided(1, 2))));
     let written = Checkpointed {
         bytes: 50 * 4096,
@@ -89,7 +99,7 @@ fn a_scrub_that_the_log_has_left_behind_begins_its_next_round() {
     let mut bench = Bench::fresh(3);
     let round = |out: Out| {
         let first = out.fetches.first().map(|fetch| fetch.first);
-        (first, out.errands.contains(&Errand::Verify))
+        (first, out.checkpoint_tasks.contains(&CheckpointTask::Verify))
     };
     bench.hear(2, decided(1, 5));
     assert_eq!(round(bench.wait(5_000_000)), (Some(Slot(1)), true));
@@ -115,18 +125,18 @@ fn l5_what_has_left_the_log_is_sent_as_a_checkpoint() {
     let out = bench.hear(3, Message::CatchUp { above: Slot(2) });
     let read = |from| {
         let to = ReplicaId(3);
-        vec![Errand::Read { to, from }]
+        vec![CheckpointTask::Read { to, from }]
     };
-    assert_eq!((out.errands, out.fetches), (read(None), vec![]));
+    assert_eq!((out.checkpoint_tasks, out.fetches), (read(None), vec![]));
     let out = bench.hear(3, Message::CatchUp { above: Slot(3) });
     assert_eq!(
-        (out.errands.len(), out.fetches.len()),
+        (out.checkpoint_tasks.len(), out.fetches.len()),
         (0, 1),
         "entries are fewer"
     );
     let place = half(5, 5).at;
     let out = bench.hear(3, Message::NextPiece(place));
-    assert_eq!(out.errands, read(Some(place)));
+    assert_eq!(out.checkpoint_tasks, read(Some(place)));
     let piece = half(5, 5);
     let out = bench.step(Input::PieceRead {
         to: ReplicaId(3),
@@ -153,7 +163,7 @@ fn l8_a_lagging_replica_takes_a_state_over() {
         (Out::default(), &[Ignored::StaleAnswer][..])
     );
     let out = bench.hear(2, Message::Piece(first.clone()));
-    assert_eq!(out.errands, vec![Errand::Keep(first)]);
+    assert_eq!(out.checkpoint_tasks, vec![CheckpointTask::Keep(first)]);
     let out = bench.step(Input::Kept(Kept::Piece));
     assert_eq!(out.early, vec![to(2, Message::NextPiece(second.at))]);
     bench.hear(3, Message::Piece(second.clone()));
@@ -163,7 +173,7 @@ fn l8_a_lagging_replica_takes_a_state_over() {
         "another replica writes the same state in other bytes"
     );
     let out = bench.hear(2, Message::Piece(second.clone()));
-    assert_eq!(out.errands, vec![Errand::Keep(second)]);
+    assert_eq!(out.checkpoint_tasks, vec![CheckpointTask::Keep(second)]);
     assert_eq!(bench.replica.machine().applied_up_to(), Slot::ZERO);
 
     let out = bench.step(Input::Kept(Kept::Whole(Box::new(state(7)))));

@@ -130,7 +130,7 @@ fn a_new_leader_resumes_every_unfinished_delivery() {
         Command::Delivered(vec![finished]),
     ];
     let (mut bench, out) = serving_after(&commands);
-    assert_eq!(out.told, [registered(0), deliver(1), deliver(2)]);
+    assert_eq!(out.told, [attached(0), deliver(1), deliver(2)]);
 
     // B10, B11: forgotten only after all have acknowledged; an acknowledgement that comes twice changes nothing.
     assert_eq!(bench.ask(acknowledge(branch(1))), Out::default());
@@ -345,25 +345,25 @@ fn unfinished_commits_are_in_doubt_until_acknowledged() {
 /// A20: an inquiry may name any gtid. What the leader remembers of them is limited, and it says how much it dropped.
 #[test]
 fn a20_remembered_inquiries_are_bounded_and_told_to_be() {
-    use crate::leadership::inquiries::{IN_VAIN_COUNT_MAX, InVain};
-    let mut inquiring = InVain::default();
-    let note = |inquiring: &mut InVain, number: usize, mark| {
+    use crate::leadership::inquiries::{UNRESOLVED_COUNT_MAX, Unresolved};
+    let mut inquiring = Unresolved::default();
+    let note = |inquiring: &mut Unresolved, number: usize, watermark| {
         let began_at = WALL.plus(u64::try_from(number).expect("small"));
         let gtid = Gtid::new(began_at, [3; 10]);
         let branch = gtid.branch(CallId(1), ExecutionId(1));
-        inquiring.note(WALL, mark, branch, DATABASE, WALL);
+        inquiring.note(WALL, watermark, branch, DATABASE, WALL);
     };
-    for number in 0..IN_VAIN_COUNT_MAX + 5 {
+    for number in 0..UNRESOLVED_COUNT_MAX + 5 {
         note(&mut inquiring, number, WALL);
     }
-    let counts = |inquiring: &InVain| {
+    let counts = |inquiring: &Unresolved| {
         (
             inquiring.above(None, Into::into).count(),
             inquiring.dropped_count(),
         )
     };
-    assert_eq!(counts(&inquiring), (IN_VAIN_COUNT_MAX, 5));
+    assert_eq!(counts(&inquiring), (UNRESOLVED_COUNT_MAX, 5));
     // What the watermark has passed makes room.
-    note(&mut inquiring, IN_VAIN_COUNT_MAX + 5, WALL.plus(10));
-    assert_eq!(counts(&inquiring), (IN_VAIN_COUNT_MAX - 9, 5));
+    note(&mut inquiring, UNRESOLVED_COUNT_MAX + 5, WALL.plus(10));
+    assert_eq!(counts(&inquiring), (UNRESOLVED_COUNT_MAX - 9, 5));
 }

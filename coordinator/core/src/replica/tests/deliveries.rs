@@ -22,11 +22,11 @@ fn commits_again(told: Vec<Told>) -> Vec<Told> {
 /// A session that closes before its database is in the log gets no deliveries afterwards: what is told to nobody would
 /// count as told. (It used to stay among the database's sessions, and got every abort and watermark.)
 #[test]
-fn a_session_that_closed_during_its_registration_is_told_nothing() {
+fn a_session_that_closed_during_its_attachment_is_told_nothing() {
     let mut bench = serving();
-    let registering = bench.ask_as(LATER, register(9, OTHER_DATABASE));
+    let attaching = bench.ask_as(LATER, attach(9, OTHER_DATABASE));
     bench.step(Input::SessionClosed(LATER));
-    assert_eq!(bench.sync(&registering).told, vec![]);
+    assert_eq!(bench.sync(&attaching).told, vec![]);
     let there = NamedBranch {
         resource: OTHER_DATABASE,
         ..named(1)
@@ -40,19 +40,19 @@ fn a_session_that_closed_during_its_registration_is_told_nothing() {
         outcome: Outcome::Committed,
         proof: named(1).proof,
     };
-    let expected = vec![at_session(next, registered(9)), told_to(next, response)];
-    assert_eq!(bench.ask_as(next, register(9, OTHER_DATABASE)).told, expected);
+    let expected = vec![at_session(next, attached(9)), told_to(next, response)];
+    assert_eq!(bench.ask_as(next, attach(9, OTHER_DATABASE)).told, expected);
 }
 
-/// A session that repeats its registration is told nothing twice; a further session of the database is told at once
+/// A session that repeats its attachment is told nothing twice; a further session of the database is told at once
 /// what the first one may have lost (C9: any process that reaches the database can finish the branch).
 #[test]
-fn a_repeated_registration_repeats_nothing_and_a_new_session_is_told_what_is_open() {
+fn a_repeated_attachment_repeats_nothing_and_a_new_session_is_told_what_is_open() {
     let mut bench = serving();
     bench.decide(1, &commit(&[1]));
-    assert_eq!(bench.ask(register(9, DATABASE)), Out::told(vec![registered(9)]));
-    let told = [registered(9), deliver(1)].map(|told| at_session(LATER, told));
-    assert_eq!(bench.ask_as(LATER, register(9, DATABASE)).told, told);
+    assert_eq!(bench.ask(attach(9, DATABASE)), Out::told(vec![attached(9)]));
+    let told = [attached(9), deliver(1)].map(|told| at_session(LATER, told));
+    assert_eq!(bench.ask_as(LATER, attach(9, DATABASE)).told, told);
 }
 
 /// T11: only the database that the record names can acknowledge. A copy of it under another id cannot.
@@ -125,7 +125,8 @@ fn j7_what_a_settled_branch_had_reported_is_kept() {
     let words = bench.replica.machine().audit_log();
     let kept = words.page(None).map(|(number, word)| (number, word.text()));
     assert!(kept.eq([(1, text.clone())]));
-    let is_said = |notice: &Notice| matches!(notice, Notice::Said { text: said, .. } if *said == text);
+    let is_said =
+        |notice: &Notice| matches!(notice, Notice::Intervention { text: said, .. } if *said == text);
     assert!(notices.iter().any(is_said), "{notices:?}");
 }
 
@@ -179,9 +180,9 @@ fn t6_a_commit_is_repeated_and_an_abort_is_told_once() {
     assert_eq!(bench.wait(60_000_000).told, vec![]);
 }
 
-/// Operators see the name under which a service last registered the database. A registration without a name keeps it.
+/// Operators see the name under which a service last attached the database. An attachment without a name keeps it.
 #[test]
-fn a_database_has_the_name_of_its_last_registration() {
+fn a_database_has_the_name_of_its_last_attachment() {
     let mut bench = serving();
     bench.decide(1, &commit(&[1]));
     for (name, is_logged, expected) in [
@@ -194,13 +195,13 @@ fn a_database_has_the_name_of_its_last_registration() {
             id: DATABASE,
             name: DatabaseName::new(name),
         };
-        let out = bench.ask(register(9, named(name)));
+        let out = bench.ask(attach(9, named(name)));
         let told = if is_logged {
             bench.sync(&out).told
         } else {
             out.told
         };
-        assert_eq!(told, vec![registered(9)], "{name}");
+        assert_eq!(told, vec![attached(9)], "{name}");
         let status = DatabaseStatus {
             database: named(expected),
             session_count: 1,
@@ -218,33 +219,33 @@ fn a_database_has_the_name_of_its_last_registration() {
 #[test]
 fn t13_a_watermark_lists_what_is_unfinished_below_it() {
     let mut bench = serving();
-    let registering = bench.ask_as(LATER, register(9, OTHER_DATABASE));
-    bench.sync(&registering);
+    let attaching = bench.ask_as(LATER, attach(9, OTHER_DATABASE));
+    bench.sync(&attaching);
     bench.decide(1, &commit(&[1]));
     bench.run_for(700);
     let now = bench.now.wall;
     bench.decide(2, &abort_at(now, 5));
-    let mark = bench.replica.status().watermark;
-    assert_eq!(mark, now.minus(600_000), "T14: it trails the stamp by the lag");
+    let up_to = bench.replica.status().watermark;
+    assert_eq!(up_to, now.minus(600_000), "T14: it trails the stamp by the lag");
     let watermark = |bench: &mut Bench| -> Vec<Told> {
         let is_watermark = |told: &Told| matches!(told.response, Response::Watermark { .. });
         let told = bench.wait(16_000_000).told;
         told.into_iter().filter(is_watermark).collect()
     };
-    let mark_for = |resource, unfinished| Response::Watermark {
+    let watermark_for = |resource, unfinished| Response::Watermark {
         resource,
-        up_to: mark,
+        up_to,
         unfinished,
     };
     let expected = [
-        told_to(LATER, mark_for(OTHER_DATABASE, vec![])),
-        told(mark_for(DATABASE, vec![gtid()])),
+        told_to(LATER, watermark_for(OTHER_DATABASE, vec![])),
+        told(watermark_for(DATABASE, vec![gtid()])),
     ];
     assert_eq!(watermark(&mut bench), expected);
-    assert_eq!(watermark(&mut bench), vec![], "the mark has not moved");
+    assert_eq!(watermark(&mut bench), vec![], "the watermark has not moved");
 }
 
-/// B19, B20: a branch that was told often waits long until it is told again, unless a new session registers its
+/// B19, B20: a branch that was told often waits long until it is told again, unless a new session attaches its
 /// database.
 #[test]
 fn b19_a_returning_session_is_told_what_was_told_often() {
@@ -254,7 +255,7 @@ fn b19_a_returning_session_is_told_what_was_told_often() {
     assert!(repeats >= 3, "told {repeats} times in a minute");
     let out = bench.step(Input::SessionClosed(SESSION));
     assert_eq!(out.told, vec![]);
-    let out = bench.ask_as(LATER, register(9, DATABASE));
+    let out = bench.ask_as(LATER, attach(9, DATABASE));
     assert_eq!(out.told.last(), Some(&at_session(LATER, deliver(1))));
 }
 

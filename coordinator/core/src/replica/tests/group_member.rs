@@ -370,14 +370,20 @@ fn a_peer_that_nobody_can_tell_a_slot_gets_the_state_behind_it() {
         values: None,
     };
     let out = bench.step(again());
-    assert!(matches!(&out.errands[..], [Errand::Checkpoint(_)]), "{out:?}");
+    assert!(
+        matches!(&out.checkpoint_tasks[..], [CheckpointTask::Checkpoint(_)]),
+        "{out:?}"
+    );
     let written = Checkpointed {
         bytes: 1,
         forgotten_up_to: Slot::ZERO,
     };
     bench.step(Input::Checkpointed(Ok(written)));
     let (to, from) = (ReplicaId(3), None);
-    assert_eq!(bench.step(again()).errands, vec![Errand::Read { to, from }]);
+    assert_eq!(
+        bench.step(again()).checkpoint_tasks,
+        vec![CheckpointTask::Read { to, from }]
+    );
 }
 
 /// A peer that knows the slot as decided answers with its value, and that is enough.

@@ -75,7 +75,7 @@ fn l6_a_readmission_is_a_barrier_that_the_others_decide() {
     let is_proposed =
         |one: &Envelope| matches!(&one.message, Message::Accept { slot: two, .. } if *two == slot);
     assert_eq!(asked.early.iter().filter(|one| is_proposed(one)).count(), 2);
-    let held = bench.ask(Request::Register {
+    let held = bench.ask(Request::Attach {
         request: RequestId(2),
         lineage: None,
         resources: vec![DATABASE.into()],
@@ -400,7 +400,7 @@ fn who_is_to_lead_stands_at_once() {
     };
     assert_eq!(asked.gated[..2], super::to_both(&prepare));
     assert_eq!(asked.told, vec![]);
-    let said = Notice::Said {
+    let said = Notice::Intervention {
         slot: Slot::ZERO,
         text: "ada has replica 1 lead: why".to_string(),
     };

@@ -301,7 +301,7 @@ fn strange_requests_are_refused() {
         resource: ResourceId([7; 16]),
         ..open(2)
     };
-    assert!(refused(&commit(&[]), vec![unknown]).contains("never registered"));
+    assert!(refused(&commit(&[]), vec![unknown]).contains("never attached"));
     let many = (1..=BRANCH_COUNT_MAX as u64).map(open).collect();
     assert!(refused(&commit(&[0]), many).contains("more than 64"));
     assert_eq!(named(2).call, CallId(2));

@@ -19,9 +19,9 @@ impl Log {
         Self { machine }
     }
 
-    fn apply(&mut self, mark: UnixMillis, commands: &[Command]) {
+    fn apply(&mut self, watermark: UnixMillis, commands: &[Command]) {
         let encoded: Vec<_> = commands.iter().map(Command::encode).collect();
-        let value = entry::encode(mark.plus(600_000), mark, &encoded);
+        let value = entry::encode(watermark.plus(600_000), watermark, &encoded);
         self.machine
             .apply(self.machine.applied_up_to().next(), &value)
             .expect("applies");
@@ -58,7 +58,7 @@ fn b10_an_unacknowledged_commit_is_kept_for_ever() {
     assert!(unfinished.eq([gtid()]));
     let delivered = Command::Delivered(vec![gtid()]);
     log.apply(WALL.plus(3_600_000), &[delivered.clone(), delivered]);
-    assert_eq!(log.machine.outcomes().count(), 0, "finished below the mark");
+    assert_eq!(log.machine.outcomes().count(), 0, "finished below the watermark");
 }
 
 /// J7, T9: an operator's command ends the delivery, not the record. A branch whose database comes back years later is
@@ -257,7 +257,7 @@ fn t9_a_new_leader_tells_what_was_decided_before_a_long_outage() {
     assert_eq!(
         bench.decide(4, &commit(&[1])),
         [expired(4)],
-        "the mark has moved on"
+        "the watermark has moved on"
     );
 }
 

@@ -143,11 +143,14 @@ fn j9_an_older_program_is_told_that_it_cannot_read_the_state() {
     bench.step(link(3, OLDER));
     let out = bench.hear(3, question.clone());
     let too_old = Message::TooOld(ProtocolVersion::NEWEST);
-    assert_eq!((out.early, out.errands), (vec![to(3, too_old)], vec![]));
+    assert_eq!((out.early, out.checkpoint_tasks), (vec![to(3, too_old)], vec![]));
     bench.step(unlink(3, ProcessNonce(3)));
     bench.step(link(3, ProtocolVersion::NEWEST));
     let (to, from) = (ReplicaId(3), None);
-    assert_eq!(bench.hear(3, question).errands, vec![Errand::Read { to, from }]);
+    assert_eq!(
+        bench.hear(3, question).checkpoint_tasks,
+        vec![CheckpointTask::Read { to, from }]
+    );
 
     let next = Message::TooOld(ProtocolVersion(ProtocolVersion::NEWEST.0 + 1));
     let out = bench.hear(2, next.clone());

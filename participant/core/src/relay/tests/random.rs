@@ -89,7 +89,7 @@ impl World {
             DeadLetterPolicy::HoldKey
         };
         let mut store = Store {
-            mark: 1,
+            watermark: 1,
             ..Store::default()
         };
         Self {
@@ -294,7 +294,9 @@ impl World {
                         .relay
                         .on_answer(self.now, id, position, fence, answer)
                         .expect("in flight"),
-                    Some((id, Said::WatermarkReached(mark))) => self.relay.on_watermark_reached(id, mark),
+                    Some((id, Said::WatermarkReached(watermark))) => {
+                        self.relay.on_watermark_reached(id, watermark);
+                    }
                     None => {}
                 }
             }
@@ -339,7 +341,8 @@ impl World {
         }
         for _ in 0..40_000 {
             self.step();
-            let is_settled = self.store.mark > self.store.keys.len() as u64 && self.store.owed.is_empty();
+            let is_settled =
+                self.store.watermark > self.store.keys.len() as u64 && self.store.owed.is_empty();
             if is_settled
                 && self.consumer.rows.is_empty()
                 && self.zombies.is_empty()
@@ -349,8 +352,8 @@ impl World {
             }
         }
         panic!(
-            "not settled: mark {} of {}, owed {:?}, rows {:?}, {} late frames, {} running, {} waiting",
-            self.store.mark,
+            "not settled: watermark {} of {}, owed {:?}, rows {:?}, {} late frames, {} running, {} waiting",
+            self.store.watermark,
             self.store.keys.len(),
             self.store.owed,
             self.consumer.rows,

@@ -430,10 +430,10 @@ fn what_a_store_lists_at_the_start_asks_at_once() {
     let mut session = session();
     session.step(at(0), attach(RESOURCE));
     assert_eq!(session.step(at(0), list(vec![listed(1), listed(2)])), vec![]);
-    let registered = Effect::Registered { resource: RESOURCE };
+    let attached = Effect::Attached { resource: RESOURCE };
     assert_eq!(
-        register(&mut session, at(5), 1),
-        vec![registered, inquire(1), inquire(2)]
+        open_and_attach(&mut session, at(5), 1),
+        vec![attached, inquire(1), inquire(2)]
     );
 
     // Later listings also show branches of running processes. Inquiries about these wait as usual.
@@ -524,13 +524,13 @@ fn an_aborted_proposal_finishes_the_branches_of_this_process() {
     let mut session = serving();
     session.step(at(1), prepared(1));
     ask(&mut session, at(2), 7, decide(1));
-    let decided = Response::Decided {
+    let decided = Response::Recorded {
         request: RequestId(2),
         decision: aborted(),
     };
     assert_eq!(
         session.step(at(3), received(1, decided)),
-        vec![reply(7, Reply::Decided(aborted())), finish(1, Outcome::Aborted)]
+        vec![reply(7, Reply::Recorded(aborted())), finish(1, Outcome::Aborted)]
     );
 }
 
@@ -559,7 +559,7 @@ fn an_acknowledgement_without_a_stream_is_made_good_by_the_next_delivery() {
     lose(&mut session, at(2), 1);
     assert_eq!(session.step(at(3), committed(1, store::Effect::Applied)), vec![]);
     run_until(&mut session, 20);
-    register(&mut session, at(20), 2);
+    open_and_attach(&mut session, at(20), 2);
     assert_eq!(
         session.step(at(21), deliver(2, 1, Outcome::Committed)),
         vec![finish(1, Outcome::Committed)]
@@ -580,7 +580,7 @@ fn inquiries_wait_for_a_stream() {
     let offered = offer(2, Some(LINEAGE), &[RESOURCE]);
     assert_eq!(session.step(at(21), opened(2)), vec![offered]);
     session.step(at(1_990), Input::Tick);
-    let mut effects = session.step(at(1_999), received(2, registered(2, LINEAGE, 0)));
+    let mut effects = session.step(at(1_999), received(2, attached(2, LINEAGE, 0)));
     effects.extend(effects_until(&mut session, 2_002));
     assert_eq!(effects, vec![Effect::Ready(LINEAGE), inquire(1)]);
 }
@@ -593,7 +593,7 @@ fn deliveries_to_an_unknown_database_and_above_the_bound_are_named() {
     };
     let mut session = Session::new(config, 1);
     session.step(at(0), attach(RESOURCE));
-    register(&mut session, at(0), 1);
+    open_and_attach(&mut session, at(0), 1);
     let stray = deliver_to(OTHER, branch(1), Outcome::Committed, 0);
     assert_eq!(
         session.step(at(1), received(1, stray)),

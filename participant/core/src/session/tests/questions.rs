@@ -12,7 +12,7 @@ fn sent(request: u64, number: u8) -> Effect {
 }
 
 fn decided(request: u64, decision: Decision) -> Response {
-    Response::Decided {
+    Response::Recorded {
         request: RequestId(request),
         decision,
     }
@@ -57,7 +57,7 @@ fn a_proposal_is_sent_at_once_and_its_answer_goes_to_the_caller() {
     assert_eq!(ask(&mut session, at(1), 7, decide(1)), vec![sent(2, 1)]);
     assert_eq!(
         session.step(at(2), received(1, decided(2, Decision::Committed))),
-        vec![reply(7, Reply::Decided(Decision::Committed))]
+        vec![reply(7, Reply::Recorded(Decision::Committed))]
     );
     assert_eq!(
         session.step(at(3), received(1, decided(2, Decision::Committed))),
@@ -73,10 +73,10 @@ fn a_broken_stream_sends_the_same_request_to_the_next_leader() {
     ask(&mut session, at(1), 7, decide(1));
     assert_eq!(lose(&mut session, at(2), 1), vec![lost("http://a:1", "broken")]);
     run_until(&mut session, 20);
-    assert_eq!(register(&mut session, at(20), 2), vec![sent(2, 1)]);
+    assert_eq!(open_and_attach(&mut session, at(20), 2), vec![sent(2, 1)]);
     assert_eq!(
         session.step(at(21), received(2, decided(2, aborted()))),
-        vec![reply(7, Reply::Decided(aborted()))]
+        vec![reply(7, Reply::Recorded(aborted()))]
     );
 }
 
@@ -98,7 +98,7 @@ fn whether_it_was_handed_over_decides_between_unavailable_and_in_doubt() {
     };
     never.step(at(1), asked);
     lose(&mut never, at(2), 1);
-    let last = "http://b:1: the replica did not register the session in time".to_string();
+    let last = "http://b:1: the replica did not attach the session in time".to_string();
     let failed = reply(8, Reply::Failed(Failure::NotHandedOver { last }));
     assert_eq!(replies_until(&mut never, 3_000), vec![(2_501, failed)]);
 }
@@ -117,7 +117,7 @@ fn a_refusal_after_a_lost_send_proves_nothing() {
     ask(&mut uncertain, at(1), 7, decide(1));
     lose(&mut uncertain, at(2), 1);
     run_until(&mut uncertain, 20);
-    register(&mut uncertain, at(20), 2);
+    open_and_attach(&mut uncertain, at(20), 2);
     assert_eq!(
         uncertain.step(at(21), received(2, refused(2, overloaded()))),
         vec![]
@@ -126,7 +126,7 @@ fn a_refusal_after_a_lost_send_proves_nothing() {
     assert_eq!(effects_until(&mut uncertain, 100), vec![sent(2, 1)]);
     assert_eq!(
         uncertain.step(at(101), received(2, decided(2, Decision::Committed))),
-        vec![reply(7, Reply::Decided(Decision::Committed))]
+        vec![reply(7, Reply::Recorded(Decision::Committed))]
     );
 }
 
@@ -156,9 +156,12 @@ fn the_last_words_of_a_stream_that_was_left_count() {
     assert_eq!(session.step(at(2), redirect(1, 3, Some("b:1"))), vec![]);
     assert_eq!(
         session.step(at(2), received(1, decided(4, Decision::Committed))),
-        vec![reply(9, Reply::Decided(Decision::Committed))]
+        vec![reply(9, Reply::Recorded(Decision::Committed))]
     );
-    assert_eq!(register(&mut session, at(3), 2), vec![sent(2, 1), sent(3, 2)]);
+    assert_eq!(
+        open_and_attach(&mut session, at(3), 2),
+        vec![sent(2, 1), sent(3, 2)]
+    );
     // T7: the old leader may have had the request in flight, so this refusal does not prove that nothing was done.
     assert_eq!(session.step(at(4), received(2, refused(3, overloaded()))), vec![]);
 }
@@ -233,7 +236,7 @@ fn an_abandoned_proposal_goes_on() {
     assert_eq!(session.step(at(2), Input::Abandon { ticket: Ticket(8) }), vec![]);
     lose(&mut session, at(3), 1);
     run_until(&mut session, 20);
-    assert_eq!(register(&mut session, at(20), 2), vec![sent(3, 2)]);
+    assert_eq!(open_and_attach(&mut session, at(20), 2), vec![sent(3, 2)]);
 }
 
 #[test]
@@ -280,7 +283,7 @@ fn t3_a_new_leader_is_introduced_before_it_is_asked() {
     let instance = InstanceId([4; 16]);
     assert_eq!(session.step(at(0), Input::Introduce { instance }), vec![]);
     let introduce = Effect::Send(Request::Introduce { instance });
-    assert_eq!(register(&mut session, at(1), 1), vec![introduce.clone()]);
+    assert_eq!(open_and_attach(&mut session, at(1), 1), vec![introduce.clone()]);
     let open = vec![OpenBranch {
         call: CallId(1),
         execution: ExecutionId(2),
@@ -310,8 +313,8 @@ fn t3_a_new_leader_is_introduced_before_it_is_asked() {
     assert_eq!(quiet, vec![]);
     lose(&mut session, at(9_001), 1);
     session.step(at(9_200), Input::Tick);
-    assert_eq!(register(&mut session, at(9_201), 2), vec![introduce, sent]);
+    assert_eq!(open_and_attach(&mut session, at(9_201), 2), vec![introduce, sent]);
     let decision = Decision::Committed;
-    let told = session.step(at(9_300), received(2, Response::Decided { request, decision }));
-    assert_eq!(told, vec![reply(7, Reply::Decided(Decision::Committed))]);
+    let told = session.step(at(9_300), received(2, Response::Recorded { request, decision }));
+    assert_eq!(told, vec![reply(7, Reply::Recorded(Decision::Committed))]);
 }

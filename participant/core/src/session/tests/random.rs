@@ -27,8 +27,8 @@ fn response() -> impl Strategy<Value = Response> {
         Just(Answer::Undecided)
     ];
     prop_oneof![
-        request().prop_map(|request| registered(request.0, LINEAGE, 0)),
-        request().prop_map(|request| Response::Decided {
+        request().prop_map(|request| attached(request.0, LINEAGE, 0)),
+        request().prop_map(|request| Response::Recorded {
             request,
             decision: Decision::Committed
         }),
@@ -69,7 +69,7 @@ fn input() -> impl Strategy<Value = Input> {
     prop_oneof![
         2 => Just(Input::Tick),
         6 => (1..6u64).prop_map(|request| {
-            received(1, registered(request, LINEAGE, 0))
+            received(1, attached(request, LINEAGE, 0))
         }),
         6 => (1..6u64).prop_map(opened),
         1 => (1..6u64).prop_map(|id| Input::Lost { connection: ConnectionId(id), reason: "broken".to_string() }),
@@ -125,7 +125,7 @@ fn proven(input: &Input) -> Option<BranchId> {
 /// The stream that the session talks on, as a driver knows it.
 struct Current {
     connection: ConnectionId,
-    registration: RequestId,
+    attachment: RequestId,
 }
 
 impl Current {
@@ -140,13 +140,13 @@ impl Current {
                 reason,
             },
             Input::Received {
-                response: Response::Registered { lineage, .. },
+                response: Response::Attached { lineage, .. },
                 leader,
                 ..
             } => Input::Received {
                 connection: self.connection,
-                response: Response::Registered {
-                    request: self.registration,
+                response: Response::Attached {
+                    request: self.attachment,
                     lineage,
                     restore_count: 0,
                 },
@@ -207,7 +207,7 @@ fn run(events: Vec<(u64, Input, bool)>, seed: u64, seen: &mut Seen) -> Result<()
     let mut commands: BTreeMap<RequestId, Bytes> = BTreeMap::new();
     let mut current = Current {
         connection: ConnectionId(0),
-        registration: RequestId(0),
+        attachment: RequestId(0),
     };
     let attach = (
         0,
@@ -246,7 +246,7 @@ fn run(events: Vec<(u64, Input, bool)>, seed: u64, seen: &mut Seen) -> Result<()
                     );
                     current.connection = connection;
                 }
-                Effect::Send(Request::Register { request, .. }) => current.registration = request,
+                Effect::Send(Request::Attach { request, .. }) => current.attachment = request,
                 Effect::Finish { branch, outcome, .. } => {
                     prop_assert!(
                         in_flight.insert(branch, outcome).is_none(),

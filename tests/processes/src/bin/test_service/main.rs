@@ -69,7 +69,7 @@ struct ServeArgs {
     #[arg(long)]
     other: SocketAddr,
     #[arg(long)]
-    decide_timeout_ms: u64,
+    outcome_timeout_ms: u64,
 }
 
 fn main() -> ExitCode {
@@ -140,7 +140,7 @@ async fn serve(args: &ServeArgs) -> Result<(), Box<dyn Error>> {
                 .iter()
                 .map(|address| format!("http://{address}")),
         )
-        .decide_timeout(Duration::from_millis(args.decide_timeout_ms))
+        .outcome_timeout(Duration::from_millis(args.outcome_timeout_ms))
         .connect()
         .await?;
     let redb = RedbResource::open(&args.database)?;

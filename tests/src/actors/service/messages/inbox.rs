@@ -329,7 +329,7 @@ async fn receive(messages: &Rc<Messages>, desk: &Rc<Desk>, key: StreamKey) {
             RelayFrame::Watermark(watermark) => {
                 let open = inbox.state.borrow().streams.get(&key).map(|one| one.id.clone());
                 let Some(Some((_, origin))) = open else { return };
-                let mark = watermark.up_to;
+                let up_to = watermark.up_to;
                 desk.work_on_disk().await;
                 let done = async {
                     while tables.raise(&origin, &watermark).await? {}
@@ -338,7 +338,7 @@ async fn receive(messages: &Rc<Messages>, desk: &Rc<Desk>, key: StreamKey) {
                 let done = done.await;
                 desk.work_on_disk().await;
                 match done {
-                    Ok(()) => inbox.say(desk, key, InboxFrame::WatermarkReached(mark)),
+                    Ok(()) => inbox.say(desk, key, InboxFrame::WatermarkReached(up_to)),
                     Err(_) => return inbox.end(messages, desk, key),
                 }
             }

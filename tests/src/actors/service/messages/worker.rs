@@ -55,7 +55,7 @@ struct State {
     /// An operator's call has failed, but may have taken effect all the same.
     is_broken: bool,
     /// The highest watermark that the inbox has confirmed in this life.
-    confirmed_mark: Position,
+    confirmed_watermark: Position,
     /// Acknowledged, and not on disk yet.
     unwritten_count: usize,
 }
@@ -85,7 +85,7 @@ impl ConsumerWorker {
                 is_reading: false,
                 is_settling: false,
                 is_broken: false,
-                confirmed_mark: Position(0),
+                confirmed_watermark: Position(0),
                 unwritten_count: 0,
             }),
         })
@@ -116,7 +116,7 @@ impl ConsumerWorker {
         if state.is_settling || state.is_reading || state.unwritten_count > 0 {
             return Some("results to write");
         }
-        let is_confirmed = state.confirmed_mark == state.relay.watermark().up_to;
+        let is_confirmed = state.confirmed_watermark == state.relay.watermark().up_to;
         (!is_confirmed).then_some("a watermark that the consumer has not confirmed")
     }
 
@@ -274,13 +274,13 @@ impl ConsumerWorker {
             match frame {
                 InboxFrame::Welcome(welcome) => self.on_welcome(messages, desk, &welcome),
                 InboxFrame::Answers(answers) => self.on_answers(messages, desk, answers),
-                InboxFrame::WatermarkReached(mark) => {
+                InboxFrame::WatermarkReached(watermark) => {
                     messages.count("a watermark passed");
                     let mut state = self.state.borrow_mut();
-                    state.confirmed_mark = mark;
+                    state.confirmed_watermark = watermark;
                     let id = state.stream.as_ref().and_then(|one| one.opened);
                     if let Some(id) = id {
-                        state.relay.on_watermark_reached(id, mark);
+                        state.relay.on_watermark_reached(id, watermark);
                     }
                 }
             }
@@ -290,10 +290,10 @@ impl ConsumerWorker {
     fn on_welcome(&self, messages: &Messages, desk: &Desk, welcome: &Welcome) {
         let told = self.state.borrow().stream.as_ref().map(|one| one.told);
         let Some(told) = told else { return };
-        if let Err(trouble) = at_once(self.queue.check(told, welcome)) {
-            if trouble.downcast_ref::<ResourceError>().is_none() {
+        if let Err(error) = at_once(self.queue.check(told, welcome)) {
+            if error.downcast_ref::<ResourceError>().is_none() {
                 messages.setup.books.borrow_mut().violations.push(format!(
-                    "an outbox refuses its consumer, which lost nothing: {trouble}"
+                    "an outbox refuses its consumer, which lost nothing: {error}"
                 ));
             }
             return self.lose_stream(messages, desk);

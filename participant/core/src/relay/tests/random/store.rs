@@ -15,9 +15,9 @@ pub(super) struct Store {
     pub(super) discarded: BTreeSet<u64>,
     /// Messages that were dropped when their topic was taken away from the consumer.
     pub(super) dropped: BTreeSet<u64>,
-    pub(super) mark: u64,
+    pub(super) watermark: u64,
     /// What the relay's process knows of the watermark.
-    pub(super) marks: Option<Marks>,
+    pub(super) tracker: Option<WatermarkTracker>,
     pub(super) run: u64,
 }
 
@@ -83,29 +83,31 @@ impl Store {
 
     /// As the driver does it.
     pub(super) fn advance(&mut self) -> Watermark {
-        let (keys, mark) = (&self.keys, Position(self.mark));
+        let (keys, up_to) = (&self.keys, Position(self.watermark));
         let next = Position(keys.len() as u64 + 1);
-        let marks = self.marks.get_or_insert_with(|| Marks::new(mark, next));
+        let tracker = self
+            .tracker
+            .get_or_insert_with(|| WatermarkTracker::new(up_to, next));
         let is_stopped = self
             .owed
-            .range(marks.looked_up_to().0 + 1..)
+            .range(tracker.looked_up_to().0 + 1..)
             .any(|(position, attempts)| {
                 let key = name(keys[usize::try_from(position - 1).unwrap()]);
-                !marks.pass(Position(*position), &key, attempts.has_reason)
+                !tracker.pass(Position(*position), &key, attempts.has_reason)
             });
         if !is_stopped {
-            marks.end();
+            tracker.end();
         }
-        let watermark = marks.watermark();
-        self.mark = watermark.up_to.0;
+        let watermark = tracker.watermark();
+        self.watermark = watermark.up_to.0;
         watermark
     }
 
     /// The consumer is not owed this message any more.
     pub(super) fn remove(&mut self, position: u64) {
         self.owed.remove(&position);
-        if let Some(marks) = &mut self.marks {
-            marks.settle(Position(position));
+        if let Some(tracker) = &mut self.tracker {
+            tracker.settle(Position(position));
         }
     }
 
@@ -143,7 +145,7 @@ impl Store {
 
     pub(super) fn relay(&mut self, seed: u64, policy: DeadLetterPolicy) -> Relay {
         self.run += 1;
-        self.marks = None;
+        self.tracker = None;
         let options = RelayOptions {
             attempt_count_max: 1 + u32::try_from(seed % 3).unwrap(),
             policy,

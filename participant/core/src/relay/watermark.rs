@@ -10,8 +10,8 @@ use synod_proto::message::Watermark;
 /// have failed or were refused, and those that wait for them, and lists them: so one message that fails does not keep
 /// the inbox from deleting the rows of all other keys.
 #[derive(Clone, Debug)]
-pub struct Marks {
-    mark: Position,
+pub struct WatermarkTracker {
+    watermark: Position,
     looked_up_to: Position,
     /// Every position up to here is settled, unless it is in the queue.
     settled_up_to: Position,
@@ -21,13 +21,13 @@ pub struct Marks {
     keys: BTreeMap<Bytes, usize>,
 }
 
-impl Marks {
+impl WatermarkTracker {
     /// The watermark of a consumer whose queue was not read yet. Positions below `next` that are not in the queue are
     /// settled.
     #[must_use]
-    pub fn new(mark: Position, next: Position) -> Self {
+    pub fn new(watermark: Position, next: Position) -> Self {
         Self {
-            mark,
+            watermark,
             looked_up_to: Position(0),
             settled_up_to: Position(next.0.saturating_sub(1)),
             unsettled: BTreeMap::new(),
@@ -58,15 +58,15 @@ impl Marks {
     /// Moves past the next message of the queue, which is settled.
     pub fn skip(&mut self, position: Position) {
         self.looked_up_to = position;
-        self.mark = self.mark.max(Position(position.0 + 1));
+        self.watermark = self.watermark.max(Position(position.0 + 1));
     }
 
     /// Moves past the next message of the queue, which is not settled, if the watermark may. `false`: it stops there.
     pub fn pass(&mut self, position: Position, key: &Bytes, has_failed: bool) -> bool {
         let may_pass =
             self.unsettled.len() < UNSETTLED_COUNT_MAX && (has_failed || self.keys.contains_key(key));
-        if position >= self.mark && !may_pass {
-            self.mark = position;
+        if position >= self.watermark && !may_pass {
+            self.watermark = position;
             return false;
         }
         self.unsettled.insert(position, key.clone());
@@ -77,13 +77,13 @@ impl Marks {
 
     /// There is nothing more in the queue.
     pub fn end(&mut self) {
-        self.mark = self.mark.max(Position(self.settled_up_to.0 + 1));
+        self.watermark = self.watermark.max(Position(self.settled_up_to.0 + 1));
     }
 
     #[must_use]
     pub fn watermark(&self) -> Watermark {
         Watermark {
-            up_to: self.mark,
+            up_to: self.watermark,
             unsettled: self.unsettled.keys().copied().collect(),
         }
     }

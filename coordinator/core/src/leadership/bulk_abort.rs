@@ -18,12 +18,12 @@ const STEP_MS: u64 = 1_000;
 
 /// What waits for an abort without a record.
 #[derive(Clone, Debug, Default, Hash)]
-pub(super) struct Crowded {
+pub(super) struct BulkAbort {
     /// The earliest and the latest begin of those that wait.
     began_at: Option<(UnixMillis, UnixMillis)>,
 }
 
-impl Crowded {
+impl BulkAbort {
     /// This transaction is to be aborted, and there is no room for a record.
     pub(super) fn want_abort(&mut self, gtid: Gtid) {
         let one = gtid.began_at();
@@ -51,7 +51,7 @@ impl Crowded {
 impl Leadership {
     /// Frees the locks of transactions for whose aborts the register has no room.
     pub(super) fn abort_without_records(&mut self, cx: &Context<'_>) {
-        if let Some(time) = self.crowded.due(self.log_time(cx)) {
+        if let Some(time) = self.bulk_abort.due(self.log_time(cx)) {
             let command = Command::AbortBefore(time).encode();
             // A full queue delays it to the next heartbeat.
             let _ = self.queue.push(command, Origin::Internal, &cx.config.limits);
@@ -61,13 +61,13 @@ impl Leadership {
     /// Tells all who wait for it that the log has aborted what began before some time and had no outcome.
     pub(super) fn on_aborted_before(&mut self, cx: &mut Context<'_>) {
         let time = cx.machine.outcomes().aborted_before();
-        self.crowded.on_aborted_before(time);
+        self.bulk_abort.on_aborted_before(time);
         if !self.is_serving {
             return;
         }
         // After a restore, some of the outcomes may be lost instead. These branches ask again anyway.
         if cx.machine.outcomes().lost().is_none() {
-            let inquired = self.inquiries.in_vain.take_before(time);
+            let inquired = self.inquiries.unresolved.take_before(time);
             self.deliveries.tell_abort(inquired, cx.effects);
         }
         self.look_at_parked(cx);
@@ -76,7 +76,7 @@ impl Leadership {
 
 #[cfg(test)]
 mod tests {
-    use super::{Crowded, STEP_MS, UNDECIDED_MS_MAX};
+    use super::{BulkAbort, STEP_MS, UNDECIDED_MS_MAX};
     use synod_proto::ids::{Gtid, UnixMillis};
 
     const BEGAN: UnixMillis = UnixMillis(1_700_000_000_000);
@@ -84,21 +84,21 @@ mod tests {
     /// Everything that is aborted has had its time to commit, and nothing that began later is aborted.
     #[test]
     fn t14_what_waits_is_aborted_after_its_time_and_nothing_younger_with_it() {
-        let mut crowded = Crowded::default();
-        let due_at = |crowded: &Crowded, age_ms| crowded.due(BEGAN.plus(UNDECIDED_MS_MAX + age_ms));
-        assert_eq!(due_at(&crowded, 0), None);
+        let mut bulk_abort = BulkAbort::default();
+        let due_at = |bulk_abort: &BulkAbort, age_ms| bulk_abort.due(BEGAN.plus(UNDECIDED_MS_MAX + age_ms));
+        assert_eq!(due_at(&bulk_abort, 0), None);
         for age_ms in [0, 100, 5_000] {
-            crowded.want_abort(Gtid::new(BEGAN.plus(age_ms), [1; 10]));
+            bulk_abort.want_abort(Gtid::new(BEGAN.plus(age_ms), [1; 10]));
         }
-        assert_eq!(due_at(&crowded, STEP_MS - 1), None, "not one by one");
+        assert_eq!(due_at(&bulk_abort, STEP_MS - 1), None, "not one by one");
         let first = BEGAN.plus(STEP_MS);
-        assert_eq!(due_at(&crowded, STEP_MS), Some(first));
-        crowded.on_aborted_before(first);
-        assert_eq!(due_at(&crowded, 2 * STEP_MS - 1), None);
+        assert_eq!(due_at(&bulk_abort, STEP_MS), Some(first));
+        bulk_abort.on_aborted_before(first);
+        assert_eq!(due_at(&bulk_abort, 2 * STEP_MS - 1), None);
         let all = BEGAN.plus(5_001);
-        assert_eq!(due_at(&crowded, 5_001), Some(all));
-        assert_eq!(due_at(&crowded, 60_000), Some(all));
-        crowded.on_aborted_before(all);
-        assert_eq!(due_at(&crowded, 60_000), None);
+        assert_eq!(due_at(&bulk_abort, 5_001), Some(all));
+        assert_eq!(due_at(&bulk_abort, 60_000), Some(all));
+        bulk_abort.on_aborted_before(all);
+        assert_eq!(due_at(&bulk_abort, 60_000), None);
     }
 }

@@ -302,7 +302,7 @@ async fn what_was_lost_at_either_end_is_named() {
 
 /// H16: if a watermark passes more rows than one local transaction deletes, the rest is deleted at once, too.
 #[tokio::test]
-async fn h16_a_mark_that_rises_by_much_leaves_no_rows() {
+async fn h16_a_watermark_that_rises_by_much_leaves_no_rows() {
     const COUNT: u64 = 4200;
     let billing = memory();
     let inbox = Inbox::builder(&billing)
@@ -314,13 +314,13 @@ async fn h16_a_mark_that_rises_by_much_leaves_no_rows() {
     line.deliver(COUNT).await;
     let rows = || row_count(&billing, "synod:inbox") as u64;
     assert_eq!(rows(), COUNT);
-    let mark = COUNT + 1;
+    let watermark = COUNT + 1;
     let unsettled = Vec::new();
     line.say(relay_frame::Frame::Watermark(v1::OutboxWatermark {
-        up_to: mark,
+        up_to: watermark,
         unsettled,
     }))
     .await;
-    assert_eq!(line.next().await, inbox_frame::Frame::WatermarkReached(mark));
+    assert_eq!(line.next().await, inbox_frame::Frame::WatermarkReached(watermark));
     assert_eq!(rows(), 0);
 }

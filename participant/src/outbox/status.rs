@@ -90,7 +90,7 @@ pub struct Content {
     pub body: Bytes,
 }
 
-/// The warning about a consumer that is registered and no longer named.
+/// The warning about a consumer that is subscribed and no longer named.
 pub(super) fn not_named(consumer: &str) -> String {
     format!(
         "not named where the outbox is opened, and all messages of its topics are kept for it: name it, or `synod outbox unsubscribe \
