@@ -529,7 +529,7 @@ pub fn report(world: &World) -> Report {
 
 #[cfg(test)]
 mod tests {
-    use super::{MINUTE_US, Setup, World, converge};
+    use super::{BALLOTS_PER_MINUTE_MAX, MINUTE_US, Setup, World, converge};
     use crate::faults::Fault;
     use crate::store::UnsyncedWrite;
 
@@ -542,7 +542,7 @@ mod tests {
             if number == 1 {
                 return world.run_for(MINUTE_US);
             }
-            for _ in 0..12 {
+            for _ in 0..BALLOTS_PER_MINUTE_MAX + 2 {
                 world.on_fault(Fault::CrashLeader(UnsyncedWrite::Kept))?;
                 for id in world.replicas() {
                     world.on_fault(Fault::Start(id))?;
@@ -551,7 +551,7 @@ mod tests {
             }
             Ok(())
         });
-        let violation = calm.expect_err("twelve leaders in a minute");
+        let violation = calm.expect_err("too many leaders in a minute");
         assert!(
             violation.0.contains("ballots in the minute after healing"),
             "{violation}"
