@@ -8,7 +8,7 @@ mod support;
 
 use std::mem::take;
 use std::time::{Duration, Instant};
-use support::{BEGUN, GROUP_COUNT, decide};
+use support::{BEGUN, GROUP_COUNT, decide, gtid};
 use synod_coordinator_core::durable::Recovered;
 use synod_coordinator_core::effects::{Effects, GroupCommit, Told, Unsynced};
 use synod_coordinator_core::replica::{Config, Input, Replica, RoleName};
@@ -170,6 +170,7 @@ impl Cluster {
         for number in self.decided_count..self.decided_count + GROUP_COUNT {
             let mut decide = decide(number);
             decide.lineage = self.lineage;
+            decide.gtid = gtid(self.now.wall, number);
             decide.deadline = self.now.wall.plus(DEADLINE_MS_DEFAULT);
             let Proposal::Commit { branches, .. } = &mut decide.proposal else {
                 unreachable!("it commits")

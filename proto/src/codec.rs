@@ -3,24 +3,29 @@
 //! The log's commands have a form of their own, see [`command`](crate::command).
 
 use alloc::vec::Vec;
-use bytes::{Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use postcard::ser_flavors::Flavor;
 use serde::{Deserialize, Serialize};
 
 pub use postcard::Error;
 
 /// What [`append`] writes to.
-struct End<'a>(&'a mut BytesMut);
+struct End<'a, B>(&'a mut B);
 
-impl Flavor for End<'_> {
+impl<B: BufMut> Flavor for End<'_, B> {
     type Output = ();
 
     fn try_push(&mut self, byte: u8) -> Result<(), Error> {
-        self.try_extend(&[byte])
+        self.0.put_u8(byte);
+        Ok(())
     }
 
     fn try_extend(&mut self, bytes: &[u8]) -> Result<(), Error> {
-        self.0.extend_from_slice(bytes);
+        match bytes {
+            // Most numbers are one byte, which needs no call of `memcpy`.
+            [byte] => self.0.put_u8(*byte),
+            _ => self.0.put_slice(bytes),
+        }
         Ok(())
     }
 
@@ -31,7 +36,7 @@ impl Flavor for End<'_> {
 
 /// # Panics
 /// Never for a derived `Serialize`.
-pub fn append(value: &impl Serialize, out: &mut BytesMut) {
+pub fn append(value: &impl Serialize, out: &mut impl BufMut) {
     postcard::serialize_with_flavor(value, End(out)).expect("a derived form holds every value");
 }
 

@@ -23,7 +23,6 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use bytes::{Buf as _, BufMut, Bytes, BytesMut};
 use core::fmt;
-use core::ops::Range;
 use serde::{Deserialize, Serialize};
 
 /// One command of the replicated log.
@@ -354,26 +353,19 @@ impl Command {
     ///
     /// # Errors
     /// The bytes are not exactly one command within the [limits](crate::limits).
-    pub fn decode(bytes: &Bytes) -> Result<Self, CommandError> {
-        Self::decode_part(bytes, 0..bytes.len())
-    }
-
-    /// Reads a command that is part of other bytes, such as a log entry's, without one more reference to them.
-    ///
-    /// # Errors
-    /// The part's bytes are not exactly one command within the [limits](crate::limits).
-    ///
-    /// # Panics
-    /// `part` goes beyond the bytes.
-    pub fn decode_part(bytes: &Bytes, part: Range<usize>) -> Result<Self, CommandError> {
-        let mut reader = Reader::new(bytes, part)?;
+    pub fn decode(bytes: &[u8]) -> Result<Self, CommandError> {
+        let mut reader = Reader::new(bytes)?;
         let command = match reader.u8()? {
             TAG_NOOP => Self::Noop,
             TAG_ESTABLISH => Self::Establish(Lineage(reader.array()?)),
             TAG_DECIDE => Self::Decide(reader.decide()?),
             TAG_DELIVERED => {
-                let count = reader.count("gtids", DELIVERED_COUNT_MAX)?;
-                Self::Delivered(reader.list(count, Reader::gtid)?)
+                let all = reader.chunks("gtids", DELIVERED_COUNT_MAX)?;
+                let mut gtids = Vec::with_capacity(all.len());
+                for bytes in all {
+                    gtids.push(gtid(*bytes)?);
+                }
+                Self::Delivered(gtids)
             }
             TAG_SETTLE => {
                 let gtid = reader.gtid()?;
@@ -479,11 +471,14 @@ impl Decide {
     ///
     /// # Errors
     /// The bytes are another command, or none.
-    pub fn decode(bytes: &Bytes) -> Result<Self, CommandError> {
-        match Command::decode(bytes)? {
-            Command::Decide(decide) => Ok(decide),
-            _ => Err(unknown("proposal", bytes[0])),
-        }
+    pub fn decode(bytes: &[u8]) -> Result<Self, CommandError> {
+        let mut reader = Reader::new(bytes)?;
+        let decide = match reader.u8()? {
+            TAG_DECIDE => reader.decide()?,
+            tag => return Err(unknown("proposal", tag)),
+        };
+        reader.finish()?;
+        Ok(decide)
     }
 
     #[must_use]
@@ -555,46 +550,28 @@ fn gtid(bytes: [u8; 16]) -> Result<Gtid, CommandError> {
     Gtid::read(bytes).ok_or(CommandError::Malformed { what: "gtid" })
 }
 
-/// Reads from one command's bytes; slices share the command's allocation.
-struct Reader<'a> {
-    bytes: &'a Bytes,
-    at: usize,
-    end: usize,
-}
+/// The bytes of one command that are not read yet.
+struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
-    fn new(bytes: &'a Bytes, part: Range<usize>) -> Result<Self, CommandError> {
-        assert!(
-            part.start <= part.end && part.end <= bytes.len(),
-            "a command's part lies within the bytes"
-        );
-        if part.len() > COMMAND_BYTES_MAX {
+    fn new(bytes: &'a [u8]) -> Result<Self, CommandError> {
+        if bytes.len() > COMMAND_BYTES_MAX {
             return Err(CommandError::Limit {
                 what: "bytes of command",
                 max: COMMAND_BYTES_MAX,
             });
         }
-        Ok(Self {
-            bytes,
-            at: part.start,
-            end: part.end,
-        })
+        Ok(Self(bytes))
     }
 
     fn take(&mut self, count: usize) -> Result<&'a [u8], CommandError> {
-        if count > self.end - self.at {
-            return Err(CommandError::Length);
-        }
-        let end = self.at + count;
-        let taken = &self.bytes[self.at..end];
-        self.at = end;
-        Ok(taken)
+        self.0.split_off(..count).ok_or(CommandError::Length)
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], CommandError> {
-        let mut array = [0u8; N];
-        array.copy_from_slice(self.take(N)?);
-        Ok(array)
+        let (array, rest) = self.0.split_first_chunk().ok_or(CommandError::Length)?;
+        self.0 = rest;
+        Ok(*array)
     }
 
     fn u8(&mut self) -> Result<u8, CommandError> {
@@ -622,20 +599,24 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn sized(&mut self, what: &'static str, max: usize) -> Result<Bytes, CommandError> {
+    fn sized(&mut self, what: &'static str, max: usize) -> Result<&'a [u8], CommandError> {
         let count = self.count(what, max)?;
-        // Most fields are empty, and even an empty slice would count as a reference.
-        if count == 0 {
-            return Ok(Bytes::new());
-        }
-        let start = self.at;
-        self.take(count)?;
-        Ok(self.bytes.slice(start..start + count))
+        self.take(count)
+    }
+
+    /// A count, and so many items of `N` bytes each. Every replica reads every branch and gtid: this checks the length once.
+    fn chunks<const N: usize>(
+        &mut self,
+        what: &'static str,
+        max: usize,
+    ) -> Result<&'a [[u8; N]], CommandError> {
+        let count = self.count(what, max)?;
+        Ok(self.take(count * N)?.as_chunks().0)
     }
 
     fn text(&mut self, what: &'static str) -> Result<String, CommandError> {
         let bytes = self.sized(what, TEXT_BYTES_MAX)?;
-        core::str::from_utf8(&bytes)
+        core::str::from_utf8(bytes)
             .map(String::from)
             .map_err(|_| CommandError::Malformed { what })
     }
@@ -701,7 +682,7 @@ impl<'a> Reader<'a> {
         if version != DECIDE_VERSION {
             return Err(unknown("version of Decide", version));
         }
-        // One check of the length for all of them, as for a branch.
+        // One check of the length for all of them.
         let mut fixed = self.take(16 + 16 + 8 + 1)?;
         let lineage = Lineage(fixed.get_u128().to_be_bytes());
         let gtid = gtid(fixed.get_u128().to_be_bytes())?;
@@ -734,9 +715,7 @@ impl<'a> Reader<'a> {
         let guard_count = self.count("guards", GUARD_COUNT_MAX)?;
         let guards = self.list(guard_count, |reader| {
             let name = reader.sized("bytes of a lock's name", NAME_BYTES_MAX)?;
-            let name = core::str::from_utf8(&name)
-                .ok()
-                .and_then(|name| name.parse().ok());
+            let name = core::str::from_utf8(name).ok().and_then(|name| name.parse().ok());
             Ok(Guard {
                 name: name.ok_or(CommandError::Malformed { what: "lock's name" })?,
                 token: FencingToken(reader.u64()?),
@@ -756,37 +735,32 @@ impl<'a> Reader<'a> {
         const WHAT: CommandError = CommandError::Malformed {
             what: "change of leases, locks or values",
         };
-        let rest = self.take(self.end - self.at)?;
+        let rest = core::mem::take(&mut self.0);
         let change: Change = codec::decode(rest).map_err(|_| WHAT)?;
         let is_whole = change.check().is_ok() && codec::encode(&change) == *rest;
         is_whole.then_some(change).ok_or(WHAT)
     }
 
     fn branches(&mut self) -> Result<Vec<NamedBranch>, CommandError> {
-        let count = self.count("branches", BRANCH_COUNT_MAX)?;
-        let mut branches: Vec<NamedBranch> = Vec::with_capacity(count);
-        for _ in 0..count {
-            // One check of the length for the whole branch: every replica reads every branch.
-            let mut fixed = self.take(8 + 8 + 16 + 8)?;
-            let branch = NamedBranch {
+        let all = self.chunks::<{ 8 + 8 + 16 + 8 }>("branches", BRANCH_COUNT_MAX)?;
+        let branches = all.iter().map(|bytes| {
+            let mut fixed = &bytes[..];
+            NamedBranch {
                 call: CallId(fixed.get_u64()),
                 execution: ExecutionId(fixed.get_u64()),
                 resource: ResourceId(fixed.get_u128().to_be_bytes()),
                 proof: fixed.get_u64(),
-            };
-            if branches
-                .last()
-                .is_some_and(|last| (last.call, last.execution) >= (branch.call, branch.execution))
-            {
-                return Err(CommandError::Order);
             }
-            branches.push(branch);
+        });
+        let branches: Vec<NamedBranch> = branches.collect();
+        match branches.is_sorted_by(|one, next| (one.call, one.execution) < (next.call, next.execution)) {
+            true => Ok(branches),
+            false => Err(CommandError::Order),
         }
-        Ok(branches)
     }
 
     fn finish(self) -> Result<(), CommandError> {
-        if self.at == self.end {
+        if self.0.is_empty() {
             Ok(())
         } else {
             Err(CommandError::Length)

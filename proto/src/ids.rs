@@ -97,8 +97,9 @@ impl Gtid {
     /// As [`from_bytes`](Self::from_bytes), for the log's many gtids, of which no error speaks.
     #[inline]
     pub(crate) const fn read(bytes: [u8; 16]) -> Option<Self> {
-        let is_version_7 = bytes[6] & 0xf0 == 0x70 && bytes[8] & 0xc0 == 0x80;
-        if is_version_7 { Some(Self::of(bytes)) } else { None }
+        let gtid = Self::of(bytes);
+        let is_version_7 = gtid.high >> 12 & 0xf == 7 && gtid.low >> 62 == 0b10;
+        if is_version_7 { Some(gtid) } else { None }
     }
 
     /// The 16 bytes, in the order in which gtids sort.

@@ -275,7 +275,7 @@ proptest! {
         prop_assert!(Command::decode(&bytes.slice(..cut.index(bytes.len()))).is_err());
         let mut longer = bytes.to_vec();
         longer.resize(bytes.len() + more, 0);
-        prop_assert!(Command::decode(&longer.into()).is_err());
+        prop_assert!(Command::decode(&longer).is_err());
     }
 
     /// A20: no bytes make the decoder panic. The first byte is drawn from the tags, so that most cases get past it.

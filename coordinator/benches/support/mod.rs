@@ -12,10 +12,15 @@ pub(crate) const LINEAGE: Lineage = Lineage([7; 16]);
 pub(crate) const RESOURCES: [ResourceId; 2] = [ResourceId([1; 16]), ResourceId([2; 16])];
 pub(crate) const BEGUN: UnixMillis = UnixMillis(1_700_000_000_000);
 
-/// A commit of two branches; `number` tells it from the others.
-pub(crate) fn decide(number: u64) -> Decide {
+/// Gtids of one millisecond come in any order.
+pub(crate) fn gtid(began_at: UnixMillis, number: u64) -> Gtid {
     let mut random = [0; 10];
     random[2..].copy_from_slice(&number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes());
+    Gtid::new(began_at, random)
+}
+
+/// A commit of two branches; `number` tells it from the others.
+pub(crate) fn decide(number: u64) -> Decide {
     let branch = |index: usize| NamedBranch {
         call: CallId(index as u64),
         execution: ExecutionId(number),
@@ -24,7 +29,7 @@ pub(crate) fn decide(number: u64) -> Decide {
     };
     Decide {
         lineage: LINEAGE,
-        gtid: Gtid::new(BEGUN.plus(number / 100), random),
+        gtid: gtid(BEGUN.plus(number / 100), number),
         deadline: BEGUN.plus(30_000),
         proposal: Proposal::Commit {
             branches: vec![branch(0), branch(1)],

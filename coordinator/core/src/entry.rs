@@ -123,9 +123,8 @@ pub(crate) fn decode_into(value: &Bytes, commands: &mut Vec<Command>) -> Result<
     commands.reserve(count.min(value.len() / 5));
     for _ in 0..count {
         let length = rest.try_get_u32().map_err(short)? as usize;
-        let at = value.len() - rest.len();
-        rest = rest.get(length..).ok_or(EntryError::Length)?;
-        commands.push(Command::decode_part(value, at..at + length).map_err(EntryError::Command)?);
+        let command = rest.split_off(..length).ok_or(EntryError::Length)?;
+        commands.push(Command::decode(command).map_err(EntryError::Command)?);
     }
     match rest {
         [] => Ok(Some(header)),

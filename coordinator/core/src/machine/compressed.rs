@@ -17,7 +17,7 @@ use super::records::CHAPTER_MS_BITS;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use bytes::{Buf as _, BufMut as _, Bytes};
 use serde::{Deserialize, Serialize};
 use synod_proto::codec;
 use synod_proto::ids::{CallId, ExecutionId, Gtid, ResourceId, UnixMillis};
@@ -105,29 +105,37 @@ impl Compressed {
     }
 
     /// Adds records, in the order of their gtids. None of them may be here already.
-    pub(super) fn add(&mut self, added: Vec<(Gtid, Record)>) {
+    pub(super) fn add(&mut self, added: &[(Gtid, &Record)]) {
         if added.is_empty() {
             return;
         }
         let mut commons = Commons::new(&self.commons);
-        let mut records = BytesMut::with_capacity(self.records.len() + added.len() * RECORD_BYTES);
+        let mut records = Vec::with_capacity(self.records.len() + added.len() * RECORD_BYTES);
         let mut steps = Steps::default();
         let mut old = parts(&self.commons, &self.records).peekable();
+        let mut last: Option<(&Verdict, u32)> = None;
         for (gtid, record) in added {
-            let end = end_of(gtid);
+            let end = end_of(*gtid);
             while let Some(part) = old.next_if(|part| part.end < end) {
                 steps.next(records.len());
                 records.put_slice(part.whole);
             }
             steps.next(records.len());
-            records.put_slice(&end);
+            records.extend_from_slice(&end);
             let after = record.recorded_at.0.wrapping_sub(gtid.began_at().0);
-            let head: Head = (commons.place(&record.verdict), after.cast_signed());
+            // Most commits name the same databases as the one before, and need no search in the dictionary.
+            let place = match last {
+                Some((verdict, place)) if is_of_same_databases(verdict, &record.verdict) => place,
+                _ => commons.place(&record.verdict),
+            };
+            last = Some((&record.verdict, place));
+            let head: Head = (place, after.cast_signed());
             codec::append(&head, &mut records);
-            match record.verdict {
+            match &record.verdict {
                 Verdict::Delivered { branches, .. } => {
-                    let digests = branches.iter().map(|branch| branch.digest);
-                    digests.for_each(|digest| records.put_slice(&digest));
+                    for branch in branches {
+                        records.extend_from_slice(&branch.digest);
+                    }
                 }
                 Verdict::Aborted(AbortCause {
                     branch: Some((call, execution)),
@@ -209,6 +217,21 @@ impl Compressed {
     }
 }
 
+/// Whether both are commits with the same entry in the dictionary.
+fn is_of_same_databases(one: &Verdict, other: &Verdict) -> bool {
+    fn databases(verdict: &Verdict) -> Option<(u32, impl Iterator<Item = &ResourceId>)> {
+        match verdict {
+            Verdict::Delivered {
+                branches,
+                read_only_count,
+            } => Some((*read_only_count, branches.iter().map(|branch| &branch.resource))),
+            _ => None,
+        }
+    }
+    let both = databases(one).zip(databases(other));
+    both.is_some_and(|(one, other)| one.0 == other.0 && one.1.eq(other.1))
+}
+
 /// Takes the next record off `records`; `None`: they do not begin with one.
 fn next<'a>(commons: &[u8], records: &mut &'a [u8]) -> Option<Part<'a>> {
     let whole = *records;
@@ -238,9 +261,9 @@ fn parts<'a>(commons: &[u8], mut records: &'a [u8]) -> impl Iterator<Item = Part
 
 /// What records have in common, with the place of each.
 struct Commons {
-    bytes: BytesMut,
+    bytes: Vec<u8>,
     places: BTreeMap<Bytes, u32>,
-    next: BytesMut,
+    next: Vec<u8>,
 }
 
 impl Commons {
@@ -255,9 +278,9 @@ impl Commons {
             at = end;
         }
         Self {
-            bytes: BytesMut::from(&old[..]),
+            bytes: old.to_vec(),
             places,
-            next: BytesMut::new(),
+            next: Vec::new(),
         }
     }
 

@@ -196,6 +196,9 @@ impl Records {
         let number = chapter_of(gtid.began_at());
         let position = self.position(number).unwrap_or_else(|position| {
             self.chapters.insert(position, Arc::new(Chapter::new(number)));
+            if let Some(grown_up) = self.chapters.len().checked_sub(YOUNG_COUNT + 1) {
+                self.compress(grown_up);
+            }
             self.compress_old();
             position
         });
@@ -214,9 +217,6 @@ impl Records {
         self.unfinished_count += added;
         self.count += 1;
         self.compress(position);
-        if let Some(grown_up) = self.chapters.len().checked_sub(YOUNG_COUNT + 1) {
-            self.compress(grown_up);
-        }
         Ok(())
     }
 
@@ -358,9 +358,9 @@ impl Records {
     /// Where the chapter is, or would be.
     fn position(&self, number: u64) -> Result<usize, usize> {
         // Most searches are for transactions of the last moments.
-        let newest = self.chapters.iter().enumerate().rev().take(NEWEST_COUNT);
-        for (position, chapter) in newest {
-            match chapter.number.cmp(&number) {
+        let count = self.chapters.len();
+        for position in (count.saturating_sub(NEWEST_COUNT)..count).rev() {
+            match self.chapters[position].number.cmp(&number) {
                 Ordering::Less => return Err(position + 1),
                 Ordering::Equal => return Ok(position),
                 Ordering::Greater => {}
@@ -421,18 +421,22 @@ impl Chapter {
 
     fn compress(&mut self) {
         let (mut commits, mut aborts) = (Vec::with_capacity(self.young.len()), Vec::new());
-        let young = core::mem::take(&mut self.young).into_iter();
-        let left = young.filter_map(|(gtid, record)| {
+        for (gtid, record) in &self.young {
             match &record.verdict {
-                Verdict::Committed { .. } => return Some((gtid, record)),
-                Verdict::Delivered { .. } => commits.push((gtid, record)),
-                Verdict::Aborted(_) => aborts.push((gtid, record)),
+                Verdict::Committed { .. } => {}
+                Verdict::Delivered { .. } => commits.push((*gtid, record)),
+                Verdict::Aborted(_) => aborts.push((*gtid, record)),
             }
-            None
-        });
-        self.young = left.collect();
-        self.commits.add(commits);
-        self.aborts.add(aborts);
+        }
+        self.commits.add(&commits);
+        self.aborts.add(&aborts);
+        let young = core::mem::take(&mut self.young);
+        if self.unfinished_count > 0 {
+            self.young = young
+                .into_iter()
+                .filter(|(_, record)| is_unfinished(record))
+                .collect();
+        }
     }
 }
 
