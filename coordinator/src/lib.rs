@@ -7,7 +7,7 @@
 //!
 //! Ids such as T11 in tests: see `tests/TRAPS.md`.
 #![forbid(unsafe_code)]
-// `println!` waits for a slow reader, and panics if the reader has gone: see `coordinator/cli/src/trace.rs`.
+// `println!` waits for a slow reader, and panics if the reader has gone: see `stderr`.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod checkpoint;
@@ -21,3 +21,4 @@ pub mod log;
 pub mod replica_process;
 mod service;
 mod sessions;
+pub mod stderr;

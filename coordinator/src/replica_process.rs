@@ -20,20 +20,18 @@ use synod_coordinator_core::replica::{Config, Replica};
 use synod_proto::environment::{Connector, Io, WallClock};
 use synod_proto::ids::{Incarnation, ProcessNonce, ReplicaId};
 use synod_proto::limits::MESSAGE_BYTES_MAX;
-use synod_proto::v1::FILE_DESCRIPTOR_SET;
 use synod_proto::v1::coordinator_server::{CoordinatorServer, SERVICE_NAME};
-use synod_proto::v1::locks_server::{self, LocksServer};
+use synod_proto::v1::locks_server::LocksServer;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_stream::Stream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
+use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic::transport::server::Connected;
 use tonic_health::ServingStatus;
-use tonic_health::pb::health_server;
-use tonic_reflection::pb::v1::server_reflection_server;
 
 /// How long clients may take to read their last replies before their connections are cut.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -89,7 +87,8 @@ pub async fn run(
     listeners: impl Into<Listeners>,
     shutdown: CancellationToken,
 ) -> Result<(), RunError> {
-    open(settings).await?.run(listeners, shutdown).await
+    let opened = open(settings).await?;
+    opened.run(listeners, Routes::default(), shutdown).await
 }
 
 /// A replica whose directory is locked and whose log has been read. It has sent nothing yet.
@@ -133,13 +132,15 @@ impl Opened {
     }
 
     /// Runs the replica until `shutdown` is cancelled: then it resigns, answers what it can, closes its streams, and
-    /// returns once its log is closed. Dropping the future instead is like a crash of the process.
+    /// returns once its log is closed. Dropping the future instead is like a crash of the process. `routes` are
+    /// further gRPC services on the same port.
     ///
     /// # Errors
     /// The server failed, or the log cannot be written.
     pub async fn run(
         self,
         listeners: impl Into<Listeners>,
+        routes: Routes,
         shutdown: CancellationToken,
     ) -> Result<(), RunError> {
         let places = Places::of_process();
@@ -150,6 +151,7 @@ impl Opened {
             connector: Connector::tcp(),
             incoming: listeners.into().connections(places.clone()),
             places,
+            routes,
         };
         run_on(platform, &self.settings, self.replica, shutdown).await
     }
@@ -169,6 +171,8 @@ pub struct Platform<I> {
     pub incoming: I,
     /// Room for connections of clients.
     pub places: Places,
+    /// Further gRPC services on the same port.
+    pub routes: Routes,
 }
 
 /// Tells whoever changed `peers` that this changes no members: the log names them, and `peers` their addresses.
@@ -242,6 +246,7 @@ where
         connector,
         incoming: connections,
         places,
+        routes,
     } = platform;
     // After `stopping` the replica takes no more requests. After `stopped` the driver has ended, and streams may close.
     let stopping = shutdown;
@@ -285,6 +290,7 @@ where
     );
     let server = server(
         service,
+        routes,
         health_changes,
         links::without_links(connections, own_links, places, stopped.clone()),
         stopped.clone(),
@@ -327,6 +333,7 @@ fn server_end(ended: Result<Result<(), tonic::transport::Error>, tokio::task::Jo
 /// Every gRPC service of a replica, on one port.
 fn server<I, S>(
     service: Service,
+    routes: Routes,
     mut health_changes: watch::Receiver<Health>,
     connections: I,
     stopped: CancellationToken,
@@ -340,16 +347,6 @@ where
     let coordinator = CoordinatorServer::new(service)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(usize::MAX);
-    let reflection = tonic_reflection::server::Builder::configure()
-        .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)
-        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-        // The same files also describe services of participants, which no replica serves.
-        .with_service_name(SERVICE_NAME)
-        .with_service_name(locks_server::SERVICE_NAME)
-        .with_service_name(health_server::SERVICE_NAME)
-        .with_service_name(server_reflection_server::SERVICE_NAME)
-        .build_v1()
-        .expect("the compiled descriptors are valid");
     let (reporter, health) = tonic_health::server::health_reporter();
     tasks.spawn(async move {
         loop {
@@ -371,9 +368,9 @@ where
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_concurrent_streams(STREAM_COUNT_MAX)
+        .add_routes(routes)
         .add_service(coordinator)
         .add_service(locks)
-        .add_service(reflection)
         .add_service(health)
         .serve_with_incoming_shutdown(connections, async move {
             stopped.cancelled().await;

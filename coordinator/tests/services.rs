@@ -1,4 +1,4 @@
-//! The gRPC interface of a cluster: limits, clear errors, health and reflection.
+//! The gRPC interface of a cluster: limits, clear errors and health.
 
 use crate::support::{
     Cluster, STEP, Session, abort_call, commit, commit_call, deliver, eventually, gtid, gtid_at, named, now,
@@ -17,9 +17,6 @@ use tonic::{Code, Status};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
-use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
-use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
-use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
 
 /// Every kind of bad input to a single call has its own code, and a text that says what is wrong (J8). None leaves a
 /// trace in the register.
@@ -176,7 +173,7 @@ async fn a_malformed_request_does_not_end_its_session() {
                     refusal: Refusal::Invalid { text },
                 } => answers.push((request.0, text)),
                 Response::Recorded { request, decision } => {
-                    answers.push((request.0, format!("{decision:?}")))
+                    answers.push((request.0, format!("{decision:?}")));
                 }
                 Response::Deliver { .. } => {}
                 other => panic!("{other:?}"),
@@ -323,9 +320,9 @@ async fn channel(address: &str) -> Option<Channel> {
         .ok()
 }
 
-/// Load balancers see which replica serves; tools see what it serves.
+/// Load balancers see which replica serves.
 #[tokio::test]
-async fn health_and_reflection() {
+async fn health_says_which_replicas_serve() {
     within(async {
         let mut cluster = Cluster::start().await;
         let (leader, followers, _) = cluster.roles().await;
@@ -347,31 +344,6 @@ async fn health_and_reflection() {
                 .await;
             }
         }
-
-        let address = cluster.peers[&leader].clone();
-        let mut reflection = ServerReflectionClient::new(channel(&address).await.expect("connects"));
-        let ask = tonic_reflection::pb::v1::ServerReflectionRequest {
-            host: String::new(),
-            message_request: Some(MessageRequest::ListServices(String::new())),
-        };
-        let mut answers = reflection
-            .server_reflection_info(tokio_stream::once(ask))
-            .await
-            .expect("answers")
-            .into_inner();
-        let answer = answers.message().await.expect("no status").expect("an answer");
-        let Some(MessageResponse::ListServicesResponse(listed)) = answer.message_response else {
-            panic!("{answer:?}")
-        };
-        let mut names: Vec<_> = listed.service.into_iter().map(|service| service.name).collect();
-        names.sort();
-        let expected = [
-            "grpc.health.v1.Health",
-            "grpc.reflection.v1.ServerReflection",
-            "synod.v1.Coordinator",
-            "synod.v1.Locks",
-        ];
-        assert_eq!(names, expected);
 
         // The last one of three has no leader, and says so.
         cluster.kill(leader);

@@ -16,6 +16,7 @@ use crate::measure::{latency, longest_gap, millis, per_second};
 use crate::report::{Kill, Summary};
 use crate::services::Services;
 use crate::workload::{Shop, Workload, WorkloadError};
+use synod_coordinator::stderr;
 use synod_examples::cluster::{Cluster, ClusterError};
 use synod_examples::process::{Process, ProcessError};
 use synod_examples::program::{Directory, DirectoryError};
@@ -51,6 +52,7 @@ enum DriverError {
 
 /// Runs the example and reports.
 pub(crate) fn main(run: &Run) -> ExitCode {
+    let _finish = stderr::Finish;
     if let Err(error) = run.check() {
         synod_examples::say!("error: {error}");
         return ExitCode::from(EXIT_BAD_INPUT);
@@ -84,6 +86,8 @@ pub(crate) fn main(run: &Run) -> ExitCode {
 
 /// The summary is the only thing that goes to stdout.
 fn print(run: &Run, summary: &Summary) -> ExitCode {
+    // The summary follows the lines about the run.
+    stderr::finish();
     let text = if run.json {
         summary
             .to_json()

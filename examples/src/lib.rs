@@ -1,13 +1,12 @@
 //! What the examples share: processes, a coordinator of three such processes that can be killed, and how a program
 //! begins and ends. Each example's documentation is in its own program.
 
-/// Writes a line to stderr. Unlike `eprintln!`, it ignores errors, such as a closed pipe or a full disk.
+/// Writes a line to stderr. Unlike `eprintln!`, it neither waits for a slow reader nor fails on a full disk.
 #[macro_export]
 macro_rules! say {
-    ($($text:tt)*) => {{
-        use std::io::Write as _;
-        writeln!(std::io::stderr(), $($text)*).ok();
-    }};
+    ($($text:tt)*) => {
+        synod_coordinator::stderr::say(&format!($($text)*))
+    };
 }
 
 pub mod cluster;

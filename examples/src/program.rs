@@ -6,6 +6,7 @@ use std::process::ExitCode;
 
 use serde::Serialize;
 use synod::BoxError;
+use synod_coordinator::stderr;
 use tempfile::TempDir;
 
 use crate::process;
@@ -89,6 +90,8 @@ pub fn drive<R: Report>(
     run: impl Future<Output = Result<R, BoxError>>,
 ) -> Result<bool, BoxError> {
     let report = tokio::runtime::Runtime::new()?.block_on(run)?;
+    // The report follows the lines about the run.
+    stderr::finish();
     let mut out = std::io::stdout();
     if is_json {
         writeln!(out, "{}", serde_json::to_string_pretty(&report)?)?;
@@ -111,6 +114,7 @@ pub fn of_process(result: Result<(), Box<dyn std::error::Error>>) -> Result<bool
 
 /// The exit code: 0 only if everything adds up.
 pub fn exit(result: Result<bool, BoxError>) -> ExitCode {
+    let _finish = stderr::Finish;
     match result {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,

@@ -180,7 +180,7 @@ fn spawn(
             let listener = TcpListener::from_std(listener).map_err(RunError::Server)?;
             let opened = replica_process::open(settings).await?;
             let _ = events.send(Event::Opened);
-            opened.run(listener, shutdown).await
+            opened.run(listener, super::start::reflection(), shutdown).await
         });
         let _ = events.send(Event::Ended(replica, end));
     };

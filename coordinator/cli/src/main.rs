@@ -5,9 +5,11 @@
 //!
 //! The trace's filter comes from `--trace`, else from the environment variable `SYNOD_TRACE`, else from the key
 //! `trace`. The default is `info` for `start`, and `warn` for the other verbs.
+//!
+//! Ids such as T11 in tests: see `tests/TRAPS.md`.
 
 #![forbid(unsafe_code)]
-// `println!` waits for a slow reader, and panics if the reader has gone: see `trace`.
+// `println!` waits for a slow reader, and panics if the reader has gone: see `synod_coordinator::stderr`.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 mod answers;
@@ -38,6 +40,7 @@ use clap::{Parser, Subcommand};
 use exit::Failure;
 use std::process::ExitCode;
 use synod_coordinator::descriptors;
+use synod_coordinator::stderr;
 use trace::init_trace;
 
 /// Each decision makes many small, short-lived allocations on one thread: with the system's allocator, they take a
@@ -111,7 +114,7 @@ enum Verb {
 fn main() -> ExitCode {
     // clap prints its own usage errors, and ends with 2, which is `Exit::Usage`.
     let cli = Cli::parse();
-    let _finish = trace::Finish;
+    let _finish = stderr::Finish;
     std::panic::set_hook(Box::new(trace::on_panic));
     // Not for a command that runs under a lock: it would inherit the raised limit.
     if !matches!(cli.verb, Verb::Lock(_) | Verb::Elect(_) | Verb::RunChild(_)) {
@@ -121,7 +124,7 @@ fn main() -> ExitCode {
     match run(cli.verb, trace.as_deref()) {
         Ok(exit) => exit,
         Err(Failure { exit, text }) => {
-            trace::say(&format!("synod: {text}"));
+            stderr::say(&format!("synod: {text}"));
             exit.into()
         }
     }

@@ -3,9 +3,9 @@
 use super::client::{self, Asked, Endpoints, How};
 use super::exit::{Exit, Failure};
 use super::output::{present, table};
-use super::trace;
 use serde_json::{Value, json};
 use std::time::Duration;
+use synod_coordinator::stderr;
 use synod_proto::v1::{self, MemberVerb};
 use synod_proto::wire::LEADER_METADATA_KEY;
 use tokio::time::sleep;
@@ -197,7 +197,7 @@ fn replace(old: u8, new: u8, how: &How) -> Result<Exit, Failure> {
                 None => format!("waiting until replica {new} runs and asks to join"),
             };
             if progress != told {
-                trace::say(&format!("synod: {progress}"));
+                stderr::say(&format!("synod: {progress}"));
                 told = progress;
             }
             sleep(LOOK_INTERVAL).await;

@@ -1,11 +1,11 @@
 //! Writing to stdout: JSON, or a table for people.
 
 use super::exit::{Exit, Failure};
-use super::trace;
 use serde_json::Value;
 use std::io::Write as _;
 use std::sync::{LazyLock, mpsc};
 use std::thread;
+use synod_coordinator::stderr;
 use synod_proto::environment::WallClock;
 
 /// Writes text to stdout. It is no failure if the reader has ended, as in `synod txn list | head`.
@@ -100,7 +100,7 @@ impl<T> Listed<T> {
             let after = after.map_or_else(String::new, |place| {
                 format!("; `--after {place}` goes on behind them")
             });
-            trace::say(&format!(
+            stderr::say(&format!(
                 "synod: there are more than these: `--count N` shows N of them{after}"
             ));
         }

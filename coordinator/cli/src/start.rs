@@ -11,8 +11,11 @@ use std::process;
 use synod_coordinator::config::Settings;
 use synod_coordinator::listeners::Listeners;
 use synod_coordinator::replica_process;
+use synod_coordinator::stderr;
+use synod_proto::v1;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
@@ -69,8 +72,21 @@ async fn serve(settings: Settings) -> Result<Exit, Failure> {
     // A script may wait for this line, so it comes once the replica is sure to run.
     let opened = listeners.turn_away_until(replica_process::open(settings)).await?;
     announce(format!("listening {address}\n"));
-    opened.run(listeners, shutdown).await?;
+    opened.run(listeners, reflection(), shutdown).await?;
     Ok(Exit::Success)
+}
+
+/// gRPC reflection, by which tools such as `grpcurl` learn what a replica serves.
+pub(super) fn reflection() -> Routes {
+    let reflection = tonic_reflection::server::Builder::configure()
+        .register_encoded_file_descriptor_set(v1::FILE_DESCRIPTOR_SET)
+        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+        // The same files also describe services of participants, which no replica serves.
+        .with_service_name(v1::coordinator_server::SERVICE_NAME)
+        .with_service_name(v1::locks_server::SERVICE_NAME)
+        .with_service_name(tonic_health::pb::health_server::SERVICE_NAME)
+        .with_service_name(tonic_reflection::pb::v1::server_reflection_server::SERVICE_NAME);
+    Routes::new(reflection.build_v1().expect("the compiled descriptors are valid"))
 }
 
 pub(super) fn cannot_listen(address: &str, error: &io::Error) -> Failure {
@@ -107,7 +123,7 @@ pub(super) fn end_on_signal(shutdown: CancellationToken) -> Result<(), Failure> 
                 shutdown.cancel();
             }
         }
-        trace::finish();
+        stderr::finish();
         process::exit(i32::from(Exit::Failed as u8));
     });
     Ok(())

@@ -3,6 +3,7 @@
 
 mod bench;
 mod cli;
+mod reflection;
 mod restore;
 mod shortages;
 #[allow(dead_code, reason = "the coordinator's own tests use the rest")]

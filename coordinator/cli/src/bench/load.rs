@@ -13,6 +13,7 @@ use std::collections::BinaryHeap;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 use synod_proto::command::{Decide, NamedBranch, Proposal};
+use synod_proto::database::{Database, DatabaseName};
 use synod_proto::ids::{CallId, ExecutionId, Gtid, Lineage, RequestId, ResourceId, UnixMillis};
 use synod_proto::limits::DEADLINE_MS_DEFAULT;
 use synod_proto::random::Random;
@@ -152,7 +153,10 @@ impl Load {
         let attach = Request::Attach {
             request: RequestId(u64::MAX),
             lineage: None,
-            resources: vec![one.database.into()],
+            resources: vec![Database {
+                id: one.database,
+                name: DatabaseName::new("bench"),
+            }],
         };
         one.message = v1::SessionRequests {
             requests: vec![attach.into()],

@@ -7,7 +7,6 @@
 
 use crate::client::{self, Client, Endpoints};
 use crate::exit::{Exit, Failure};
-use crate::trace;
 use rustix::process::{Pid, Signal, getppid, kill_process, kill_process_group};
 use std::cell::Cell;
 use std::ffi::OsString;
@@ -15,6 +14,7 @@ use std::io::IsTerminal as _;
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::process::ExitCode;
 use std::time::Duration;
+use synod_coordinator::stderr;
 use synod_proto::environment::uptime;
 use synod_proto::locks::{LeaseClock, Name};
 use synod_proto::time::Timestamp;
@@ -333,7 +333,7 @@ pub(crate) struct RunChild {
 pub(crate) fn run_child(child: &RunChild) -> Failure {
     #[cfg(target_os = "linux")]
     if let Err(error) = rustix::process::set_parent_process_death_signal(Some(Signal::KILL)) {
-        trace::say(&format!(
+        stderr::say(&format!(
             "synod: the command would survive a killed `synod lock`: {error}"
         ));
     }

@@ -4,10 +4,10 @@ use crate::client::{self, Asked, Endpoints, How};
 use crate::databases::{Named, Names};
 use crate::exit::{Exit, Failure};
 use crate::output::{age, join, now_unix_ms, table};
-use crate::trace;
 use crate::txn::{collect_in_doubt, decide};
 use serde::Serialize;
 use serde_json::json;
+use synod_coordinator::stderr;
 use synod_coordinator_core::machine::outcomes;
 use synod_proto::ids::Gtid;
 use synod_proto::session::{Decision, InDoubt, InDoubtState, InquiringBranch, OpenRestore};
@@ -109,7 +109,7 @@ pub(super) fn run(asked: &Asked) -> Result<Exit, Failure> {
     asked.show(&json, &people(&found.lost, now_unix_ms()))?;
     if !asked.json {
         for line in advice(&found.lost).into_iter().chain(missing(&found)) {
-            trace::say(&format!("synod: {line}"));
+            stderr::say(&format!("synod: {line}"));
         }
     }
     Ok(Exit::Success)

@@ -5,10 +5,10 @@ use super::{BranchName, decide};
 use crate::client::{self, Endpoints, How};
 use crate::exit::{Exit, Failure};
 use crate::output::{join, show};
-use crate::trace;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde_json::json;
 use std::collections::BTreeSet;
+use synod_coordinator::stderr;
 use synod_proto::ids::{CallId, ExecutionId, Gtid};
 use synod_proto::session::{Decision, InDoubtState};
 use synod_proto::v1;
@@ -56,7 +56,7 @@ pub(super) fn run(database: &str, is_sure: bool, how: &How) -> Result<Exit, Fail
             if decide(gtid, settle, how).await? != Decision::Done {
                 // It has acknowledged after all.
                 let branch = BranchName::from(Some((call, execution)));
-                trace::say(&format!("synod: {gtid} no longer waits for branch {branch}"));
+                stderr::say(&format!("synod: {gtid} no longer waits for branch {branch}"));
             }
             Ok::<(), Failure>(())
         });

@@ -5,9 +5,9 @@ use crate::client::{self, Asked, Endpoints};
 use crate::databases::{Named, Names};
 use crate::exit::{Exit, Failure};
 use crate::output::{Listed, age, now_unix_ms, table};
-use crate::trace;
 use serde::Serialize;
 use serde_json::json;
+use synod_coordinator::stderr;
 use synod_proto::ids::Gtid;
 use synod_proto::session::{
     BranchStatus, DeliveryStatus, InDoubt, InDoubtPage, InDoubtState, InquiringBranch,
@@ -49,13 +49,13 @@ pub(super) fn list(after: Option<Gtid>, count: usize, asked: &Asked) -> Result<E
         return Ok(Exit::Success);
     }
     // How to read the list is no part of the data, so it goes to stderr.
-    trace::say(&format!(
+    stderr::say(&format!(
         "synod: unfinished commits come from the log; undecided ones were inquired for at the present leader, which remembers \
          inquiries since {} and tells nothing of branches that have not asked it",
         age(now, last_page.inquiries_since.0)
     ));
     if last_page.inquiries_dropped_count > 0 {
-        trace::say(&format!(
+        stderr::say(&format!(
             "synod: the leader had no room to remember {} more inquiries",
             last_page.inquiries_dropped_count
         ));

@@ -130,6 +130,7 @@ pub async fn run(start: Start) -> turmoil::Result {
         connector: net::connector(),
         incoming: net::listen(PORT).await?,
         places: Places::under(FILE_COUNT_MAX),
+        routes: tonic::service::Routes::default(),
     };
     run_on(platform, &settings, replica, shutdown).await?;
     Ok(())
