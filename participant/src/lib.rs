@@ -50,6 +50,9 @@
 //! ```
 //! Warnings are worth an alarm: they name databases that cannot be reached or written, and messages that are not delivered.
 //!
+//! That subscriber waits for the reader of its output, and the library's tasks wait with it. In production give it a writer
+//! that drops lines instead, such as `non_blocking` of the crate `tracing-appender`.
+//!
 //! # Messages
 //! A change that must happen for certain, but not at the same moment, can be a message. An [`outbox`] writes the
 //! message together with the business row, and sends it until it is confirmed. An [`inbox`] applies it once, in the
@@ -92,6 +95,8 @@
 // Ids such as T11 in tests: see `tests/TRAPS.md`.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
+// `println!` waits for a slow reader, and panics if the reader has gone.
+#![warn(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod inbox;
 pub mod locks;
@@ -125,8 +130,6 @@ pub use participant::{Participant, ParticipantBuilder, TransactionOptions};
 pub use retry::{RetryError, RetryOptions, retry};
 pub use server::{Joined, TransactionLayer};
 pub use synod_proto::database::{Database, DatabaseName};
-#[doc(hidden)]
-pub use synod_proto::environment::{Connector, Io, WallClock};
 pub use synod_proto::ids::{
     BranchId, CallId, ExecutionId, Gtid, Lineage, MessageId, Position, ResourceId, Sequence, UnixMillis,
 };

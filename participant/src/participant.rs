@@ -82,6 +82,7 @@ impl ParticipantBuilder {
     }
 
     /// The wall clock that deadlines are compared with; the system's by default.
+    #[cfg(feature = "simulation")]
     #[doc(hidden)]
     #[must_use]
     pub fn clock(mut self, clock: WallClock) -> Self {
@@ -91,6 +92,7 @@ impl ParticipantBuilder {
 
     /// How the coordinator is reached; by TCP unless told otherwise. Calls to other participants go through
     /// channels of the caller's own.
+    #[cfg(feature = "simulation")]
     #[doc(hidden)]
     #[must_use]
     pub fn connector(mut self, connector: Connector) -> Self {

@@ -394,7 +394,7 @@
 //!         let Some(last) = page.last() else { break };
 //!         after = last.position;
 //!         for letter in &page {
-//!             eprintln!("{}: {}", letter.message.id, letter.reason);
+//!             tracing::info!(id = %letter.message.id, reason = letter.reason, "a dead letter");
 //!         }
 //!     }
 //!     // As `synod outbox requeue --all --consumer billing` does; with a topic, only that one's.

@@ -8,7 +8,7 @@ use crate::outbox_support::{
     appending, consumer, effects, emptied, eventually, last_error, memory, open, publish, run, says, serve,
     serve_admin, serve_at,
 };
-use synod::Connector;
+use synod_proto::environment::Connector;
 
 /// A consumer that is not named any more gets no messages, but all messages of its topics are kept for it. A warning
 /// says so when the outbox is opened, and names the command that ends it.

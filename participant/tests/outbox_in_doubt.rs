@@ -8,10 +8,10 @@ use crate::outbox_support::{
     TOPIC, appending, consumer, effects, emptied, eventually, link, memory, open, publish, run, serve,
 };
 use crate::redb_support::{bound, branch, context};
-use synod::Connector;
 use synod::outbox::{Message, PublishError};
 use synod::resource::redb::RedbOptions;
 use synod::resource::{Effect, Prepared, ResourceError, ResourceManager};
+use synod_proto::environment::Connector;
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 

@@ -170,7 +170,7 @@ fn l10_swapped_directories_do_not_open() -> Check {
     converge_after(&mut world, 500_000)
 }
 
-/// L7, C1, F2, F5, in small: the whole is `cargo run --bin crash_points`.
+/// L7, C1, F2, F5, in small: the whole is `cargo run --profile test --bin crash_points`.
 #[test]
 fn l7_some_crash_points_second_crashes_and_damaged_places() -> Check {
     let reference = reference(1)?;

@@ -81,6 +81,7 @@
 //! // All of them: synod_conformance::run(&Redb).await.assert_passed();
 //! # });
 //! ```
+// Ids such as T11 in tests: see `tests/TRAPS.md`.
 #![forbid(unsafe_code)]
 
 mod checks;

@@ -62,6 +62,7 @@ mod admin;
 mod apply;
 mod error;
 mod origins;
+#[cfg(feature = "simulation")]
 #[doc(hidden)]
 pub mod parts;
 mod server;

@@ -90,6 +90,8 @@ impl Consumer {
     }
 
     /// How the consumer is reached; TCP by default.
+    #[cfg(feature = "simulation")]
+    #[doc(hidden)]
     #[must_use]
     pub fn connector(mut self, connector: Connector) -> Self {
         self.connector = connector;

@@ -70,9 +70,18 @@ mod admin;
 mod consumer;
 mod error;
 mod message;
+#[cfg_attr(
+    not(feature = "simulation"),
+    allow(unreachable_pub, reason = "`parts` exports it")
+)]
 mod operate;
+#[cfg(feature = "simulation")]
 #[doc(hidden)]
 pub mod parts;
+#[cfg_attr(
+    not(feature = "simulation"),
+    allow(unreachable_pub, reason = "`parts` exports it")
+)]
 mod queue;
 mod relay;
 mod status;

@@ -26,8 +26,8 @@ pub enum Action {
 }
 
 /// An operator's action on a part of a consumer's messages.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
+#[allow(missing_docs)]
 pub struct Operation {
     pub find: Find,
     pub action: Action,

@@ -171,6 +171,7 @@ impl RedbOptions {
     }
 
     /// The wall clock that deadlines are compared with; the system's by default.
+    #[cfg(feature = "simulation")]
     #[doc(hidden)]
     #[must_use]
     pub fn clock(mut self, clock: impl Fn() -> UnixMillis + Send + Sync + 'static) -> Self {
@@ -179,6 +180,7 @@ impl RedbOptions {
     }
 
     /// The timer that ends the wait for a lock: its future is ready after this time. Tokio's timer by default.
+    #[cfg(feature = "simulation")]
     #[doc(hidden)]
     #[must_use]
     pub fn timer(
@@ -191,6 +193,7 @@ impl RedbOptions {
 
     /// Where the random identity of a new file comes from; the operating system by default. Only for simulations that must be repeatable: two
     /// databases must never have the same identity.
+    #[cfg(feature = "simulation")]
     #[doc(hidden)]
     #[must_use]
     pub fn random(
@@ -204,6 +207,7 @@ impl RedbOptions {
     /// Uses no threads: every operation is completed at the first poll of its future, except that a wait for a lock stays pending. Needs no
     /// tokio runtime if [`timer`](Self::timer) is set. It blocks on the disk, and branches do not share syncs: for simulations and tools, not
     /// for servers.
+    #[cfg(feature = "simulation")]
     #[doc(hidden)]
     #[must_use]
     pub fn inline(mut self) -> Self {

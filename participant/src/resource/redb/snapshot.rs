@@ -214,8 +214,13 @@ impl Snapshot {
     ///
     /// # Errors
     /// The file cannot be read.
+    #[cfg(feature = "simulation")]
     #[doc(hidden)]
     pub fn watermark(&self) -> Result<UnixMillis, ResourceError> {
+        self.read_watermark()
+    }
+
+    pub(super) fn read_watermark(&self) -> Result<UnixMillis, ResourceError> {
         let table = self.tx.open_table(IDENTITY).map_err(failed)?;
         let value = table.get(NAME_WATERMARK).map_err(failed)?;
         let up_to = value.map(|value| format::array(NAME_WATERMARK, value.value()));

@@ -160,7 +160,7 @@ impl State {
         }
         let mut state = Self {
             identity: Some(snapshot.identity()?),
-            watermark: snapshot.watermark()?,
+            watermark: snapshot.read_watermark()?,
             // The count goes on after a reopening, so that owners from before are never taken for new ones.
             owner_count,
             ..Self::default()
