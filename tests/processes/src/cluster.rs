@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde_json::Value;
+use synod::Participant;
 use synod_proto::ids::{Gtid, Lineage};
 use synod_proto::session::TransactionStatus;
 use synod_proto::v1;
@@ -166,6 +167,13 @@ impl Cluster {
     pub fn addresses(&self) -> String {
         let addresses: Vec<_> = self.ports.values().map(ReservedPort::address).collect();
         addresses.join(",")
+    }
+
+    /// A participant in this process, connected to the leader.
+    pub async fn participant(&self) -> Participant {
+        let addresses = self.ports.values().map(ReservedPort::address);
+        let participant = Participant::builder().coordinators(addresses).connect().await;
+        participant.expect("a replica leads")
     }
 
     /// The answer of `synod` to a command: its exit code, and the JSON.

@@ -9,20 +9,14 @@ use std::time::{Duration, Instant};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use serde_json::{Value, json};
-use synod::locks::{FenceError, FencingToken, LeaseOptions, LockError};
+use synod::locks::{FenceError, FencingToken, LeaseOptions, LockError, Locking, Version};
 use synod::resource::redb::RedbResource;
-use synod::{AbortKind, CommitError, Participant};
+use synod::{AbortKind, CommitError};
 use synod_processes::cluster::{Cluster, REPLICAS};
 use synod_processes::eventually;
 use synod_processes::program::{Program, Signal, command, run};
 
 const TTL: Duration = Duration::from_secs(2);
-
-async fn participant(cluster: &Cluster) -> Participant {
-    let addresses = REPLICAS.map(|id| format!("http://{}", cluster.address(id)));
-    let participant = Participant::builder().coordinators(addresses).connect().await;
-    participant.unwrap()
-}
 
 /// Runs a script under a lock or an election.
 fn under(cluster: &Cluster, verb: &str, options: &[&str], script: &str) -> tokio::process::Command {
@@ -49,7 +43,7 @@ async fn a_thousand_wait_in_line_and_one_wakes_at_a_time() {
     const COUNT: usize = 1000;
     let directory = tempfile::tempdir().unwrap();
     let cluster = Cluster::start("line", directory.path()).await;
-    let participant = participant(&cluster).await;
+    let participant = cluster.participant().await;
     let lease = participant.lease(Duration::from_secs(60)).await.unwrap();
     let first = lease.lock("line").await.unwrap();
     let mut line = FuturesUnordered::new();
@@ -86,7 +80,7 @@ async fn a_thousand_wait_in_line_and_one_wakes_at_a_time() {
 async fn without_a_coordinator_a_lock_is_lost_in_time() {
     let directory = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start("cut-off", directory.path()).await;
-    let participant = participant(&cluster).await;
+    let participant = cluster.participant().await;
     let lease = participant.lease(TTL).await.unwrap();
     let elected = lease.campaign("chief", "here").await.expect("nobody else stands");
     let mut observer = participant.values().observe("chief");
@@ -131,7 +125,7 @@ async fn without_a_coordinator_a_lock_is_lost_in_time() {
 async fn who_has_lost_a_lock_changes_nothing() {
     let directory = tempfile::tempdir().unwrap();
     let cluster = Cluster::start("fenced", directory.path()).await;
-    let participant = participant(&cluster).await;
+    let participant = cluster.participant().await;
     let books = RedbResource::open(directory.path().join("books.redb")).unwrap();
     let books = participant.attach(books).await.unwrap();
     let options = LeaseOptions::new(Duration::from_secs(60)).holder("the first");
@@ -260,4 +254,68 @@ async fn values_are_compared_set_and_watched() {
     assert_eq!(next().await["value"], Value::Null);
     assert_eq!(cluster.ask(&["value", "get", "job"]).await.0, Some(1));
     watch.kill().await;
+}
+
+/// Readers share a lock, a semaphore counts its holders, and a claim to several names takes all of them or none.
+#[tokio::test]
+async fn locks_are_shared_counted_and_taken_together() {
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = Cluster::start("kinds", directory.path()).await;
+    let participant = cluster.participant().await;
+    let lease = participant.lease(Duration::from_secs(60)).await.unwrap();
+    let is_free = async |locking: Locking<'_>| match locking.try_now().await.unwrap() {
+        Some(lock) => lock.release().await.is_ok(),
+        None => false,
+    };
+
+    let reader = lease.lock("page").shared().await.unwrap();
+    assert!(is_free(lease.lock("page").shared()).await);
+    assert!(!is_free(lease.lock("page")).await);
+
+    let _first = lease.lock("pool").permit_of(2).await.unwrap();
+    let second = lease.lock("pool").permit_of(2).await.unwrap();
+    assert!(!is_free(lease.lock("pool").permit_of(2)).await);
+    second.release().await.unwrap();
+    assert!(is_free(lease.lock("pool").permit_of(2)).await);
+
+    assert!(!is_free(lease.lock("cover").and("page")).await);
+    assert!(
+        is_free(lease.lock("cover")).await,
+        "the claim that failed keeps nothing"
+    );
+    reader.release().await.unwrap();
+    let _both = lease.lock("cover").and("page").await.unwrap();
+    assert!(!is_free(lease.lock("cover")).await && !is_free(lease.lock("page").shared()).await);
+}
+
+/// The library's side of values: only the expected version is replaced or deleted, and a watch misses no change.
+#[tokio::test]
+async fn a_program_compares_lists_and_watches_values() {
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = Cluster::start("values", directory.path()).await;
+    let values = cluster.participant().await.values();
+    values.set("other", "unseen").await.unwrap();
+    let green = values
+        .compare_and_set("shop/colour", Version::NONE, "green")
+        .await
+        .unwrap();
+    let (listed, version) = values.list("shop/").await.unwrap();
+    assert_eq!(listed, Vec::from_iter(values.get("shop/colour").await.unwrap()));
+    assert_eq!((&listed[0].bytes[..], listed[0].version), (&b"green"[..], green));
+
+    let red = values.compare_and_set("shop/colour", green, "red").await.unwrap();
+    let is_conflict = |error| matches!(error, LockError::Conflict { version } if version == red);
+    assert!(
+        values
+            .compare_and_set("shop/colour", green, "blue")
+            .await
+            .is_err_and(is_conflict)
+    );
+    assert!(values.delete("shop/colour", green).await.is_err_and(is_conflict));
+    values.delete("shop/colour", red).await.unwrap();
+    assert_eq!(values.get("shop/colour").await.unwrap(), None);
+
+    let mut watch = values.watch("shop/", version);
+    assert_eq!(watch.next().await.unwrap().value.as_deref(), Some(&b"red"[..]));
+    assert_eq!(watch.next().await.unwrap().value, None);
 }

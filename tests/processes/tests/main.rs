@@ -12,3 +12,4 @@ mod locks;
 mod members;
 mod operator;
 mod outbox;
+mod standstill;
