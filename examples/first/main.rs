@@ -18,18 +18,15 @@ async fn main() -> Result<(), BoxError> {
     let orders = participant.attach(RedbResource::open("orders.redb")?).await?;
 
     let buying = synod::retry(&participant, RetryOptions::default(), async |txn| {
+        txn.branch(&orders, async |mut tx| Ok(tx.put("orders", "order-1", "2 bolts").await?)).await?;
         let paying = txn.branch(&wallets, async |mut tx| {
             let cents = tx.get_u64_for_update("wallets", "ada").await?.unwrap_or(1000);
-            let left = cents.checked_sub(450).ok_or("ada has too little money")?;
-            Ok(tx.put_u64("wallets", "ada", left).await?)
+            Ok(tx.put_u64("wallets", "ada", cents.checked_sub(450).ok_or("ada cannot pay")?).await?)
         });
-        paying.await?;
-        txn.branch(&orders, async |mut tx| Ok(tx.put("orders", "order-1", "2 bolts").await?)).await?;
-        Ok(())
+        Ok(paying.await?)
     });
-    buying.await?; // Both databases change, or neither does.
-
-    println!("ada has paid, and order-1 is placed");
+    let (_, committed) = buying.await?; // Both databases change, or neither does.
+    println!("ada has paid for order-1, in transaction {}", committed.gtid());
     participant.shutdown().await;
     Ok(())
 }

@@ -40,7 +40,8 @@
 //!   `coordinator/README.md`.
 //! - **A kind of lock**: [`Mode`](synod_proto::locks::Mode), and `is_open_to` in `machine/locks.rs`; the simulator has
 //!   the rule a second time, in `tests/src/checkers/locks.rs`. Services ask for it by `participant/src/locks/lock.rs`,
-//!   scripts by `proto/proto/synod/v1/locks.proto`.
+//!   scripts by `proto/proto/synod/v1/locks.proto`. The compiler does not find two places that make a `Mode` of flags:
+//!   `proto/src/wire/locks.rs` and `coordinator/cli/src/locks.rs`.
 //! - **A change of members**: a method `apply_…` of [`Members`](paxos::members::Members), which alone defines quorums,
 //!   with the barrier around its entry in the log. `leadership/members.rs` says which changes an operator may ask for.
 //! - **A part of the state**: a field of [`Machine`](machine::Machine). Until the log reaches the next version, the

@@ -10,7 +10,8 @@
 //! | [`members`](crate::paxos::members) | which replicas count | `ChangeMembers` |
 //! | [`audit`] | what operators did, and why | their commands |
 //!
-//! Beside them stands the [version](synod_proto::version) of the protocol that the log has reached, which
+//! Beside them stand the lineage (`Establish`), the log's time (every entry, and `ConfirmClocks`), and
+//! the [version](synod_proto::version) of the protocol that the log has reached, which
 //! `RaiseVersion` changes. A command may change its effect only with that version: replicas on older and newer programs
 //! apply the same entries, and must reach the same state.
 //!
