@@ -106,13 +106,22 @@ impl Compressed {
 
     /// Adds records, in the order of their gtids. None of them may be here already.
     pub(super) fn add(&mut self, added: &[(Gtid, &Record)]) {
-        if added.is_empty() {
+        let Some((first, _)) = added.first() else {
             return;
-        }
+        };
         let mut commons = Commons::new(&self.commons);
         let mut records = Vec::with_capacity(self.records.len() + added.len() * RECORD_BYTES);
-        let mut steps = Steps::default();
-        let mut old = parts(&self.commons, &self.records).peekable();
+        // The steps before the first new record stay as they are.
+        let step = self.step_of(end_of(*first)).unwrap_or(0);
+        let (kept, merged) = self
+            .records
+            .split_at(self.steps.get(step).map_or(0, |at| *at as usize));
+        records.extend_from_slice(kept);
+        let mut steps = Steps {
+            begins: self.steps[..step].to_vec(),
+            count: step * STEP,
+        };
+        let mut old = parts(&self.commons, merged).peekable();
         let mut last: Option<(&Verdict, u32)> = None;
         for (gtid, record) in added {
             let end = end_of(*gtid);
@@ -167,11 +176,16 @@ impl Compressed {
 
     fn find(&self, gtid: Gtid) -> Option<Record> {
         let end = end_of(gtid);
-        let begins_by = |at: &u32| self.records[*at as usize..][..end.len()] <= end[..];
-        let step = self.steps.partition_point(begins_by).checked_sub(1)?;
+        let step = self.step_of(end)?;
         let near = parts(&self.commons, &self.records[self.steps[step] as usize..]);
         let part = near.take(STEP).find(|part| part.end == end)?;
         Some(self.read(gtid, &part))
+    }
+
+    /// The last step whose first record is not above this end.
+    fn step_of(&self, end: End) -> Option<usize> {
+        let begins_by = |at: &u32| self.records[*at as usize..][..end.len()] <= end[..];
+        self.steps.partition_point(begins_by).checked_sub(1)
     }
 
     /// All of them, in their order.

@@ -39,6 +39,10 @@ const NEWEST_COUNT: usize = 8;
 /// The newest chapters are not compressed, since most of their commits are about to finish.
 const YOUNG_COUNT: usize = 32;
 
+/// A large chapter is compressed in pieces of so many records, while it is the oldest of the young ones. All at once
+/// would hold up a replica for a millisecond, which is as long as a decision takes.
+const PIECE_COUNT: usize = 256;
+
 /// After so many chapters hardly any commit is left to finish, so a chapter is compressed even if little has changed.
 const OLD_COUNT: usize = 1024;
 
@@ -216,8 +220,27 @@ impl Records {
         chapter.unfinished_count += added;
         self.unfinished_count += added;
         self.count += 1;
+        // Twice as many are compressed as are added, so that the pieces keep up while the rate falls.
+        if chapter.young.len().is_multiple_of(PIECE_COUNT / 2) {
+            self.compress_piece();
+        }
         self.compress(position);
         Ok(())
+    }
+
+    /// Compresses the lowest records of the oldest young chapter, if all its commits have finished.
+    fn compress_piece(&mut self) {
+        let Some(position) = self.chapters.len().checked_sub(YOUNG_COUNT) else {
+            return;
+        };
+        let chapter = &mut self.chapters[position];
+        if chapter.unfinished_count == 0 && chapter.count() > PIECE_COUNT && !chapter.young.is_empty() {
+            let chapter = Arc::make_mut(chapter);
+            let next = chapter.young.keys().nth(PIECE_COUNT).copied();
+            let rest = next.map(|next| chapter.young.split_off(&next));
+            chapter.compress();
+            chapter.young = rest.unwrap_or_default();
+        }
     }
 
     /// Compresses the finished records of a chapter, unless they are few beside the rest, which is copied with them.

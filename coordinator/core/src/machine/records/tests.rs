@@ -1,7 +1,7 @@
 extern crate std;
 
 use super::super::record::{Record, Verdict};
-use super::{Records, is_aborted, is_unfinished, owned};
+use super::{CHAPTER_MS_BITS, PIECE_COUNT, Records, YOUNG_COUNT, is_aborted, is_unfinished, owned};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -152,5 +152,39 @@ fn chapters_do_not_show() {
                 "what a replica still delivers is part of its state"
             );
         }
+    }
+}
+
+/// Under load no step compresses a whole chapter, and no record gets lost between the pieces, also not a late one.
+#[test]
+fn large_chapters_are_compressed_in_pieces() {
+    const CHAPTER_COUNT: u64 = YOUNG_COUNT as u64 + 4;
+    const EACH_COUNT: u64 = 3 * PIECE_COUNT as u64 + 7;
+    let mut random = Random::new(1);
+    let (mut records, mut model) = (Records::default(), BTreeMap::new());
+    let compressed_count = |records: &Records| {
+        let young_count: usize = records.chapters.iter().map(|chapter| chapter.young.len()).sum();
+        records.count() - young_count
+    };
+    for number in 0..CHAPTER_COUNT * EACH_COUNT {
+        let age = if number % 97 == 0 {
+            YOUNG_COUNT as u64 - 1
+        } else {
+            0
+        };
+        let chapter = (number / EACH_COUNT).saturating_sub(age);
+        let began_at = UnixMillis((chapter << CHAPTER_MS_BITS) + random.between(0, 31));
+        let gtid = Gtid::new(began_at, *random.bytes16().first_chunk().expect("shorter"));
+        let mut record = record(number / 3 % 8);
+        record.deliver();
+        let before = compressed_count(&records);
+        assert!(records.insert(gtid, record.clone()));
+        assert!(compressed_count(&records) - before <= PIECE_COUNT);
+        model.insert(gtid, record);
+    }
+    assert!(compressed_count(&records) as u64 > 4 * EACH_COUNT);
+    assert!(records.all().eq(model.iter().map(owned)));
+    for (gtid, record) in &model {
+        assert_eq!(records.get(*gtid).as_deref(), Some(record));
     }
 }
