@@ -205,7 +205,11 @@ async fn h9_a_handler_that_blocks_its_thread_fails_at_its_timeout() {
     .await;
     publish(&outbox, &orders, "b", "1").await;
     eventually("other keys go on", async || effects(&billing, "b") == "1").await;
-    assert_eq!(inbox.counts(), (1, 0), "it still counts among those that run");
+    // The other key's handler counts until a moment after its effect shows.
+    eventually("it alone still counts among those that run", async || {
+        inbox.counts() == (1, 0)
+    })
+    .await;
     drop(blocking);
     eventually("the next attempt", async || effects(&billing, "a") == "1").await;
     emptied(&outbox).await;

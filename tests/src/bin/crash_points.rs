@@ -19,7 +19,8 @@ struct Arguments {
     /// How many variants of the script are run.
     #[arg(long, default_value_t = 3)]
     variants: u8,
-    /// Run only every Nth crash point, for a quick look; N is odd.
+    /// Run only every Nth crash point, and every fifth damaged place, for a quick look. N is odd, or some of the four
+    /// images of a crash would never come up.
     #[arg(long, default_value_t = 1)]
     every: usize,
 }
@@ -64,7 +65,9 @@ fn main() -> ExitCode {
                 "second crashes, during the repair",
                 &second_crashes(&passed, SECOND_EVERY),
             );
-            play("damaged places", &damages(&reference));
+            let places = damages(&reference).into_iter();
+            let some: Vec<Case> = places.step_by(arguments.every.clamp(1, 5)).collect();
+            play("damaged places", &some);
         }
     }
     for (case, text) in &failed {
