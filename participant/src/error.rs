@@ -183,7 +183,7 @@ fn resource_code(error: &ResourceError) -> Code {
 
 /// The code of a closure's own error: that of the store's error or of the status that caused it. Any other error is a refusal by the business,
 /// which another attempt would meet again.
-fn rejected_code(error: &(dyn Error + 'static)) -> Code {
+pub(crate) fn rejected_code(error: &(dyn Error + 'static)) -> Code {
     match caused_by(error) {
         Some(error) => resource_code(error),
         None if is_retryable(error) => Code::Aborted,
@@ -361,7 +361,7 @@ pub enum DeliveryError {
     /// Some database has not confirmed the change yet.
     #[error(
         "{gtid} is committed, and not every database has confirmed the change within {waited:?}. Is each service running? \
-         `synod txn list --in-doubt` names the missing database ({source})"
+         `synod txn list --in-doubt` names the missing database, unless the coordinator itself is away ({source})"
     )]
     Pending {
         /// The transaction.

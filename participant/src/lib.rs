@@ -43,7 +43,7 @@
 //! service itself, or from gRPC.
 //!
 //! # See what it does
-//! The library reports through [`tracing`]. The program sees the reports once it has installed a subscriber. With
+//! The library reports through the crate `tracing`. The program sees the reports once it has installed a subscriber. With
 //! `tracing-subscriber = "0.3"` among the dependencies, this is the first line of `main`:
 //! ```
 //! tracing_subscriber::fmt::init();

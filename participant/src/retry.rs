@@ -4,7 +4,9 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::error::{BoxError, CommitError, is_retryable};
+use tonic::{Code, Status};
+
+use crate::error::{BoxError, CommitError, is_retryable, rejected_code};
 use crate::participant::{Participant, TransactionOptions, random_u64};
 use crate::reason::{debug_for_people, reason_of};
 use crate::transaction::{Committed, Transaction};
@@ -88,6 +90,28 @@ pub enum RetryError {
         /// The commit's error.
         source: CommitError,
     },
+}
+
+/// For `?` in a gRPC method that begins a transaction. A refusal keeps its code and its words. `ABORTED`
+/// says that nothing took effect, and that the caller may try again. `UNKNOWN` says that the transaction may
+/// have committed.
+impl From<RetryError> for Status {
+    fn from(error: RetryError) -> Self {
+        let source = match error {
+            RetryError::Work { source, .. } => {
+                return Self::new(rejected_code(source.as_ref()), reason_of(source.as_ref()));
+            }
+            RetryError::Commit { source, .. } => source,
+        };
+        let code = match &source {
+            CommitError::InDoubt(_) | CommitError::Unknown { .. } | CommitError::Mismatch { .. } => {
+                Code::Unknown
+            }
+            _ if source.is_retryable() => Code::Aborted,
+            _ => Code::FailedPrecondition,
+        };
+        Self::new(code, source.to_string())
+    }
 }
 
 /// Runs `work` under a new transaction and commits it. After a conflict or an outage it does so again, with a new gtid

@@ -186,3 +186,35 @@ async fn retry_runs_in_a_spawned_task() {
     task.await.unwrap().unwrap();
     assert_eq!(store.numbers(), numbers(&[("a", 1)]));
 }
+
+/// A caller that hears `ABORTED` tries again, so a transaction that may have committed must not be told so.
+#[test]
+fn a_grpc_method_passes_on_why_retry_gave_up() {
+    let work = |source: BoxError| {
+        Status::from(RetryError::Work {
+            attempt_count: 1,
+            source,
+        })
+    };
+    let refused = work(Status::out_of_range("ada has only 5 cents").into());
+    assert_eq!(
+        (refused.code(), refused.message()),
+        (Code::OutOfRange, "ada has only 5 cents")
+    );
+    assert_eq!(work("sold out".into()).code(), Code::FailedPrecondition);
+    assert_eq!(work(Status::unavailable("restarts").into()).code(), Code::Aborted);
+
+    let commit = |source| {
+        Status::from(RetryError::Commit {
+            attempt_count: 1,
+            source,
+        })
+    };
+    let gtid = synod::Gtid::new(synod::UnixMillis(1), [1; 10]);
+    let text = String::new();
+    assert_eq!(commit(CommitError::Unknown { gtid, text }).code(), Code::Unknown);
+    assert_eq!(
+        commit(CommitError::Overloaded(String::new())).code(),
+        Code::Aborted
+    );
+}

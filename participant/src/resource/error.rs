@@ -48,7 +48,7 @@ pub enum ResourceError {
     /// Another branch of the *same* global transaction holds the lock. It is held until the outcome, which waits for this branch: let both calls
     /// share one branch, or touch different rows.
     #[error(
-        "`{table}`/{key} is locked by branch {holder} of the same global transaction; use one branch for both"
+        "`{table}`/{key} is locked by branch {holder} of the same global transaction; use one branch for both, by `open_branch` if they are calls"
     )]
     OwnBranch {
         /// The table.
