@@ -10,10 +10,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// The descriptors that a process keeps for its log, its peers and itself. A replica uses about 20.
 const OWN_COUNT: usize = 32;
 
-/// The most connections whose first bytes have not arrived yet. Further connections wait at the listener.
+/// The most connections whose first bytes have not arrived yet. With so many, they are closed to make room.
 const SILENT_COUNT_MAX: usize = 1_024;
 
-/// The shortest time between two reports that descriptors have run out.
+/// The shortest time between two reports of the same kind.
 const TELL_PAUSE: Duration = Duration::from_secs(60);
 
 /// Lets this process open as many files as the system allows. If the system refuses, there are fewer places.
@@ -31,7 +31,24 @@ pub fn raise_limit() {
 pub struct Places {
     free: Arc<Semaphore>,
     silent_count_max: usize,
-    told_at: Arc<Mutex<Option<Instant>>>,
+    shortage: Report,
+    silence: Report,
+}
+
+/// When something was last reported.
+#[derive(Clone, Debug, Default)]
+struct Report(Arc<Mutex<Option<Instant>>>);
+
+impl Report {
+    /// `true` at most once in [`TELL_PAUSE`].
+    fn take_turn(&self) -> bool {
+        let mut told_at = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_due = told_at.is_none_or(|at| at.elapsed() >= TELL_PAUSE);
+        if is_due {
+            *told_at = Some(Instant::now());
+        }
+        is_due
+    }
 }
 
 /// Room for one connection, until it is dropped.
@@ -57,7 +74,8 @@ impl Places {
         Self {
             free: Arc::new(Semaphore::new(count.clamp(1, Semaphore::MAX_PERMITS))),
             silent_count_max,
-            told_at: Arc::default(),
+            shortage: Report::default(),
+            silence: Report::default(),
         }
     }
 
@@ -70,13 +88,21 @@ impl Places {
         self.free.clone().try_acquire_owned().ok().map(Place)
     }
 
+    /// Reports that silent connections are closed, at most once a minute.
+    pub(crate) fn tell_silence(&self) {
+        if self.silence.take_turn() {
+            tracing::warn!(
+                count = self.silent_count_max,
+                "many connections have sent nothing, and are closed so that file descriptors are left for others: find out who opens them"
+            );
+        }
+    }
+
     /// Reports that descriptors have run out, at most once a minute.
     pub(crate) fn tell_shortage(&self) {
-        let mut told_at = self.told_at.lock().unwrap_or_else(PoisonError::into_inner);
-        if told_at.is_some_and(|at| at.elapsed() < TELL_PAUSE) {
+        if !self.shortage.take_turn() {
             return;
         }
-        *told_at = Some(Instant::now());
         let limit = getrlimit(Resource::Nofile).current;
         tracing::error!(
             limit,

@@ -97,7 +97,7 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
     print(&format!(
         "{:.0} transactions/s: {} in {:.1} s, of which {} were aborted\n\
          latency: p50 {:.2} ms, p90 {:.2}, p99 {:.2}, p99.9 {:.2}, max {:.2}\n\
-         longest time without one: {:.1} ms; asked again of another leader: {}\n",
+         longest time without one: {:.1} ms; asked again on a new connection: {}\n",
         figures.per_second,
         figures.transactions,
         figures.seconds,

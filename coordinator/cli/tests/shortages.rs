@@ -108,3 +108,22 @@ async fn clients_that_use_up_the_descriptors_are_refused() {
     trace.read_to_string(&mut told).expect("text");
     assert_eq!(told.matches("no file descriptors are left").count(), 1, "{told}");
 }
+
+/// Connections that send nothing at all once kept every new client waiting, five seconds for each eight, without a word.
+#[tokio::test]
+async fn connections_that_send_nothing_keep_no_client_out() {
+    let (mut trace, stderr) = std::io::pipe().expect("a pipe");
+    let data = directory();
+    let (replica, address) = start(data.path(), "ulimit -n 64;", "warn", stderr).await;
+    let mut mute = Vec::new();
+    for _ in 0..100 {
+        mute.push(TcpStream::connect(&address).await.expect("the kernel takes it"));
+    }
+    timeout(STEP, async { while status(&address).await != Some(0) {} })
+        .await
+        .expect("it answers");
+    assert_eq!(replica.terminate().await, 0);
+    let mut told = String::new();
+    trace.read_to_string(&mut told).expect("text");
+    assert_eq!(told.matches("have sent nothing").count(), 1, "{told}");
+}

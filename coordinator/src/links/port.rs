@@ -7,17 +7,23 @@ use futures::StreamExt as _;
 use std::future::ready;
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use synod_proto::environment::Io;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
-use tokio::time::timeout;
+use tokio::sync::Semaphore;
+use tokio::time::{sleep, timeout};
 use tokio_stream::Stream;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Connected;
 
 /// How long a caller may take to send its first bytes.
 const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The same while no further connection can be taken, since so many are silent. Clients and peers send their first bytes
+/// as soon as they are connected.
+const CROWDED_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Gives the connections of peers to `links`, which serves them until `shutdown`. Returns all others, with all their
 /// bytes, or closes them if no place is free. A link needs no place, so that clients cannot keep a peer out.
@@ -32,15 +38,13 @@ where
     S: Io + 'static,
 {
     let silent_count_max = places.silent_count_max();
+    let silent = Arc::new(Semaphore::new(silent_count_max));
     let begin = move |accepted: io::Result<S>| {
         let (links, places, shutdown) = (links.clone(), places.clone(), shutdown.clone());
+        let silent = silent.clone();
         async move {
             let mut begun = match accepted {
-                // The caller was silent, or went away.
-                Ok(connection) => timeout(FIRST_BYTES_TIMEOUT, Begun::read(connection))
-                    .await
-                    .ok()?
-                    .ok()?,
+                Ok(connection) => first_bytes(connection, &silent, &places).await?,
                 Err(error) => return Some(Err(error)),
             };
             if begun.unread == FIRST_BYTES {
@@ -58,6 +62,25 @@ where
     };
     let begun = connections.map(begin).buffer_unordered(silent_count_max);
     begun.filter_map(ready)
+}
+
+/// `None` if the caller went away, or was silent for too long. `silent` has a permit for each connection that may wait here.
+async fn first_bytes<S: Io>(connection: S, silent: &Semaphore, places: &Places) -> Option<Begun<S>> {
+    let _permit = silent.try_acquire();
+    let crowded = async {
+        sleep(CROWDED_TIMEOUT).await;
+        while silent.available_permits() > 0 {
+            sleep(CROWDED_TIMEOUT).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        begun = timeout(FIRST_BYTES_TIMEOUT, Begun::read(connection)) => begun.ok()?.ok(),
+        () = crowded => {
+            places.tell_silence();
+            None
+        }
+    }
 }
 
 /// A connection whose first bytes were read.

@@ -44,7 +44,7 @@ pub(super) struct Load {
     is_over: bool,
     pub(super) tally: Tally,
     pub(super) aborted_count: u64,
-    /// How often a new leader was asked again for a decision that the last leader had not told.
+    /// How often a decision was asked for again on a new connection: after a refusal, or at a new leader.
     pub(super) resent_count: u64,
     /// Requests that a leader refused, for example since the register is full.
     pub(super) refused_count: u64,

@@ -57,7 +57,7 @@ fn people(status: &v1::OutboxStatusReply) -> String {
         "LAST ERROR",
     ];
     format!(
-        "outbox {}: {} messages stored, {} scheduled, next position {}\n{}",
+        "outbox {}: {} messages stored (once for each consumer), {} scheduled, next position {}\n{}",
         present(&status.source_name).map_or_else(|| uuid(&status.source), str::to_owned),
         status.stored_count,
         status.scheduled_count,

@@ -241,7 +241,7 @@ async fn status(service: &str, receiver: &Station) {
     assert_eq!(status, expected);
     let (code, stdout, stderr) = outbox("status", service, &[]).await;
     assert_eq!((code, stderr.as_str()), (Some(0), ""), "{stdout}");
-    let first = "outbox orders: 2 messages stored, 1 scheduled, next position 4\n";
+    let first = "outbox orders: 2 messages stored (once for each consumer), 1 scheduled, next position 4\n";
     assert!(stdout.starts_with(first), "{stdout}");
     let lines = words(&stdout);
     let header = [
