@@ -270,6 +270,7 @@ pub fn until_driver_ends() -> CancellationToken {
         ended.cancel();
         std::thread::sleep(OWN_STOP_TIMEOUT);
         crate::say!("not stopped within {OWN_STOP_TIMEOUT:?}: ending now");
+        synod_coordinator::stderr::finish();
         std::process::exit(1);
     });
     token

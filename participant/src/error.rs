@@ -183,7 +183,7 @@ fn resource_code(error: &ResourceError) -> Code {
 
 /// The code of a closure's own error: that of the store's error or of the status that caused it. Any other error is a refusal by the business,
 /// which another attempt would meet again.
-pub(crate) fn rejected_code(error: &(dyn Error + 'static)) -> Code {
+fn rejected_code(error: &(dyn Error + 'static)) -> Code {
     match caused_by(error) {
         Some(error) => resource_code(error),
         None if is_retryable(error) => Code::Aborted,
@@ -205,25 +205,38 @@ impl From<ResourceError> for Status {
     }
 }
 
+fn failure_code(failure: &BranchFailure) -> Code {
+    match failure {
+        BranchFailure::Rejected(error) => rejected_code(error.as_ref()),
+        BranchFailure::Panicked(_) | BranchFailure::StillHeld => Code::Internal,
+        BranchFailure::Resource(error) => resource_code(error),
+        BranchFailure::DeadlineExceeded { .. } => Code::DeadlineExceeded,
+        BranchFailure::NotAttached(_) => Code::Unavailable,
+        BranchFailure::RollbackOnly {
+            is_retryable: true, ..
+        } => Code::Aborted,
+        BranchFailure::RollbackOnly { .. } | BranchFailure::Closed { .. } => Code::FailedPrecondition,
+        BranchFailure::Abandoned => Code::Cancelled,
+    }
+}
+
+/// The code of an error that ended a transaction's work: that of the branch which failed, if one did.
+pub(crate) fn work_code(error: &(dyn Error + 'static)) -> Code {
+    match caused_by::<BranchError>(error) {
+        Some(error) => failure_code(&error.failure),
+        None => rejected_code(error),
+    }
+}
+
 impl From<BranchFailure> for Status {
     fn from(failure: BranchFailure) -> Self {
-        let code = match &failure {
-            BranchFailure::Rejected(error) => match error.downcast_ref::<Self>() {
-                // The method's own status goes to the caller as it is.
-                Some(status) => return status.clone(),
-                None => rejected_code(error.as_ref()),
-            },
-            BranchFailure::Panicked(_) | BranchFailure::StillHeld => Code::Internal,
-            BranchFailure::Resource(error) => resource_code(error),
-            BranchFailure::DeadlineExceeded { .. } => Code::DeadlineExceeded,
-            BranchFailure::NotAttached(_) => Code::Unavailable,
-            BranchFailure::RollbackOnly {
-                is_retryable: true, ..
-            } => Code::Aborted,
-            BranchFailure::RollbackOnly { .. } | BranchFailure::Closed { .. } => Code::FailedPrecondition,
-            BranchFailure::Abandoned => Code::Cancelled,
-        };
-        let mut status = Self::new(code, failure.reason());
+        // The method's own status goes to the caller as it is.
+        if let BranchFailure::Rejected(error) = &failure
+            && let Some(status) = error.downcast_ref::<Self>()
+        {
+            return status.clone();
+        }
+        let mut status = Self::new(failure_code(&failure), failure.reason());
         status.set_source(Arc::new(failure));
         status
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tonic::{Code, Status};
 
-use crate::error::{BoxError, CommitError, is_retryable, rejected_code};
+use crate::error::{BoxError, CommitError, is_retryable, work_code};
 use crate::participant::{Participant, TransactionOptions, random_u64};
 use crate::reason::{debug_for_people, reason_of};
 use crate::transaction::{Committed, Transaction};
@@ -92,14 +92,14 @@ pub enum RetryError {
     },
 }
 
-/// For `?` in a gRPC method that begins a transaction. A refusal keeps its code and its words. `ABORTED`
-/// says that nothing took effect, and that the caller may try again. `UNKNOWN` says that the transaction may
+/// For `?` in a gRPC method that begins a transaction. A refusal keeps its code and its words. `ABORTED` and
+/// `UNAVAILABLE` say that nothing took effect, and that the caller may try again. `UNKNOWN` says that the transaction may
 /// have committed.
 impl From<RetryError> for Status {
     fn from(error: RetryError) -> Self {
         let source = match error {
             RetryError::Work { source, .. } => {
-                return Self::new(rejected_code(source.as_ref()), reason_of(source.as_ref()));
+                return Self::new(work_code(source.as_ref()), reason_of(source.as_ref()));
             }
             RetryError::Commit { source, .. } => source,
         };

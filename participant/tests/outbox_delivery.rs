@@ -151,7 +151,7 @@ async fn every_consumer_gets_every_message_of_its_topics() {
 
 /// H7: the relay is killed before it records a delivery: the message comes again, but does not take effect again.
 #[tokio::test]
-async fn h7_a_relay_killed_between_delivery_and_watermark_repeats_nothing() {
+async fn h7_a_relay_killed_between_delivery_and_record_repeats_nothing() {
     let (orders, billing) = (memory(), memory());
     let deliveries = Arc::new(AtomicU32::new(0));
     let gate = Arc::new(Semaphore::new(0));

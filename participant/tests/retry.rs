@@ -164,6 +164,16 @@ async fn retry_gives_up() {
     });
     let unlucky = unlucky.await;
     assert!(matches!(unlucky, Err(RetryError::Work { attempt_count: 3, .. })));
+
+    // A bug in a branch is no refusal by the business, also not for a gRPC method's caller.
+    let broken = synod::retry(&orders.participant, options, async |txn| {
+        let branch = txn.branch(&orders.resource, async |_tx| -> Result<(), BoxError> {
+            panic!("a bug")
+        });
+        Ok(branch.await?)
+    });
+    let broken = broken.await.expect_err("it panics");
+    assert_eq!(Status::from(broken).code(), Code::Internal);
 }
 
 /// `retry` can be used where futures must be `Send`.

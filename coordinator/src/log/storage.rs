@@ -116,7 +116,7 @@ impl Storage {
         let (checkpoint_tasks, checkpoint_tasks_receiver) = mpsc::channel();
         let is_stopping = Arc::new(AtomicBool::new(false));
         let (lender, may_end) = (shared.clone(), is_stopping.clone());
-        let runner = spawn("synod-checkpoint_tasks", move || {
+        let runner = spawn("synod-tasks", move || {
             run_checkpoint_tasks(
                 &checkpoint_tasks_receiver,
                 own_checkpoint_tasks,

@@ -28,7 +28,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// H6, H7: the relay is killed after the consumer's acknowledgement, before it has recorded it. The message is
 /// delivered again, and takes effect once.
 #[tokio::test]
-async fn a_relay_killed_between_acknowledgement_and_watermark_repeats_nothing() {
+async fn a_relay_killed_between_acknowledgement_and_record_repeats_nothing() {
     let (_directory, mut receiver, [mut sender]) = stations(["orders"], 1).await;
     sender.arm(Point::Answered).await;
     sender.send("a", "1").await;

@@ -45,7 +45,7 @@ pub(super) const REQUIRED: &[&str] = &[
     "a message published in a branch",
     "a message scheduled for the time of another one of its key",
     "a publisher that waited for its key",
-    "a relay killed between an acknowledgement and its watermark",
+    "a relay killed between an acknowledgement and its record",
     "a scheduled message released",
     "a stream of a relay ended",
     "a stream of messages broke",

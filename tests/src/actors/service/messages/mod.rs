@@ -403,7 +403,7 @@ impl Messages {
     /// Counts what the process was in the middle of when it ended.
     pub(super) fn count_end(&self) {
         if self.workers().iter().any(|worker| worker.has_unwritten()) {
-            self.count("a relay killed between an acknowledgement and its watermark");
+            self.count("a relay killed between an acknowledgement and its record");
         }
         if self.inbox.has_unanswered() {
             self.count("a consumer killed between an effect and its answer");
