@@ -98,7 +98,9 @@ pub(super) fn promise_of_a_former_life() -> Check {
 
     world.on_fault(Fault::Drain(former))?;
     let stands = |world: &World| role(world, candidate) == Some(RoleName::Candidate);
-    world.run_while_not(ELECTION_US, "a candidate", stands)?;
+    // Its questions leave once its own promise is on disk.
+    let has_asked = |world: &World| stands(world) && world.hosts[&candidate].is_synced();
+    world.run_while_not(ELECTION_US, "a candidate", has_asked)?;
     let late_at = world.now() + LATE_US;
     for one in &others {
         world.on_fault(Fault::Clog(candidate, *one, LATE_US))?;
