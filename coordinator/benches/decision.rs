@@ -66,7 +66,7 @@ fn apply(bencher: &mut Bencher<'_>, machine: &Machine, entry: &Bytes) {
 /// The watermark's work: the register forgets the outcomes that it passes.
 fn forgetting(criterion: &mut Criterion) {
     let machine = machine();
-    let entry = entry::encode(BEGUN, BEGUN.plus(512), &[]);
+    let entry = entry::encode(BEGUN.plus(512), BEGUN.plus(512), &[]);
     let mut after = machine.clone();
     let slot = after.applied_up_to().next();
     after.apply(slot, &entry).expect("a valid entry");
