@@ -22,6 +22,7 @@ pub mod audit;
 pub mod checkpoint;
 mod compressed;
 pub mod databases;
+mod digest;
 mod former;
 mod lasting;
 pub mod locks;
@@ -41,6 +42,7 @@ use audit::AuditLog;
 use bytes::Bytes;
 use core::hash::{Hash, Hasher};
 use databases::Databases;
+use digest::{mix, mix_bytes};
 use locks::Locks;
 use outcomes::Outcomes;
 use serde::{Deserialize, Serialize};
@@ -257,12 +259,7 @@ impl Machine {
         }
         self.applied_up_to = slot;
         self.locks.begin_entry(slot);
-        let (words, rest) = value.as_chunks::<8>();
-        let mut last = [0; 8];
-        last[..rest.len()].copy_from_slice(rest);
-        let last = Some(&last).filter(|_| !rest.is_empty());
-        let words = words.iter().chain(last).map(|word| u64::from_le_bytes(*word));
-        self.digest = words.fold(mix(self.digest, slot.0), mix);
+        self.digest = mix_bytes(mix(self.digest, slot.0), value);
         if let Some(header) = header {
             self.stamp = header.stamp;
             self.latest = self.latest.max(header.stamp);
@@ -301,7 +298,7 @@ impl Machine {
             Command::Decide(decide) => self.apply_guarded(decide),
             Command::Delivered(gtids) => {
                 gtids.iter().for_each(|gtid| self.locks.unpin(*gtid));
-                self.outcomes.apply_delivered(gtids)
+                self.outcomes.apply_delivered(&gtids)
             }
             Command::Locks(change) => self.locks.apply(change),
             Command::Settle(branch, _) => Applied::Settled(branch, self.outcomes.settle(branch)),
@@ -360,12 +357,6 @@ impl Machine {
             self.told.milestone = (self.applied_up_to, self.digest);
         }
     }
-}
-
-/// Adds a word to a digest. This finds accidents, not attacks: an attacker could as well change the log.
-const fn mix(digest: u64, word: u64) -> u64 {
-    let mixed = (digest.rotate_left(23) ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    mixed ^ mixed >> 32
 }
 
 /// The barrier that this entry is, if it changes members.

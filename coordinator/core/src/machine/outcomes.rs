@@ -9,7 +9,7 @@ pub use super::record::{DeliveredBranch, Record, Verdict};
 
 use super::Applied;
 use super::lasting::Lasting;
-use super::records::{self, Chapter, Records};
+use super::records::{self, Chapter, Records, merged};
 use alloc::borrow::Cow;
 use alloc::vec::Vec;
 use core::cmp::Reverse;
@@ -151,21 +151,23 @@ impl Outcomes {
 
     pub fn unfinished_above(&self, after: Option<Gtid>) -> impl Iterator<Item = (Gtid, &Record)> {
         let bounds = (after.map_or(Unbounded, Excluded), Unbounded);
-        merged(
-            self.records.unfinished(bounds),
+        let all = merged(
+            self.records.unfinished_above(after),
             self.lasting.range(bounds),
-            |one, other| one < other,
-        )
+            Gtid::lt,
+        );
+        all.map(|(gtid, record)| (*gtid, record))
     }
 
     /// The unfinished commits below `before`, the newest first.
     pub(crate) fn unfinished_below(&self, before: Option<Gtid>) -> impl Iterator<Item = (Gtid, &Record)> {
         let bounds = (Unbounded, before.map_or(Unbounded, Excluded));
-        merged(
-            self.records.unfinished(bounds).rev(),
+        let all = merged(
+            self.records.unfinished_below(before),
             self.lasting.range(bounds).rev(),
-            |one, other| one > other,
-        )
+            Gtid::gt,
+        );
+        all.map(|(gtid, record)| (*gtid, record))
     }
 
     /// Whether the gtid is a commit with an unacknowledged branch.
@@ -270,25 +272,20 @@ impl Outcomes {
         outcome(record.decision_for(&proposal, &[]), false)
     }
 
-    pub(super) fn apply_delivered(&mut self, gtids: Vec<Gtid>) -> Applied {
-        gtids.into_iter().for_each(|gtid| self.finish(gtid));
-        Applied::Nothing
-    }
-
-    /// Every named branch has acknowledged, or an operator has settled it. No change if repeated, or if the record is
-    /// gone.
-    fn finish(&mut self, gtid: Gtid) {
-        if self.records.finish(gtid) {
-            return;
-        }
-        if let Some(mut record) = self.lasting.remove(gtid) {
-            if record.is_settled() {
-                self.settled.insert(gtid, record);
-            } else {
-                record.deliver();
-                self.records.insert(gtid, record);
+    /// Every named branch of these commits has acknowledged, or an operator has settled it. No change if repeated, or
+    /// if a record is gone.
+    pub(super) fn apply_delivered(&mut self, gtids: &[Gtid]) -> Applied {
+        for gtid in self.records.finish(gtids) {
+            match self.lasting.remove(gtid) {
+                Some(record) if record.is_settled() => self.settled.insert(gtid, record),
+                Some(mut record) => {
+                    record.deliver();
+                    self.records.insert(gtid, record);
+                }
+                None => {}
             }
         }
+        Applied::Nothing
     }
 
     /// An operator takes one branch as settled. Returns whether the branch is settled now: it was among the unfinished,
@@ -376,23 +373,6 @@ impl Outcomes {
             .forget_below(self.watermark, kept.unwrap_or_default());
         left.into_iter().for_each(|records| self.lasting.add(records));
     }
-}
-
-/// Merges two ordered iterators of records. `is_first` says whether the first gtid comes before the second one.
-fn merged<'a>(
-    one: impl Iterator<Item = (&'a Gtid, &'a Record)>,
-    other: impl Iterator<Item = (&'a Gtid, &'a Record)>,
-    is_first: impl Fn(&Gtid, &Gtid) -> bool,
-) -> impl Iterator<Item = (Gtid, &'a Record)> {
-    let (mut one, mut other) = (one.peekable(), other.peekable());
-    core::iter::from_fn(move || {
-        let next = match (one.peek(), other.peek()) {
-            (Some((own, _)), Some((rival, _))) if is_first(rival, own) => other.next(),
-            (Some(_), _) => one.next(),
-            (None, _) => other.next(),
-        };
-        next.map(|(gtid, record)| (*gtid, record))
-    })
 }
 
 #[cfg(test)]

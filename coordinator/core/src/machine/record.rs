@@ -4,6 +4,7 @@
 //! recognises a branch that asks again, for example because its database was set back. Any other execution is told
 //! Aborted, except for one in 2^48: ids are random, and its digest may be that of a branch.
 
+use super::digest::mix;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
@@ -77,6 +78,11 @@ impl Record {
 
     /// Every branch has acknowledged: from now on the record only has to recognise them.
     pub(super) fn deliver(&mut self) {
+        self.deliver_into(Vec::new());
+    }
+
+    /// As [`deliver`](Self::deliver), but reuses this vector for the branches.
+    pub(super) fn deliver_into(&mut self, mut delivered: Vec<DeliveredBranch>) {
         let Verdict::Committed {
             branches,
             read_only_count,
@@ -85,13 +91,14 @@ impl Record {
         else {
             return;
         };
-        let mut branches: Vec<DeliveredBranch> = branches.iter().map(Into::into).collect();
+        delivered.clear();
+        delivered.extend(branches.iter().map(DeliveredBranch::from));
         // Transactions of the same databases name them in the same order.
-        if !branches.is_sorted() {
-            branches.sort_unstable();
+        if !delivered.is_sorted() {
+            delivered.sort_unstable();
         }
         self.verdict = Verdict::Delivered {
-            branches,
+            branches: delivered,
             read_only_count: *read_only_count,
         };
     }
@@ -227,6 +234,6 @@ impl From<&OpenBranch> for DeliveredBranch {
 }
 
 fn digest_of(call: CallId, execution: ExecutionId) -> Digest {
-    let mixed = super::mix(super::mix(0, call.0), execution.0);
+    let mixed = mix(mix(0, call.0), execution.0);
     *mixed.to_be_bytes().first_chunk().expect("shorter than a number")
 }

@@ -2,25 +2,27 @@
 //! adding and forgetting one depends on how many began at about the same time, and not on how many there are.
 //!
 //! A gtid begins with its time (UUIDv7), so a chapter is a range of gtids, and the watermark passes one after the
-//! other. Most transactions finish within a second. Their records stay for ten more minutes and are hardly read, so
-//! they are [compressed](Compressed) to a tenth.
+//! other. Most transactions finish within a second. A record then stays for ten more minutes and is hardly read, so
+//! it is [compressed](super::compressed) to a tenth as it finishes.
+//!
+//! A young chapter finds its records through hash tables, which are quick. Later it is *sorted*, and needs no tables.
 //!
 //! A clone shares every chapter until one of the two changes it: a checkpoint takes one between two entries.
 
+mod chapter;
 pub(super) mod former;
+mod unfinished;
 
-use super::compressed::Compressed;
-use super::record::{Record, Verdict};
+pub(super) use chapter::Chapter;
+
+use super::record::Record;
 use alloc::borrow::Cow;
-use alloc::collections::btree_map::Entry;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::cmp::Ordering;
 use core::hash::{Hash, Hasher};
-use core::ops::Bound::{self, Excluded, Included, Unbounded};
-use core::ops::RangeBounds as _;
-use serde::{Deserialize, Serialize};
+use core::ops::Bound::{self, Excluded, Unbounded};
 use synod_proto::codec;
 use synod_proto::ids::{Gtid, UnixMillis};
 
@@ -33,17 +35,17 @@ const FORGOTTEN_MS_BITS: u32 = 8;
 
 const _: () = assert!(CHAPTER_MS_BITS <= FORGOTTEN_MS_BITS, "chapters go as a whole");
 
-/// A search looks at this number of the newest chapters one by one, before it searches all.
+/// A search looks at so many of the newest chapters one by one, before it searches all.
 const NEWEST_COUNT: usize = 8;
 
-/// The newest chapters are not compressed, since most of their commits are about to finish.
+/// So many of the newest chapters are young. They are not sorted yet, since transactions still come to them.
 const YOUNG_COUNT: usize = 32;
 
-/// A large chapter is compressed in pieces of so many records, while it is the oldest of the young ones. All at once
-/// would hold up a replica for a millisecond, which is as long as a decision takes.
-const PIECE_COUNT: usize = 256;
+/// The finished records of the oldest young chapter are sorted in pieces of this size. All at once would
+/// hold up a replica for a third of the time that a decision takes under full load.
+const PIECE_COUNT: usize = 512;
 
-/// After so many chapters hardly any commit is left to finish, so a chapter is compressed even if little has changed.
+/// After so many chapters hardly any commit is left to finish, so a chapter is sorted even if little has changed.
 const OLD_COUNT: usize = 1024;
 
 /// How many chapters are freed with each entry of the log: a full one takes some microseconds.
@@ -59,22 +61,9 @@ pub(super) struct Records {
     passed: Vec<Arc<Chapter>>,
 }
 
-/// The records that began within one span of time.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Chapter {
-    number: u64,
-    /// Records that are unfinished, or finished and not compressed yet.
-    young: BTreeMap<Gtid, Record>,
-    unfinished_count: usize,
-    /// Most chapters have no aborted record, and a search for these skips them.
-    has_aborted: bool,
-    commits: Compressed,
-    aborts: Compressed,
-}
-
 type Bounds = (Bound<Gtid>, Bound<Gtid>);
 
-/// Records are equal if they hold the same, compressed or not.
+/// Records are equal if they hold the same, sorted or not.
 impl PartialEq for Records {
     fn eq(&self, other: &Self) -> bool {
         self.count == other.count && self.all().eq(other.all())
@@ -118,7 +107,7 @@ pub(super) fn chapters_of<'a>(
         let number = chapter_of(records.peek()?.0.began_at());
         let is_within = |(gtid, _): &(&Gtid, &Record)| chapter_of(gtid.began_at()) == number;
         let chapter = core::iter::from_fn(|| records.next_if(is_within)).map(owned);
-        Some(Chapter::with(number, chapter.collect()))
+        Some(Chapter::new(number).extended(chapter))
     })
 }
 
@@ -143,40 +132,30 @@ impl Records {
 
     pub(super) fn is_unfinished(&self, gtid: Gtid) -> bool {
         let position = self.position(chapter_of(gtid.began_at()));
-        position.is_ok_and(|position| {
-            let young = self.chapters[position].young.get(&gtid);
-            young.is_some_and(is_unfinished)
-        })
+        position.is_ok_and(|position| self.chapters[position].unfinished.get(gtid).is_some())
     }
 
-    /// Every branch of a commit has acknowledged. Returns whether it was there and unfinished.
-    pub(super) fn finish(&mut self, gtid: Gtid) -> bool {
-        let Ok(position) = self.position(chapter_of(gtid.began_at())) else {
-            return false;
-        };
-        let chapter = Arc::make_mut(&mut self.chapters[position]);
-        let Some(record) = chapter
-            .young
-            .get_mut(&gtid)
-            .filter(|record| is_unfinished(record))
-        else {
-            return false;
-        };
-        record.deliver();
-        chapter.unfinished_count -= 1;
-        self.unfinished_count -= 1;
-        self.compress(position);
-        true
+    /// Every branch of these commits has acknowledged. Returns the gtids that were not unfinished here.
+    pub(super) fn finish(&mut self, gtids: &[Gtid]) -> Vec<Gtid> {
+        let number_of = |gtid: &Gtid| chapter_of(gtid.began_at());
+        let mut others = Vec::new();
+        for gtids in gtids.chunk_by(|one, next| number_of(one) == number_of(next)) {
+            match self.position(number_of(&gtids[0])) {
+                Ok(position) => {
+                    Arc::make_mut(&mut self.chapters[position]).finish(gtids, &mut others);
+                    self.sort_late(position);
+                }
+                Err(_) => others.extend_from_slice(gtids),
+            }
+        }
+        self.unfinished_count -= gtids.len() - others.len();
+        others
     }
 
     pub(super) fn take_unfinished(&mut self, gtid: Gtid) -> Option<Record> {
-        if !self.is_unfinished(gtid) {
-            return None;
-        }
         let position = self.position(chapter_of(gtid.began_at())).ok()?;
         let chapter = Arc::make_mut(&mut self.chapters[position]);
-        let record = chapter.young.remove(&gtid)?;
-        chapter.unfinished_count -= 1;
+        let record = chapter.unfinished.remove(gtid)?;
         self.unfinished_count -= 1;
         self.count -= 1;
         if chapter.count() == 0 {
@@ -200,87 +179,48 @@ impl Records {
         let number = chapter_of(gtid.began_at());
         let position = self.position(number).unwrap_or_else(|position| {
             self.chapters.insert(position, Arc::new(Chapter::new(number)));
-            if let Some(grown_up) = self.chapters.len().checked_sub(YOUNG_COUNT + 1) {
-                self.compress(grown_up);
+            for age in [YOUNG_COUNT, OLD_COUNT] {
+                if let Some(aged) = self.chapters.len().checked_sub(age + 1) {
+                    Arc::make_mut(&mut self.chapters[aged]).sort();
+                }
             }
-            self.compress_old();
             position
         });
-        let chapter = Arc::make_mut(&mut self.chapters[position]);
-        if chapter.compressed(gtid).is_some() {
-            return Err(source);
-        }
-        let Entry::Vacant(vacant) = chapter.young.entry(gtid) else {
-            return Err(source);
-        };
-        let record = record_of(source);
-        chapter.has_aborted |= is_aborted(&record);
-        let added = usize::from(is_unfinished(&record));
-        vacant.insert(record);
-        chapter.unfinished_count += added;
-        self.unfinished_count += added;
+        let is_unfinished = Arc::make_mut(&mut self.chapters[position]).add(gtid, source, record_of)?;
+        self.unfinished_count += usize::from(is_unfinished);
         self.count += 1;
-        // Twice as many are compressed as are added, so that the pieces keep up while the rate falls.
-        if chapter.young.len().is_multiple_of(PIECE_COUNT / 2) {
-            self.compress_piece();
+        self.sort_late(position);
+        // A piece follows each half piece that is added, so that the pieces keep up while the rate falls.
+        if self.count.is_multiple_of(PIECE_COUNT / 2)
+            && let Some(aged) = self.chapters.len().checked_sub(YOUNG_COUNT)
+            && self.chapters[aged].unsorted_count() > PIECE_COUNT
+        {
+            Arc::make_mut(&mut self.chapters[aged]).sort_finished(PIECE_COUNT);
         }
-        self.compress(position);
         Ok(())
     }
 
-    /// Compresses the lowest records of the oldest young chapter, if all its commits have finished.
-    fn compress_piece(&mut self) {
-        let Some(position) = self.chapters.len().checked_sub(YOUNG_COUNT) else {
-            return;
-        };
+    /// Sorts in the records that came late to a chapter, unless they are few beside the rest, which a sort copies.
+    fn sort_late(&mut self, position: usize) {
+        let is_young = position + YOUNG_COUNT >= self.chapters.len();
         let chapter = &mut self.chapters[position];
-        if chapter.unfinished_count == 0 && chapter.count() > PIECE_COUNT && !chapter.young.is_empty() {
-            let chapter = Arc::make_mut(chapter);
-            let next = chapter.young.keys().nth(PIECE_COUNT).copied();
-            let rest = next.map(|next| chapter.young.split_off(&next));
-            chapter.compress();
-            chapter.young = rest.unwrap_or_default();
-        }
-    }
-
-    /// Compresses the finished records of a chapter, unless they are few beside the rest, which is copied with them.
-    fn compress(&mut self, position: usize) {
-        if position + YOUNG_COUNT >= self.chapters.len() {
-            return;
-        }
-        let chapter = &self.chapters[position];
-        let finished_count = chapter.young.len() - chapter.unfinished_count;
-        if finished_count > (chapter.count() - finished_count) / 4 {
-            Arc::make_mut(&mut self.chapters[position]).compress();
-        }
-    }
-
-    /// Compresses what has finished since most of its chapter was compressed.
-    fn compress_old(&mut self) {
-        let old = self.chapters.len().checked_sub(OLD_COUNT);
-        let old = old.and_then(|position| self.chapters.get_mut(position));
-        if let Some(chapter) = old.filter(|chapter| chapter.young.len() > chapter.unfinished_count) {
-            Arc::make_mut(chapter).compress();
+        if !is_young && chapter.unsorted_count() > chapter.count() / 5 {
+            Arc::make_mut(chapter).sort();
         }
     }
 
     /// The records below `before`, the newest first.
     pub(super) fn below(&self, before: Option<Gtid>) -> impl Iterator<Item = (Gtid, Record)> {
         let bounds = (Unbounded, before.map_or(Unbounded, Excluded));
-        self.chapters_up_to(before).flat_map(move |chapter| {
-            let records = chapter.records(bounds, &[&chapter.commits, &chapter.aborts]);
-            records.into_iter().rev()
-        })
+        let chapters = self.chapters_up_to(before);
+        chapters.flat_map(move |chapter| chapter.records(bounds).into_iter().rev())
     }
 
     /// The aborted ones below `before`, the newest first.
     pub(super) fn aborted_below(&self, before: Option<Gtid>) -> impl Iterator<Item = (Gtid, Record)> {
         let bounds = (Unbounded, before.map_or(Unbounded, Excluded));
-        let chapters = self.chapters_up_to(before).filter(|chapter| chapter.has_aborted);
-        chapters.flat_map(move |chapter| {
-            let records = chapter.records(bounds, &[&chapter.aborts]).into_iter().rev();
-            records.filter(|(_, record)| is_aborted(record))
-        })
+        let chapters = self.chapters_up_to(before);
+        chapters.flat_map(move |chapter| chapter.aborted(bounds).into_iter().rev())
     }
 
     /// The chapters that may hold what is below `before`, the newest first.
@@ -294,23 +234,24 @@ impl Records {
         self.chapters.range(..end).rev()
     }
 
-    /// The unfinished ones within the bounds, the lowest first.
-    pub(super) fn unfinished(&self, bounds: Bounds) -> impl DoubleEndedIterator<Item = (&Gtid, &Record)> {
-        let position = |gtid: Gtid| self.position(chapter_of(gtid.began_at()));
-        let first = match bounds.0 {
-            Included(gtid) | Excluded(gtid) => position(gtid).unwrap_or_else(|position| position),
-            Unbounded => 0,
-        };
-        let end = match bounds.1 {
-            Included(gtid) | Excluded(gtid) => position(gtid).map_or_else(|position| position, |own| own + 1),
-            Unbounded => self.chapters.len(),
-        };
-        let chapters = self.chapters.range(first..end);
-        let chapters = chapters.filter(|chapter| chapter.unfinished_count > 0);
-        chapters.flat_map(move |chapter| {
-            let young = chapter.young.range(bounds);
-            young.filter(|(_, record)| is_unfinished(record))
-        })
+    /// The unfinished ones above `after`, the lowest first.
+    pub(super) fn unfinished_above(&self, after: Option<Gtid>) -> impl Iterator<Item = (&Gtid, &Record)> {
+        let bounds = (after.map_or(Unbounded, Excluded), Unbounded);
+        let (Ok(first) | Err(first)) = self.position(after.map_or(0, |after| chapter_of(after.began_at())));
+        let chapters = self
+            .chapters
+            .range(first..)
+            .filter(|chapter| chapter.unfinished.count() > 0);
+        chapters.flat_map(move |chapter| chapter.unfinished.upwards(bounds))
+    }
+
+    /// The unfinished ones below `before`, the newest first.
+    pub(super) fn unfinished_below(&self, before: Option<Gtid>) -> impl Iterator<Item = (&Gtid, &Record)> {
+        let bounds = (Unbounded, before.map_or(Unbounded, Excluded));
+        let chapters = self
+            .chapters_up_to(before)
+            .filter(|chapter| chapter.unfinished.count() > 0);
+        chapters.flat_map(move |chapter| chapter.unfinished.downwards(bounds))
     }
 
     /// All of them, for a checkpoint.
@@ -319,23 +260,23 @@ impl Records {
     }
 
     /// The next chapter of a checkpoint.
-    pub(super) fn restore(&mut self, mut chapter: Chapter) -> Result<(), codec::Error> {
-        let last = self.chapters.back().map(|last| last.number);
-        chapter.commits.restore()?;
-        chapter.aborts.restore()?;
-        if last >= Some(chapter.number) || chapter.unfinished_count > chapter.young.len() {
+    pub(super) fn restore(&mut self, chapter: Chapter) -> Result<(), codec::Error> {
+        if self
+            .chapters
+            .back()
+            .is_some_and(|last| last.number >= chapter.number)
+        {
             return Err(codec::Error::DeserializeBadEncoding);
         }
         self.count += chapter.count();
-        self.unfinished_count += chapter.unfinished_count;
+        self.unfinished_count += chapter.unfinished.count();
         self.chapters.push_back(Arc::new(chapter));
         Ok(())
     }
 
     fn all(&self) -> impl Iterator<Item = (Gtid, Record)> {
-        let all = (Unbounded, Unbounded);
         let chapters = self.chapters.iter();
-        chapters.flat_map(move |chapter| chapter.records(all, &[&chapter.commits, &chapter.aborts]))
+        chapters.flat_map(|chapter| chapter.records((Unbounded, Unbounded)))
     }
 
     /// How far the watermark has to go until [`forget_below`](Self::forget_below) finds something, in milliseconds.
@@ -352,7 +293,7 @@ impl Records {
 
     /// Drops the chapters that ended before the watermark, except what began before `kept`. So a record goes up to 2^8
     /// ms late: to drop record by record would cost as much as adding them did. Returns what was unfinished in each
-    /// chapter, if possible without a look at every record.
+    /// chapter.
     pub(super) fn forget_below(
         &mut self,
         watermark: UnixMillis,
@@ -367,9 +308,9 @@ impl Records {
             && let Some(mut chapter) = self.chapters.remove(place)
         {
             self.count -= chapter.count();
-            if chapter.unfinished_count > 0 {
-                self.unfinished_count -= chapter.unfinished_count;
-                left.push(take_unfinished(&mut chapter));
+            if chapter.unfinished.count() > 0 {
+                self.unfinished_count -= chapter.unfinished.count();
+                left.push(core::mem::take(&mut Arc::make_mut(&mut chapter).unfinished).into_sorted());
             }
             self.passed.push(chapter);
         }
@@ -394,98 +335,18 @@ impl Records {
     }
 }
 
-impl Chapter {
-    fn new(number: u64) -> Self {
-        Self {
-            number,
-            young: BTreeMap::new(),
-            unfinished_count: 0,
-            has_aborted: false,
-            commits: Compressed::default(),
-            aborts: Compressed::default(),
-        }
-    }
-
-    /// A chapter with these records, of which it compresses the finished ones.
-    fn with(number: u64, records: BTreeMap<Gtid, Record>) -> Self {
-        let mut chapter = Self {
-            unfinished_count: records.values().filter(|record| is_unfinished(record)).count(),
-            has_aborted: records.values().any(is_aborted),
-            young: records,
-            ..Self::new(number)
-        };
-        chapter.compress();
-        chapter
-    }
-
-    fn count(&self) -> usize {
-        self.young.len() + self.commits.count() + self.aborts.count()
-    }
-
-    fn get(&self, gtid: Gtid) -> Option<Cow<'_, Record>> {
-        let young = self.young.get(&gtid).map(Cow::Borrowed);
-        young.or_else(|| self.compressed(gtid).map(Cow::Owned))
-    }
-
-    fn compressed(&self, gtid: Gtid) -> Option<Record> {
-        self.commits.get(gtid).or_else(|| self.aborts.get(gtid))
-    }
-
-    /// The young ones and these compressed ones within the bounds, in their order.
-    fn records(&self, bounds: Bounds, compressed: &[&Compressed]) -> Vec<(Gtid, Record)> {
-        let mut records: Vec<_> = self.young.range(bounds).map(owned).collect();
-        for compressed in compressed {
-            let all = compressed.all(self.number);
-            records.extend(all.filter(|(gtid, _)| bounds.contains(gtid)));
-        }
-        records.sort_by_key(|(gtid, _)| *gtid);
-        records
-    }
-
-    fn compress(&mut self) {
-        let (mut commits, mut aborts) = (Vec::with_capacity(self.young.len()), Vec::new());
-        for (gtid, record) in &self.young {
-            match &record.verdict {
-                Verdict::Committed { .. } => {}
-                Verdict::Delivered { .. } => commits.push((*gtid, record)),
-                Verdict::Aborted(_) => aborts.push((*gtid, record)),
-            }
-        }
-        self.commits.add(&commits);
-        self.aborts.add(&aborts);
-        let young = core::mem::take(&mut self.young);
-        if self.unfinished_count > 0 {
-            self.young = young
-                .into_iter()
-                .filter(|(_, record)| is_unfinished(record))
-                .collect();
-        }
-    }
-}
-
-/// The unfinished records of a chapter that is given up.
-fn take_unfinished(chapter: &mut Arc<Chapter>) -> BTreeMap<Gtid, Record> {
-    let Some(own) = Arc::get_mut(chapter) else {
-        let young = chapter.young.iter();
-        return young
-            .filter(|(_, record)| is_unfinished(record))
-            .map(owned)
-            .collect();
-    };
-    let mut young = core::mem::take(&mut own.young);
-    if young.len() > own.unfinished_count {
-        young.retain(|_, record| is_unfinished(record));
-    }
-    young
-}
-
-fn is_aborted(record: &Record) -> bool {
-    matches!(record.verdict, Verdict::Aborted(_))
-}
-
-/// Whether it is a commit with an unacknowledged branch.
-fn is_unfinished(record: &Record) -> bool {
-    matches!(record.verdict, Verdict::Committed { .. })
+/// Merges two ordered iterators of records. `is_first` says whether the first gtid comes before the second one.
+pub(super) fn merged<'a>(
+    one: impl Iterator<Item = (&'a Gtid, &'a Record)>,
+    other: impl Iterator<Item = (&'a Gtid, &'a Record)>,
+    is_first: impl Fn(&Gtid, &Gtid) -> bool,
+) -> impl Iterator<Item = (&'a Gtid, &'a Record)> {
+    let (mut one, mut other) = (one.peekable(), other.peekable());
+    core::iter::from_fn(move || match (one.peek(), other.peek()) {
+        (Some((own, _)), Some((rival, _))) if is_first(rival, own) => other.next(),
+        (Some(_), _) => one.next(),
+        (None, _) => other.next(),
+    })
 }
 
 fn owned((gtid, record): (&Gtid, &Record)) -> (Gtid, Record) {

@@ -63,7 +63,7 @@ fn chapter(former: ChapterOfFormat1) -> Result<Chapter, codec::Error> {
     for compressed in [former.commits, former.aborts] {
         compressed.read(Gtid::new(first, [0; 10]), &mut records)?;
     }
-    Ok(Chapter::with(former.number, records))
+    Ok(Chapter::new(former.number).extended(records))
 }
 
 impl Compressed {

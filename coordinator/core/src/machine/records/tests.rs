@@ -1,13 +1,15 @@
 extern crate std;
 
 use super::super::record::{Record, Verdict};
-use super::{CHAPTER_MS_BITS, PIECE_COUNT, Records, YOUNG_COUNT, is_aborted, is_unfinished, owned};
+use super::{CHAPTER_MS_BITS, Chapter, OLD_COUNT, PIECE_COUNT, Records, YOUNG_COUNT, owned};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
+use bytes::Bytes;
 use core::hash::{Hash as _, Hasher as _};
-use core::ops::Bound::{Excluded, Unbounded};
+use core::ops::Bound::Unbounded;
 use std::hash::DefaultHasher;
+use synod_proto::codec;
 use synod_proto::command::NamedBranch;
 use synod_proto::ids::{CallId, ExecutionId, Gtid, ResourceId, UnixMillis};
 use synod_proto::random::Random;
@@ -42,6 +44,24 @@ fn record(at: u64) -> Record {
     }
 }
 
+fn is_aborted(record: &Record) -> bool {
+    matches!(record.verdict, Verdict::Aborted(_))
+}
+
+fn is_unfinished(record: &Record) -> bool {
+    matches!(record.verdict, Verdict::Committed { .. })
+}
+
+/// The records as a replica has them that starts from a checkpoint.
+fn read_back(records: &Records) -> Records {
+    let mut read = Records::default();
+    for chapter in records.chapters() {
+        let chapter = codec::decode(&codec::encode(chapter)).expect("was written so");
+        read.restore(chapter).expect("they come in order");
+    }
+    read
+}
+
 fn hash(records: &Records) -> u64 {
     let mut hasher = DefaultHasher::new();
     records.hash(&mut hasher);
@@ -63,11 +83,17 @@ fn chapters_do_not_show() {
                 let unfinished = model.iter().filter(|(_, record)| is_unfinished(record));
                 unfinished.map(owned).collect()
             };
-            match random.between(0, 13) {
+            match random.between(0, 15) {
+                14 => records = read_back(&records),
+                15 => {
+                    let count = usize::try_from(random.between(1, 20)).expect("small");
+                    let chapters = records.chapters.iter_mut();
+                    chapters.for_each(|chapter| Arc::make_mut(chapter).sort_finished(count));
+                }
                 13 => records
                     .chapters
                     .iter_mut()
-                    .for_each(|chapter| Arc::make_mut(chapter).compress()),
+                    .for_each(|chapter| Arc::make_mut(chapter).sort()),
                 0 => {
                     let gone = unfinished(&model);
                     let gone = gone
@@ -84,13 +110,11 @@ fn chapters_do_not_show() {
                 1 => {
                     let place = (random.between(0, 3) > 0).then_some(gtid);
                     let is_above = |one: &Gtid| place.is_none_or(|after| *one > after);
-                    let bounds = (place.map_or(Unbounded, Excluded), Unbounded);
                     let above = unfinished(&model).into_iter().filter(|(one, _)| is_above(one));
-                    assert!(records.unfinished(bounds).map(owned).eq(above));
-                    let bounds = (Unbounded, place.map_or(Unbounded, Excluded));
+                    assert!(records.unfinished_above(place).map(owned).eq(above));
                     let below = unfinished(&model).into_iter().rev();
                     let below = below.filter(|(one, _)| place.is_none_or(|before| *one < before));
-                    assert!(records.unfinished(bounds).rev().map(owned).eq(below));
+                    assert!(records.unfinished_below(place).map(owned).eq(below));
                     let below = model
                         .iter()
                         .rev()
@@ -102,12 +126,22 @@ fn chapters_do_not_show() {
                 }
                 2 => assert_eq!(records.get(gtid).as_deref(), model.get(&gtid)),
                 3 => {
-                    let was_unfinished = records.is_unfinished(gtid);
-                    assert_eq!(records.finish(gtid), was_unfinished);
-                    if let Some(record) = model.get_mut(&gtid) {
-                        assert_eq!(was_unfinished, is_unfinished(record));
-                        record.deliver();
+                    // Some gtids of the model, which may repeat, and one that is mostly unknown.
+                    let mut gtids = Vec::from([gtid]);
+                    for _ in 0..random.between(0, 3) {
+                        let index = usize::try_from(random.between(0, model.len() as u64)).expect("small");
+                        gtids.extend(model.keys().nth(index));
                     }
+                    assert_eq!(
+                        records.is_unfinished(gtid),
+                        model.get(&gtid).is_some_and(is_unfinished)
+                    );
+                    let others = records.finish(&gtids);
+                    gtids.retain(|gtid| {
+                        let record = model.get_mut(gtid).filter(|record| is_unfinished(record));
+                        record.map(Record::deliver).is_none()
+                    });
+                    assert_eq!(others, gtids);
                 }
                 4 => {
                     let taken = model.get(&gtid).filter(|record| is_unfinished(record)).cloned();
@@ -131,7 +165,7 @@ fn chapters_do_not_show() {
             assert!(records.chapters.iter().all(|chapter| chapter.count() > 0));
             assert!(records.chapters.iter().is_sorted_by_key(|chapter| chapter.number));
         }
-        // Another replica may have packed the same in another order.
+        // Another replica may have added the same in another order.
         let mut other = Records::default();
         for (gtid, record) in model.iter().rev() {
             other.insert(*gtid, record.clone());
@@ -145,8 +179,8 @@ fn chapters_do_not_show() {
         other.insert(next, record(1_001));
         assert_ne!(records, other);
         other = records.clone();
-        if let Some((gtid, _)) = records.unfinished((Unbounded, Unbounded)).next() {
-            other.finish(*gtid);
+        if let Some((gtid, _)) = records.unfinished_above(None).next() {
+            other.finish(&[*gtid]);
             assert_ne!(
                 records, other,
                 "what a replica still delivers is part of its state"
@@ -155,18 +189,53 @@ fn chapters_do_not_show() {
     }
 }
 
-/// Under load no step compresses a whole chapter, and no record gets lost between the pieces, also not a late one.
+/// Hash tables take memory, so few records stay in them: also if transactions come late, or finish late.
 #[test]
-fn large_chapters_are_compressed_in_pieces() {
-    const CHAPTER_COUNT: u64 = YOUNG_COUNT as u64 + 4;
+fn chapters_are_sorted_as_they_age() {
+    const CHAPTER_COUNT: u64 = OLD_COUNT as u64 + 50;
+    const EACH_COUNT: u64 = 40;
+    let mut random = Random::new(1);
+    let (mut records, mut model) = (Records::default(), BTreeMap::new());
+    let mut waiting = Vec::new();
+    for number in 0..CHAPTER_COUNT * EACH_COUNT {
+        let age = if number % 3 == 0 { random.between(0, 90) } else { 0 };
+        let chapter = (number / EACH_COUNT).saturating_sub(age);
+        let began_at = UnixMillis((chapter << CHAPTER_MS_BITS) + random.between(0, 31));
+        let gtid = Gtid::new(began_at, *random.bytes16().first_chunk().expect("shorter"));
+        let mut record = record(number % 11);
+        assert!(records.insert(gtid, record.clone()));
+        record.deliver();
+        model.insert(gtid, record);
+        waiting.push(gtid);
+        if waiting.len() == 500 {
+            records.finish(&core::mem::take(&mut waiting));
+        }
+    }
+    records.finish(&waiting);
+    for (age, chapter) in records.chapters.iter().rev().enumerate().skip(YOUNG_COUNT) {
+        let count_max = if age < OLD_COUNT { chapter.count() / 5 } else { 0 };
+        assert!(chapter.unsorted_count() <= count_max, "at the age of {age}");
+    }
+    assert!(records.all().eq(model.iter().map(owned)));
+    for (gtid, record) in &model {
+        assert_eq!(records.get(*gtid).as_deref(), Some(record));
+        assert!(!records.insert(*gtid, record.clone()));
+    }
+}
+
+/// Under load no step sorts a whole chapter, and no record gets lost between the pieces, also not a late one. A
+/// checkpoint that began between two pieces holds what was there then.
+#[test]
+fn large_chapters_are_sorted_in_pieces() {
     const EACH_COUNT: u64 = 3 * PIECE_COUNT as u64 + 7;
     let mut random = Random::new(1);
     let (mut records, mut model) = (Records::default(), BTreeMap::new());
-    let compressed_count = |records: &Records| {
-        let young_count: usize = records.chapters.iter().map(|chapter| chapter.young.len()).sum();
-        records.count() - young_count
+    let sorted_count = |records: &Records| {
+        let chapters = records.chapters.iter();
+        records.count() - chapters.map(|chapter| chapter.unsorted_count()).sum::<usize>()
     };
-    for number in 0..CHAPTER_COUNT * EACH_COUNT {
+    let mut cloned = None;
+    for number in 0..(YOUNG_COUNT as u64 + 4) * EACH_COUNT {
         let age = if number % 97 == 0 {
             YOUNG_COUNT as u64 - 1
         } else {
@@ -176,15 +245,79 @@ fn large_chapters_are_compressed_in_pieces() {
         let began_at = UnixMillis((chapter << CHAPTER_MS_BITS) + random.between(0, 31));
         let gtid = Gtid::new(began_at, *random.bytes16().first_chunk().expect("shorter"));
         let mut record = record(number / 3 % 8);
-        record.deliver();
-        let before = compressed_count(&records);
+        let before = sorted_count(&records);
         assert!(records.insert(gtid, record.clone()));
-        assert!(compressed_count(&records) - before <= PIECE_COUNT);
+        records.finish(&[gtid]);
+        assert!(sorted_count(&records) - before <= 2 * PIECE_COUNT);
+        record.deliver();
         model.insert(gtid, record);
+        if sorted_count(&records) > 0 {
+            cloned.get_or_insert_with(|| (records.clone(), model.clone()));
+        }
     }
-    assert!(compressed_count(&records) as u64 > 4 * EACH_COUNT);
-    assert!(records.all().eq(model.iter().map(owned)));
-    for (gtid, record) in &model {
-        assert_eq!(records.get(*gtid).as_deref(), Some(record));
+    assert!(sorted_count(&records) as u64 > 4 * EACH_COUNT);
+    let mut aged = records.chapters.iter().rev().skip(YOUNG_COUNT);
+    assert!(!aged.any(|chapter| chapter.unfinished.has_table()));
+    for (records, model) in [cloned.expect("some were sorted"), (records, model)] {
+        assert!(read_back(&records).all().eq(model.iter().map(owned)));
+        for (gtid, record) in &model {
+            assert_eq!(records.get(*gtid).as_deref(), Some(record));
+        }
     }
+}
+
+/// A client's clock stands still while a database is away: one chapter has more unfinished commits than its table takes.
+#[test]
+fn many_unfinished_commits_of_one_moment_are_listed_in_order() {
+    let mut random = Random::new(1);
+    let mut records = Records::default();
+    let mut gtids = BTreeSet::new();
+    for _ in 0..10_000 {
+        let gtid = Gtid::new(UnixMillis(5), *random.bytes16().first_chunk().expect("shorter"));
+        assert!(records.insert(gtid, record(1)));
+        gtids.insert(gtid);
+    }
+    assert!((1..5_000).contains(&records.chapters[0].unsorted_count()));
+    assert!(records.unfinished_above(None).map(|one| one.0).eq(&gtids));
+    assert!(
+        records
+            .unfinished_below(None)
+            .map(|one| one.0)
+            .eq(gtids.iter().rev())
+    );
+}
+
+/// J9: earlier programs wrote the finished records of young chapters whole, and they read the counts that follow those.
+#[test]
+fn j9_a_chapter_has_the_form_that_earlier_programs_write_and_read() {
+    type Form = (u64, BTreeMap<Gtid, Record>, usize, bool, [Bytes; 2], [Bytes; 2]);
+    /// The records 1 to 6, of which 6 is whole though finished, as commit f589cdf7 wrote them.
+    const EARLIER: &str = "\
+        0702100000000000e071018101010101010101000101011000000000000020000000000000000001feffffffffffffffff01\
+        010001100000000000e076068606060606060606020210000000000000c0000000000000000001ba66259395c91000000000\
+        0000c000000000000000000259eee0e094fc060601017b0c0025000002000000000000000000400000000000000000010000\
+        0000000040000000000000000002120035000003000000000000000000600000000000000000010000000000006000000000\
+        000000000200000000000060000000000000000003060015000005000000000000000000a00000000000000000014b008082\
+        0202020202020200bb0333440c791f9de110f9fa2ef800c0c30303030303030329b903d17b86327d5842d9804112448c7753\
+        8411600141450505050505050562b5031c2eabd9ac4a0e10000a000101736f6c64206f75741d0101040404040404040400b7\
+        030400000000000000fbffffffffffffff";
+    let numbered = |number: u8| {
+        let mut record = record(number.into());
+        if number > 1 {
+            record.deliver();
+        }
+        (Gtid::new(UnixMillis(7 << CHAPTER_MS_BITS), [number; 10]), record)
+    };
+    let earlier = hex::decode(EARLIER).expect("is hexadecimal");
+    let chapter: Chapter = codec::decode(&earlier).expect("is one");
+    assert!(
+        chapter
+            .records((Unbounded, Unbounded))
+            .into_iter()
+            .eq((1..=6).map(numbered))
+    );
+    let mut expected: Form = codec::decode(&earlier).expect("has this form");
+    expected.1.pop_last();
+    let written = codec::encode(&Chapter::new(7).extended((1..=5).map(numbered)));
+    assert_eq!(written, codec::encode(&expected));
 }
