@@ -142,33 +142,30 @@ pub(crate) enum Admitted {
 }
 
 impl Responses {
-    /// Appends up to `count_max` queued responses to `buffer`, and returns their number: zero once the session is
-    /// closed and all responses were read.
-    pub(crate) fn poll_many(
-        &mut self,
-        cx: &mut Context<'_>,
-        buffer: &mut Vec<Response>,
-        count_max: usize,
-    ) -> Poll<usize> {
+    /// Takes up to `count_max` queued responses. There are none once the session is closed and all were read.
+    pub(crate) fn poll_many(&mut self, cx: &mut Context<'_>, count_max: usize) -> Poll<Vec<Response>> {
         if !ready!(self.poll_ready(cx)) {
-            return Poll::Ready(0);
+            return Poll::Ready(Vec::new());
         }
         while self.ready.len() < count_max
             && let Ok(more) = self.responses.try_recv()
         {
             self.ready.extend(more);
         }
-        let count = count_max.min(self.ready.len());
-        buffer.extend(self.ready.drain(..count));
-        self.shared.unread_count.fetch_sub(count, Ordering::Relaxed);
-        Poll::Ready(count)
+        let taken: Vec<_> = match self.ready.len() <= count_max {
+            // Mostly the driver's vector goes on as it is, and nothing is copied.
+            true => std::mem::take(&mut self.ready).into(),
+            false => self.ready.drain(..count_max).collect(),
+        };
+        self.shared.unread_count.fetch_sub(taken.len(), Ordering::Relaxed);
+        Poll::Ready(taken)
     }
 
     /// Whether there is something to read; `false` at the end.
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
         if self.ready.is_empty() {
             match ready!(self.responses.poll_recv(cx)) {
-                Some(responses) => self.ready.extend(responses),
+                Some(responses) => self.ready = responses.into(),
                 None => return Poll::Ready(false),
             }
         }
@@ -224,6 +221,8 @@ pub(crate) struct Sessions {
 struct Open {
     sender: ResponseSender,
     pending: Vec<Response>,
+    /// How many responses the last flush had. The next has about as many, and a vector that grows is copied.
+    flushed_count: usize,
 }
 
 impl Sessions {
@@ -231,6 +230,7 @@ impl Sessions {
         let open = Open {
             sender,
             pending: Vec::new(),
+            flushed_count: 0,
         };
         self.open.insert(session, open);
     }
@@ -268,6 +268,7 @@ impl Sessions {
         };
         if open.pending.is_empty() {
             self.told.push(told.session);
+            open.pending.reserve(open.flushed_count.next_power_of_two());
         }
         open.pending.push(told.response);
     }
@@ -288,6 +289,7 @@ impl Open {
             return;
         }
         let responses = std::mem::take(&mut self.pending);
+        self.flushed_count = responses.len();
         let answer_count = responses.iter().filter(|response| is_answer(response)).count();
         // A second answer to one request would be a bug in the core, and must not make the count wrap.
         let count = &self.sender.shared.unanswered_count;
@@ -328,13 +330,8 @@ mod tests {
         sender.closed().await;
         let closing = responses.closing().expect("a reason");
         assert_eq!(closing.code(), tonic::Code::ResourceExhausted);
-        let mut buffer = Vec::new();
-        let count = std::future::poll_fn(|cx| responses.poll_many(cx, &mut buffer, 1)).await;
-        assert_eq!(
-            (count, buffer),
-            (1, vec![attached(0)]),
-            "what was queued before is still read"
-        );
+        let read = std::future::poll_fn(|cx| responses.poll_many(cx, 1)).await;
+        assert_eq!(read, [attached(0)], "what was queued before is still read");
     }
 
     /// A20: the requests of one session that wait for an answer are bounded, and answers make room.

@@ -743,6 +743,10 @@ impl<'a> Reader<'a> {
 
     fn branches(&mut self) -> Result<Vec<NamedBranch>, CommandError> {
         let all = self.chunks::<{ 8 + 8 + 16 + 8 }>("branches", BRANCH_COUNT_MAX)?;
+        // A branch begins with its call and its execution, big-endian.
+        if !all.is_sorted_by(|one, next| (&one[..]).get_u128() < (&next[..]).get_u128()) {
+            return Err(CommandError::Order);
+        }
         let branches = all.iter().map(|bytes| {
             let mut fixed = &bytes[..];
             NamedBranch {
@@ -752,11 +756,7 @@ impl<'a> Reader<'a> {
                 proof: fixed.get_u64(),
             }
         });
-        let branches: Vec<NamedBranch> = branches.collect();
-        match branches.is_sorted_by(|one, next| (one.call, one.execution) < (next.call, next.execution)) {
-            true => Ok(branches),
-            false => Err(CommandError::Order),
-        }
+        Ok(branches.collect())
     }
 
     fn finish(self) -> Result<(), CommandError> {

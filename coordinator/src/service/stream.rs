@@ -123,8 +123,8 @@ impl Stream for ResponseStream {
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = &mut *self;
         if this.buffer.is_empty() {
-            let count = ready!(this.responses.poll_many(cx, &mut this.buffer, BATCH_COUNT_MAX));
-            if count == 0 {
+            this.buffer = ready!(this.responses.poll_many(cx, BATCH_COUNT_MAX));
+            if this.buffer.is_empty() {
                 return Poll::Ready(this.responses.closing().map(Err));
             }
         }
