@@ -149,8 +149,9 @@ async fn measure(args: &Args) -> Result<Shared, Failure> {
     lock(&load).begin(now, since, ends, pause.unwrap_or_default());
     let interrupted = CancellationToken::new();
     end_on_signal(interrupted.clone())?;
-    while Instant::now() < ends && !interrupted.is_cancelled() {
-        sleep(PACE).await;
+    // Without a pause, the end of one transaction begins the next, and a timer would only take the processor.
+    let pace = pause.map_or(ends - now, |_| PACE);
+    while Instant::now() < ends && timeout(pace, interrupted.cancelled()).await.is_err() {
         lock(&load).begin_due(Instant::now());
     }
     lock(&load).begin_no_more(Instant::now());
