@@ -1,6 +1,6 @@
 //! The log's interface to a disk: files by name in one directory.
 //!
-//! The log runs over [`FileDisk`](super::FileDisk) in production and over [`MemoryDisk`](super::MemoryDisk) where
+//! The log runs over [`FileDisk`](super::FileDisk) in production and over `MemoryDisk` where
 //! faults are injected. Both keep this contract:
 //!
 //! - Bytes written are on disk once [`DiskFile::sync`] has returned `Ok`; before that, after a crash, any subset of the

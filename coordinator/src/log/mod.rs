@@ -14,7 +14,7 @@
 //! | `segment` | makes segments before they are needed |
 //! | [`checkpoints`] | files that hold the state, and replace the beginning of the log |
 //! | [`storage`] | the one thread that owns the log |
-//! | [`disk`], [`file_disk`], [`memory_disk`] | the disk, real and faulty |
+//! | [`disk`], [`file_disk`], `memory_disk` | the disk: real, and faulty for tests (feature `simulation`) |
 //!
 //! **Invariants.** A batch is acknowledged only after its sync. After the first failed write, nothing is acknowledged
 //! any more. A batch for which there is no room is not written at all, and may be tried again. An acknowledged record
@@ -28,6 +28,7 @@ mod error;
 pub mod file_disk;
 pub mod format;
 pub mod inspect;
+#[cfg(feature = "simulation")]
 pub mod memory_disk;
 mod recover;
 pub mod report;
@@ -39,6 +40,7 @@ pub use disk::{BLOCK_BYTES, Disk, DiskFile};
 pub use error::{LogError, ReadError};
 pub use file_disk::FileDisk;
 pub use format::BATCH_BYTES_MAX;
+#[cfg(feature = "simulation")]
 pub use memory_disk::{CrashImage, MemoryDisk, Operation, SECTOR_BYTES};
 pub use report::OpenReport;
 pub use storage::Storage;
