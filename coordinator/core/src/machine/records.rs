@@ -41,8 +41,8 @@ const NEWEST_COUNT: usize = 8;
 /// So many of the newest chapters are young. They are not sorted yet, since transactions still come to them.
 const YOUNG_COUNT: usize = 32;
 
-/// The finished records of the oldest young chapter are sorted in pieces of this size. All at once would
-/// hold up a replica for a third of the time that a decision takes under full load.
+/// The finished records of the oldest young chapter are sorted in pieces of this size. All at once would hold up a
+/// replica for a third of the time that a decision takes under full load.
 const PIECE_COUNT: usize = 512;
 
 /// After so many chapters hardly any commit is left to finish, so a chapter is sorted even if little has changed.
