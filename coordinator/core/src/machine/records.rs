@@ -180,7 +180,9 @@ impl Records {
         let position = self.position(number).unwrap_or_else(|position| {
             self.chapters.insert(position, Arc::new(Chapter::new(number)));
             for age in [YOUNG_COUNT, OLD_COUNT] {
-                if let Some(aged) = self.chapters.len().checked_sub(age + 1) {
+                if let Some(aged) = self.chapters.len().checked_sub(age + 1)
+                    && self.chapters[aged].unsorted_count() > 0
+                {
                     Arc::make_mut(&mut self.chapters[aged]).sort();
                 }
             }
@@ -191,6 +193,7 @@ impl Records {
         self.count += 1;
         self.sort_late(position);
         // A piece follows each half piece that is added, so that the pieces keep up while the rate falls.
+        // The pieces leave a rest, so the chapter is still sorted when it ages, which frees all its tables.
         if self.count.is_multiple_of(PIECE_COUNT / 2)
             && let Some(aged) = self.chapters.len().checked_sub(YOUNG_COUNT)
             && self.chapters[aged].unsorted_count() > PIECE_COUNT

@@ -28,8 +28,8 @@ struct Stored {
     number: u64,
     /// The unfinished commits. Earlier programs put finished records here, too.
     whole: BTreeMap<Gtid, Record>,
-    /// Only earlier programs read this field and the next.
     unfinished_count: usize,
+    /// Only earlier programs read this field.
     has_aborted: bool,
     commits: compressed::Stored,
     aborts: compressed::Stored,
@@ -52,6 +52,9 @@ impl TryFrom<Stored> for Chapter {
     type Error = codec::Error;
 
     fn try_from(stored: Stored) -> Result<Self, codec::Error> {
+        if stored.unfinished_count > stored.whole.len() {
+            return Err(codec::Error::DeserializeBadEncoding);
+        }
         let chapter = Self {
             commits: Compressed::from_stored(stored.commits)?,
             aborts: Compressed::from_stored(stored.aborts)?,
@@ -94,10 +97,13 @@ impl Chapter {
         self.sort_finished(usize::MAX);
     }
 
-    /// Sorts at most so many commits, and as many aborts.
+    /// Sorts at most so many finished records, the commits first.
     pub(super) fn sort_finished(&mut self, count_max: usize) {
+        let left_count = count_max.saturating_sub(self.commits.unsorted_count());
         self.commits.sort(count_max);
-        self.aborts.sort(count_max);
+        if left_count > 0 {
+            self.aborts.sort(left_count);
+        }
     }
 
     /// As [`Records::add`](super::Records::add). Returns whether the new record is unfinished.

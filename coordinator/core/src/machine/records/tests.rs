@@ -248,7 +248,7 @@ fn large_chapters_are_sorted_in_pieces() {
         let before = sorted_count(&records);
         assert!(records.insert(gtid, record.clone()));
         records.finish(&[gtid]);
-        assert!(sorted_count(&records) - before <= 2 * PIECE_COUNT);
+        assert!(sorted_count(&records) - before <= PIECE_COUNT);
         record.deliver();
         model.insert(gtid, record);
         if sorted_count(&records) > 0 {
@@ -320,4 +320,10 @@ fn j9_a_chapter_has_the_form_that_earlier_programs_write_and_read() {
     expected.1.pop_last();
     let written = codec::encode(&Chapter::new(7).extended((1..=5).map(numbered)));
     assert_eq!(written, codec::encode(&expected));
+    expected.2 += 1;
+    let miscounted = codec::decode::<Chapter>(&codec::encode(&expected));
+    assert!(
+        miscounted.is_err(),
+        "it counts more unfinished commits than it holds"
+    );
 }
