@@ -5,7 +5,7 @@
 //! (`links`) and to participants (`service`, `sessions`). [`replica_process::run`] puts them together, for the
 //! program `synod` (`coordinator/cli`) and for tests alike.
 //!
-//! Ids such as T11 in tests: see `tests/TRAPS.md`.
+//! Ids such as T11 in tests: see `tests/FAILURE_MODES.md`.
 #![forbid(unsafe_code)]
 // `println!` waits for a slow reader, and panics if the reader has gone: see `stderr`.
 #![warn(clippy::print_stdout, clippy::print_stderr)]

@@ -92,7 +92,7 @@
 //! the repository's first page. A transaction's *deadline*, 30 s by default and at most 5 minutes, bounds its branches'
 //! work, and not the wait for its outcome. Times are milliseconds since 1970 ([`UnixMillis`]).
 
-// Ids such as T11 in tests: see `tests/TRAPS.md`.
+// Ids such as T11 in tests: see `tests/FAILURE_MODES.md`.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 // `println!` waits for a slow reader, and panics if the reader has gone.

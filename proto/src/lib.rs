@@ -8,7 +8,7 @@
 //!
 //! Without the feature `grpc` the crate is `no_std`; the two cores depend on it in that form.
 //!
-//! Ids such as T11 in tests: see `tests/TRAPS.md`.
+//! Ids such as T11 in tests: see `tests/FAILURE_MODES.md`.
 #![cfg_attr(not(feature = "grpc"), no_std)]
 
 extern crate alloc;

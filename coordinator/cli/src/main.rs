@@ -6,7 +6,7 @@
 //! The trace's filter comes from `--trace`, else from the environment variable `SYNOD_TRACE`, else from the key
 //! `trace`. The default is `info` for `start`, and `warn` for the other verbs.
 //!
-//! Ids such as T11 in tests: see `tests/TRAPS.md`.
+//! Ids such as T11 in tests: see `tests/FAILURE_MODES.md`.
 
 #![forbid(unsafe_code)]
 // `println!` waits for a slow reader, and panics if the reader has gone: see `synod_coordinator::stderr`.

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 const LATENCY_US_MAX: u64 = 600_000_000;
 
 /// Counts the transactions of a closed-loop load: each client begins its next transaction when the last one has ended.
-/// `tests/comparison` counts the writes of other systems with it too, so that all are counted alike.
+/// `tests/benchmarks` counts the writes of other systems with it too, so that all are counted alike.
 ///
 /// Every transaction that began in the measured time counts, however late it ends: otherwise the slowest would be
 /// missing.

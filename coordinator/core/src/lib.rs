@@ -30,7 +30,7 @@
 //!   `Machine::apply_command`, and a method `apply_…` of the machine whose state it changes. Add an arm to `on_applied`
 //!   in `leadership/applied.rs`: without it, the session that proposed the command gets no answer.
 //! - **The same for operators**: follow `EndRestore` from the command line inwards:
-//!   `coordinator/cli/src/restore/check.rs`, `proto/proto/synod/v1/coordinator.proto` (`tests/tests/generated.rs` says
+//!   `coordinator/cli/src/restore/check.rs`, `proto/proto/synod/v1/coordinator.proto` (`tests/repository/tests/generated.rs` says
 //!   how to generate the code), `coordinator/src/service.rs`, `proto/src/wire/unary.rs`, `Intervention` in
 //!   `proto/src/session.rs`, and `on_intervention` in `leadership/requests.rs`. Add an arm to `AuditRecord::text` in
 //!   `machine/audit.rs`, for `synod records`; `coordinator/cli/src/dump/entry.rs` is for `synod dump`.
@@ -39,7 +39,7 @@
 //!   and `load` in `coordinator/src/replica_process.rs`, which hands it to the core. Then the table in
 //!   `coordinator/README.md`.
 //! - **A kind of lock**: [`Mode`](synod_proto::locks::Mode), and `is_open_to` in `machine/locks.rs`; the simulator has
-//!   the rule a second time, in `tests/src/checkers/locks.rs`. Services ask for it by `participant/src/locks/lock.rs`,
+//!   the rule a second time, in `tests/simulator/src/checkers/locks.rs`. Services ask for it by `participant/src/locks/lock.rs`,
 //!   scripts by `proto/proto/synod/v1/locks.proto`. The compiler does not find two places that make a `Mode` of flags:
 //!   `proto/src/wire/locks.rs` and `coordinator/cli/src/locks.rs`.
 //! - **A change of members**: a method `apply_…` of [`Members`](paxos::members::Members), which alone defines quorums,
@@ -67,7 +67,7 @@
 //!
 //! Messages between replicas may be lost, repeated, delayed and reordered.
 //!
-//! Ids such as T11 in tests: see `tests/TRAPS.md`. P2c is a condition in Lamport's *Paxos Made Simple*.
+//! Ids such as T11 in tests: see `tests/FAILURE_MODES.md`. P2c is a condition in Lamport's *Paxos Made Simple*.
 #![no_std]
 #![forbid(unsafe_code)]
 

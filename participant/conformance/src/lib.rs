@@ -81,7 +81,7 @@
 //! // All of them: synod_conformance::run(&Redb).await.assert_passed();
 //! # });
 //! ```
-// Ids such as T11 in tests: see `tests/TRAPS.md`.
+// Ids such as T11 in tests: see `tests/FAILURE_MODES.md`.
 #![forbid(unsafe_code)]
 
 mod checks;

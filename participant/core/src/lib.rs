@@ -16,7 +16,7 @@
 //! Time and chance are arguments: [`Now`] comes in with every step, `next_timeout` says when to step again, and a seed
 //! is given at construction. The same seed and the same inputs give the same outputs.
 //!
-//! Ids such as T11 in tests: see `tests/TRAPS.md`.
+//! Ids such as T11 in tests: see `tests/FAILURE_MODES.md`.
 #![no_std]
 #![forbid(unsafe_code)]
 

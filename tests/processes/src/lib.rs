@@ -17,7 +17,7 @@
 //! The tests take the programs from their own folder, `target/<profile>/`, where `cargo build --bins` puts them. They
 //! never sleep to wait for a state: they wait for lines and answers, or ask [again and again](eventually).
 //!
-//! Ids such as T11 in tests: see `tests/TRAPS.md`.
+//! Ids such as T11 in tests: see `tests/FAILURE_MODES.md`.
 
 pub mod cluster;
 pub mod half;

@@ -1,0 +1,17 @@
+//! Tests of the simulator, its scripts and its checkers. They share one binary because each additional binary would
+//! compile its own copies of the cores.
+
+mod bank;
+mod directories;
+mod disk_faults;
+mod explore_paxos;
+mod explore_transaction;
+mod latecomers;
+mod messages;
+mod partitions;
+mod plans;
+mod random;
+mod scenarios;
+mod scripted;
+mod sim_cli;
+mod transactions;
