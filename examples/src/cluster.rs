@@ -156,10 +156,6 @@ impl Cluster {
         Ok((leader, killed_at))
     }
 
-    pub fn kill(&mut self, id: u8) -> Result<(), ClusterError> {
-        Ok(self.replica(id).process.send_kill()?)
-    }
-
     /// Starts a killed replica again, on the same address and with the same directory.
     pub async fn restart(&mut self, id: u8) -> Result<(), ClusterError> {
         self.replica(id).process.gone().await?;

@@ -1,15 +1,17 @@
 //! `order_inventory` as a user runs it: the binary, its exit code, its two streams, and what it leaves behind. Every run has
 //! a deadline.
 
-mod support;
-
 use std::collections::BTreeMap;
-use std::io::{BufRead as _, BufReader, Read as _};
 use std::path::Path;
-use std::process::{Child, ChildStderr, Command, Output};
+use std::process::Output;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use synod_processes::program::{Program, Signal, send_signal};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
+use tokio::process::{ChildStderr, Command};
+
+use crate::support;
 
 /// For one run, on a machine that is busy building.
 const RUN_TIMEOUT: Duration = Duration::from_secs(120);
@@ -21,12 +23,8 @@ fn command(args: &[&str]) -> Command {
     support::command(env!("CARGO_BIN_EXE_order_inventory"), args)
 }
 
-fn finish(child: Child) -> Output {
-    support::finish(child, RUN_TIMEOUT)
-}
-
-fn run(args: &[&str]) -> Output {
-    finish(command(args).spawn().unwrap())
+async fn run(args: &[&str]) -> Output {
+    support::finish(command(args), RUN_TIMEOUT).await
 }
 
 fn text(bytes: &[u8]) -> &str {
@@ -84,8 +82,8 @@ fn without_figures(mut summary: Value) -> Value {
 
 /// The whole example on a small file: the leader, a participant and the relay die, and everything adds up. All orders
 /// are of one customer, so that all messages have one order.
-#[test]
-fn leader_participant_and_relay_are_killed_and_nothing_is_lost_or_doubled() {
+#[tokio::test]
+async fn leader_participant_and_relay_are_killed_and_nothing_is_lost_or_doubled() {
     let directory = tempfile::tempdir().unwrap();
     let orders = write(directory.path(), "orders.csv", forty_and_ten());
     let stock = write(directory.path(), "stock.csv", STOCK);
@@ -100,7 +98,8 @@ fn leader_participant_and_relay_are_killed_and_nothing_is_lost_or_doubled() {
         "--in-flight",
         "8",
         "--json",
-    ]);
+    ])
+    .await;
     assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
 
     let mut summary: Value = serde_json::from_slice(&output.stdout).unwrap();
@@ -151,7 +150,7 @@ fn leader_participant_and_relay_are_killed_and_nothing_is_lost_or_doubled() {
     ] {
         assert!(kept(name), "{name} is kept");
     }
-    let again = run(&["--keep", &keep]);
+    let again = run(&["--keep", &keep]).await;
     assert_eq!(
         again.status.code(),
         Some(2),
@@ -164,8 +163,8 @@ fn leader_participant_and_relay_are_killed_and_nothing_is_lost_or_doubled() {
     );
 }
 
-#[test]
-fn both_ends_of_the_messages_are_killed_and_each_takes_effect_once() {
+#[tokio::test]
+async fn both_ends_of_the_messages_are_killed_and_each_takes_effect_once() {
     let directory = tempfile::tempdir().unwrap();
     let orders = write(directory.path(), "orders.csv", forty_and_ten());
     let stock = write(directory.path(), "stock.csv", STOCK);
@@ -180,7 +179,8 @@ fn both_ends_of_the_messages_are_killed_and_each_takes_effect_once() {
         "--kill",
         &victims.join(","),
         "--json",
-    ]);
+    ])
+    .await;
     assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
     let summary: Value = serde_json::from_slice(&output.stdout).unwrap();
     let kills = summary["kills"].as_array().unwrap();
@@ -196,19 +196,20 @@ fn both_ends_of_the_messages_are_killed_and_each_takes_effect_once() {
     );
 }
 
-#[test]
-fn a_full_disk_behind_stderr_ends_no_program() {
+#[tokio::test]
+async fn a_full_disk_behind_stderr_ends_no_program() {
     let directory = tempfile::tempdir().unwrap();
     let orders = write(directory.path(), "orders.csv", format!("{HEADER}A,Ada,MUG,2\n"));
     let stock = write(directory.path(), "stock.csv", STOCK);
     let mut command = command(&["--orders", &orders, "--stock", &stock, "--no-kill"]);
     let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
-    let output = finish(command.stderr(full).spawn().unwrap());
+    command.stderr(full);
+    let output = support::finish(command, RUN_TIMEOUT).await;
     assert_eq!(output.status.code(), Some(0), "{}", text(&output.stdout));
 }
 
-#[test]
-fn without_a_kill_the_table_says_so() {
+#[tokio::test]
+async fn without_a_kill_the_table_says_so() {
     let directory = tempfile::tempdir().unwrap();
     let orders = write(
         directory.path(),
@@ -224,7 +225,8 @@ fn without_a_kill_the_table_says_so() {
         "--no-kill",
         "--in-flight",
         "1",
-    ]);
+    ])
+    .await;
     let (table, stderr) = (text(&output.stdout), text(&output.stderr));
     assert_eq!(output.status.code(), Some(0), "{stderr}");
     let rows: BTreeMap<_, _> = table
@@ -243,8 +245,8 @@ fn without_a_kill_the_table_says_so() {
 }
 
 /// Nothing is started, nothing is written, and stdout stays empty.
-#[test]
-fn bad_input_is_refused_before_anything_ran() {
+#[tokio::test]
+async fn bad_input_is_refused_before_anything_ran() {
     let directory = tempfile::tempdir().unwrap();
     let stock = write(directory.path(), "stock.csv", STOCK);
     let keep = directory.path().join("kept");
@@ -257,7 +259,7 @@ fn bad_input_is_refused_before_anything_ran() {
     ] {
         let orders = write(directory.path(), "orders.csv", format!("{HEADER}{lines}"));
         let keep = keep.to_str().unwrap();
-        let output = run(&["--orders", &orders, "--stock", &stock, "--keep", keep]);
+        let output = run(&["--orders", &orders, "--stock", &stock, "--keep", keep]).await;
         let stderr = text(&output.stderr);
         assert_eq!(
             (output.status.code(), text(&output.stdout)),
@@ -269,8 +271,8 @@ fn bad_input_is_refused_before_anything_ran() {
     assert!(!keep.exists());
 }
 
-#[test]
-fn a_bad_command_line_is_refused() {
+#[tokio::test]
+async fn a_bad_command_line_is_refused() {
     for args in [
         &["--in-flight", "0"][..],
         &["--in-flight", "1025"],
@@ -282,21 +284,21 @@ fn a_bad_command_line_is_refused() {
         &["--orders-db", "postgres://127.0.0.1/shop"],
         &["orders.csv"],
     ] {
-        let output = run(args);
+        let output = run(args).await;
         assert_eq!(
             (output.status.code(), text(&output.stdout)),
             (Some(2), ""),
             "{args:?}"
         );
     }
-    let missing = run(&["--stock", "/no/such/stock.csv"]);
+    let missing = run(&["--stock", "/no/such/stock.csv"]).await;
     assert_eq!(missing.status.code(), Some(2));
     assert!(
         text(&missing.stderr).starts_with("error: /no/such/stock.csv: No such file"),
         "{}",
         text(&missing.stderr)
     );
-    let help = run(&["-h"]);
+    let help = run(&["-h"]).await;
     assert_eq!(help.status.code(), Some(0));
     assert!(
         text(&help.stdout).contains("Examples (with cargo: ")
@@ -308,20 +310,21 @@ fn a_bad_command_line_is_refused() {
 
 /// The example on its way: its three replicas and four services have introduced themselves, and orders are being placed.
 struct Underway {
-    driver: Child,
+    driver: Program,
     stderr: BufReader<ChildStderr>,
     /// Name and process id, in the order of their introduction.
     processes: Vec<(String, u32)>,
 }
 
 /// Starts the example with one order at a time, which leaves time to disturb it.
-fn underway(temporary: &Path) -> Underway {
+async fn underway(temporary: &Path) -> Underway {
     let mut command = command(&["--no-kill", "--in-flight", "1"]);
-    let mut driver = command.env("TMPDIR", temporary).spawn().unwrap();
-    let mut stderr = BufReader::new(driver.stderr.take().unwrap());
+    command.env("TMPDIR", temporary);
+    let mut driver = Program::spawn("order_inventory", command);
+    let mut stderr = driver.take_stderr();
     let mut processes = Vec::new();
     let mut line = String::new();
-    while processes.len() < 7 && stderr.read_line(&mut line).unwrap() > 0 {
+    while processes.len() < 7 && stderr.read_line(&mut line).await.unwrap() > 0 {
         if let Some((name, rest)) = line.split_once("  ") {
             let id = rest
                 .trim()
@@ -351,34 +354,17 @@ fn underway(temporary: &Path) -> Underway {
     }
 }
 
-fn signal(name: &str, id: u32) {
-    let status = Command::new("sh")
-        .args(["-c", &format!("kill {name} {id}")])
-        .status()
-        .expect("a shell");
-    assert!(status.success(), "kill {name} {id}");
-}
-
 impl Underway {
     /// Waits until all processes have ended. Returns the driver's exit code and what it wrote to stderr.
-    fn end(mut self) -> (Option<i32>, String) {
+    async fn end(mut self) -> (Option<i32>, String) {
         let started = Instant::now();
-        let status = loop {
-            if let Some(status) = self.driver.try_wait().expect("the driver can be waited for") {
-                break status;
-            }
-            assert!(
-                started.elapsed() < RUN_TIMEOUT,
-                "the driver lives after {RUN_TIMEOUT:?}"
-            );
-            std::thread::sleep(Duration::from_millis(5));
-        };
+        let status = self.driver.output(RUN_TIMEOUT).await.status;
         while let Some((name, _)) = self.processes.iter().find(|(_, id)| is_example(*id)) {
             assert!(started.elapsed() < RUN_TIMEOUT, "{name} outlived the driver");
-            std::thread::sleep(Duration::from_millis(5));
+            tokio::time::sleep(Duration::from_millis(5)).await;
         }
         let mut said = String::new();
-        self.stderr.read_to_string(&mut said).unwrap();
+        self.stderr.read_to_string(&mut said).await.unwrap();
         (status.code(), said)
     }
 }
@@ -390,25 +376,25 @@ fn is_example(id: u32) -> bool {
 }
 
 /// SIGKILL gives the initiator no chance to stop the other processes: they see their pipes close, and end.
-#[test]
-fn no_process_outlives_a_killed_initiator() {
+#[tokio::test]
+async fn no_process_outlives_a_killed_initiator() {
     let temporary = tempfile::tempdir().unwrap();
-    let underway = underway(temporary.path());
-    signal("-KILL", underway.driver.id());
-    assert_eq!(underway.end().0, None, "ended by the signal");
+    let underway = underway(temporary.path()).await;
+    underway.driver.signal(Signal::KILL);
+    assert_eq!(underway.end().await.0, None, "ended by the signal");
 }
 
-#[test]
-fn an_interrupted_run_cleans_up() {
-    for name in ["-INT", "-TERM"] {
+#[tokio::test]
+async fn an_interrupted_run_cleans_up() {
+    for signal in [Signal::INT, Signal::TERM] {
         let temporary = tempfile::tempdir().unwrap();
-        let underway = underway(temporary.path());
-        signal(name, underway.driver.id());
-        let (code, said) = underway.end();
+        let underway = underway(temporary.path()).await;
+        underway.driver.signal(signal);
+        let (code, said) = underway.end().await;
         assert_eq!(
             (code, said.as_str()),
             (Some(130), "error: interrupted\n"),
-            "{name}"
+            "{signal:?}"
         );
         let left = std::fs::read_dir(temporary.path())
             .expect("the directory")
@@ -417,12 +403,12 @@ fn an_interrupted_run_cleans_up() {
     }
 }
 
-#[test]
-fn a_service_that_dies_fails_the_run_and_shows_its_trace() {
+#[tokio::test]
+async fn a_service_that_dies_fails_the_run_and_shows_its_trace() {
     let temporary = tempfile::tempdir().unwrap();
-    let underway = underway(temporary.path());
-    signal("-KILL", underway.processes[4].1);
-    let (code, said) = underway.end();
+    let underway = underway(temporary.path()).await;
+    send_signal(underway.processes[4].1, Signal::KILL);
+    let (code, said) = underway.end().await;
     assert_eq!(code, Some(1), "{said}");
     assert!(
         said.starts_with("error: inventory ended unexpectedly: signal 9\n  its trace, "),

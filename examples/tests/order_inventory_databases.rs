@@ -1,12 +1,12 @@
 //! `order_inventory` over a PostgreSQL and a MariaDB, as a user runs it. Every run has a deadline.
 
-mod support;
-
 use std::path::Path;
 use std::time::Duration;
 
 use serde_json::{Value, json};
 use synod_conformance::PrivateServer;
+
+use crate::support;
 
 /// For one run, on a machine that is busy building.
 const RUN_TIMEOUT: Duration = Duration::from_secs(120);
@@ -54,20 +54,20 @@ fn assert_adds_up((code, summary): (Option<i32>, Value), killed: &[&str]) {
     assert_eq!(victims, killed, "{summary}");
 }
 
-#[test]
-fn the_databases_are_killed_too_and_nothing_is_lost_or_doubled() {
+#[tokio::test]
+async fn the_databases_are_killed_too_and_nothing_is_lost_or_doubled() {
     let directory = tempfile::tempdir().unwrap();
     let input = input(directory.path());
     let mut args = vec!["--with-databases", "--in-flight", "8"];
     args.extend(input.iter().map(String::as_str));
     assert_adds_up(
-        support::summary(PROGRAM, &args, RUN_TIMEOUT),
+        support::summary(PROGRAM, &args, RUN_TIMEOUT).await,
         &["leader", "inventory", "relay", "postgres", "mariadb"],
     );
 }
 
-#[test]
-fn databases_of_the_users_own_must_be_empty() {
+#[tokio::test]
+async fn databases_of_the_users_own_must_be_empty() {
     let (postgres, mariadb) = (PrivateServer::postgres(), PrivateServer::mariadb());
     let (postgres, mariadb) = (postgres.unwrap(), mariadb.unwrap());
     let orders = postgres.create_database("shop").unwrap();
@@ -78,13 +78,14 @@ fn databases_of_the_users_own_must_be_empty() {
     args.extend(input.iter().map(String::as_str));
     let mut named = args.clone();
     named.extend(["--orders-db", &*orders]);
-    assert_adds_up(support::summary(PROGRAM, &named, RUN_TIMEOUT), &["inventory"]);
+    assert_adds_up(
+        support::summary(PROGRAM, &named, RUN_TIMEOUT).await,
+        &["inventory"],
+    );
 
-    let again = support::command(PROGRAM, &args)
-        .env("ORDERS_DB", &orders)
-        .spawn()
-        .unwrap();
-    let again = support::finish(again, RUN_TIMEOUT);
+    let mut again = support::command(PROGRAM, &args);
+    again.env("ORDERS_DB", &orders);
+    let again = support::finish(again, RUN_TIMEOUT).await;
     let refusal = String::from_utf8_lossy(&again.stderr).into_owned();
     assert_eq!(again.status.code(), Some(2), "{refusal}");
     assert!(

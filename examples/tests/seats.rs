@@ -1,17 +1,17 @@
 //! `seats` as a user runs it. (The conformance kit on its store is among the program's own tests.)
 
-mod support;
-
 use std::time::Duration;
+
+use crate::support;
 
 /// For one run, on a machine that is busy building.
 const RUN_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// 60 guests for 3 rows of 10 seats, of whom every fifth is too poor: each row sells out.
-#[test]
-fn every_seat_is_paid_for_although_the_leader_is_killed() {
+#[tokio::test]
+async fn every_seat_is_paid_for_although_the_leader_is_killed() {
     let args = ["--guests", "60", "--rows", "3", "--seats-per-row", "10"];
-    let (code, summary) = support::summary(env!("CARGO_BIN_EXE_seats"), &args, RUN_TIMEOUT);
+    let (code, summary) = support::summary(env!("CARGO_BIN_EXE_seats"), &args, RUN_TIMEOUT).await;
     assert_eq!(
         (code, &summary["problems"]),
         (Some(0), &serde_json::json!([])),

@@ -1,8 +1,7 @@
 //! The bytes of messages between relay and inbox, and of preparing on request, are pinned: services
 //! are upgraded one after the other, and an older one reads what a newer one says (J9).
 
-mod fixture;
-
+use crate::fixture;
 use bytes::Bytes;
 use prost::Message as _;
 use std::collections::BTreeMap;

@@ -1,7 +1,6 @@
 //! The log's format is pinned: a log written by any released version is read by every later one (J9).
 
-mod fixture;
-
+use crate::fixture;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use synod_proto::command::{ChangeMembers, Command, CommandError, Decide, Guard, NamedBranch, Proposal};

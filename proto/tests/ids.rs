@@ -1,9 +1,7 @@
 //! Identifiers: order, display and parse.
 
-mod strategies;
-
+use crate::strategies::{gtid, lineage, resource};
 use proptest::prelude::*;
-use strategies::{gtid, lineage, resource};
 use synod_proto::ids::{CallId, ClusterId, ExecutionId, Gtid, Incarnation, Lineage, ResourceId, UnixMillis};
 
 /// The largest instant that fits the 48 bits of a UUIDv7 (RFC 9562, section 5.7): the year 10889.

@@ -1,8 +1,7 @@
 //! The packed form of decisions, deliveries and acknowledgements. Its bytes are pinned (J9), and malformed ones are
 //! refused with the name of their field (A20).
 
-mod fixture;
-
+use crate::fixture;
 use bytes::Bytes;
 use prost::Message as _;
 use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid, RequestId, ResourceId};

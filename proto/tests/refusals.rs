@@ -1,10 +1,8 @@
 //! Malformed input is refused with the name of its field, in one place, before anything is done with it (A20): the
 //! session stream. The single calls are in `refusals_unary.rs`.
 
-mod malformed;
-
+use crate::malformed::{gtid, id, length, limit, malformed, missing, unknown};
 use bytes::Bytes;
-use malformed::{gtid, id, length, limit, malformed, missing, unknown};
 use synod_proto::ids::{CallId, ExecutionId, ReplicaId, ResourceId};
 use synod_proto::limits::{
     BRANCH_COUNT_MAX, COMMAND_BYTES_MAX, DATABASE_NAME_BYTES_MAX, LIST_COUNT_MAX, RESOURCE_COUNT_MAX,

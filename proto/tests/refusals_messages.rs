@@ -1,10 +1,8 @@
 //! Malformed frames between relay and inbox, and malformed lists of what is in doubt, are refused with the name of
 //! their field, before anything is done with them (A20).
 
-mod malformed;
-
+use crate::malformed::{gtid, id, length, limit, malformed, missing, unknown};
 use bytes::Bytes;
-use malformed::{gtid, id, length, limit, malformed, missing, unknown};
 use synod_proto::ids::Position;
 use synod_proto::limits::{
     BRANCH_COUNT_MAX, DELIVERY_COUNT_MAX, HEADER_BYTES_MAX, HEADER_COUNT_MAX, LIST_COUNT_MAX,

@@ -1,8 +1,6 @@
 //! Malformed single calls are refused with the name of their field, before anything is done with them (A20).
 
-mod malformed;
-
-use malformed::{gtid, id, limit, malformed, missing, unknown};
+use crate::malformed::{gtid, id, limit, malformed, missing, unknown};
 use synod_proto::command::{Decide, Proposal};
 use synod_proto::ids::{CallId, ExecutionId, Lineage, RequestId};
 use synod_proto::limits::{BRANCH_COUNT_MAX, LIST_COUNT_MAX, TEXT_BYTES_MAX};

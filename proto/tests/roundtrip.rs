@@ -1,15 +1,13 @@
 //! Every domain value survives the way through bytes: through real protobuf, and through the log's own form. And no
 //! bytes make a reader panic (A20).
 
-mod strategies;
-
-use bytes::Bytes;
-use proptest::prelude::*;
-use prost::Message;
-use strategies::{
+use crate::strategies::{
     command, decide, decision, in_doubt_page, inbox_frame, refusal, relay_frame, request, request_number,
     response, status, summaries,
 };
+use bytes::Bytes;
+use proptest::prelude::*;
+use prost::Message;
 use synod_proto::command::{Command, Decide, Guard, Proposal};
 use synod_proto::ids::{Gtid, Lineage, ReplicaId, RequestId};
 use synod_proto::locks::Ask;

@@ -31,5 +31,5 @@ async fn a_load_leaves_nothing_behind() {
     for replica in status.as_array().expect("a list") {
         assert_eq!(replica["unfinished_count"], 0, "{status}");
     }
-    assert_eq!(cluster.terminate().await, 0);
+    assert_eq!(cluster.terminate().await, Some(0));
 }

@@ -6,11 +6,10 @@ use serde_json::Value;
 use std::path::Path;
 use std::process::{Output, Stdio};
 use std::time::Duration;
+use synod_processes::program::{Program, ReservedPort};
 use tempfile::TempDir;
-use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
 use tokio::net::TcpListener;
-use tokio::process::{Child, ChildStdout, Command};
-use tokio::time::timeout;
+use tokio::process::Command;
 use tokio_stream::wrappers::TcpListenerStream;
 
 /// No transaction has this id.
@@ -24,16 +23,13 @@ fn command(arguments: &[&str]) -> Command {
     command
         .args(arguments)
         .env_remove("SYNOD_TRACE")
-        .stdin(Stdio::null())
-        .kill_on_drop(true);
+        .stderr(Stdio::piped());
     command
 }
 
 pub(crate) async fn run(arguments: &[&str]) -> Output {
-    timeout(STEP, command(arguments).output())
-        .await
-        .expect("it ends in time")
-        .expect("it runs")
+    let name = format!("synod {arguments:?}");
+    Program::spawn(&name, command(arguments)).output(STEP).await
 }
 
 /// Runs a command that ends with this exit code, and says why on stderr alone.
@@ -79,58 +75,16 @@ fn fields(value: &Value) -> Vec<&str> {
     fields.map(String::as_str).collect()
 }
 
-/// A `synod dev` or `synod start` in the background.
-pub(crate) struct Daemon {
-    child: Child,
-    lines: Lines<BufReader<ChildStdout>>,
+/// Starts `synod dev` or `synod start` in the background.
+pub(crate) fn spawn(arguments: &[&str]) -> Program {
+    let mut command = command(arguments);
+    command.stderr(Stdio::null());
+    Program::spawn("synod", command)
 }
 
-impl Daemon {
-    pub(crate) fn start(arguments: &[&str]) -> Self {
-        let mut command = command(arguments);
-        command.stderr(Stdio::null());
-        Self::spawn(command)
-    }
-
-    pub(crate) fn spawn(mut command: Command) -> Self {
-        let spawned = command.stdout(Stdio::piped()).kill_on_drop(true).spawn();
-        let mut child = spawned.expect("it runs");
-        let lines = BufReader::new(child.stdout.take().expect("piped")).lines();
-        Self { child, lines }
-    }
-
-    /// The rest of the next line, which begins with `word`.
-    pub(crate) async fn line(&mut self, word: &str) -> String {
-        let line = timeout(STEP, self.lines.next_line())
-            .await
-            .expect("in time")
-            .expect("readable")
-            .expect("a line");
-        line.strip_prefix(word)
-            .unwrap_or_else(|| panic!("`{line}` begins with `{word}`"))
-            .to_owned()
-    }
-
-    pub(crate) async fn terminate(mut self) -> i32 {
-        let id = self.child.id().expect("it runs").to_string();
-        let killed = Command::new("kill")
-            .args(["-TERM", &id])
-            .status()
-            .await
-            .expect("kill runs");
-        assert!(killed.success());
-        timeout(STEP, self.child.wait())
-            .await
-            .expect("in time")
-            .expect("it ends")
-            .code()
-            .expect("no signal")
-    }
-}
-
-pub(crate) async fn dev(data: &Path) -> (Daemon, String) {
+pub(crate) async fn dev(data: &Path) -> (Program, String) {
     let data = data.to_str().expect("UTF-8");
-    let mut daemon = Daemon::start(&["dev", "--ports", "0,0,0", "--data", data]);
+    let mut daemon = spawn(&["dev", "--ports", "0,0,0", "--data", data]);
     let addresses = daemon.line("listening ").await;
     assert_eq!(daemon.line("ready ").await, addresses);
     (daemon, addresses)
@@ -223,7 +177,7 @@ async fn dev_serves_and_keeps_what_it_decided() {
     let settle = ["--settle", "0000000000000001/0000000000000002"];
     refused(&[&resolve[..], &endpoints, &settle].concat(), 1, "").await;
 
-    assert_eq!(daemon.terminate().await, 0, "SIGTERM is an orderly end");
+    assert_eq!(daemon.terminate().await, Some(0), "SIGTERM is an orderly end");
     let (daemon, addresses) = dev(data.path()).await;
     let again = run(&["txn", "get", &gtid, "--endpoints", &addresses, "--json"]).await;
     let expected = serde_json::json!({
@@ -301,7 +255,7 @@ async fn dev_serves_and_keeps_what_it_decided() {
     assert!(String::from_utf8_lossy(&people.stderr).contains("remembers inquiries since"));
     let unfinished = ask(&["txn", "list", "--unfinished"], &addresses).await;
     assert_eq!(unfinished["transactions"], Value::Array(Vec::new()));
-    assert_eq!(daemon.terminate().await, 0);
+    assert_eq!(daemon.terminate().await, Some(0));
 }
 
 /// J3, J4: every wrong start has its own code and says what to do; nothing is begun.
@@ -348,7 +302,7 @@ async fn wrong_starts_are_refused_by_name() {
     refused(start("orders", 1, "file", any), 3, "is not a directory").await;
 
     let arguments = start("orders", 1, "mine", any);
-    let mut daemon = Daemon::start(&arguments.iter().map(String::as_str).collect::<Vec<_>>());
+    let mut daemon = spawn(&arguments.iter().map(String::as_str).collect::<Vec<_>>());
     let address = daemon.line("listening ").await;
     let status = run(&["status", "--endpoints", &address, "--json"]).await;
     let own = &json(&status)[0];
@@ -375,7 +329,7 @@ async fn wrong_starts_are_refused_by_name() {
         "{text}"
     );
     refused(start("orders", 1, "mine", any), 3, "is in use by another process").await;
-    assert_eq!(daemon.terminate().await, 0);
+    assert_eq!(daemon.terminate().await, Some(0));
     let other_cluster = start("billing", 1, "mine", any);
     refused(other_cluster, 3, "belongs to cluster `orders`, not `billing`").await;
     refused(start("orders", 2, "mine", any), 3, "belongs to replica 1, not 2").await;
@@ -424,11 +378,11 @@ async fn a_configuration_file_is_read_or_refused_with_its_line() {
     refused(&["start", "--config", file_name], 3, says).await;
     // One replica is a coordinator as well: it leads itself.
     std::fs::write(&file, good).expect("written");
-    let mut daemon = Daemon::start(&["start", "--config", file_name]);
+    let mut daemon = spawn(&["start", "--config", file_name]);
     let address = daemon.line("listening ").await;
     let answer = run(&["txn", "get", GTID, "--endpoints", &address, "--json"]).await;
     assert_eq!(answer.status.code(), Some(7));
-    assert_eq!(daemon.terminate().await, 0);
+    assert_eq!(daemon.terminate().await, Some(0));
 }
 
 /// On many machines `localhost` is several addresses. A replica listens at each, since clients may use any.
@@ -467,26 +421,21 @@ async fn a_replica_answers_at_every_address_of_its_name() {
         .args(["start", "--cluster", "named", "--replica", "1"])
         .args(["--peer", "1=localhost:1", "--listen", "localhost:0", "--data"])
         .arg(data.path().join("data"));
-    let mut daemon = Daemon::spawn(replica);
+    let mut daemon = Program::spawn("synod", replica);
     let listed = daemon.line("listening ").await;
     let port = listed.rsplit(':').next().expect("a port");
     for host in ["127.0.0.1", "127.0.0.2"] {
         let status = run(&["status", "--endpoints", &format!("{host}:{port}"), "--json"]).await;
         assert_eq!(json(&status)[0]["reachable"], true, "{host}, of {listed}");
     }
-    assert_eq!(daemon.terminate().await, 0);
-}
-
-/// An address of this machine at which nobody listens.
-async fn closed() -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    listener.local_addr().expect("an address").to_string()
+    assert_eq!(daemon.terminate().await, Some(0));
 }
 
 /// The verbs that ask a service say why they get no answer.
 #[tokio::test]
 async fn an_outbox_that_does_not_answer_is_told() {
-    let closed = closed().await;
+    let port = ReservedPort::take();
+    let closed = port.address();
     refused(
         &["outbox", "list", "--service", &closed],
         6,
@@ -498,7 +447,7 @@ async fn an_outbox_that_does_not_answer_is_told() {
     let replica = addresses.split(',').next().expect("one");
     let says = format!("{replica} is a replica of the coordinator, which has no outbox");
     refused(&["outbox", "dead", "--service", replica], 1, &says).await;
-    assert_eq!(daemon.terminate().await, 0);
+    assert_eq!(daemon.terminate().await, Some(0));
     let requeue = ["outbox", "requeue", "1", "--service", replica];
     let who = ["--author", "a", "--reason", "r"];
     refused(&[&requeue[..], &who].concat(), 2, "is not a message id").await;
@@ -535,7 +484,8 @@ async fn a_service_is_told_from_a_replica() {
 /// An unreachable replica gives another exit code than a refusal.
 #[tokio::test]
 async fn unreachable_replicas_and_bad_arguments() {
-    let closed = closed().await;
+    let port = ReservedPort::take();
+    let closed = port.address();
     let output = run(&["status", "--endpoints", &closed, "--json"]).await;
     assert_eq!(output.status.code(), Some(6));
     let status = json(&output);

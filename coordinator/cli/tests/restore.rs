@@ -110,7 +110,7 @@ async fn a_restored_cluster_loses_nothing_that_the_backup_held_and_asks_for_the_
             .expect("committed");
         assert_eq!(status_of(behind, &addresses).await, "committed");
         drop(session);
-        assert_eq!(daemon.terminate().await, 0);
+        assert_eq!(daemon.terminate().await, Some(0));
 
         for replica in ["1", "2", "3"] {
             let data = new.path().join(format!("replica-{replica}"));
@@ -205,7 +205,7 @@ async fn a_restored_cluster_loses_nothing_that_the_backup_held_and_asks_for_the_
                 _ => {}
             }
         }
-        assert_eq!(daemon.terminate().await, 0);
+        assert_eq!(daemon.terminate().await, Some(0));
     })
     .await;
 }

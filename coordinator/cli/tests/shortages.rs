@@ -1,18 +1,19 @@
 //! A replica whose trace nobody reads, or whose file descriptors run out.
 
-use crate::cli::{Daemon, STEP, directory, run};
+use crate::cli::{STEP, directory, run};
 use std::fs::File;
 use std::io::Read as _;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
+use synod_processes::program::Program;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
 /// Starts a coordinator of one replica, by way of a shell that first runs `prepare`. Returns its address, too.
-async fn start(data: &Path, prepare: &str, trace: &str, stderr: impl Into<Stdio>) -> (Daemon, String) {
+async fn start(data: &Path, prepare: &str, trace: &str, stderr: impl Into<Stdio>) -> (Program, String) {
     let mut command = Command::new("sh");
     command
         .args(["-c", &format!("{prepare} exec \"$@\""), "sh"])
@@ -22,7 +23,7 @@ async fn start(data: &Path, prepare: &str, trace: &str, stderr: impl Into<Stdio>
         .args(["--trace", trace, "--data"])
         .arg(data)
         .stderr(stderr);
-    let mut replica = Daemon::spawn(command);
+    let mut replica = Program::spawn("synod", command);
     let address = replica.line("listening ").await;
     (replica, address)
 }
@@ -64,7 +65,7 @@ async fn a_replica_works_whatever_becomes_of_its_trace() {
         for _ in 0..5 {
             assert_eq!(status(&address).await, Some(0), "{name}: it leads");
         }
-        assert_eq!(replica.terminate().await, 0, "{name}: an orderly end");
+        assert_eq!(replica.terminate().await, Some(0), "{name}: an orderly end");
     }
     drop(sleeping);
 }
@@ -80,7 +81,7 @@ async fn a_replica_opens_as_many_files_as_it_may() {
         .await
         .expect("it leads");
     drop(clients);
-    assert_eq!(replica.terminate().await, 0);
+    assert_eq!(replica.terminate().await, Some(0));
     let mut told = String::new();
     trace.read_to_string(&mut told).expect("text");
     assert!(!told.contains("file descriptors"), "{told}");
@@ -103,7 +104,7 @@ async fn clients_that_use_up_the_descriptors_are_refused() {
     drop(clients);
     sleep(Duration::from_millis(500)).await;
     assert_eq!(status(&address).await, Some(0), "it leads");
-    assert_eq!(replica.terminate().await, 0);
+    assert_eq!(replica.terminate().await, Some(0));
     let mut told = String::new();
     trace.read_to_string(&mut told).expect("text");
     assert_eq!(told.matches("no file descriptors are left").count(), 1, "{told}");
@@ -122,7 +123,7 @@ async fn connections_that_send_nothing_keep_no_client_out() {
     timeout(STEP, async { while status(&address).await != Some(0) {} })
         .await
         .expect("it answers");
-    assert_eq!(replica.terminate().await, 0);
+    assert_eq!(replica.terminate().await, Some(0));
     let mut told = String::new();
     trace.read_to_string(&mut told).expect("text");
     assert_eq!(told.matches("have sent nothing").count(), 1, "{told}");

@@ -3,7 +3,7 @@
 //! restored from a backup, with outcomes and a value from before and after that. When a format changes, add a directory
 //! of the last version, and remove none.
 
-use crate::cli::{Daemon, ask, directory, json, run};
+use crate::cli::{ask, directory, json, run, spawn};
 use serde_json::Value;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -82,7 +82,7 @@ async fn read(former: &Former) {
     };
     let peer = format!("1={address}");
     let own = ["start", "--cluster", "before", "--replica", "1"];
-    let mut replica = Daemon::start(&[&own[..], &["--data", data, "--peer", &peer]].concat());
+    let mut replica = spawn(&[&own[..], &["--data", data, "--peer", &peer]].concat());
     let address = replica.line("listening ").await;
     for gtid in former.aborted {
         let got = ask(&["txn", "get", gtid], &address).await;
@@ -90,5 +90,5 @@ async fn read(former: &Former) {
     }
     let colour = run(&["value", "get", "colour", "--endpoints", &address]).await;
     assert_eq!(String::from_utf8_lossy(&colour.stdout).trim(), "green");
-    assert_eq!(replica.terminate().await, 0);
+    assert_eq!(replica.terminate().await, Some(0));
 }

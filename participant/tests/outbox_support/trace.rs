@@ -1,12 +1,12 @@
 //! What the library traces on this test's thread, and so in all its tasks.
 
 use std::fmt::{Debug, Write as _};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 
 use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
-use tracing::subscriber::DefaultGuard;
-use tracing::{Event, Metadata, Subscriber};
+use tracing::subscriber::{DefaultGuard, NoSubscriber};
+use tracing::{Dispatch, Event, Metadata, Subscriber};
 
 #[derive(Clone, Default)]
 pub struct Trace {
@@ -18,6 +18,10 @@ pub struct Trace {
 impl Trace {
     /// Takes traces until the guard is dropped.
     pub fn start() -> (Self, DefaultGuard) {
+        // While only one dispatcher exists, `tracing` disables a callsite for all threads if a thread without a subscriber
+        // reaches it first. A second dispatcher prevents that.
+        static SECOND: LazyLock<Dispatch> = LazyLock::new(|| Dispatch::new(NoSubscriber::new()));
+        LazyLock::force(&SECOND);
         let trace = Self::default();
         let guard = tracing::subscriber::set_default(trace.clone());
         (trace, guard)

@@ -1,5 +1,4 @@
 //! What malformed messages are refused with, and the ids in them.
-#![allow(dead_code, reason = "each test binary uses its own part")]
 
 use bytes::Bytes;
 use synod_proto::ids::{Gtid, UnixMillis};

@@ -1,5 +1,4 @@
 //! Arbitrary domain values, within their limits: what a correct sender may say.
-#![allow(dead_code, reason = "each test binary uses its own part")]
 
 use bytes::Bytes;
 use proptest::collection::{btree_map, btree_set, vec};

@@ -1,16 +1,20 @@
 //! Three replicas of etcd or of Synod as processes on loopback, with fresh directories.
 
 use crate::{Failure, Load, Work, etcd};
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::net::TcpListener;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::Stdio;
 use std::time::{Duration, Instant};
+use synod_processes::program::{Program, Signal, run};
 use tempfile::TempDir;
+use tokio::process::Command;
 
 /// How long a cluster may take to have a leader.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How long a replica or a load generator may take to exit.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The programs to compare, and the place for their data.
 #[derive(Debug, clap::Args)]
@@ -76,7 +80,7 @@ pub(crate) struct Cluster {
     system: System,
     synod: PathBuf,
     endpoints: Vec<String>,
-    replicas: Vec<Child>,
+    replicas: Vec<Program>,
     directory: TempDir,
 }
 
@@ -90,7 +94,7 @@ pub(crate) struct Used {
 
 impl Cluster {
     /// Starts three replicas, and waits until one of them leads.
-    pub(crate) fn start(programs: &Programs, system: System) -> Result<Self, Failure> {
+    pub(crate) async fn start(programs: &Programs, system: System) -> Result<Self, Failure> {
         let older = programs.older.as_ref().filter(|_| system == System::Older);
         let mut cluster = Self {
             system,
@@ -101,20 +105,18 @@ impl Cluster {
         };
         let peers = free_addresses()?;
         for index in 0..peers.len() {
-            let mut command = match system {
+            let command = match system {
                 System::Etcd | System::EtcdAlike => cluster.etcd(&programs.etcd, index, &peers),
                 System::Synod | System::Older => cluster.synod(index),
             };
-            cluster
-                .replicas
-                .push(command.stdin(Stdio::null()).stdout(Stdio::null()).spawn()?);
+            cluster.replicas.push(Program::spawn(system.name(), command));
         }
         let begun = Instant::now();
-        while cluster.leader()?.is_none() {
+        while cluster.leader().await?.is_none() {
             if begun.elapsed() > START_TIMEOUT {
                 return Err(format!("no leader of {} in time", system.name()).into());
             }
-            std::thread::sleep(Duration::from_millis(50));
+            tokio::time::sleep(Duration::from_millis(50)).await;
         }
         Ok(cluster)
     }
@@ -173,19 +175,20 @@ impl Cluster {
     }
 
     /// The status of Synod's replicas, each in its own view.
-    fn status(&self) -> Result<Vec<Value>, Failure> {
+    async fn status(&self) -> Result<Vec<Value>, Failure> {
         let mut command = Command::new(&self.synod);
         command.args(["status", "--json", "--endpoints", &self.endpoints.join(",")]);
-        let output = command.stderr(Stdio::null()).output()?;
+        let output = run(command).await;
         Ok(serde_json::from_slice(&output.stdout)?)
     }
 
     /// Which replica leads, if one does.
-    pub(crate) fn leader(&self) -> Result<Option<usize>, Failure> {
+    pub(crate) async fn leader(&self) -> Result<Option<usize>, Failure> {
         match self.system {
-            System::Etcd | System::EtcdAlike => etcd::find_leader(&self.endpoints),
+            System::Etcd | System::EtcdAlike => Ok(etcd::find_leader(&self.endpoints).await),
             System::Synod | System::Older => Ok(self
-                .status()?
+                .status()
+                .await?
                 .iter()
                 .position(|replica| replica["role"] == "leader")),
         }
@@ -197,34 +200,32 @@ impl Cluster {
     }
 
     /// Kills a replica with SIGKILL.
-    pub(crate) fn kill(&mut self, index: usize) -> Result<(), Failure> {
-        self.replicas[index].kill()?;
-        self.replicas[index].wait()?;
+    pub(crate) async fn kill(&mut self, index: usize) -> Result<(), Failure> {
+        self.replicas[index].signal(Signal::KILL);
+        self.replicas[index].output(EXIT_TIMEOUT).await;
         Ok(())
     }
 
     /// Ends a replica with SIGTERM. A leader hands over first.
-    pub(crate) fn stop(&mut self, index: usize) -> Result<(), Failure> {
+    pub(crate) async fn stop(&mut self, index: usize) -> Result<(), Failure> {
         let replica = &mut self.replicas[index];
-        kill_process(pid(replica)?, Signal::TERM)?;
-        match replica.wait()?.success() {
+        replica.signal(Signal::TERM);
+        match replica.output(EXIT_TIMEOUT).await.status.success() {
             true => Ok(()),
             false => Err("the leader did not end in good order".into()),
         }
     }
 
-    pub(crate) fn start_again(&mut self, index: usize) -> Result<(), Failure> {
-        let mut command = self.synod(index);
-        self.replicas[index] = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn()?;
-        Ok(())
+    pub(crate) fn start_again(&mut self, index: usize) {
+        self.replicas[index] = Program::spawn(self.system.name(), self.synod(index));
     }
 
     /// Whether a replica takes part, and has applied what the leader had a moment ago.
-    pub(crate) fn is_level(&self, index: usize) -> Result<bool, Failure> {
-        let before = self.status()?;
+    pub(crate) async fn is_level(&self, index: usize) -> Result<bool, Failure> {
+        let before = self.status().await?;
         let leader = before.iter().find(|replica| replica["role"] == "leader");
         let applied = leader.and_then(|leader| leader["applied_up_to"].as_u64());
-        let now = &self.status()?[index];
+        let now = &self.status().await?[index];
         let is_admitted = now["admission"] == "admitted";
         Ok(is_admitted && applied.is_some() && now["applied_up_to"].as_u64() >= applied)
     }
@@ -261,7 +262,7 @@ impl Cluster {
     }
 
     /// The user and system time of all replicas, and how often they have synced.
-    pub(crate) fn used(&self) -> Result<Used, Failure> {
+    pub(crate) async fn used(&self) -> Result<Used, Failure> {
         let cpu = self.replicas.iter().map(|replica| cpu_of(replica.id()));
         let cpu = cpu.sum::<Result<_, _>>()?;
         let sync_count = match self.system {
@@ -270,7 +271,7 @@ impl Cluster {
                 counts.sum::<Result<u64, _>>()?
             }
             System::Synod | System::Older => {
-                let counts = self.status()?;
+                let counts = self.status().await?;
                 counts
                     .iter()
                     .filter_map(|replica| replica["log_write_count"].as_u64())
@@ -307,16 +308,11 @@ impl Cluster {
         if load.work == Work::OneLock {
             command.arg("--one-name");
         }
-        self.generate(command)
+        Ok(self.generate(command))
     }
 
     /// Starts a load generator with a fixed rate, and with at most `in_flight` decisions at a time.
-    pub(crate) fn steady_load(
-        &self,
-        per_second: u32,
-        in_flight: u32,
-        seconds: f64,
-    ) -> Result<Generator, Failure> {
+    pub(crate) fn steady_load(&self, per_second: u32, in_flight: u32, seconds: f64) -> Generator {
         let mut command = Command::new(&self.synod);
         command.args(["bench", "--json", "--endpoints", &self.endpoints.join(",")]);
         for (option, value) in [("--per-second", per_second), ("--in-flight", in_flight)] {
@@ -326,54 +322,36 @@ impl Cluster {
         self.generate(command)
     }
 
-    fn generate(&self, mut command: Command) -> Result<Generator, Failure> {
+    fn generate(&self, mut command: Command) -> Generator {
         // An older build writes its progress to stderr.
-        command
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped());
-        Ok(Generator(command.current_dir(&self.directory).spawn()?))
-    }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        for replica in &mut self.replicas {
-            // This fails for a replica that was killed before.
-            let _ = replica.kill();
-            let _ = replica.wait();
-        }
+        command.stderr(Stdio::piped()).current_dir(&self.directory);
+        Generator(Program::spawn("the load generator", command))
     }
 }
 
 /// A load generator that runs.
 #[derive(Debug)]
-pub(crate) struct Generator(Child);
+pub(crate) struct Generator(Program);
 
 impl Generator {
     /// Ends the generator early. It prints its figures until then.
-    pub(crate) fn interrupt(&self) -> Result<(), Failure> {
-        Ok(kill_process(pid(&self.0)?, Signal::INT)?)
+    pub(crate) fn interrupt(&self) {
+        self.0.signal(Signal::INT);
     }
 
-    pub(crate) fn has_ended(&mut self) -> Result<bool, Failure> {
-        Ok(self.0.try_wait()?.is_some())
+    pub(crate) fn has_ended(&mut self) -> bool {
+        self.0.has_exited()
     }
 
     /// Waits for the end, and returns the figures.
-    pub(crate) fn finish(self) -> Result<Value, Failure> {
-        let output = self.0.wait_with_output()?;
+    pub(crate) async fn finish(mut self) -> Result<Value, Failure> {
+        let output = self.0.output(EXIT_TIMEOUT).await;
         if !output.status.success() {
             let text = String::from_utf8_lossy(&output.stderr);
             return Err(format!("the load ended with {}: {text}", output.status).into());
         }
         Ok(serde_json::from_slice(&output.stdout)?)
     }
-}
-
-fn pid(process: &Child) -> Result<Pid, Failure> {
-    let number = i32::try_from(process.id()).ok().and_then(Pid::from_raw);
-    number.ok_or_else(|| "no such process".into())
 }
 
 /// User and system time of a process.

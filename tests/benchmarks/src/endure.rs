@@ -4,8 +4,8 @@
 use crate::Failure;
 use crate::cluster::{Cluster, Programs, System};
 use crate::results::{Spread, number};
-use std::thread::sleep;
 use std::time::{Duration, Instant};
+use tokio::time::sleep;
 
 /// How long one measurement of latency lasts. A second load beside the steady one measures again and again.
 const WINDOW_SECONDS: f64 = 2.0;
@@ -50,17 +50,17 @@ struct Window {
 }
 
 /// Runs the test, and fails if a figure is worse than its limit.
-pub(crate) fn endure(args: &Args) -> Result<(), Failure> {
-    let mut cluster = Cluster::start(&args.programs, System::Synod)?;
+pub(crate) async fn endure(args: &Args) -> Result<(), Failure> {
+    let mut cluster = Cluster::start(&args.programs, System::Synod).await?;
     let begun = Instant::now();
     let steady_per_second = args.per_second.saturating_sub(PROBES_PER_SECOND).max(1);
-    let steady = cluster.steady_load(steady_per_second, 1_024, 86_400.0)?;
+    let steady = cluster.steady_load(steady_per_second, 1_024, 86_400.0);
     println!("minute  memory MB, each replica  disk MB, each replica  p99.9 ms  longest pause ms");
     let (mut windows, mut memory_max): (Vec<Window>, u64) = (Vec::new(), 0);
     for minute in 1..=args.minutes {
         let first = windows.len();
         while begun.elapsed().as_secs_f64() + WINDOW_SECONDS < f64::from(minute) * 60.0 {
-            windows.push(window(&cluster)?);
+            windows.push(window(&cluster).await?);
         }
         let (last, memory) = (&windows[first..], cluster.memory()?);
         memory_max = memory.iter().copied().fold(memory_max, u64::max);
@@ -74,12 +74,12 @@ pub(crate) fn endure(args: &Args) -> Result<(), Failure> {
     }
     let (mut gaps_ms, mut restarts) = (Vec::new(), Vec::new());
     for _ in 0..HANDOVER_COUNT {
-        let (gap_ms, restart) = hand_over(&mut cluster)?;
+        let (gap_ms, restart) = hand_over(&mut cluster).await?;
         gaps_ms.push(gap_ms);
         restarts.push(restart.as_secs_f64());
     }
-    steady.interrupt()?;
-    let figures = steady.finish()?;
+    steady.interrupt();
+    let figures = steady.finish().await?;
     println!(
         "{} transactions, {:.0} a second, {} aborted, {} refused; longest pause {} ms",
         figures["transactions"],
@@ -130,32 +130,32 @@ pub(crate) fn endure(args: &Args) -> Result<(), Failure> {
 
 /// Stops the leader in good order, and starts it again. Returns the longest pause between two decisions, in
 /// milliseconds, and how long the replica took to catch up.
-fn hand_over(cluster: &mut Cluster) -> Result<(f64, Duration), Failure> {
-    let probe = cluster.steady_load(PROBES_PER_SECOND, 256, WINDOW_SECONDS)?;
-    sleep(Duration::from_secs(1));
-    let leader = cluster.leader()?.ok_or("nobody leads")?;
-    cluster.stop(leader)?;
-    let figures = probe.finish()?;
+async fn hand_over(cluster: &mut Cluster) -> Result<(f64, Duration), Failure> {
+    let probe = cluster.steady_load(PROBES_PER_SECOND, 256, WINDOW_SECONDS);
+    sleep(Duration::from_secs(1)).await;
+    let leader = cluster.leader().await?.ok_or("nobody leads")?;
+    cluster.stop(leader).await?;
+    let figures = probe.finish().await?;
     let gap_ms = number(&figures, "/gap_ms_max")?;
     let begun = Instant::now();
-    cluster.start_again(leader)?;
-    while !cluster.is_level(leader)? {
+    cluster.start_again(leader);
+    while !cluster.is_level(leader).await? {
         if begun.elapsed() > RESTART_TIMEOUT {
             return Err("a replica that was started again is not level in time".into());
         }
-        sleep(Duration::from_millis(200));
+        sleep(Duration::from_millis(200)).await;
     }
     Ok((gap_ms, begun.elapsed()))
 }
 
-fn window(cluster: &Cluster) -> Result<Window, Failure> {
-    let mut probe = cluster.steady_load(PROBES_PER_SECOND, 256, WINDOW_SECONDS)?;
+async fn window(cluster: &Cluster) -> Result<Window, Failure> {
+    let mut probe = cluster.steady_load(PROBES_PER_SECOND, 256, WINDOW_SECONDS);
     let mut has_written = false;
-    while !probe.has_ended()? {
-        sleep(LOOK);
+    while !probe.has_ended() {
+        sleep(LOOK).await;
         has_written |= cluster.writes_checkpoint()?;
     }
-    let figures = probe.finish()?;
+    let figures = probe.finish().await?;
     Ok(Window {
         has_written,
         p99_9_ms: number(&figures, "/latency_us/p99_9")? / 1e3,

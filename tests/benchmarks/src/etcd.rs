@@ -133,11 +133,8 @@ pub(crate) async fn load_locks(args: &LoadArgs) -> Result<serde_json::Value, Fai
 }
 
 /// The index of the member that leads, if there is one.
-pub(crate) fn find_leader(endpoints: &[String]) -> Result<Option<usize>, Failure> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
-    Ok(runtime.block_on(leader(endpoints)).map(|(index, _)| index))
+pub(crate) async fn find_leader(endpoints: &[String]) -> Option<usize> {
+    leader(endpoints).await.map(|(index, _)| index)
 }
 
 async fn leader(endpoints: &[String]) -> Option<(usize, Channel)> {

@@ -21,10 +21,10 @@ mod tally;
 use clap::Parser;
 use cluster::{Cluster, Programs, System};
 use results::Results;
-use std::thread::sleep;
 use std::time::Duration;
 use tally::Tally;
 use tokio::runtime::Runtime;
+use tokio::time::sleep;
 
 /// Any error: the comparison only reports it.
 type Failure = synod::BoxError;
@@ -170,8 +170,8 @@ fn main() -> Result<(), Failure> {
         .enable_all()
         .build()?;
     let figures = match Verb::parse() {
-        Verb::Run(args) => return compare(&args),
-        Verb::Endure(args) => return endure::endure(&args),
+        Verb::Run(args) => return runtime.block_on(compare(&args)),
+        Verb::Endure(args) => return runtime.block_on(endure::endure(&args)),
         // With as many threads as a service has.
         Verb::Postgres { programs, quick } => {
             return Runtime::new()?.block_on(postgres::compare(&programs, quick));
@@ -185,7 +185,7 @@ fn main() -> Result<(), Failure> {
     Ok(())
 }
 
-fn compare(args: &Args) -> Result<(), Failure> {
+async fn compare(args: &Args) -> Result<(), Failure> {
     let programs = &args.programs;
     let (round_count, kill_count, seconds) = if args.quick { (3, 3, 2.5) } else { (5, 10, 4.0) };
     let mut results = Results::default();
@@ -193,11 +193,12 @@ fn compare(args: &Args) -> Result<(), Failure> {
     for round in 0..round_count {
         let loads = LOADS.into_iter().filter(|load| !args.locks || is_of_locks(load));
         for (index, load) in loads.enumerate() {
-            let measured = in_turn(programs.systems(load), round + index, |system| {
-                let run = measure(programs, system, load, seconds)?;
+            let measured = in_turn(programs.systems(load), round + index, async |system| {
+                let run = measure(programs, system, load, seconds).await?;
                 eprintln!("{}: {}: {:.0}/s", load.name, system.name(), run[0]);
                 Ok(run)
-            });
+            })
+            .await;
             match measured {
                 Ok(runs) => results.add(load, runs),
                 Err(error) => results.fail(format!("{}: {error}", load.name)),
@@ -205,19 +206,19 @@ fn compare(args: &Args) -> Result<(), Failure> {
         }
     }
     for _ in 0..if args.locks { 0 } else { kill_count } {
-        match without_leader(programs, System::Synod, Cluster::stop) {
+        match without_leader(programs, System::Synod, Cluster::stop).await {
             Ok(gap_ms) => results.handovers_ms.push(gap_ms),
             Err(error) => results.fail(format!("the leader of Synod was stopped: {error}")),
         }
         for system in System::ALL.into_iter().filter(|system| programs.has(*system)) {
-            match without_leader(programs, system, Cluster::kill) {
+            match without_leader(programs, system, Cluster::kill).await {
                 Ok(gap_ms) => results.add_gap(system, gap_ms),
                 Err(error) => results.fail(format!("the leader of {} was killed: {error}", system.name())),
             }
         }
     }
     if !args.locks {
-        match idle(programs) {
+        match idle(programs).await {
             Ok(percent) => results.idle_percent = Some(percent),
             Err(error) => results.fail(format!("idle: {error}")),
         }
@@ -231,51 +232,60 @@ fn compare(args: &Args) -> Result<(), Failure> {
 
 /// Runs every system, in the opposite order every other time (A B B A). So each system as often follows itself as
 /// another one, and has the same share of what a run leaves behind, such as a busy disk or a warm processor.
-fn in_turn<T>(
+async fn in_turn<T>(
     mut systems: Vec<System>,
     turn: usize,
-    mut run: impl FnMut(System) -> Result<T, Failure>,
+    mut run: impl AsyncFnMut(System) -> Result<T, Failure>,
 ) -> Result<Vec<(System, T)>, Failure> {
     if turn % 2 == 1 {
         systems.reverse();
     }
-    systems
-        .into_iter()
-        .map(|system| Ok((system, run(system)?)))
-        .collect()
+    let mut runs = Vec::new();
+    for system in systems {
+        runs.push((system, run(system).await?));
+    }
+    Ok(runs)
 }
 
-fn measure(programs: &Programs, system: System, load: Load, seconds: f64) -> Result<results::Run, Failure> {
-    let cluster = Cluster::start(programs, system)?;
-    cluster.load(load, WARM_UP_SECONDS)?.finish()?;
-    let before = cluster.used()?;
-    let figures = cluster.load(load, seconds)?.finish()?;
-    results::run(&figures, before, cluster.used()?)
+async fn measure(
+    programs: &Programs,
+    system: System,
+    load: Load,
+    seconds: f64,
+) -> Result<results::Run, Failure> {
+    let cluster = Cluster::start(programs, system).await?;
+    cluster.load(load, WARM_UP_SECONDS)?.finish().await?;
+    let before = cluster.used().await?;
+    let figures = cluster.load(load, seconds)?.finish().await?;
+    results::run(&figures, before, cluster.used().await?)
 }
 
 /// Ends the leader under load with `end`. Returns how long no write was acknowledged, in milliseconds.
-fn without_leader(
+async fn without_leader(
     programs: &Programs,
     system: System,
-    end: impl Fn(&mut Cluster, usize) -> Result<(), Failure>,
+    end: impl AsyncFn(&mut Cluster, usize) -> Result<(), Failure>,
 ) -> Result<f64, Failure> {
-    let mut cluster = Cluster::start(programs, system)?;
+    let mut cluster = Cluster::start(programs, system).await?;
     let load = cluster.load(LOADS[1], 5.0)?;
-    sleep(Duration::from_millis(1_500));
+    sleep(Duration::from_millis(1_500)).await;
     // The leader may have changed under load.
-    let leader = cluster.leader()?.ok_or("nobody led when the leader was to end")?;
-    end(&mut cluster, leader)?;
-    results::gap_ms(system, &load.finish()?)
+    let leader = cluster
+        .leader()
+        .await?
+        .ok_or("nobody led when the leader was to end")?;
+    end(&mut cluster, leader).await?;
+    results::gap_ms(system, &load.finish().await?)
 }
 
 /// The CPU time of three idle replicas, in percent of one core.
-fn idle(programs: &Programs) -> Result<f64, Failure> {
+async fn idle(programs: &Programs) -> Result<f64, Failure> {
     const SECONDS: u64 = 10;
-    let cluster = Cluster::start(programs, System::Synod)?;
-    sleep(Duration::from_secs(2));
-    let before = cluster.used()?;
-    sleep(Duration::from_secs(SECONDS));
-    let cpu = cluster.used()?.cpu - before.cpu;
+    let cluster = Cluster::start(programs, System::Synod).await?;
+    sleep(Duration::from_secs(2)).await;
+    let before = cluster.used().await?;
+    sleep(Duration::from_secs(SECONDS)).await;
+    let cpu = cluster.used().await?.cpu - before.cpu;
     Ok(cpu.as_secs_f64() / Duration::from_secs(SECONDS).as_secs_f64() * 100.0)
 }
 
@@ -290,29 +300,26 @@ fn figures(tally: &Tally, aborted: u64) -> serde_json::Value {
 mod tests {
     use super::*;
 
-    #[test]
-    fn each_follows_itself_as_often_as_the_other() {
+    #[tokio::test]
+    async fn each_follows_itself_as_often_as_the_other() {
         let mut order = Vec::new();
         for turn in 0..8 {
             let systems = vec![System::Etcd, System::Synod];
-            let run = |system| {
+            let run = async |system| {
                 order.push(system);
                 Ok(())
             };
-            in_turn(systems, turn, run).expect("nothing fails");
+            in_turn(systems, turn, run).await.expect("nothing fails");
         }
         let (itself, other): (Vec<_>, Vec<_>) = order.windows(2).partition(|pair| pair[0] == pair[1]);
         assert_eq!((itself.len(), other.len()), (7, 8));
     }
 
     /// Measures Synod for a moment. This needs no etcd, and checks no figure's size.
-    #[test]
-    fn synod_is_measured() {
+    #[tokio::test]
+    async fn synod_is_measured() {
         let data = tempfile::tempdir().expect("a directory");
-        // The test is target/<profile>/deps/<test>.
-        let test = std::env::current_exe().expect("a path");
-        let synod = test.ancestors().nth(2).expect("a profile").join("synod");
-        assert!(synod.is_file(), "build it first: cargo build --bins");
+        let synod = synod_processes::program::binary("synod");
         let paths = [("--synod", &*synod), ("--data", data.path())];
         let paths = paths.map(|(name, path)| [name.as_ref(), path.as_os_str()]);
         let arguments = ["compare".as_ref(), "run".as_ref()]
@@ -321,10 +328,13 @@ mod tests {
         let Verb::Run(Args { programs, .. }) = Verb::parse_from(arguments) else {
             unreachable!("it is `run`")
         };
-        let run = measure(&programs, System::Synod, LOADS[4], 0.3).expect("it is measured");
+        let run = measure(&programs, System::Synod, LOADS[4], 0.3)
+            .await
+            .expect("it is measured");
         assert!(run.iter().all(|figure| *figure > 0.0), "{run:?}");
-        let gap_ms =
-            without_leader(&programs, System::Synod, Cluster::kill).expect("the next leader goes on");
+        let gap_ms = without_leader(&programs, System::Synod, Cluster::kill)
+            .await
+            .expect("the next leader goes on");
         assert!(gap_ms > 100.0, "{gap_ms}");
     }
 }

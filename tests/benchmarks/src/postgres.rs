@@ -262,17 +262,17 @@ impl Shop {
         pause: Option<Duration>,
     ) -> Result<Run, Failure> {
         self.sell_for(WARM_UP, by, load, pause).await?;
-        let cpu = || {
+        let cpu = async || {
             let databases = self
                 .servers
                 .map(cpu_with_children)
                 .into_iter()
                 .sum::<Result<_, _>>()?;
-            Ok::<[Duration; 3], Failure>([cpu_of(std::process::id())?, cluster.used()?.cpu, databases])
+            Ok::<[Duration; 3], Failure>([cpu_of(std::process::id())?, cluster.used().await?.cpu, databases])
         };
-        let (cpu_before, begun) = (cpu()?, Instant::now());
+        let (cpu_before, begun) = (cpu().await?, Instant::now());
         let count = self.sell_for(TIME, by, load, pause).await?;
-        let (seconds, cpu_after) = (begun.elapsed().as_secs_f64(), cpu()?);
+        let (seconds, cpu_after) = (begun.elapsed().as_secs_f64(), cpu().await?);
         let cpu_ms =
             std::array::from_fn(|of| (cpu_after[of] - cpu_before[of]).as_secs_f64() * 1e3 / f64::from(count));
         let locked_at = take(&mut *locked_at());
@@ -345,7 +345,7 @@ async fn sell(tx: &mut PgConnection, customer: i32, item: i32) -> Result<(), sql
 
 /// Measures all rounds, and then prints the tables.
 pub(crate) async fn compare(programs: &Programs, quick: bool) -> Result<(), Failure> {
-    let cluster = Cluster::start(programs, System::Synod)?;
+    let cluster = Cluster::start(programs, System::Synod).await?;
     let servers = [PrivateServer::postgres()?, PrivateServer::postgres()?];
     for server in &servers {
         server.start_with(&[("track_commit_timestamp", "on")])?;

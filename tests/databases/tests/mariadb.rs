@@ -306,6 +306,9 @@ async fn a_replica_is_refused_and_its_primary_warns() {
 
     let mut trace = tempfile::tempfile().unwrap();
     let writer = std::sync::Arc::new(trace.try_clone().expect("a handle"));
+    // While only one dispatcher exists, `tracing` disables a callsite for all threads if a thread without a subscriber
+    // reaches it first. A second dispatcher prevents that.
+    let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
     let listening = tracing_subscriber::fmt().with_writer(writer).set_default();
     open(&shop.url).await.unwrap();
     drop(listening);

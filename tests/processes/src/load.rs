@@ -17,6 +17,9 @@ use super::{ACCOUNT_COUNT, account};
 /// The pause after a call that did not commit.
 const PAUSE: Duration = Duration::from_millis(20);
 
+/// Numbers the transfers of all loads, so that concurrent loads use distinct names.
+static BEGUN_COUNT: AtomicUsize = AtomicUsize::new(0);
+
 /// What callers were told, by transfer. A call that broke off has no answer.
 pub type Answers = BTreeMap<String, Option<TransferReply>>;
 
@@ -30,7 +33,6 @@ pub struct Load {
 #[derive(Debug, Default)]
 struct Shared {
     answers: Mutex<Answers>,
-    begun_count: AtomicUsize,
     is_over: AtomicBool,
     deadline_ms: u64,
 }
@@ -93,7 +95,7 @@ async fn call(
     // A transaction in doubt keeps its account locked, so the caller goes on with the next account of its own.
     let mut index = caller;
     while !shared.is_over.load(Ordering::Relaxed) {
-        let number = shared.begun_count.fetch_add(1, Ordering::Relaxed);
+        let number = BEGUN_COUNT.fetch_add(1, Ordering::Relaxed);
         let transfer = format!("load-{index}-{number}");
         let request = TransferRequest {
             transfer: transfer.clone(),

@@ -1,14 +1,17 @@
-//! One process. Its stdout is read line by line, and its stderr goes to a file that is shown when the test fails.
+//! The process harness: starts, signals, reads and reaps child processes.
+//!
+//! The process, database, CLI and example tests and the benchmarks all use it. Every wait has a timeout.
 
 use std::fs::File;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Output, Stdio};
+use std::time::Duration;
 
 use rustix::process::{Pid, kill_process};
-use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::net::TcpSocket;
-use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 use tokio::time::timeout;
 
 use super::STEP;
@@ -50,11 +53,11 @@ pub fn command(name: &str) -> Command {
     command
 }
 
+/// Runs a command to completion and captures its output. Panics after [`STEP`].
 pub async fn run(mut command: Command) -> Output {
-    timeout(STEP, command.output())
-        .await
-        .expect("the command ends in time")
-        .expect("the command starts")
+    command.stderr(Stdio::piped());
+    let name = format!("{:?}", command.as_std());
+    Program::spawn(&name, command).output(STEP).await
 }
 
 /// A port of this machine that nobody else gets while this value lives.
@@ -90,10 +93,12 @@ impl ReservedPort {
 #[derive(Debug)]
 pub struct Program {
     name: String,
+    id: u32,
     child: Child,
     stdin: Option<ChildStdin>,
     lines: Lines<BufReader<ChildStdout>>,
-    trace: PathBuf,
+    /// The log file, if stderr goes to one.
+    trace: Option<PathBuf>,
 }
 
 impl Program {
@@ -105,21 +110,39 @@ impl Program {
             .append(true)
             .open(&trace)
             .expect("the folder of traces can be written");
+        command.stderr(stderr);
+        let mut program = Self::spawn(name, command);
+        program.trace = Some(trace);
+        program
+    }
+
+    /// Starts a process with stdin and stdout piped. Its stderr goes where `command` sends it.
+    pub fn spawn(name: &str, mut command: Command) -> Self {
         let mut child = command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            .stderr(stderr)
             .spawn()
             .unwrap_or_else(|error| panic!("{name} cannot be started: {error}"));
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
         let stdin = child.stdin.take();
         Self {
             name: name.to_owned(),
+            id: child.id().expect("a new child has not been reaped"),
             child,
             stdin,
             lines,
-            trace,
+            trace: None,
         }
+    }
+
+    /// The process id.
+    pub fn id(&self) -> u32 {
+        self.id
+    }
+
+    /// Takes the stderr pipe, to read it while the process runs. Panics if stderr is not piped.
+    pub fn take_stderr(&mut self) -> BufReader<ChildStderr> {
+        BufReader::new(self.child.stderr.take().expect("stderr is piped"))
     }
 
     /// Waits for the next line, which must begin with `word`, and returns the rest.
@@ -151,12 +174,42 @@ impl Program {
     }
 
     pub fn signal(&self, signal: Signal) {
-        let id = self
-            .child
-            .id()
-            .and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
-        let id = id.unwrap_or_else(|| panic!("{} has ended already", self.name));
-        kill_process(id, signal).unwrap_or_else(|error| panic!("{}: {error}", self.name));
+        assert!(self.child.id().is_some(), "{} has ended already", self.name);
+        send_signal(self.id, signal);
+    }
+
+    /// Whether the process has exited. Does not block.
+    pub fn has_exited(&mut self) -> bool {
+        !matches!(self.child.try_wait(), Ok(None))
+    }
+
+    /// Closes stdin and waits for the process to exit. Returns its status, the rest of stdout, and stderr if it is
+    /// piped. Panics after `limit`.
+    pub async fn output(&mut self, limit: Duration) -> Output {
+        self.stdin = None;
+        let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+        let mut stderr_pipe = self.child.stderr.take();
+        let read_stderr = async {
+            match &mut stderr_pipe {
+                Some(pipe) => pipe.read_to_end(&mut stderr).await,
+                None => Ok(0),
+            }
+        };
+        let read_stdout = self.lines.get_mut().read_to_end(&mut stdout);
+        let exited = async { tokio::try_join!(self.child.wait(), read_stdout, read_stderr) };
+        let Ok(exited) = timeout(limit, exited).await else {
+            let [stdout, stderr] = [&stdout, &stderr].map(|bytes| String::from_utf8_lossy(bytes));
+            panic!(
+                "{} did not exit within {limit:?}\nstdout: {stdout}\nstderr: {stderr}",
+                self.name
+            )
+        };
+        let (status, ..) = exited.unwrap_or_else(|error| panic!("{}: {error}", self.name));
+        Output {
+            status,
+            stdout,
+            stderr,
+        }
     }
 
     /// Waits for the end, and returns the exit code; `None` after SIGKILL.
@@ -199,6 +252,28 @@ impl Program {
 
     /// All that this process wrote to stderr, and earlier processes of the same name.
     pub fn trace(&self) -> String {
-        String::from_utf8_lossy(&std::fs::read(&self.trace).unwrap_or_default()).into_owned()
+        let bytes = self.trace.as_ref().and_then(|path| std::fs::read(path).ok());
+        String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned()
     }
+}
+
+impl Drop for Program {
+    /// Also reaps the process, so that its port and files are released before the caller continues.
+    fn drop(&mut self) {
+        if self.child.start_kill().is_ok() {
+            while !self.has_exited() {
+                std::thread::sleep(Duration::from_millis(1));
+            }
+        }
+    }
+}
+
+/// Sends a signal to any process, such as a child of a [`Program`].
+pub fn send_signal(id: u32, signal: Signal) {
+    let pid = i32::try_from(id)
+        .ok()
+        .and_then(Pid::from_raw)
+        .expect("a valid process id");
+    kill_process(pid, signal)
+        .unwrap_or_else(|error| panic!("cannot send {signal:?} to process {id}: {error}"));
 }

@@ -1,11 +1,16 @@
 //! Many transfers at once, while replicas, offices or all processes are killed or stopped in good order.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom as _;
+use rand::{Rng as _, SeedableRng as _};
 use synod_processes::bank::Verdict;
 use synod_processes::cluster::REPLICAS;
 use synod_processes::load::{Answers, Load, account_of};
 use synod_processes::stage::{LONG_MS, SHORT_MS, Stage};
+use tokio::time::sleep;
 
 const CALLER_COUNT: usize = 16;
 
@@ -91,6 +96,58 @@ async fn offices_killed_under_load_come_back_and_agree() {
     stage.here.start().await;
     load.commits(COMMIT_COUNT).await;
     let answers = load.stop().await;
+    close_and_check(stage, &answers).await;
+}
+
+/// Leaders, followers and services are killed in random order and at random times, without waiting for recovery to
+/// finish. Transfers run in both directions and contend for the same accounts.
+#[tokio::test]
+async fn no_money_is_made_or_lost_under_random_kills() {
+    #[derive(Clone, Copy)]
+    enum Victim {
+        Leader,
+        Follower,
+        FirstService,
+        SecondService,
+    }
+    use Victim::{FirstService, Follower, Leader, SecondService};
+
+    let mut rng = StdRng::seed_from_u64(5);
+    let mut victims = [Leader, Leader, Follower, FirstService, SecondService].repeat(2);
+    victims.shuffle(&mut rng);
+    let mut stage = Stage::start("load-random").await;
+    let forward = Load::start(&stage.here, 6, SHORT_MS);
+    let backward = Load::start(&stage.there, 2, SHORT_MS);
+    for victim in victims {
+        sleep(Duration::from_millis(rng.random_range(200..1_500))).await;
+        let downtime = Duration::from_millis(rng.random_range(0..800));
+        let leader = stage.cluster.busy_leader().await;
+        match victim {
+            Leader | Follower => {
+                let id = if matches!(victim, Leader) {
+                    leader
+                } else {
+                    leader % 3 + 1
+                };
+                stage.cluster.kill(id).await;
+                sleep(downtime).await;
+                stage.cluster.start_replica(id).await;
+            }
+            FirstService | SecondService => {
+                let service = if matches!(victim, FirstService) {
+                    &mut stage.here
+                } else {
+                    &mut stage.there
+                };
+                service.kill().await;
+                sleep(downtime).await;
+                service.start().await;
+            }
+        }
+    }
+    tokio::join!(forward.commits(1), backward.commits(1));
+    let (mut answers, backward) = tokio::join!(forward.stop(), backward.stop());
+    answers.extend(backward);
     close_and_check(stage, &answers).await;
 }
 

@@ -7,6 +7,7 @@ mod crashes;
 mod disks;
 mod faults;
 mod in_doubt;
+mod ledger;
 mod load;
 mod locks;
 mod members;

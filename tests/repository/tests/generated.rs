@@ -21,7 +21,6 @@ const PACKAGES: [(&str, &[&str]); 3] = [
             "proto/inventory.proto",
             "proto/notifications.proto",
             "proto/billing.proto",
-            "proto/bank.proto",
             "proto/journal.proto",
         ],
     ),

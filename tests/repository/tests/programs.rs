@@ -10,7 +10,12 @@ fn every_test_file_is_a_part_of_a_program() {
     let mut found = 0;
     for package in [
         "coordinator",
+        "coordinator/cli",
+        "examples",
         "participant",
+        "proto",
+        "tests/databases",
+        "tests/processes",
         "tests/repository",
         "tests/simulator",
     ] {

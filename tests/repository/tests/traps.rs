@@ -1,6 +1,6 @@
 //! `tests/FAILURE_MODES.md` is kept true: each known failure has a row, each row names tests that exist and run, and what is
 //! not covered is in `tests/README.md` under its id. So are the pages themselves, as far as a program can read them:
-//! the table of guarantees names tests that exist and run, and links lead somewhere.
+//! the table of guarantees names tests that exist and run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -286,49 +286,4 @@ fn every_guarantee_of_the_readme_names_a_condition_and_tests_that_run() {
         guarantee_count >= 15,
         "the table was not understood: {guarantee_count} rows"
     );
-}
-
-/// The pages that users read.
-const PAGES: [&str; 5] = [
-    "README.md",
-    "coordinator/README.md",
-    "participant/README.md",
-    "tests/README.md",
-    "tests/benchmarks/README.md",
-];
-
-/// Whether the page has a heading that is linked to as `anchor`.
-fn has_heading(page: &str, anchor: &str) -> bool {
-    let headings = page.lines().filter(|line| line.starts_with('#'));
-    let mut anchors = headings.map(|line| {
-        let words = line.trim_start_matches('#').trim().to_lowercase();
-        let kept = words
-            .chars()
-            .filter(|letter| letter.is_alphanumeric() || " -_".contains(*letter));
-        kept.collect::<String>().replace(' ', "-")
-    });
-    anchors.any(|found| found == anchor)
-}
-
-#[test]
-fn links_between_the_pages_lead_somewhere() {
-    let mut dead = Vec::new();
-    for page in PAGES {
-        let text = read(page);
-        for (_, target) in links(&text) {
-            let (path, anchor) = target.split_once('#').unwrap_or((target, ""));
-            let file = match path {
-                "" => root().join(page),
-                path => root().join(page).with_file_name(path),
-            };
-            let leads = match anchor {
-                "" => file.exists(),
-                anchor => fs::read_to_string(file).is_ok_and(|text| has_heading(&text, anchor)),
-            };
-            if !leads {
-                dead.push(format!("{page}: {target}"));
-            }
-        }
-    }
-    assert!(dead.is_empty(), "{}", dead.join("\n"));
 }

@@ -1,0 +1,8 @@
+//! End-to-end tests of the examples, in one test binary.
+
+mod order_inventory;
+#[cfg(feature = "databases")]
+mod order_inventory_databases;
+mod seats;
+mod single_runner;
+mod support;
