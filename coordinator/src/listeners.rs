@@ -1,6 +1,6 @@
 //! The sockets on which a replica accepts connections: one for each address that its host name resolves to.
 
-use crate::descriptors::Places;
+use crate::connection_limit::Places;
 use futures::StreamExt as _;
 use futures::future::select_all;
 use futures::stream::{self, Stream};

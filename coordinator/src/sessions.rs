@@ -21,7 +21,7 @@ use tokio_stream::Stream;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use crate::driver::ReplicaStatus;
+use crate::status::ReplicaStatus;
 
 /// The most requests of one session that wait for an answer. Further ones are refused as `Overloaded`, so that one
 /// process does not crowd out the others.
@@ -298,6 +298,11 @@ impl Open {
         });
         self.sender.queue(responses);
     }
+}
+
+/// The status that every client gets once the process or its driver has begun to end.
+pub(crate) fn shutting_down() -> Status {
+    Status::unavailable("this replica is shutting down; ask another one")
 }
 
 #[cfg(test)]

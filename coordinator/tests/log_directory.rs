@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use synod_coordinator::config::Settings;
-use synod_coordinator::directory::{Directory, DirectoryError};
+use synod_coordinator::data_dir::{Directory, DirectoryError};
 use synod_coordinator::log::{Disk, LogError, Opened};
 use synod_coordinator_core::machine::Machine;
 use synod_coordinator_core::paxos::Slot;

@@ -6,7 +6,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use synod_coordinator::config::Settings;
-use synod_coordinator::directory::{Directory, DirectoryError};
+use synod_coordinator::data_dir::{Directory, DirectoryError};
 use synod_coordinator::log::{Disk, DiskFile, Log, LogError, MemoryDisk, ReadError, Storage};
 use synod_coordinator_core::durable::Batch;
 use synod_coordinator_core::effects::CheckpointTask;

@@ -358,7 +358,7 @@ async fn health_says_which_replicas_serve() {
 }
 
 /// A link from another cluster, or to another replica, is refused, and hears why. (Each mismatch has its case in
-/// `links.rs`.)
+/// `peer_transport/mod.rs`.)
 #[tokio::test]
 async fn greetings_of_strangers_are_refused() {
     within(async {

@@ -8,7 +8,7 @@
 //! The program leaves `wallets.redb` and `orders.redb` in this directory. A file belongs to the coordinator that it was
 //! first used with. Each `synod dev` without `--data` starts a new coordinator: delete the files then.
 
-use synod::{BoxError, Participant, RetryOptions, resource::redb::RedbResource};
+use synod::{BoxError, Participant, RetryOptions, stores::redb::RedbResource};
 
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {

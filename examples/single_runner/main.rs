@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Parser, Subcommand};
 use serde::{Deserialize, Serialize};
-use synod::resource::redb::{RedbResource, RedbTransaction};
+use synod::stores::redb::{RedbResource, RedbTransaction};
 use synod::{BoxError, Participant, Resource};
 use synod_examples::cluster::Cluster;
 use synod_examples::process::Process;

@@ -45,7 +45,7 @@ pub fn main(cluster: &str, args: &ReplicaArgs) -> Result<(), Box<dyn Error>> {
         .build()?;
     runtime.block_on(async {
         let listener = tokio::net::TcpListener::from_std(listener)?;
-        synod_coordinator::replica_process::run(settings, listener, shutdown).await?;
+        synod_coordinator::server::run(settings, listener, shutdown).await?;
         Ok(())
     })
 }

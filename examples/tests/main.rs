@@ -3,6 +3,5 @@
 mod order_inventory;
 #[cfg(feature = "databases")]
 mod order_inventory_databases;
-mod seats;
 mod single_runner;
 mod support;

@@ -3,11 +3,11 @@
 
 use shop::inventory_server::{Inventory, InventoryServer};
 use shop::{ReserveReply, ReserveRequest};
-use synod::{BoxError, Participant, Resource, resource::redb::RedbResource};
+use synod::{BoxError, Participant, Resource, stores::redb::RedbResource};
 use tonic::{Request, Response, Status, transport::Server};
 
 mod shop {
-    include!("../src/doc_shop.rs");
+    include!("../src/doctest/shop.rs");
 }
 
 struct InventoryService {

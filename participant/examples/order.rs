@@ -3,11 +3,11 @@
 
 use shop::{ReserveRequest, inventory_client::InventoryClient};
 use std::time::Duration;
-use synod::{BoxError, Participant, RetryOptions, resource::redb::RedbResource};
+use synod::{BoxError, Participant, RetryOptions, stores::redb::RedbResource};
 use tonic::transport::Endpoint;
 
 mod shop {
-    include!("../src/doc_shop.rs");
+    include!("../src/doctest/shop.rs");
 }
 
 #[tokio::main]

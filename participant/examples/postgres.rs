@@ -1,7 +1,7 @@
 //! What the library's front page shows for PostgreSQL: it needs a coordinator, and two databases with the tables that it changes.
 
 use std::time::Duration;
-use synod::{BoxError, Participant, RetryOptions, resource::postgres::PostgresResource};
+use synod::{BoxError, Participant, RetryOptions, stores::postgres::PostgresResource};
 
 /// As you have it already.
 async fn pay(database: &mut sqlx::PgConnection, customer: &str, cents: i64) -> sqlx::Result<()> {

@@ -63,8 +63,8 @@
 //! A job that must run once, a leader among several processes, a small configuration that all of them see: [`locks`].
 //!
 //! # Other databases
-//! [`resource::redb`] is embedded. PostgreSQL and MariaDB are there with the features `postgres` and `mysql`, as `resource::postgres` and
-//! `resource::mariadb`. Others take part through [`resource::ResourceManager`]: the trait's documentation is the contract, with a complete
+//! [`stores::redb`] is embedded. PostgreSQL and MariaDB are there with the features `postgres` and `mysql`, as `stores::postgres` and
+//! `stores::mariadb`. Others take part through [`resource::ResourceManager`]: the trait's documentation is the contract, with a complete
 //! example, and the package `synod-conformance` tests a store against it, with crashes between every two steps.
 //!
 //! # What is guaranteed
@@ -78,7 +78,7 @@
 //! # What is not there
 //! - Isolation across databases: a reader of two databases may for a moment see one change without the other.
 //!   [`Committed::delivered`] waits until all are visible. What a rule of the business rests on must be [read for
-//!   update](resource::redb).
+//!   update](stores::redb).
 //! - Two calls of one transaction on the same rows: the second one is refused. Let them
 //!   [share a branch](recipes#several-calls-on-one-open-branch).
 //! - Streaming calls under a transaction: a client-streaming method does not compile, a streamed reply is cut off.
@@ -98,40 +98,54 @@
 // `println!` waits for a slow reader, and panics if the reader has gone.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
-pub mod inbox;
-pub mod locks;
-pub mod outbox;
-pub mod recipes;
+// The modules form layers, listed here from the lowest to the highest. A module imports only from lower layers, which
+// `tests/layers.rs` checks. A method that needs a higher layer than its type is in an `impl` block in that layer:
+// `Participant::begin` is in `transaction`, and `Participant::layer` is in `grpc`.
+
+// Helpers and errors.
+mod admin;
+mod error;
+mod panic;
+mod random;
+mod spawn_on_drop;
+
+// The resource manager contract.
 pub mod resource;
 
-mod branch;
-mod channel;
-mod context;
-mod error;
-mod open;
-mod operator;
-mod participant;
-mod reason;
-mod reply_headers;
-mod retry;
-mod scope;
-mod server;
+// The session with the coordinator, and `Participant`.
 mod session;
-mod to_its_end;
+
+// Leases, locks and elections.
+pub mod locks;
+
+// Global transactions and their branches.
 mod transaction;
 
-pub use branch::{BranchTransaction, Resource};
-pub use channel::{BoundChannel, call_id};
+// Messaging. The inbox uses the outbox's key encoding.
+pub mod inbox;
+pub mod outbox;
+
+// Propagation of transactions over gRPC.
+mod grpc;
+
+// The built-in resource managers.
+pub mod stores;
+
+// Documentation only. `doctest/` holds the files that documentation examples include.
+pub mod recipes;
+
 pub use error::{
-    AbortError, AttachError, BoxError, BranchError, BranchFailure, CommitError, ConnectError, DeliveryError,
-    OutcomeError, UnknownCall,
+    AbortError, AttachError, BoxError, BranchError, BranchFailure, ConnectError, DeliveryError, OutcomeError,
+    UnknownCall,
 };
-pub use participant::{Participant, ParticipantBuilder, TransactionOptions};
-pub use retry::{RetryError, RetryOptions, retry};
-pub use server::{Joined, TransactionLayer};
+pub use grpc::{BoundChannel, Joined, TransactionLayer, call_id};
+pub use session::{Participant, ParticipantBuilder};
 pub use synod_proto::database::{Database, DatabaseName};
 pub use synod_proto::ids::{
     BranchId, CallId, ExecutionId, Gtid, Lineage, MessageId, Position, ResourceId, Sequence, UnixMillis,
 };
 pub use synod_proto::session::{AbortCause, AbortKind, BranchStatus, DeliveryStatus, TransactionStatus};
-pub use transaction::{Committed, InDoubt, Transaction};
+pub use transaction::{
+    BranchTransaction, CommitError, Committed, InDoubt, Resource, RetryError, RetryOptions, Transaction,
+    TransactionOptions, retry,
+};

@@ -25,7 +25,7 @@
 //! use std::time::Duration;
 //! use synod::inbox::Inbox;
 //! use synod::outbox::{Consumer, Outbox};
-//! use synod::resource::redb::RedbResource;
+//! use synod::stores::redb::RedbResource;
 //! use synod::{BoxError, Participant};
 //!
 //! # async fn run() -> Result<(), BoxError> {
@@ -73,9 +73,9 @@
 //! [`retry`](crate::retry) runs the work in a new transaction after a lock conflict or an outage, and never after a refusal of
 //! the business. It returns what the closure returned, with the commit.
 //! ```no_run
-//! # mod shop { include!("doc_shop.rs"); }
+//! # mod shop { include!("doctest/shop.rs"); }
 //! # use shop::{ReserveRequest, inventory_client::InventoryClient};
-//! use synod::resource::redb::RedbResource;
+//! use synod::stores::redb::RedbResource;
 //! use synod::{BoxError, Committed, Participant, Resource, RetryOptions};
 //! use tonic::transport::Channel;
 //!
@@ -109,8 +109,8 @@
 //! # A request that may come twice
 //! Let the client name its request (an order id), and let the row of that name decide: two transactions never both insert.
 //! ```
-//! # mod coordinator { include!("doc_coordinator.rs"); }
-//! use synod::resource::redb::{Inserted, RedbResource};
+//! # mod coordinator { include!("doctest/coordinator.rs"); }
+//! use synod::stores::redb::{Inserted, RedbResource};
 //! use synod::{BoxError, Participant, Resource};
 //!
 //! /// Answers whether it was placed now, or before.
@@ -145,7 +145,7 @@
 //! A failed call keeps its transaction from committing, unless you discard the call by its id. Then nothing that was
 //! done under that call takes effect.
 //! ```no_run
-//! # mod shop { include!("doc_shop.rs"); }
+//! # mod shop { include!("doctest/shop.rs"); }
 //! # use shop::{ReserveRequest, inventory_client::InventoryClient};
 //! use synod::{BoxError, Transaction, call_id};
 //! use tonic::transport::Channel;
@@ -171,7 +171,7 @@
 //! [`open_branch`](crate::Resource::open_branch) in the method instead of [`branch`](crate::Resource::branch). Nothing
 //! else changes. A later call sees what the earlier ones wrote.
 //! ```no_run
-//! # mod shop { include!("doc_shop.rs"); }
+//! # mod shop { include!("doctest/shop.rs"); }
 //! # use shop::{ReserveRequest, inventory_client::InventoryClient};
 //! # use synod::{BoxError, Participant};
 //! # use tonic::transport::Channel;
@@ -218,10 +218,10 @@
 //! use std::time::Duration;
 //! use synod::inbox::{Inbox, InboxError};
 //! use synod::outbox::{Message, Outbox};
-//! use synod::resource::redb::RedbResource;
+//! use synod::stores::redb::RedbResource;
 //!
 //! /// The service *payments*: `outbox` is one of the same store.
-//! fn payments(store: &RedbResource, outbox: Outbox) -> Result<Inbox, InboxError> {
+//! fn payments(store: &RedbResource, outbox: Outbox<RedbResource>) -> Result<Inbox, InboxError> {
 //!     let asking = outbox.clone();
 //!     Inbox::builder(store)
 //!         .name("payments")
@@ -257,7 +257,7 @@
 //! recognised, however late, and the handler needs no check of its own for whatever it writes with its `tx`:
 //! ```no_run
 //! use synod::inbox::{Inbox, InboxError};
-//! use synod::resource::redb::RedbResource;
+//! use synod::stores::redb::RedbResource;
 //!
 //! fn billing(store: &RedbResource) -> Result<Inbox, InboxError> {
 //!     Inbox::builder(store)
@@ -279,9 +279,9 @@
 //! A handler's `tx` is local. If the effect is to be global, let the handler run a global transaction, and let a row under the
 //! message's id decide whether it is the first to do so:
 //! ```
-//! # mod coordinator { include!("doc_coordinator.rs"); }
+//! # mod coordinator { include!("doctest/coordinator.rs"); }
 //! use synod::inbox::{Inbox, InboxError};
-//! use synod::resource::redb::{Inserted, RedbResource};
+//! use synod::stores::redb::{Inserted, RedbResource};
 //! use synod::{BranchTransaction, Participant, Resource, RetryOptions};
 //!
 //! /// `shipments` is the inbox's own store, attached, and `stock` another one; a call to another service would do as well.
@@ -386,8 +386,9 @@
 //! ```no_run
 //! use synod::Position;
 //! use synod::outbox::{Outbox, OutboxError};
+//! use synod::stores::redb::RedbResource;
 //!
-//! async fn requeue_all(outbox: &Outbox, author: &str) -> Result<u64, OutboxError> {
+//! async fn requeue_all(outbox: &Outbox<RedbResource>, author: &str) -> Result<u64, OutboxError> {
 //!     let mut after = Position(0);
 //!     loop {
 //!         let page = outbox.dead_letters(Some("billing"), after, 100).await?;
@@ -443,7 +444,7 @@
 //! | [`Participant::in_doubt`](crate::Participant::in_doubt): ages above a few seconds | the coordinator is away, or an initiator died before its deadline | `synod status`; it ends by itself when a leader is back and the deadline has passed |
 //! | `synod txn list --in-doubt` | commits that a database has not acknowledged, and branches that wait for an outcome | start the service that owns the database |
 //! | `hazard_count` in `synod status` | a database lost or settled a branch behind Synod's back | compare the databases by hand, then `synod txn resolve GTID --settle …` |
-//! | [`RedbResource::lock_counts`](crate::resource::redb::RedbResource::lock_counts): waiting | hot rows, or branches in doubt | shorter transactions; look at the ages above |
+//! | [`RedbResource::lock_counts`](crate::stores::redb::RedbResource::lock_counts): waiting | hot rows, or branches in doubt | shorter transactions; look at the ages above |
 //! | [`status`](crate::outbox::Queues::status): `last_error`, `dead_count`, `stored_count` | a consumer gets nothing, and why | `synod outbox status` shows the same; see its text; [dead letters](#dead-letters) |
 //! | [`Inbox::counts`](crate::inbox::Inbox::counts) | handlers are slower than what comes | faster handlers, more keys |
 //!
@@ -486,7 +487,7 @@
 //! With the package `synod-conformance` among the `dev-dependencies`, a store in memory loses power when it is told to, so a test sees
 //! what a crash leaves:
 //! ```
-//! use synod::resource::redb::RedbOptions;
+//! use synod::stores::redb::RedbOptions;
 //! use synod_conformance::{MemoryDisk, PowerLoss};
 //!
 //! # tokio::runtime::Runtime::new().unwrap().block_on(async {

@@ -7,7 +7,7 @@ use crate::support::coordinator::TestCoordinator;
 use crate::support::shop::{ShopClient, handler, item};
 use crate::support::store::MemoryStore;
 use crate::support::{self, DELIVERY, call};
-use synod::resource::redb::RedbResource;
+use synod::stores::redb::RedbResource;
 use synod::{BoxError, Joined, Lineage, Participant, Resource, RetryOptions};
 use tonic::{Code, Response, Status};
 

@@ -5,11 +5,11 @@ use crate::redb_support::conformance::{self as kit, CLAIMS};
 use crate::server_support::{Remembered, Remembering};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
-use synod::resource::redb::{RedbOptions, RedbResource, RedbTransaction};
 use synod::resource::{
     BranchContext, BranchState, Effect, Identity, InDoubtBranch, Prepared, ResourceError, ResourceManager,
     Watermark,
 };
+use synod::stores::redb::{RedbOptions, RedbResource, RedbTransaction};
 use synod::{BoxError, BranchId, Lineage};
 use synod_conformance::{Check, Claims, Harness, Instances, MemoryDisk, PowerLoss, Rule};
 

@@ -15,7 +15,7 @@ fn program(example: &str) -> String {
     let lines = example.lines().skip_while(|line| !line.is_empty()).skip(1);
     let shown = lines.collect::<Vec<_>>().join("\n");
     shown.replace(
-        r#"include!("../src/doc_shop.rs")"#,
+        r#"include!("../src/doctest/shop.rs")"#,
         r#"tonic::include_proto!("shop")"#,
     )
 }
@@ -44,7 +44,7 @@ fn the_programs_call_what_the_proto_file_makes() {
     builder.compile_fds(files).unwrap();
     let made = std::fs::read_to_string(directory.path().join("shop.rs")).unwrap();
     assert!(
-        made == include_str!("../src/doc_shop.rs"),
-        "participant/src/doc_shop.rs is to be:\n{made}"
+        made == include_str!("../src/doctest/shop.rs"),
+        "participant/src/doctest/shop.rs is to be:\n{made}"
     );
 }

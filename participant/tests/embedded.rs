@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::support::coordinator::TestCoordinator;
 use crate::support::{DELIVERY, commit, eventually, rollback_only};
 use synod::resource::ResourceError;
-use synod::resource::redb::{RedbFile, RedbOptions, RedbResource};
+use synod::stores::redb::{RedbFile, RedbOptions, RedbResource};
 use synod::{BoxError, BranchFailure, Participant, Resource, RetryOptions, Transaction};
 
 async fn connect(coordinator: &TestCoordinator) -> Participant {

@@ -12,14 +12,15 @@ use crate::redb_support::in_memory;
 use synod::Position;
 use synod::inbox::Inbox;
 use synod::outbox::Outbox;
-use synod::resource::redb::{BRANCH_BYTES_MAX, RedbOptions, VALUE_BYTES_MAX};
+use synod::stores::redb::RedbResource;
+use synod::stores::redb::{BRANCH_BYTES_MAX, RedbOptions, VALUE_BYTES_MAX};
 use synod_proto::v1;
 use synod_proto::v1::delivery_answer::Answer;
 use synod_proto::v1::{inbox_frame, relay_frame};
 use tokio_stream::wrappers::TcpListenerStream;
 
 /// The first message's failed attempts, and why the last attempt failed or was not made.
-async fn first(outbox: &Outbox) -> Option<(u32, String)> {
+async fn first(outbox: &Outbox<RedbResource>) -> Option<(u32, String)> {
     let listed = outbox.list(None, Position(0), 1).await.unwrap();
     let (_, attempts) = listed.into_iter().next()?.states.remove(0);
     assert!(!attempts.is_dead, "{attempts:?}");

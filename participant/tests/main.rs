@@ -12,6 +12,7 @@ mod executions;
 mod inbox_close;
 mod inbox_failures;
 mod inbox_forget;
+mod layers;
 mod nested;
 mod open_branches;
 mod outbox_consumers;

@@ -14,7 +14,7 @@ use crate::support::twice::{Later, Twice};
 use crate::support::{DELIVERY, call, commit, rollback_only};
 use coordinator::Cluster;
 use synod::resource::ResourceError;
-use synod::resource::redb::{RedbOptions, RedbResource};
+use synod::stores::redb::{RedbOptions, RedbResource};
 use synod::{AbortKind, CommitError, Joined, Participant, Resource, Transaction, TransactionStatus, call_id};
 use synod_conformance::MemoryDisk;
 use tempfile::TempDir;

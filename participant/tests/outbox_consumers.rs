@@ -12,7 +12,7 @@ use crate::redb_support::{NOW, bound, branch, clocked, context, formatted, in_me
 use synod::inbox::Inbox;
 use synod::outbox::{Consumer, Message, Outbox, OutboxError, OutboxStatus, PublishError};
 use synod::resource::ResourceManager;
-use synod::resource::redb::{RedbOptions, RedbResource};
+use synod::stores::redb::{RedbOptions, RedbResource};
 use synod::{BoxError, Position, UnixMillis};
 use synod_conformance::PowerLoss;
 
@@ -28,20 +28,20 @@ fn taking(name: &str, server: &Serving, topics: &[&str]) -> Consumer {
         .fold(consumer, |consumer, topic| consumer.topic(*topic))
 }
 
-async fn publish_to(outbox: &Outbox, store: &RedbResource, topic: &str, key: &str, body: &str) {
+async fn publish_to(outbox: &Outbox<RedbResource>, store: &RedbResource, topic: &str, key: &str, body: &str) {
     publish_message(outbox, store, Message::new(topic, key, body.to_owned())).await;
 }
 
-async fn status(outbox: &Outbox) -> OutboxStatus {
+async fn status(outbox: &Outbox<RedbResource>) -> OutboxStatus {
     outbox.status().await.unwrap()
 }
 
-async fn drop_topic(outbox: &Outbox, consumer: &str, topic: &str) -> u64 {
+async fn drop_topic(outbox: &Outbox<RedbResource>, consumer: &str, topic: &str) -> u64 {
     let dropped = outbox.unsubscribe(consumer, Some(topic), "ops", "moved").await;
     dropped.unwrap()
 }
 
-async fn drop_consumer(outbox: &Outbox, consumer: &str) -> u64 {
+async fn drop_consumer(outbox: &Outbox<RedbResource>, consumer: &str) -> u64 {
     let dropped = outbox.unsubscribe(consumer, None, "ops", "moved").await;
     dropped.unwrap()
 }
@@ -395,7 +395,7 @@ async fn a_consumer_with_many_messages_is_unsubscribed_in_parts() {
 async fn try_open(
     store: &RedbResource,
     consumers: impl IntoIterator<Item = Consumer>,
-) -> Result<Outbox, BoxError> {
+) -> Result<Outbox<RedbResource>, BoxError> {
     let builder = Outbox::builder(store);
     let builder = consumers
         .into_iter()

@@ -7,8 +7,8 @@ use crate::redb_support::{
     LINEAGE, at_every_operation, branch, context, formatted, lose_power_if_failed, on_disk, options,
 };
 use synod::outbox::{Message, Outbox};
-use synod::resource::redb::RedbResource;
 use synod::resource::{Effect, ResourceError, ResourceManager};
+use synod::stores::redb::RedbResource;
 use synod::{BoxError, Position};
 use synod_conformance::{MemoryDisk as Disk, PowerLoss};
 
@@ -27,7 +27,7 @@ enum Told {
     Third,
 }
 
-async fn publish(outbox: &Outbox, store: &RedbResource, body: &str) -> Result<(), BoxError> {
+async fn publish(outbox: &Outbox<RedbResource>, store: &RedbResource, body: &str) -> Result<(), BoxError> {
     let mut tx = store.begin_local()?;
     tx.put("orders", body, body).await?;
     outbox

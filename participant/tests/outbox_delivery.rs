@@ -12,6 +12,7 @@ use crate::redb_support::{clocked, in_memory, options};
 use synod::UnixMillis;
 use synod::inbox::Inbox;
 use synod::outbox::{Consumer, DeadLetterPolicy, Message, Outbox, OutboxError, PublishError};
+use synod::stores::redb::RedbResource;
 use tokio::sync::Semaphore;
 
 fn numbers(from: u32, count: u32) -> String {
@@ -224,7 +225,7 @@ async fn an_error_a_panic_and_a_timeout_are_retries() {
 #[tokio::test]
 async fn g5_a_topic_without_a_handler_waits_for_one() {
     let (orders, billing) = (memory(), memory());
-    let another = |delivery: synod::inbox::Delivery, mut tx: synod::inbox::InboxTransaction| async move {
+    let another = |delivery: synod::inbox::Delivery, mut tx: synod::inbox::InboxTransaction<RedbResource>| async move {
         append(&mut tx, &delivery.key, &delivery.body).await
     };
     let inbox = Inbox::builder(&billing).handle(OTHER, another);

@@ -12,14 +12,14 @@ use crate::redb_support::{at_every_operation, formatted, lose_power_if_failed, o
 use synod::Position;
 use synod::inbox::Inbox;
 use synod::outbox::{Consumer, ConsumerStatus, Message, Outbox};
-use synod::resource::redb::RedbResource;
+use synod::stores::redb::RedbResource;
 use synod_conformance::MemoryDisk as Disk;
 
 fn impatient(server: &Serving) -> Consumer {
     consumer("billing", server.url()).attempt_count_max(1)
 }
 
-async fn status(outbox: &Outbox) -> ConsumerStatus {
+async fn status(outbox: &Outbox<RedbResource>) -> ConsumerStatus {
     outbox.status().await.unwrap().consumers.remove(0)
 }
 

@@ -8,6 +8,7 @@ use crate::redb_support::{LINEAGE, bound};
 use synod::inbox::Inbox;
 use synod::outbox::Outbox;
 use synod::resource::ResourceManager;
+use synod::stores::redb::RedbResource;
 use synod::{Lineage, Position};
 use synod_proto::v1;
 use synod_proto::v1::messages_client::MessagesClient;
@@ -65,13 +66,13 @@ async fn an_outbox_that_lost_its_memory_sends_nothing() {
     let billing = memory();
     let server = serve(&appending(&billing)).await;
     {
-        let orders = synod::resource::redb::RedbResource::open(&path).unwrap();
+        let orders = RedbResource::open(&path).unwrap();
         drop(open(&orders, [consumer("billing", server.url())]).await);
         orders.close().await.unwrap();
     }
     std::fs::copy(&path, &backup).unwrap();
     {
-        let orders = synod::resource::redb::RedbResource::open(&path).unwrap();
+        let orders = RedbResource::open(&path).unwrap();
         let outbox = open(&orders, [consumer("billing", server.url())]).await;
         let relay = run(outbox.relay());
         publish(&outbox, &orders, "a", "1").await;
@@ -81,7 +82,7 @@ async fn an_outbox_that_lost_its_memory_sends_nothing() {
         .await;
         relay.kill().await;
     }
-    let orders = synod::resource::redb::RedbResource::open(&backup).unwrap();
+    let orders = RedbResource::open(&backup).unwrap();
     let outbox = open(&orders, [consumer("billing", server.url())]).await;
     let _relay = run(outbox.relay());
     publish(&outbox, &orders, "a", "another first").await;
@@ -138,7 +139,7 @@ async fn malformed_frames_are_refused() {
     }
 }
 
-async fn admin_client(outbox: &Outbox) -> OutboxAdminClient<tonic::transport::Channel> {
+async fn admin_client(outbox: &Outbox<RedbResource>) -> OutboxAdminClient<tonic::transport::Channel> {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let admin = tonic::transport::Server::builder()
@@ -351,7 +352,7 @@ async fn a_consumer_put_back_under_the_same_watermark_is_noticed() {
     let orders = memory();
     // A message that is not taken holds the watermark where it is.
     let stuck = |url: String| consumer("billing", url).topic("no handler");
-    let billing = synod::resource::redb::RedbResource::open(&path).unwrap();
+    let billing = RedbResource::open(&path).unwrap();
     let server = serve(&appending(&billing)).await;
     let outbox = open(&orders, [stuck(server.url())]).await;
     let relay = run(outbox.relay());
@@ -363,7 +364,7 @@ async fn a_consumer_put_back_under_the_same_watermark_is_noticed() {
     billing.close().await.unwrap();
     std::fs::copy(&path, &backup).unwrap();
 
-    let billing = synod::resource::redb::RedbResource::open(&path).unwrap();
+    let billing = RedbResource::open(&path).unwrap();
     let server = serve_at(&appending(&billing), address).await;
     publish(&outbox, &orders, "a", "2").await;
     eventually("its answer is written", async || {
@@ -374,7 +375,7 @@ async fn a_consumer_put_back_under_the_same_watermark_is_noticed() {
     let address = server.kill();
     drop(billing);
 
-    let billing = synod::resource::redb::RedbResource::open(&backup).unwrap();
+    let billing = RedbResource::open(&backup).unwrap();
     let _server = serve_at(&appending(&billing), address).await;
     publish(&outbox, &orders, "a", "3").await;
     says(&outbox, "has lost messages: it acknowledged position 3").await;

@@ -9,8 +9,8 @@ use crate::outbox_support::{
 };
 use crate::redb_support::{bound, branch, context};
 use synod::outbox::{Message, PublishError};
-use synod::resource::redb::RedbOptions;
 use synod::resource::{Effect, Prepared, ResourceError, ResourceManager};
+use synod::stores::redb::RedbOptions;
 use synod_proto::environment::Connector;
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;

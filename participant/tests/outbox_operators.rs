@@ -13,9 +13,9 @@ use crate::redb_support::{
     at_every_operation, clocked, formatted, in_memory, lose_power_if_failed, on_disk, options,
 };
 use synod::inbox::Inbox;
-use synod::outbox::tables::ARRIVED;
+use synod::outbox::store::ARRIVED;
 use synod::outbox::{Consumer, DeadLetterPolicy, Message, OutboxError};
-use synod::resource::redb::RedbResource;
+use synod::stores::redb::RedbResource;
 use synod::{MessageId, Position, UnixMillis};
 use synod_conformance::MemoryDisk as Disk;
 use synod_participant_core::relay::{RelayOptions, RelayStream, Send, Settlement};

@@ -11,10 +11,10 @@ use crate::outbox_support::{TOPIC, appending, effects, eventually, link, memory,
 use crate::redb_support::{
     LINEAGE, NOW, at_every_operation, branch, clocked, context, formatted, on_disk, options,
 };
-use synod::outbox::tables::Find;
+use synod::outbox::store::Find;
 use synod::outbox::{Message, Outbox};
 use synod::resource::ResourceManager;
-use synod::resource::redb::RedbResource;
+use synod::stores::redb::RedbResource;
 use synod::{BoxError, MessageId, Position, UnixMillis};
 use synod_conformance::{MemoryDisk, PowerLoss};
 use synod_participant_core::Timestamp;
@@ -32,7 +32,7 @@ async fn reopen(disk: &MemoryDisk, store: &RedbResource) {
 }
 
 /// Three rows, each with a message: of a local transaction, of a branch, and one that waits for its time.
-async fn publish(outbox: &Outbox, store: &RedbResource) -> Result<(), BoxError> {
+async fn publish(outbox: &Outbox<RedbResource>, store: &RedbResource) -> Result<(), BoxError> {
     let message = |body: &'static str| Message::new(TOPIC, body, body);
     let mut tx = store.begin_local()?;
     tx.put("orders", "1", "").await?;
@@ -118,7 +118,7 @@ async fn f4_an_operators_word_that_was_kept_though_it_failed_frees_its_key() {
     }
 }
 
-async fn operate(outbox: &Outbox, id: MessageId, is_requeued: bool) -> bool {
+async fn operate(outbox: &Outbox<RedbResource>, id: MessageId, is_requeued: bool) -> bool {
     let operated = match is_requeued {
         true => outbox.requeue(id, None, "ops", "mended").await,
         false => outbox.discard(id, None, "ops", "no need").await,

@@ -13,7 +13,7 @@ use crate::outbox_support::{
 use crate::redb_support::on_disk;
 use synod::Position;
 use synod::outbox::{Consumer, Message, Outbox};
-use synod::resource::redb::{RedbOptions, RedbResource};
+use synod::stores::redb::{RedbOptions, RedbResource};
 use synod_conformance::MemoryDisk;
 use synod_proto::v1::Nothing;
 use synod_proto::v1::delivery_answer::Answer;
@@ -132,7 +132,7 @@ async fn t11_a_place_that_was_given_twice_is_a_dead_letter() {
 }
 
 /// Publishes more than fits into the stream's window.
-async fn publish_much(outbox: &Outbox, orders: &RedbResource) {
+async fn publish_much(outbox: &Outbox<RedbResource>, orders: &RedbResource) {
     for key in 0..10 {
         let message = Message::new(TOPIC, [key], vec![key; 300 << 10]);
         publish_message(outbox, orders, message).await;

@@ -5,8 +5,9 @@ use std::time::Duration;
 use crate::redb_support::{LINEAGE, branch, context, prepare_put, row, store};
 use crate::support::DELIVERY;
 use crate::support::coordinator::TestCoordinator;
-use synod::resource::redb::RedbResource;
-use synod::resource::{BranchState, Outcome, Rebind, ResourceError, ResourceManager, Watermark};
+use synod::resource::{BranchState, Outcome, ResourceError, ResourceManager, Watermark};
+use synod::stores::Rebind;
+use synod::stores::redb::RedbResource;
 use synod::{BoxError, Lineage, Participant, UnixMillis};
 
 const NEXT: Lineage = Lineage([8; 16]);
@@ -206,9 +207,9 @@ async fn a_database_forgets_the_restores_of_its_old_coordinator() {
 mod servers {
     use super::*;
     use sqlx::{Connection as _, Executor as _, MySqlConnection, PgConnection};
-    use synod::resource::mariadb::{MariaDbResource, MariaDbTransaction};
-    use synod::resource::postgres::{PostgresResource, PostgresTransaction};
     use synod::resource::{BranchContext, Prepared};
+    use synod::stores::mariadb::{MariaDbResource, MariaDbTransaction};
+    use synod::stores::postgres::{PostgresResource, PostgresTransaction};
     use synod_conformance::PrivateServer;
 
     const TABLE: &str = "CREATE TABLE orders (id BIGINT)";

@@ -9,14 +9,14 @@
     clippy::cast_possible_truncation,
     clippy::default_trait_access
 )]
-#[path = "../src/resource/example.rs"]
+#[path = "../src/doctest/file_store.rs"]
 mod example;
 
 use crate::redb_support::conformance::{InFile, OnDisk};
 use crate::redb_support::{NOW, branch, prepare_put, store};
 use example::{FileStore, FileTransaction};
-use synod::resource::redb::RedbOptions;
 use synod::resource::{ResourceError, ResourceManager, Watermark};
+use synod::stores::redb::RedbOptions;
 use synod::{BoxError, UnixMillis};
 use synod_conformance::{Check, Claims, Harness, ImageDirectory, Instances};
 

@@ -7,8 +7,8 @@ use crate::redb_support;
 use crate::redb_support::{
     LINEAGE, bound, branch, context, formatted, load, on_disk, prepare_put, row, until_waiting,
 };
-use synod::resource::redb::{RedbOptions, RedbResource, VALUE_BYTES_MAX};
 use synod::resource::{BranchState, Effect, Prepared, Remedy, ResourceError, ResourceManager};
+use synod::stores::redb::{RedbOptions, RedbResource, VALUE_BYTES_MAX};
 use synod_conformance::{MemoryDisk as Disk, PowerLoss};
 
 /// With a short lock timeout: a lock that is held in these tests stays held.

@@ -12,8 +12,8 @@ use crate::redb_support::{
 use bytes::Bytes;
 use proptest::prelude::*;
 use synod::UnixMillis;
-use synod::resource::redb::{Inserted, RedbResource};
 use synod::resource::{BranchContext, Effect, Prepared, Remedy, ResourceError, ResourceManager};
+use synod::stores::redb::{Inserted, RedbResource};
 
 /// The default. A wait that must end at once ends long before that.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);

@@ -6,10 +6,10 @@ use crate::redb_support::{
     LINEAGE, NOW, bound, branch, branch_of, context, load, options, prepare_put, row, store,
 };
 use redb::Database;
-use synod::resource::redb::{
+use synod::resource::{BranchState, Effect, InDoubtBranch, ResourceError, ResourceManager, Watermark};
+use synod::stores::redb::{
     BRANCH_BYTES_MAX, KEY_BYTES_MAX, LOCK_COUNT_MAX, RedbFile, RedbResource, TABLE_BYTES_MAX, VALUE_BYTES_MAX,
 };
-use synod::resource::{BranchState, Effect, InDoubtBranch, ResourceError, ResourceManager, Watermark};
 use synod::{ResourceId, UnixMillis};
 use synod_conformance::{MemoryDisk, PowerLoss};
 use tempfile::TempDir;

@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 use synod_coordinator::config::Settings;
-use synod_coordinator::directory::{DirectoryError, LOST_AND_FOUND};
-use synod_coordinator::replica_process::{self, RunError};
+use synod_coordinator::data_dir::{DirectoryError, LOST_AND_FOUND};
+use synod_coordinator::server::{self, RunError};
 use synod_proto::ids::ReplicaId;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -178,7 +178,7 @@ fn spawn(
     let body = move || {
         let end = runtime.block_on(async {
             let listener = TcpListener::from_std(listener).map_err(RunError::Server)?;
-            let opened = replica_process::open(settings).await?;
+            let opened = server::open(settings).await?;
             let _ = events.send(Event::Opened);
             opened.run(listener, super::start::reflection(), shutdown).await
         });

@@ -3,7 +3,7 @@
 use crate::config::ConfigError;
 use std::process::ExitCode;
 use synod_coordinator::log::LogError;
-use synod_coordinator::replica_process::RunError;
+use synod_coordinator::server::RunError;
 
 /// Scripts rely on these numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -39,7 +39,7 @@ mod txn;
 use clap::{Parser, Subcommand};
 use exit::Failure;
 use std::process::ExitCode;
-use synod_coordinator::descriptors;
+use synod_coordinator::connection_limit;
 use synod_coordinator::stderr;
 use trace::init_trace;
 
@@ -118,7 +118,7 @@ fn main() -> ExitCode {
     std::panic::set_hook(Box::new(trace::on_panic));
     // Not for a command that runs under a lock: it would inherit the raised limit.
     if !matches!(cli.verb, Verb::Lock(_) | Verb::Elect(_) | Verb::RunChild(_)) {
-        descriptors::raise_limit();
+        connection_limit::raise_limit();
     }
     let trace = cli.trace.or_else(|| std::env::var("SYNOD_TRACE").ok());
     match run(cli.verb, trace.as_deref()) {

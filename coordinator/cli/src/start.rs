@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::process;
 use synod_coordinator::config::Settings;
 use synod_coordinator::listeners::Listeners;
-use synod_coordinator::replica_process;
+use synod_coordinator::server;
 use synod_coordinator::stderr;
 use synod_proto::v1;
 use tokio::signal::unix::{SignalKind, signal};
@@ -70,7 +70,7 @@ async fn serve(settings: Settings) -> Result<Exit, Failure> {
     end_on_signal(shutdown.clone())?;
     tracing::info!(cluster = %settings.cluster, replica = %settings.replica, %address, data = %settings.data.display(), "starting");
     // A script may wait for this line, so it comes once the replica is sure to run.
-    let opened = listeners.turn_away_until(replica_process::open(settings)).await?;
+    let opened = listeners.turn_away_until(server::open(settings)).await?;
     announce(format!("listening {address}\n"));
     opened.run(listeners, reflection(), shutdown).await?;
     Ok(Exit::Success)

@@ -1,4 +1,4 @@
-//! The coordinator's *core*: it makes all decisions, and does no IO. Its *driver*, `coordinator/src/driver.rs`, calls
+//! The coordinator's *core*: it makes all decisions, and does no IO. Its *driver*, `coordinator/src/driver/mod.rs`, calls
 //! it with each input and does what it returns.
 //!
 //! [`Replica::step`](replica::Replica::step) takes the time and one input and returns [`Effects`](effects::Effects):
@@ -31,12 +31,12 @@
 //!   in `leadership/applied.rs`: without it, the session that proposed the command gets no answer.
 //! - **The same for operators**: follow `EndRestore` from the command line inwards:
 //!   `coordinator/cli/src/restore/check.rs`, `proto/proto/synod/v1/coordinator.proto` (`tests/repository/tests/generated.rs` says
-//!   how to generate the code), `coordinator/src/service.rs`, `proto/src/wire/unary.rs`, `Intervention` in
+//!   how to generate the code), `coordinator/src/service/mod.rs`, `proto/src/wire/unary.rs`, `Intervention` in
 //!   `proto/src/session.rs`, and `on_intervention` in `leadership/requests.rs`. Add an arm to `AuditRecord::text` in
 //!   `machine/audit.rs`, for `synod records`; `coordinator/cli/src/dump/entry.rs` is for `synod dump`.
 //! - **A verb of `synod`**: `Verb` in `coordinator/cli/src/main.rs`. Follow `clock.rs`.
 //! - **A setting of a replica**: `Settings` in `coordinator/src/config.rs`, `Draft` in `coordinator/cli/src/config.rs`,
-//!   and `load` in `coordinator/src/replica_process.rs`, which hands it to the core. Then the table in
+//!   and `load` in `coordinator/src/server.rs`, which hands it to the core. Then the table in
 //!   `coordinator/README.md`.
 //! - **A kind of lock**: [`Mode`](synod_proto::locks::Mode), and `is_open_to` in `machine/locks.rs`; the simulator has
 //!   the rule a second time, in `tests/simulator/src/checkers/locks.rs`. Services ask for it by `participant/src/locks/lock.rs`,

@@ -1,6 +1,7 @@
 //! The driver's writes to the log, one at a time: when one begins, what waits for it, and what happens if it fails.
 
-use super::{BoxFuture, Driver, StorageBroken, chain};
+use super::{BoxFuture, Driver, StorageBroken};
+use crate::error_text::chain;
 use crate::log::LogError;
 use std::sync::Arc;
 use std::time::Duration;

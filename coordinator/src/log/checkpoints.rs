@@ -11,7 +11,7 @@ use super::disk::{BLOCK_BYTES, Disk, DiskFile};
 use super::format::segment_name;
 use super::{Log, LogError, Record};
 use crate::checkpoint::{Decoder, encode};
-use crate::driver::chain;
+use crate::error_text::chain;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;

@@ -64,7 +64,7 @@ pub struct OpenFile {
 
 impl FileDisk {
     /// The files of the directory at `path`, which must exist. Does not lock it: see
-    /// [`Directory`](crate::directory::Directory).
+    /// [`Directory`](crate::data_dir::Directory).
     #[must_use]
     pub fn new(path: impl Into<PathBuf>) -> Self {
         Self {

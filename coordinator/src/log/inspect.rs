@@ -6,7 +6,7 @@ use super::format::{Record, decode_segment_header, segment_name, segment_numbers
 use super::recover::{Base, Scan};
 use super::report::OpenReport;
 use super::{Identity, ReadError, Reader};
-use crate::driver::chain;
+use crate::error_text::chain;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;

@@ -5,12 +5,10 @@
 //! as with Linux's page cache: the unsynced data stays visible, is not on the platter, and no later sync writes it
 //! there.
 
-mod image;
+pub use super::crash_image::CrashImage;
 
-pub use image::CrashImage;
-
+use super::crash_image::Survival;
 use super::disk::{Disk, DiskFile};
-use image::Survival;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
@@ -269,14 +267,14 @@ impl MemoryDisk {
     /// the file may be found under either name, under both or under none.
     #[must_use]
     pub fn crash(&self, choose: impl FnMut(usize) -> usize) -> Self {
-        self.survive(image::Chosen(choose))
+        self.survive(super::crash_image::Chosen(choose))
     }
 
     /// The disk as it is found after a power cut now, with one of the prepared images.
     #[must_use]
     pub fn crash_to(&self, image: CrashImage) -> Self {
         let sector_count = self.state().unsynced_sector_count();
-        self.survive(image::Imaged::new(image, sector_count))
+        self.survive(super::crash_image::Imaged::new(image, sector_count))
     }
 
     fn survive(&self, mut survival: impl Survival) -> Self {

@@ -23,6 +23,8 @@
 //! [`Log::close`]).
 
 pub mod checkpoints;
+#[cfg(feature = "simulation")]
+mod crash_image;
 pub mod disk;
 mod error;
 pub mod file_disk;

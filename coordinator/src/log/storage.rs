@@ -15,7 +15,7 @@ use super::checkpoints::Lender;
 use super::disk::Disk;
 use super::segment::Segment;
 use super::{CheckpointTasks, Log, LogError, ReadError, ReadPlan};
-use crate::driver::chain;
+use crate::error_text::chain;
 use std::cell::Cell;
 use std::fmt;
 use std::io;

@@ -1,6 +1,6 @@
 //! A refusal as a gRPC status: the code says whether to send again, the text what to do.
 
-use crate::links::Linked;
+use crate::peer_transport::Linked;
 use synod_proto::session::Refusal;
 use synod_proto::wire::LEADER_METADATA_KEY;
 use tonic::Status;

@@ -1,8 +1,9 @@
 //! One session: a task that reads the client's messages, and the stream that the connection pulls responses from.
 
-use super::shutting_down;
-use crate::links::Linked;
-use crate::sessions::{Admitted, ResponseSender, Responses, SessionEvent, UNANSWERED_COUNT_MAX};
+use crate::peer_transport::Linked;
+use crate::sessions::{
+    Admitted, ResponseSender, Responses, SessionEvent, UNANSWERED_COUNT_MAX, shutting_down,
+};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use synod_proto::ids::{RequestId, SessionId};

@@ -6,7 +6,7 @@ use std::future::Future;
 use std::thread;
 use std::time::Duration;
 use synod_coordinator::config::Settings;
-use synod_coordinator::replica_process::{RunError, run};
+use synod_coordinator::server::{RunError, run};
 use synod_proto::command::{Decide, NamedBranch, Proposal};
 use synod_proto::environment::WallClock;
 use synod_proto::ids::{CallId, ExecutionId, Gtid, Lineage, ReplicaId, RequestId, ResourceId, UnixMillis};

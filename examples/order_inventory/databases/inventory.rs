@@ -4,7 +4,7 @@ use std::error::Error;
 
 use sqlx::{MySqlConnection, MySqlPool};
 use synod::resource::ResourceError;
-use synod::resource::mariadb::MariaDbResource;
+use synod::stores::mariadb::MariaDbResource;
 use synod::{Participant, Resource};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use sqlx::{Connection as _, MySqlConnection, PgConnection};
 use synod::BoxError;
-use synod::resource::mariadb::MariaDbResource;
-use synod::resource::postgres::PostgresResource;
 use synod::resource::{ResourceError, ResourceManager as _};
+use synod::stores::mariadb::MariaDbResource;
+use synod::stores::postgres::PostgresResource;
 use synod_conformance::PrivateServer;
 use tokio::task::spawn_blocking;
 

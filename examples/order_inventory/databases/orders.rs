@@ -5,7 +5,7 @@ use std::error::Error;
 use prost::Message as _;
 use sqlx::PgConnection;
 use synod::outbox::{Consumer, Message, Outbox};
-use synod::resource::postgres::PostgresResource;
+use synod::stores::postgres::PostgresResource;
 use synod::{Participant, Resource};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;

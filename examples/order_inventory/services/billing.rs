@@ -5,7 +5,7 @@ use std::error::Error;
 
 use prost::Message as _;
 use synod::inbox::Inbox;
-use synod::resource::redb::RedbResource;
+use synod::stores::redb::RedbResource;
 use tokio_util::sync::CancellationToken;
 
 use super::orders::PLACED;

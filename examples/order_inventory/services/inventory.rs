@@ -2,7 +2,7 @@
 
 use std::error::Error;
 
-use synod::resource::redb::RedbResource;
+use synod::stores::redb::RedbResource;
 use synod::{Participant, Resource};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use prost::bytes::Bytes;
 use synod::inbox::Inbox;
 use synod::resource::ResourceError;
-use synod::resource::redb::{RedbFile, Row, Snapshot};
+use synod::stores::redb::{RedbFile, Row, Snapshot};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;

@@ -4,7 +4,7 @@ use std::error::Error;
 
 use prost::Message as _;
 use synod::outbox::{Consumer, Message, Outbox};
-use synod::resource::redb::{Inserted, RedbResource};
+use synod::stores::redb::{Inserted, RedbResource};
 use synod::{Participant, Resource};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -28,7 +28,7 @@ pub(crate) const PLACED: &str = "orders.placed";
 
 struct OrdersService {
     database: Resource<RedbResource>,
-    outbox: Outbox,
+    outbox: Outbox<RedbResource>,
 }
 
 #[tonic::async_trait]

@@ -18,7 +18,7 @@
 //! ```
 //! use synod::BoxError;
 //! use synod::resource::ResourceError;
-//! use synod::resource::redb::{RedbResource, RedbTransaction};
+//! use synod::stores::redb::{RedbResource, RedbTransaction};
 //! use synod_conformance::{Check, Claims, Harness, ImageDirectory, Instances, run_check};
 //!
 //! struct Redb;

@@ -69,7 +69,7 @@ enum Change {
 
 impl MemoryDisk {
     /// The backend to open a store with, any number of times:
-    /// [`open_backend(move || disk.backend())`](synod::resource::redb::RedbOptions::open_backend).
+    /// [`open_backend(move || disk.backend())`](synod::stores::redb::RedbOptions::open_backend).
     #[must_use]
     pub fn backend(&self) -> MemoryDiskBackend {
         MemoryDiskBackend {

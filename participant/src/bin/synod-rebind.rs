@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::process::ExitCode;
 use synod::BoxError;
-use synod::resource::redb::{RedbFile, RedbResource};
-use synod::resource::{Outcome, Rebind, ResourceManager};
+use synod::resource::{Outcome, ResourceManager};
+use synod::stores::Rebind;
+use synod::stores::redb::{RedbFile, RedbResource};
 
 const USAGE: &str = "\
 usage: synod-rebind DATABASE --from OLD --to NEW --author NAME --reason TEXT [--commit BRANCH | --abort BRANCH]...
@@ -69,7 +70,7 @@ async fn rebind(database: &str, options: &Options<'_>) -> Result<(), BoxError> {
         #[cfg(feature = "postgres")]
         Some(("postgres" | "postgresql", _)) => {
             use sqlx::{Connection as _, Executor as _, PgConnection};
-            use synod::resource::postgres::PostgresOptions;
+            use synod::stores::postgres::PostgresOptions;
             let mut connection = PgConnection::connect(database).await?;
             connection.execute("SELECT id FROM synod_resource").await?;
             connection.close().await?;
@@ -79,7 +80,7 @@ async fn rebind(database: &str, options: &Options<'_>) -> Result<(), BoxError> {
         #[cfg(feature = "mysql")]
         Some(("mysql" | "mariadb", _)) => {
             use sqlx::{Connection as _, Executor as _, MySqlConnection};
-            use synod::resource::mariadb::MariaDbResource;
+            use synod::stores::mariadb::MariaDbResource;
             let mut connection = MySqlConnection::connect(database).await?;
             connection.execute("SELECT id FROM synod_resource").await?;
             connection.close().await?;

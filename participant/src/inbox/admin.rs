@@ -6,7 +6,7 @@ use synod_proto::v1::inbox_admin_server::InboxAdminServer;
 use tonic::{Request, Response, Status};
 
 use super::{Inbox, OriginStatus};
-use crate::operator::{check_name, page, records};
+use crate::admin::{check_name, page, records};
 
 /// Answers operators about one inbox: origins, forget, records. Asks for no credentials: serve it where only operators
 /// come.

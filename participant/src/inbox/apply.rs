@@ -10,9 +10,9 @@ use tokio::task::JoinHandle;
 
 use super::InboxTransaction;
 use super::server::Apply;
-use super::tables::{Found, InboxStore};
+use super::store::{Found, InboxStore};
 use crate::error::BoxError;
-use crate::reason::reason_of;
+use crate::error::text::reason_of;
 use crate::resource::{Remedy, ResourceError};
 
 /// Handlers that take longer than this together are run again, each in a local transaction of its own: the others would
@@ -219,7 +219,7 @@ async fn run(
     match tokio::time::timeout(timeout, &mut task).await {
         Ok(Ok(handled)) => Ok(handled?),
         Ok(Err(error)) => {
-            let panic = crate::branch::panic_text(error);
+            let panic = crate::panic::panic_text(error);
             Err(Answer::failed(format!("the handler panicked: {panic}")).into())
         }
         Err(_) => {

@@ -3,7 +3,7 @@
 use synod_proto::ids::ResourceId;
 use tonic::{Code, Status};
 
-use crate::reason::{debug_for_people, reason_of};
+use crate::error::text::{debug_for_people, reason_of};
 use crate::resource::ResourceError;
 
 debug_for_people!(InboxError);

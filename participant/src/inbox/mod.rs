@@ -6,7 +6,7 @@
 //! ```no_run
 //! use std::time::Duration;
 //! use synod::inbox::Inbox;
-//! use synod::resource::redb::RedbResource;
+//! use synod::stores::redb::RedbResource;
 //!
 //! # async fn run() -> Result<(), synod::BoxError> {
 //! let billing = RedbResource::open("billing.redb")?;
@@ -61,13 +61,13 @@
 mod admin;
 mod apply;
 mod error;
-mod origins;
+mod senders;
+mod server;
 #[cfg(feature = "simulation")]
 #[doc(hidden)]
-pub mod parts;
-mod server;
+pub mod simulation;
 #[doc(hidden)]
-pub mod tables;
+pub mod store;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Deref, DerefMut};
@@ -78,14 +78,13 @@ use bytes::Bytes;
 use synod_proto::ids::{MessageId, ResourceId, Sequence, UnixMillis};
 
 use crate::error::BoxError;
-use crate::outbox::tables::Connection;
-use crate::resource::redb::RedbResource;
+use crate::resource::Connection;
 use server::Apply;
-use tables::InboxStore;
+use store::InboxStore;
 
 pub use admin::InboxAdmin;
 pub use error::InboxError;
-pub use origins::OriginStatus;
+pub use senders::OriginStatus;
 pub use server::InboxService;
 
 /// How long a handler may run by default. Shorter than the default of a relay's answer timeout.
@@ -117,7 +116,7 @@ pub struct Delivery {
 
 /// The local transaction of one delivery, which dereferences to the store's own transaction. It is committed when the
 /// handler has returned and dropped it. Owned for the same reason as a [`BranchTransaction`](crate::BranchTransaction).
-pub struct InboxTransaction<S: InboxStore = RedbResource> {
+pub struct InboxTransaction<S: InboxStore> {
     tx: Option<S::Local>,
     slot: Slot<S>,
 }
@@ -178,7 +177,7 @@ impl std::fmt::Debug for Inbox {
 
 /// Configures an [`Inbox`].
 #[must_use = "the inbox exists when `build` has returned"]
-pub struct InboxBuilder<S = RedbResource> {
+pub struct InboxBuilder<S> {
     store: S,
     names: BTreeSet<String>,
     handlers: BTreeMap<String, Apply>,

@@ -21,8 +21,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::Inbox;
 use super::apply::{Applied, Overdue};
-use super::tables::InboxTables;
-use crate::outbox::tables::{header_bytes, name, split_name};
+use super::store::InboxTables;
+use crate::outbox::store::{header_bytes, name, split_name};
 
 /// How many answers may wait for the transport of one stream. Above that handlers' tasks wait.
 const ANSWER_COUNT_MAX: usize = 1024;

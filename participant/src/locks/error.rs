@@ -6,7 +6,7 @@ use synod_proto::locks::{Answer, NotAName};
 use synod_proto::session::Refusal;
 
 use crate::error::BoxError;
-use crate::reason::debug_for_people;
+use crate::error::text::debug_for_people;
 use crate::resource::ResourceError;
 
 debug_for_people!(LockError, Lost, FenceError);

@@ -14,8 +14,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::error::unexpected;
 use super::{LockError, Locking, Lost};
-use crate::participant::{Participant, random_id};
-use crate::session::SessionHandle;
+use crate::random::random_id;
+use crate::session::{Participant, SessionHandle};
 
 /// How long a question about locks waits for a leader.
 pub(super) const PATIENCE: Duration = Duration::from_secs(10);

@@ -15,7 +15,7 @@
 //!
 //! ```no_run
 //! use std::time::Duration;
-//! use synod::{BoxError, Participant, Resource, resource::redb::RedbResource};
+//! use synod::{BoxError, Participant, Resource, stores::redb::RedbResource};
 //!
 //! async fn close_the_day(participant: &Participant, books: &Resource<RedbResource>) -> Result<(), BoxError> {
 //!     // Kept alive until it and its locks are dropped. If this process dies, its locks are free 10 seconds later.

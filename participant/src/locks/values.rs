@@ -10,8 +10,8 @@ use synod_proto::locks::{Answer, Ask, Change, Changed, Listed, Name, Put, Value}
 use super::LockError;
 use super::error::unexpected;
 use super::lease::{PATIENCE, change, name};
-use crate::participant::{Participant, random_u64};
-use crate::session::SessionHandle;
+use crate::random::random_u64;
+use crate::session::{Participant, SessionHandle};
 
 /// The coordinator answers a watch after some seconds, whether or not there was a change.
 const WATCH_PATIENCE: Duration = Duration::from_secs(60);

@@ -6,9 +6,9 @@ use synod_proto::v1;
 use synod_proto::v1::outbox_admin_server::OutboxAdminServer;
 use tonic::{Request, Response, Status};
 
-use super::operate::Action;
+use super::admin_ops::Action;
 use super::{Attempts, DeadLetter, MessageHead, Queues};
-use crate::operator::{check_name, page, records};
+use crate::admin::{check_name, page, records};
 
 /// Answers operators about one outbox: status, list, dead letters, a message's content, requeue, discard, scheduled
 /// messages, cancel, readmit, unsubscribe, records. It asks for no credentials: serve it where only operators come.

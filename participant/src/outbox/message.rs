@@ -11,8 +11,8 @@ use synod_proto::limits::{
 };
 use tonic::{Code, Status};
 
-use super::tables::header_bytes;
-use crate::reason::{debug_for_people, reason_of};
+use super::store::header_bytes;
+use crate::error::text::{debug_for_people, reason_of};
 use crate::resource::ResourceError;
 
 /// A message to be published: a topic, which decides who gets it; a key, by which it is ordered; and a body.

@@ -2,12 +2,12 @@
 //! every consumer has confirmed them (step 6 of a transaction).
 //!
 //! Use a message for what must happen, but not at the same moment. [`Outbox::publish`] writes it within a branch or a
-//! [local transaction](crate::resource::redb::RedbResource::begin_local): it becomes visible exactly if that commits. A
+//! [local transaction](crate::stores::redb::RedbResource::begin_local): it becomes visible exactly if that commits. A
 //! [`Relay`] sends it to the consumers' [inboxes](crate::inbox), until each has confirmed that its effect is on disk.
 //!
 //! ```no_run
 //! use synod::outbox::{Consumer, Message, Outbox};
-//! use synod::resource::redb::RedbResource;
+//! use synod::stores::redb::RedbResource;
 //!
 //! # async fn run() -> Result<(), synod::BoxError> {
 //! let orders = RedbResource::open("orders.redb")?;
@@ -67,28 +67,31 @@
 //! where the coordinator [elects](OutboxBuilder::elected_by) the process that relays.
 
 mod admin;
+#[cfg_attr(
+    not(feature = "simulation"),
+    allow(unreachable_pub, reason = "`simulation` exports it")
+)]
+mod admin_ops;
 mod consumer;
 mod error;
 mod message;
 #[cfg_attr(
     not(feature = "simulation"),
-    allow(unreachable_pub, reason = "`parts` exports it")
-)]
-mod operate;
-#[cfg(feature = "simulation")]
-#[doc(hidden)]
-pub mod parts;
-#[cfg_attr(
-    not(feature = "simulation"),
-    allow(unreachable_pub, reason = "`parts` exports it")
+    allow(unreachable_pub, reason = "`simulation` exports it")
 )]
 mod queue;
+mod readmission;
 mod relay;
-mod status;
-mod supervise;
+mod restart;
+#[cfg(feature = "simulation")]
 #[doc(hidden)]
-pub mod tables;
+pub mod simulation;
+mod status;
+#[doc(hidden)]
+pub mod store;
+mod supervisor;
 mod worker;
+mod worker_storage;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
@@ -100,12 +103,11 @@ use synod_proto::ids::{MessageId, ResourceId};
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinHandle;
 
-use crate::participant::Participant;
 use crate::resource::ResourceError;
-use crate::resource::redb::RedbResource;
+use crate::session::Participant;
 use queue::{Queue, QueueWriter};
-use supervise::run_again;
-use tables::{Connection, OutboxStore, OutboxTables, Subscription};
+use store::{Connection, OutboxStore, OutboxTables, Subscription};
+use supervisor::run_again;
 use worker::ConsumerWorker;
 
 pub use admin::OutboxAdmin;
@@ -114,8 +116,8 @@ pub use error::OutboxError;
 pub use message::{Message, PublishError};
 pub use relay::Relay;
 pub use status::{ConsumerStatus, Content, DeadLetter, Entry, OutboxStatus};
+pub use store::{Attempts, MessageHead};
 pub use synod_participant_core::relay::DeadLetterPolicy;
-pub use tables::{Attempts, MessageHead};
 
 /// The first wait before a store that fails is asked again, which doubles with each failure.
 const STORE_RETRY_FIRST: Duration = Duration::from_millis(50);
@@ -137,7 +139,7 @@ const DUE_SLEEP_MAX: Duration = Duration::from_secs(1);
 
 /// The outbox of one store. The [module](self) says what it guarantees. Cheap to clone. It dereferences to its
 /// [`Queues`], which can do everything except publish.
-pub struct Outbox<S = RedbResource> {
+pub struct Outbox<S> {
     store: S,
     queues: Queues,
 }
@@ -212,7 +214,7 @@ impl Drop for Running {
 
 /// Configures an [`Outbox`].
 #[must_use = "the outbox exists when `open` has returned"]
-pub struct OutboxBuilder<S = RedbResource> {
+pub struct OutboxBuilder<S> {
     store: S,
     consumers: Vec<Consumer>,
     voters: Option<Participant>,
@@ -433,7 +435,7 @@ impl<S: OutboxStore> Outbox<S> {
         if !workers.any(|worker| worker.takes(&message.topic)) {
             return Err(PublishError::NoRoute { topic: message.topic });
         }
-        let id = MessageId(crate::participant::random_id());
+        let id = MessageId(crate::random::random_id());
         self.store.publish(tx, id, message).await?;
         Ok(id)
     }

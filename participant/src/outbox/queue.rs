@@ -11,7 +11,7 @@ use synod_proto::limits::DELIVERY_BYTES_FULL;
 use synod_proto::message::{Delivery, Watermark, Welcome};
 use synod_proto::text::clip_text;
 
-use super::tables::{
+use super::store::{
     Attempts, Change, Consumers, Find, OutboxTables, Page, Queued, Reached, header_bytes, name, split_name,
 };
 use crate::error::BoxError;

@@ -18,11 +18,11 @@ use tonic::{Code, Status, Streaming};
 
 use super::Queues;
 use super::queue::Frames;
-use super::supervise::run_again;
+use super::supervisor::run_again;
 use super::worker::{ConsumerWorker, Opened, ToStream};
 use crate::error::BoxError;
-use crate::participant::random_u64;
-use crate::reason::reason_of;
+use crate::error::text::reason_of;
+use crate::random::random_u64;
 
 /// The waits between two attempts to reach a consumer: doubled from the first to the last, jittered.
 const RECONNECT_FIRST: Duration = Duration::from_millis(50);

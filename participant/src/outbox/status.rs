@@ -7,7 +7,7 @@ use synod_proto::database::Database;
 use synod_proto::ids::{Position, UnixMillis};
 use synod_proto::limits::LIST_COUNT_MAX;
 
-use super::tables::{ARRIVED, Attempts, Find, MessageHead, Queued};
+use super::store::{ARRIVED, Attempts, Find, MessageHead, Queued};
 use super::worker::ConsumerWorker;
 use super::{OutboxError, Queues};
 use crate::resource::ResourceError;

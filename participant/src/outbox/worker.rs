@@ -4,10 +4,6 @@
 //! read rows for the core and write its results. Answers from a stream go into the core, under a lock, and its orders
 //! to the streams.
 
-mod readmission;
-mod restart;
-mod storage;
-
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -19,16 +15,15 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::operate::Action;
+use super::admin_ops::Action;
 use super::queue::{Queue, another_database, row};
-use super::supervise::run_again;
-use super::tables::Queued;
+use super::readmission::{Began, Readmission};
+use super::store::Queued;
+use super::supervisor::run_again;
+use super::worker_storage;
 use super::{Consumer, Turn, Writer};
 use crate::error::BoxError;
 use crate::resource::Identity;
-use readmission::Readmission;
-
-pub(super) use readmission::Began;
 
 /// What a worker orders a stream to send.
 #[derive(Debug)]
@@ -46,7 +41,7 @@ pub(super) struct Opened {
 }
 
 /// A stream, as its worker holds it.
-struct Stream {
+pub(super) struct Stream {
     orders: mpsc::UnboundedSender<ToStream>,
     end: Option<oneshot::Sender<&'static str>>,
 }
@@ -65,34 +60,34 @@ pub(super) struct ConsumerWorker {
     pub(super) identity: Identity,
     pub(super) consumer: Consumer,
     state: Mutex<State>,
-    writer: Writer,
+    pub(super) writer: Writer,
     pub(super) turn: Turn,
     /// While this is `false` the core is not used: it is to be built from the store, see `restart.rs`.
-    has_begun: watch::Sender<bool>,
-    started: Instant,
-    to_read: Notify,
-    to_settle: Notify,
+    pub(super) has_begun: watch::Sender<bool>,
+    pub(super) started: Instant,
+    pub(super) to_read: Notify,
+    pub(super) to_settle: Notify,
 }
 
-struct State {
-    relay: Relay,
-    streams: BTreeMap<RelayStream, Stream>,
+pub(super) struct State {
+    pub(super) relay: Relay,
+    pub(super) streams: BTreeMap<RelayStream, Stream>,
     stream_count: u64,
     /// The consumer's database, once it is known.
-    resource: Option<ResourceId>,
-    readmission: Readmission,
+    pub(super) resource: Option<ResourceId>,
+    pub(super) readmission: Readmission,
     /// Why there is no stream; empty while there is one.
-    last_error: String,
+    pub(super) last_error: String,
     /// Why the store cannot be read, and why it cannot be written; empty while it can.
-    read_error: String,
-    write_error: String,
+    pub(super) read_error: String,
+    pub(super) write_error: String,
 }
 
 const NO_RELAY: &str = "no relay is connected";
 
 impl State {
     /// Ends all streams, and returns them, for the core to be told.
-    fn end_streams(&mut self, reason: &'static str) -> Vec<RelayStream> {
+    pub(super) fn end_streams(&mut self, reason: &'static str) -> Vec<RelayStream> {
         let mut ended = std::mem::take(&mut self.streams);
         for stream in ended.values_mut() {
             stream.end(reason);
@@ -144,8 +139,8 @@ impl ConsumerWorker {
 
     pub(super) fn start(worker: &Arc<Self>) -> [JoinHandle<()>; 2] {
         [
-            Self::spawn(worker, storage::read_rows, |state| &mut state.read_error),
-            Self::spawn(worker, storage::settle, |state| &mut state.write_error),
+            Self::spawn(worker, worker_storage::read_rows, |state| &mut state.read_error),
+            Self::spawn(worker, worker_storage::settle, |state| &mut state.write_error),
         ]
     }
 
@@ -167,7 +162,7 @@ impl ConsumerWorker {
         Timestamp::default().plus_duration(self.started.elapsed())
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(|poisoned| {
             self.state.clear_poison();
             self.begin_again();
@@ -176,7 +171,7 @@ impl ConsumerWorker {
     }
 
     /// Steps the core, and passes its orders on to the streams.
-    fn step(&self, step: impl FnOnce(&mut Relay, Timestamp)) {
+    pub(super) fn step(&self, step: impl FnOnce(&mut Relay, Timestamp)) {
         let now = self.now();
         let mut state = self.state();
         if !*self.has_begun.borrow() {
@@ -304,7 +299,7 @@ impl ConsumerWorker {
     }
 
     /// Notes for the operator why the store fails; an empty text when it works again.
-    fn set_store_error(&self, last_error: impl FnOnce(&mut State) -> &mut String, now: String) {
+    pub(super) fn set_store_error(&self, last_error: impl FnOnce(&mut State) -> &mut String, now: String) {
         let mut state = self.state();
         let last_error = last_error(&mut state);
         if *last_error != now {

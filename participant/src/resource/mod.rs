@@ -1,21 +1,11 @@
 //! Resource managers: how a database takes part in global transactions (steps 2, 3 and 5).
 //!
 //! A new kind of store implements [`ResourceManager`]. That trait's documentation is the contract, and the package
-//! `synod-conformance` tests whether a store keeps it. [`redb`] is the embedded store that needs no server; `postgres` and `mariadb` are
+//! `synod-conformance` tests whether a store keeps it. [`redb`](crate::stores::redb) is the embedded store that needs no server; `postgres` and `mariadb` are
 //! there with the features `postgres` and `mysql`.
 //!
 //! The trait is enough for transactions. Only the stores of this crate also have tables for messages: see
 //! [outbox](crate::outbox) and [inbox](crate::inbox).
-
-mod error;
-#[cfg(feature = "mysql")]
-pub mod mariadb;
-#[cfg(feature = "postgres")]
-pub mod postgres;
-mod rebind;
-pub mod redb;
-#[cfg(any(feature = "postgres", feature = "mysql"))]
-pub(crate) mod sql;
 
 use std::error::Error;
 use std::future::Future;
@@ -23,9 +13,7 @@ use std::ops::{Deref, DerefMut};
 
 use synod_proto::ids::{BranchId, FencingToken, Gtid, Lineage, ResourceId};
 
-pub(crate) use error::driver_remedy;
-pub use error::{Remedy, ResourceError};
-pub use rebind::Rebind;
+pub use crate::error::{Remedy, ResourceError};
 pub use synod_participant_core::store::{BranchContext, Effect, InDoubtBranch, Prepared, Watermark};
 pub use synod_proto::session::Outcome;
 
@@ -120,7 +108,7 @@ pub enum BranchState {
 /// any store; the library's own tests run it on this one, too.
 ///
 /// ```
-#[doc = include_str!("example.rs")]
+#[doc = include_str!("../doctest/file_store.rs")]
 /// ```
 pub trait ResourceManager: Send + Sync + 'static {
     /// An open local transaction. Users work with what it dereferences to: for an SQL database, the driver's own connection. Where that is
@@ -242,19 +230,34 @@ pub trait FencingStore: ResourceManager {
     ) -> impl Future<Output = Result<FencingToken, ResourceError>> + Send;
 }
 
-/// Refuses a coordinator that the database does not belong to.
-pub(crate) fn check_lineage(found: Option<Lineage>, expected: Lineage) -> Result<(), ResourceError> {
-    match found {
-        Some(found) if found == expected => Ok(()),
-        Some(found) => Err(ResourceError::ForeignLineage { expected, found }),
-        None => Err(ResourceError::Invalid(
-            "the database belongs to no coordinator yet: attach it to a participant first".into(),
-        )),
-    }
-}
-
-/// A database stores the number of the coordinator's restores as the fencing token of this name. No lock has this name.
-pub(crate) const RESTORES: &str = "";
-
 /// What a store's local transactions dereference to: for an SQL database, the driver's own connection.
 pub type Connection<S> = <<S as ResourceManager>::Transaction as Deref>::Target;
+
+/// The remedy for the first error of the database's driver, in this error or among its causes; `None` if there is none.
+pub(crate) fn driver_remedy<R: ResourceManager>(
+    manager: &R,
+    error: &(dyn Error + 'static),
+) -> Option<Remedy> {
+    let mut next = Some(error);
+    while let Some(error) = next {
+        let found = manager.remedy(error);
+        if found.is_some() {
+            return found;
+        }
+        next = error.source();
+    }
+    None
+}
+
+impl ResourceError {
+    /// Turns an error of the user's work into one of the database, if it came from there and may pass. Otherwise returns it as `Err`.
+    pub(crate) fn of_driver<R: ResourceManager>(
+        manager: &R,
+        source: Box<dyn Error + Send + Sync>,
+    ) -> Result<Self, Box<dyn Error + Send + Sync>> {
+        match driver_remedy(manager, source.as_ref()) {
+            None | Some(Remedy::Fix) => Err(source),
+            Some(remedy) => Ok(Self::Driver { remedy, source }),
+        }
+    }
+}

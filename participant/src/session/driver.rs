@@ -1,13 +1,13 @@
 //! The session's task. It owns the stream and the clock, steps the core and does what the core says.
 
 use super::handle::{SessionOptions, unpoisoned};
-use super::open::OpenHost;
+use super::logging::Trace;
 use super::resource::ErasedResource;
+use super::shared_branch::OpenHost;
 use super::stream;
-use super::trace::Trace;
-use crate::branch::payload_text;
 use crate::error::AttachError;
-use crate::participant::random_u64;
+use crate::panic::payload_text;
+use crate::random::random_u64;
 use crate::resource::{InDoubtBranch, ResourceError, Watermark};
 use futures::FutureExt;
 use std::collections::BTreeMap;

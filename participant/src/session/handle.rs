@@ -1,8 +1,8 @@
 //! What the rest of the library calls. A handle moves values to the driver and waits for answers; it decides nothing.
 
 use super::driver::{self, Command, Shared};
-use super::open::OpenHost;
 use super::resource::ErasedResource;
+use super::shared_branch::OpenHost;
 use crate::error::{AttachError, BranchFailure, ConnectError};
 use crate::resource::BranchContext;
 use std::fmt::Display;

@@ -3,22 +3,25 @@
 //!
 //! | file | holds |
 //! |---|---|
+//! | `participant.rs` | [`Participant`], the public handle of the session, and its builder |
 //! | `handle.rs` | what the rest of the library calls |
 //! | `driver.rs` | the task: steps the core, does its effects |
-//! | `open.rs` | the open branches of this process, between their calls |
+//! | `shared_branch.rs` | the open branches of this process, between their calls |
 //! | `stream.rs` | opening one stream, batching requests into messages, reading answers |
 //! | `resource.rs` | what the driver needs of a resource manager, object-safe |
-//! | `trace.rs` | writes the core's notices to the trace |
+//! | `logging.rs` | writes the core's notices to the trace |
 
 mod driver;
 mod handle;
-mod open;
+mod logging;
+mod participant;
 mod resource;
+mod shared_branch;
 mod stream;
-mod trace;
 
 pub(crate) use handle::{SessionHandle, SessionOptions, WorkGuard};
-pub(crate) use open::{OpenTask, branch_of};
+pub use participant::{Participant, ParticipantBuilder};
+pub(crate) use shared_branch::{OpenTask, branch_of};
 pub(crate) use stream::endpoint;
 
 #[cfg(test)]

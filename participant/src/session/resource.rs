@@ -1,6 +1,6 @@
 //! What the session needs of a [`ResourceManager`], object-safe: finishing branches and listing them.
 
-use crate::reason::reason_of;
+use crate::error::text::reason_of;
 use crate::resource::{Effect, Identity, InDoubtBranch, ResourceError, ResourceManager, Watermark};
 use futures::future::BoxFuture;
 use synod_proto::database::DatabaseName;

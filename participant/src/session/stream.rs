@@ -1,6 +1,6 @@
 //! One stream to one replica: opening it, batching requests into messages without timers, reading answers.
 
-use crate::reason::reason_of;
+use crate::error::text::reason_of;
 use futures::Stream;
 use prost::Message;
 use std::pin::Pin;

@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 
 use crate::redb_support::in_memory;
 use synod::inbox::{Delivery, Inbox, InboxBuilder, InboxError, InboxTransaction};
-use synod::outbox::parts::OpenStore;
+use synod::outbox::simulation::OpenStore;
 use synod::outbox::{Consumer, Message, Outbox, Relay};
-use synod::resource::redb::{RedbOptions, RedbResource};
+use synod::stores::redb::{RedbOptions, RedbResource};
 use synod::{BoxError, MessageId};
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
@@ -80,7 +80,7 @@ pub async fn serve_at(inbox: &Inbox, address: SocketAddr) -> Serving {
 }
 
 /// A service that has an outbox and no inbox.
-pub async fn serve_admin(outbox: &Outbox) -> Serving {
+pub async fn serve_admin(outbox: &Outbox<RedbResource>) -> Serving {
     let mut server = tonic::transport::Server::builder();
     let any = "127.0.0.1:0".parse().unwrap();
     serve_router(server.add_service(outbox.admin_server()), any).await
@@ -115,7 +115,11 @@ async fn serve_router(router: Router, address: SocketAddr) -> Serving {
 }
 
 /// The consumer's effect: appends the body to a list per key, and counts what it has seen.
-pub async fn append(tx: &mut InboxTransaction, key: &[u8], body: &[u8]) -> Result<(), BoxError> {
+pub async fn append(
+    tx: &mut InboxTransaction<RedbResource>,
+    key: &[u8],
+    body: &[u8],
+) -> Result<(), BoxError> {
     let mut list = tx
         .get_for_update("effects", key)
         .await?
@@ -145,7 +149,7 @@ pub fn mendable(
     is_poison: fn(&Delivery) -> bool,
 ) -> Inbox {
     let is_mended = is_mended.clone();
-    let handler = move |delivery: Delivery, mut tx: InboxTransaction| {
+    let handler = move |delivery: Delivery, mut tx: InboxTransaction<RedbResource>| {
         let is_refused = is_poison(&delivery) && !is_mended.load(Ordering::SeqCst);
         async move {
             if is_refused {
@@ -165,7 +169,7 @@ pub fn is_poison(delivery: &Delivery) -> bool {
 }
 
 /// An inbox of a store that may still have an earlier one, which takes a moment to close after a [kill](Serving::kill).
-pub fn next_inbox(builder: impl Fn() -> InboxBuilder) -> Inbox {
+pub fn next_inbox(builder: impl Fn() -> InboxBuilder<RedbResource>) -> Inbox {
     let begun = Instant::now();
     loop {
         match builder().build() {
@@ -182,7 +186,10 @@ pub fn effects(store: &RedbResource, key: &str) -> String {
     String::from_utf8(value.unwrap_or_default().into()).unwrap()
 }
 
-pub async fn open(store: &RedbResource, consumers: impl IntoIterator<Item = Consumer>) -> Outbox {
+pub async fn open(
+    store: &RedbResource,
+    consumers: impl IntoIterator<Item = Consumer>,
+) -> Outbox<RedbResource> {
     let builder = consumers
         .into_iter()
         .fold(Outbox::builder(store), |builder, consumer| {
@@ -192,7 +199,7 @@ pub async fn open(store: &RedbResource, consumers: impl IntoIterator<Item = Cons
 }
 
 /// The outbox without its tasks, with one consumer.
-pub async fn open_parts(store: &RedbResource) -> OpenStore {
+pub async fn open_parts(store: &RedbResource) -> OpenStore<RedbResource> {
     let consumers = vec![("billing".to_owned(), [TOPIC.to_owned()].into())];
     OpenStore::open(store, consumers).await.unwrap()
 }
@@ -205,7 +212,11 @@ pub fn consumer(name: &str, url: String) -> Consumer {
 }
 
 /// Serves the inbox, and has the outbox of the store send to it. A message is dead after so many attempts.
-pub async fn link(store: &RedbResource, inbox: &Inbox, attempt_count_max: u32) -> (Serving, Outbox, Running) {
+pub async fn link(
+    store: &RedbResource,
+    inbox: &Inbox,
+    attempt_count_max: u32,
+) -> (Serving, Outbox<RedbResource>, Running) {
     let server = serve(inbox).await;
     let billing = consumer("billing", server.url()).attempt_count_max(attempt_count_max);
     let outbox = open(store, [billing]).await;
@@ -236,16 +247,25 @@ impl Drop for Running {
     }
 }
 
-pub async fn publish(outbox: &Outbox, store: &RedbResource, key: &str, body: &str) -> MessageId {
+pub async fn publish(
+    outbox: &Outbox<RedbResource>,
+    store: &RedbResource,
+    key: &str,
+    body: &str,
+) -> MessageId {
     publish_message(outbox, store, Message::new(TOPIC, key, body.to_owned())).await
 }
 
-pub async fn publish_message(outbox: &Outbox, store: &RedbResource, message: Message) -> MessageId {
+pub async fn publish_message(
+    outbox: &Outbox<RedbResource>,
+    store: &RedbResource,
+    message: Message,
+) -> MessageId {
     publish_all(outbox, store, [message]).await[0]
 }
 
 pub async fn publish_all(
-    outbox: &Outbox,
+    outbox: &Outbox<RedbResource>,
     store: &RedbResource,
     messages: impl IntoIterator<Item = Message>,
 ) -> Vec<MessageId> {
@@ -259,24 +279,24 @@ pub async fn publish_all(
 }
 
 /// The rows that remain: messages, scheduled ones, and dead letters.
-pub async fn stored(outbox: &Outbox) -> (u64, u64, u64) {
+pub async fn stored(outbox: &Outbox<RedbResource>) -> (u64, u64, u64) {
     let status = outbox.status().await.unwrap();
     let dead = status.consumers.iter().map(|consumer| consumer.dead_count).sum();
     (status.stored_count, status.scheduled_count, dead)
 }
 
-pub async fn emptied(outbox: &Outbox) {
+pub async fn emptied(outbox: &Outbox<RedbResource>) {
     eventually("nothing is left", async || stored(outbox).await == (0, 0, 0)).await;
 }
 
 /// What keeps the first consumer from its messages.
-pub async fn last_error(outbox: &Outbox) -> String {
+pub async fn last_error(outbox: &Outbox<RedbResource>) -> String {
     let status = outbox.status().await.unwrap();
     status.consumers[0].last_error.clone()
 }
 
 /// Waits until the first consumer's last error has this text.
-pub async fn says(outbox: &Outbox, text: &str) {
+pub async fn says(outbox: &Outbox<RedbResource>, text: &str) {
     eventually(text, async || last_error(outbox).await.contains(text)).await;
 }
 

@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use redb::StorageBackend;
-use synod::resource::redb::{RedbOptions, RedbResource, RedbTransaction};
 use synod::resource::{
     BranchContext, BranchState, Effect, Identity, InDoubtBranch, Prepared, ResourceError, ResourceManager,
     Watermark,
 };
+use synod::stores::redb::{RedbOptions, RedbResource, RedbTransaction};
 use synod::{BoxError, BranchId, Gtid, Lineage, ResourceId, UnixMillis};
 use synod_conformance::{Claims, Harness, Instances, MemoryDisk, MemoryDiskBackend, PowerLoss};
 

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use synod::BoxError;
 use synod::resource::ResourceError;
-use synod::resource::redb::{RedbOptions, RedbResource, RedbTransaction};
+use synod::stores::redb::{RedbOptions, RedbResource, RedbTransaction};
 use synod_conformance::{Claims, Fuse, Harness, ImageDirectory, Instances, MemoryDisk, PowerLoss};
 
 const TABLE: &str = "items";

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream;
-use synod::resource::redb::{RedbOptions, RedbResource};
 use synod::resource::{BranchContext, ResourceError, ResourceManager};
+use synod::stores::redb::{RedbOptions, RedbResource};
 use synod::{BranchId, CallId, ExecutionId, Gtid, Lineage, UnixMillis};
 use synod_conformance::{MemoryDisk, PowerLoss};
 

@@ -6,7 +6,7 @@ use futures::future::try_join_all;
 use std::cell::RefCell;
 use std::time::{Duration, Instant};
 use synod::Participant;
-use synod::resource::redb::RedbResource;
+use synod::stores::redb::RedbResource;
 
 /// Makes the databases' files in the current directory.
 pub(crate) async fn load(args: &LoadArgs) -> Result<serde_json::Value, Failure> {

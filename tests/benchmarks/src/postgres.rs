@@ -13,7 +13,7 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use synod::inbox::Inbox;
 use synod::outbox::{Consumer, Message, Outbox};
-use synod::resource::postgres::PostgresResource;
+use synod::stores::postgres::PostgresResource;
 use synod::{Participant, Resource};
 use synod_conformance::PrivateServer;
 use tokio::net::TcpListener;

@@ -3,9 +3,9 @@
 
 use sqlx::{MySqlConnection, PgConnection};
 use synod::resource::ResourceManager;
-use synod::resource::mariadb::MariaDbResource;
-use synod::resource::postgres::PostgresResource;
-use synod::resource::redb::{Inserted, RedbResource, RedbTransaction};
+use synod::stores::mariadb::MariaDbResource;
+use synod::stores::postgres::PostgresResource;
+use synod::stores::redb::{Inserted, RedbResource, RedbTransaction};
 use synod::{BoxError, Participant, Resource};
 use synod_processes::bank::bank_server::{Bank, BankServer};
 use synod_processes::bank::{LookReply, LookRequest, MoveReply, MoveRequest, TransferReply, TransferRequest};

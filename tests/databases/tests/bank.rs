@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use sqlx::{AssertSqlSafe, Connection as _, MySqlConnection, PgConnection};
-use synod::resource::redb::{RedbFile, RedbResource};
+use synod::stores::redb::{RedbFile, RedbResource};
 use synod::{BoxError, Participant, RetryOptions};
 use synod_conformance::PrivateServer;
 use synod_processes::bank::MoveRequest;

@@ -7,8 +7,8 @@ use std::time::Duration;
 use sqlx::{AssertSqlSafe, Connection as _, MySqlConnection, PgConnection};
 use synod::BoxError;
 use synod::resource::ResourceError;
-use synod::resource::mariadb::{MariaDbOptions, MariaDbResource};
-use synod::resource::postgres::{PostgresOptions, PostgresResource};
+use synod::stores::mariadb::{MariaDbOptions, MariaDbResource};
+use synod::stores::postgres::{PostgresOptions, PostgresResource};
 use synod_conformance::{Claims, Harness, Instances, PrivateServer, run};
 use tokio::task::block_in_place;
 

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use sqlx::{AssertSqlSafe, Connection as _, MySqlConnection};
 use synod::BranchId;
-use synod::resource::mariadb::{MariaDbOptions, MariaDbResource, MariaDbTransaction};
 use synod::resource::{
     BranchContext, Effect, Prepared, Remedy, ResourceError, ResourceManager as _, Watermark,
 };
+use synod::stores::mariadb::{MariaDbOptions, MariaDbResource, MariaDbTransaction};
 use synod_conformance::PrivateServer;
 use tracing_subscriber::util::SubscriberInitExt as _;
 

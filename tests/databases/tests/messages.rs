@@ -5,13 +5,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use sqlx::{Connection, Row};
-use synod::inbox::tables::InboxStore as _;
+use synod::inbox::store::InboxStore as _;
 use synod::inbox::{Inbox, InboxTransaction};
 use synod::locks::FencingToken;
 use synod::outbox::{Consumer, Message, Outbox, OutboxError, Relay};
 use synod::resource::ResourceManager;
-use synod::resource::mariadb::MariaDbResource;
-use synod::resource::postgres::PostgresResource;
+use synod::stores::mariadb::MariaDbResource;
+use synod::stores::postgres::PostgresResource;
 use synod::{BoxError, Participant, Position};
 use synod_conformance::PrivateServer;
 use synod_participant_core::inbox::Origin;

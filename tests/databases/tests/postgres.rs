@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use sqlx::{AssertSqlSafe, Connection as _, PgConnection};
 use synod::BranchId;
-use synod::resource::postgres::{PostgresOptions, PostgresResource, PostgresTransaction};
 use synod::resource::{BranchContext, Prepared, ResourceError, ResourceManager as _};
+use synod::stores::postgres::{PostgresOptions, PostgresResource, PostgresTransaction};
 use synod_conformance::PrivateServer;
 
 use crate::{COUNT, LINEAGE, branch};

@@ -1,7 +1,7 @@
 //! One office's half of a transfer, for the offices of real processes and of the simulated network.
 
 use synod::resource::ResourceManager;
-use synod::resource::redb::{Inserted, RedbTransaction};
+use synod::stores::redb::{Inserted, RedbTransaction};
 use synod::{BranchTransaction, Resource};
 use tonic::{Request, Response, Status};
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use synod::resource::redb::RedbFile;
+use synod::stores::redb::RedbFile;
 
 use super::{ACCOUNT_COUNT, ACCOUNTS, OPENING_BALANCE, TRANSFERS, account};
 

@@ -5,7 +5,7 @@ use std::ops::{Deref, DerefMut};
 use std::path::Path;
 
 use bytes::Bytes;
-use synod::resource::redb::RedbFile;
+use synod::stores::redb::RedbFile;
 use synod_proto::v1::outbox_admin_client::OutboxAdminClient;
 use synod_proto::v1::{OutboxStatusReply, OutboxStatusRequest};
 use tempfile::TempDir;

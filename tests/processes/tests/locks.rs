@@ -10,7 +10,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use serde_json::{Value, json};
 use synod::locks::{FenceError, FencingToken, LeaseOptions, LockError, Locking, Version};
-use synod::resource::redb::RedbResource;
+use synod::stores::redb::RedbResource;
 use synod::{AbortKind, CommitError};
 use synod_processes::cluster::{Cluster, REPLICAS};
 use synod_processes::eventually;

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use synod::resource::redb::RedbResource;
+use synod::stores::redb::RedbResource;
 use synod::{CommitError, Committed, Participant, Resource};
 use synod_processes::cluster::{Cluster, REPLICAS};
 use synod_processes::eventually;

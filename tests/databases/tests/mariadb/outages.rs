@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use sqlx::{AssertSqlSafe, Connection as _, MySqlConnection};
 use synod::outbox::{Consumer, Message, Outbox};
-use synod::resource::mariadb::MariaDbResource;
 use synod::resource::{Effect, Remedy, ResourceError, ResourceManager as _};
+use synod::stores::mariadb::MariaDbResource;
 use synod_conformance::PrivateServer;
 use tokio::time::timeout;
 

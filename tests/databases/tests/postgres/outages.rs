@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use futures::StreamExt as _;
 use sqlx::Connection as _;
 use synod::outbox::{Consumer, Message, Outbox};
-use synod::resource::postgres::PostgresResource;
 use synod::resource::{Effect, Remedy, ResourceManager as _};
+use synod::stores::postgres::PostgresResource;
 use synod::{BoxError, RetryOptions};
 use synod_conformance::PrivateServer;
 
@@ -96,7 +96,7 @@ async fn a_checkpoint_over_many_branches_in_doubt_is_a_delay() {
 async fn tables_of_earlier_versions_are_updated_and_later_ones_refused() {
     let url = SERVER.create_database("of_version_1").unwrap();
     let mut admin = connect(&url).await;
-    let first = include_str!("../../../../participant/src/resource/postgres/1.sql");
+    let first = include_str!("../../../../participant/src/stores/postgres/migrations/0001_initial.sql");
     let rows = "UPDATE synod_resource SET version = 1, id = decode(repeat('07', 16), 'hex'); \
                 INSERT INTO synod_branch VALUES ('\\x01', 2, 3)";
     run(&mut admin, &format!("{first}{rows}")).await.unwrap();

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use synod::resource::postgres::{PostgresOptions, PostgresResource};
 use synod::resource::{Effect, ResourceManager as _, Watermark};
+use synod::stores::postgres::{PostgresOptions, PostgresResource};
 use synod_conformance::PrivateServer;
 
 use super::{SELL, SERVER, Shop, connect, open, run, text};

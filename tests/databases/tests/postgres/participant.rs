@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use sqlx::PgPool;
-use synod::resource::postgres::PostgresOptions;
+use synod::stores::postgres::PostgresOptions;
 
 use super::{SELL, SERVER, connect, run, text};
 use crate::messages::coordinator;

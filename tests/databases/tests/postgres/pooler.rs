@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use synod::resource::postgres::PostgresResource;
+use synod::stores::postgres::PostgresResource;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Mutex;

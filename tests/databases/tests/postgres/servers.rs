@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use synod::resource::postgres::PostgresOptions;
 use synod::resource::{Effect, Prepared, Remedy, ResourceManager as _};
+use synod::stores::postgres::PostgresOptions;
 use synod_conformance::PrivateServer;
 
 use super::{SERVER, Shop, connect, open, run};

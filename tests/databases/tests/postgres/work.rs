@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use synod::resource::postgres::Isolation;
 use synod::resource::{Prepared, Remedy, ResourceError, ResourceManager as _};
+use synod::stores::postgres::Isolation;
 
 use synod_conformance::PrivateServer;
 

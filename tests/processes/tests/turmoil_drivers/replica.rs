@@ -4,9 +4,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use synod_coordinator::config::Settings;
-use synod_coordinator::descriptors::Places;
+use synod_coordinator::connection_limit::Places;
 use synod_coordinator::log::{Disk as _, Identity, Log, MemoryDisk, Options, Storage};
-use synod_coordinator::replica_process::{Platform, load, run_on};
+use synod_coordinator::server::{Platform, load, run_on};
 use synod_proto::environment::WallClock;
 use synod_proto::ids::{Incarnation, ProcessNonce, ReplicaId};
 use tokio_util::sync::CancellationToken;

@@ -2,11 +2,11 @@
 //! this store blocks the reactor until the writer thread is done.
 
 use futures::executor::block_on;
-use synod::resource::redb::{RedbOptions, RedbResource, RedbTransaction};
 use synod::resource::{
     BranchContext, BranchState, Effect, Identity, InDoubtBranch, Prepared, ResourceError, ResourceManager,
     Watermark,
 };
+use synod::stores::redb::{RedbOptions, RedbResource, RedbTransaction};
 use synod::{BranchId, Lineage};
 use synod_conformance::MemoryDisk as Disk;
 use synod_proto::environment::WallClock;

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use synod::resource::ResourceError;
-use synod::resource::redb::Snapshot;
+use synod::stores::redb::Snapshot;
 use synod::{Gtid, TransactionStatus};
 use synod_processes::bank::Verdict;
 

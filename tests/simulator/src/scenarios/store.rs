@@ -3,8 +3,8 @@
 
 use crate::checkers::{Check, Violation, require};
 use crate::clocks::WORLD_BEGAN_AT;
-use synod::resource::redb::RedbOptions;
 use synod::resource::{BranchContext, Prepared, ResourceError, ResourceManager};
+use synod::stores::redb::RedbOptions;
 use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid, Lineage};
 
 /// Traps C3: an abort comes to a store before the branch's work. That is refused then.

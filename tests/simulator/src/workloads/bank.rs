@@ -18,7 +18,7 @@ use crate::schedule::Micros;
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
 use synod::resource::ResourceError;
-use synod::resource::redb::{SCAN_ROWS_MAX, Snapshot};
+use synod::stores::redb::{SCAN_ROWS_MAX, Snapshot};
 use synod_coordinator_core::machine::outcomes::Verdict;
 use synod_coordinator_core::random::Random;
 use synod_proto::ids::{BranchId, Gtid, ResourceId};

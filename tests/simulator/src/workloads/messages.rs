@@ -16,7 +16,7 @@ use crate::checkers::{Check, Violation, require};
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use synod::resource::redb::Snapshot;
+use synod::stores::redb::Snapshot;
 use synod_coordinator_core::random::Random;
 use synod_participant_core::relay::{
     DeadLetterPolicy, RelayOptions, TOPIC_WINDOW_COUNT_MAX, WAITING_COUNT_MAX,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use synod::resource::ResourceError;
-use synod::resource::redb::RedbResource;
+use synod::stores::redb::RedbResource;
 use synod::{BoxError, CommitError, Committed, Participant, Resource, Transaction, TransactionOptions};
 use synod_processes::bank::bank_client::BankClient;
 use synod_processes::bank::bank_server::Bank;

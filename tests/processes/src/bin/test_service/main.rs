@@ -22,7 +22,7 @@ use clap::{Parser, Subcommand};
 use points::Points;
 use store::PausingStore;
 use synod::Participant;
-use synod::resource::redb::RedbResource;
+use synod::stores::redb::RedbResource;
 use synod_processes::bank::bank_server::BankServer;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};

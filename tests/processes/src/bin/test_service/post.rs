@@ -12,7 +12,7 @@ use rustix::process::{Signal, getpid, kill_process};
 use synod::inbox::Inbox;
 use synod::outbox::{Consumer, Message, Outbox};
 use synod::resource::ResourceError;
-use synod::resource::redb::{RedbResource, RedbTransaction};
+use synod::stores::redb::{RedbResource, RedbTransaction};
 use synod_processes::post::letterbox_server::{Letterbox, LetterboxServer};
 use synod_processes::post::post_server::{Post, PostServer};
 use synod_processes::post::{MendReply, MendRequest, ReadReply, ReadRequest, SendReply, SendRequest};
@@ -66,7 +66,7 @@ async fn add(tx: &mut RedbTransaction, line: &str, text: &str) -> Result<(), Res
 struct Sender {
     name: String,
     store: RedbResource,
-    outbox: Outbox,
+    outbox: Outbox<RedbResource>,
 }
 
 #[tonic::async_trait]

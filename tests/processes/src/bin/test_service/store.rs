@@ -1,10 +1,10 @@
 //! The redb store, with points before and after the operations that make something durable.
 
-use synod::resource::redb::{RedbResource, RedbTransaction};
 use synod::resource::{
     BranchContext, BranchState, Effect, Identity, InDoubtBranch, Prepared, ResourceError, ResourceManager,
     Watermark,
 };
+use synod::stores::redb::{RedbResource, RedbTransaction};
 use synod::{BranchId, Lineage};
 use synod_processes::Point;
 

@@ -7,8 +7,8 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
-use synod::resource::redb::{RedbOptions, RedbResource, RedbTransaction, Snapshot};
 use synod::resource::{BranchContext, BranchState, InDoubtBranch, Prepared, ResourceError, ResourceManager};
+use synod::stores::redb::{RedbOptions, RedbResource, RedbTransaction, Snapshot};
 use synod_conformance::MemoryDisk;
 use synod_proto::ids::{BranchId, ResourceId};
 

@@ -9,8 +9,8 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
-use synod::inbox::parts;
-use synod::inbox::tables::{InboxStore as _, InboxTables};
+use synod::inbox::simulation;
+use synod::inbox::store::{InboxStore as _, InboxTables};
 use synod::resource::ResourceError;
 use synod_participant_core::inbox::{Inbox, InboxStream, Origin, RUNNING_COUNT_MAX, Refused, Ticket};
 use synod_proto::message::{Answer, Answered, Delivery, InboxFrame, RelayFrame};
@@ -230,7 +230,7 @@ impl InboxSide {
     fn take(&self, messages: &Messages, key: StreamKey, delivery: Delivery) -> Option<Answered> {
         let mut state = self.state.borrow_mut();
         let (id, origin) = state.streams.get(&key)?.id.clone()?;
-        let (name, topic) = parts::names_of(&delivery);
+        let (name, topic) = simulation::names_of(&delivery);
         let (position, fence) = (delivery.position, delivery.fence);
         let taken = state
             .core
@@ -298,7 +298,7 @@ async fn receive(messages: &Rc<Messages>, desk: &Rc<Desk>, key: StreamKey) {
             RelayFrame::Hello(hello) => {
                 let pause = desk.random(|random| random.between(1, 2_000));
                 desk.clock.sleep(pause).await;
-                match parts::admit(&**tables, &inbox.names, &hello).await {
+                match simulation::admit(&**tables, &inbox.names, &hello).await {
                     Ok(welcome) => {
                         let origin = Origin {
                             source: hello.source,
@@ -377,7 +377,7 @@ async fn run(messages: &Rc<Messages>, desk: &Rc<Desk>, group: Vec<(Ticket, Waiti
         .map(|(_, waiting)| waiting.delivery.clone())
         .collect();
     let handle = |delivery, tx| work::handle(messages, desk, delivery, tx);
-    let answers = parts::apply(&store.redb, &origin, deliveries, handle).await;
+    let answers = simulation::apply(&store.redb, &origin, deliveries, handle).await;
     let applied = answers.iter().filter(|answer| **answer == Some(Answer::Applied));
     let applied_count = applied.count();
     if applied_count > 1 {

@@ -32,9 +32,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::rc::Rc;
 use std::time::Duration;
-use synod::outbox::parts::{Action, OpenStore, Operation};
-use synod::outbox::tables::Find;
-use synod::resource::redb::RedbTransaction;
+use synod::outbox::simulation::{Action, OpenStore, Operation};
+use synod::outbox::store::Find;
+use synod::stores::redb::{RedbResource, RedbTransaction};
 use synod_participant_core::relay::RelayOptions;
 use synod_proto::ids::{BranchId, Position, ResourceId};
 use worker::ConsumerWorker;
@@ -79,7 +79,7 @@ pub(super) struct Messages {
     /// Counts over all lives of the service.
     begun_count: Rc<Cell<u64>>,
     is_resting: Rc<Cell<bool>>,
-    outbox: RefCell<Option<Rc<OpenStore>>>,
+    outbox: RefCell<Option<Rc<OpenStore<RedbResource>>>>,
     workers: RefCell<BTreeMap<String, Rc<ConsumerWorker>>>,
     inbox: InboxSide,
     /// When to look for scheduled messages next.
@@ -174,7 +174,7 @@ impl Messages {
     }
 
     /// Gives messages their positions, when some may have become visible or the time of one has come.
-    fn number(self: &Rc<Self>, desk: &Rc<Desk>, outbox: &Rc<OpenStore>) {
+    fn number(self: &Rc<Self>, desk: &Rc<Desk>, outbox: &Rc<OpenStore<RedbResource>>) {
         let is_published = outbox.tables().published().now_or_never().is_some();
         if self.is_numbering.get() || !is_published && self.due_look_at.get() > desk.clock.now() {
             return;

@@ -11,11 +11,11 @@ use crate::schedule::Micros;
 use futures::future::{Either, select};
 use std::pin::pin;
 use std::rc::Rc;
-use synod::inbox::{Delivery, InboxTransaction, parts};
+use synod::inbox::{Delivery, InboxTransaction, simulation};
 use synod::outbox::Message;
-use synod::outbox::parts::OpenStore;
+use synod::outbox::simulation::OpenStore;
 use synod::resource::ResourceError;
-use synod::resource::redb::RedbTransaction;
+use synod::stores::redb::{RedbResource, RedbTransaction};
 use synod_coordinator_core::random::Random;
 use synod_proto::ids::{BranchId, MessageId, UnixMillis};
 use synod_proto::message::Answer;
@@ -56,7 +56,7 @@ const LATER_MS_STEP: u64 = 2_000;
 pub(super) async fn publish_in_branch(
     messages: &Messages,
     desk: &Desk,
-    outbox: &OpenStore,
+    outbox: &OpenStore<RedbResource>,
     tx: &mut RedbTransaction,
     branch: BranchId,
 ) -> Result<(), String> {
@@ -72,7 +72,7 @@ pub(super) async fn publish_in_branch(
 async fn publish(
     messages: &Messages,
     desk: &Desk,
-    outbox: &OpenStore,
+    outbox: &OpenStore<RedbResource>,
     tx: &mut RedbTransaction,
     (topic, key): (&'static str, &'static str),
     branch: Option<BranchId>,
@@ -158,7 +158,11 @@ pub(super) async fn publish_locally(messages: &Rc<Messages>, desk: &Rc<Desk>) {
     }
 }
 
-async fn publish_some(messages: &Messages, desk: &Desk, outbox: &OpenStore) -> Result<bool, String> {
+async fn publish_some(
+    messages: &Messages,
+    desk: &Desk,
+    outbox: &OpenStore<RedbResource>,
+) -> Result<bool, String> {
     let store = &desk.store.as_ref().expect("it has an outbox").redb;
     let text = |error: ResourceError| error.to_string();
     let mut tx = store.begin_local().map_err(text)?;
@@ -183,7 +187,7 @@ pub(super) async fn handle(
     messages: &Rc<Messages>,
     desk: &Rc<Desk>,
     delivery: Delivery,
-    tx: InboxTransaction,
+    tx: InboxTransaction<RedbResource>,
 ) -> Result<(), Answer> {
     let (working, timeout) = (
         work_on(messages, desk, delivery, tx),
@@ -204,7 +208,7 @@ async fn work_on(
     messages: &Messages,
     desk: &Desk,
     delivery: Delivery,
-    mut tx: InboxTransaction,
+    mut tx: InboxTransaction<RedbResource>,
 ) -> Result<(), Answer> {
     let (id, source) = (delivery.id, delivery.source);
     let name = messages.setup.name.clone();
@@ -226,7 +230,7 @@ async fn work_on(
     };
     apply(messages, &delivery, &mut tx)
         .await
-        .map_err(|error| parts::answer_of(&error))?;
+        .map_err(|error| simulation::answer_of(&error))?;
     let failed = |text: &str| {
         Err(Answer::Failed {
             text: text.to_string(),
@@ -235,7 +239,7 @@ async fn work_on(
     match planned.fate {
         Fate::Locks(account) => {
             let locked = tx.get_u64_for_update(ACCOUNTS, account.to_be_bytes()).await;
-            locked.map(drop).map_err(|error| parts::answer_of(&error))
+            locked.map(drop).map_err(|error| simulation::answer_of(&error))
         }
         Fate::Fails(count) if attempt <= count => failed("the handler fails for a while"),
         Fate::Panics(count) if attempt <= count => {
@@ -254,7 +258,7 @@ async fn work_on(
 async fn apply(
     messages: &Messages,
     delivery: &Delivery,
-    tx: &mut InboxTransaction,
+    tx: &mut InboxTransaction<RedbResource>,
 ) -> Result<(), ResourceError> {
     let source = delivery.source.0;
     let noted = [&source[..], &delivery.id.0].concat();

@@ -9,8 +9,9 @@ use futures::lock::Mutex;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
-use synod::outbox::parts::{Action, OpenStore, Operation, Queue, QueueWriter, Told, row};
+use synod::outbox::simulation::{Action, OpenStore, Operation, Queue, QueueWriter, Told, row};
 use synod::resource::ResourceError;
+use synod::stores::redb::RedbResource;
 use synod_coordinator_core::random::Random;
 use synod_participant_core::Timestamp;
 use synod_participant_core::relay::{KEY_QUEUE_COUNT_MAX, Relay, RelayStream, Send};
@@ -134,7 +135,12 @@ impl ConsumerWorker {
     }
 
     /// Does what can be done now.
-    pub(super) fn pump(self: &Rc<Self>, messages: &Rc<Messages>, desk: &Rc<Desk>, outbox: &Rc<OpenStore>) {
+    pub(super) fn pump(
+        self: &Rc<Self>,
+        messages: &Rc<Messages>,
+        desk: &Rc<Desk>,
+        outbox: &Rc<OpenStore<RedbResource>>,
+    ) {
         let now = desk.clock.now();
         let is_late = {
             let mut state = self.state.borrow_mut();
@@ -174,7 +180,7 @@ impl ConsumerWorker {
 
     // ---- the stream ----
 
-    fn connect(&self, desk: &Desk, outbox: &OpenStore) {
+    fn connect(&self, desk: &Desk, outbox: &OpenStore<RedbResource>) {
         let mut state = self.state.borrow_mut();
         let now = desk.clock.now();
         if state.stream.is_some() || state.reconnect_at > now {
