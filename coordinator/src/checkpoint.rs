@@ -6,8 +6,7 @@
 //! ```
 //!
 //! Numbers are little-endian. Each CRC32C continues the one of the frame before, so a missing or misplaced frame is
-//! noticed. The first one continues a checksum of `format`, so that damage is not taken for a newer version; the
-//! formats 1, 2 and 12 lack this. (From 12 on the format is the version of the protocol; 3 to 11 do not exist.) The
+//! noticed. The first one continues a checksum of `format`, so that damage is not taken for a newer version. The
 //! core defines `format` and the parts of the state ([`checkpoint`](synod_coordinator_core::machine::checkpoint)).
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
@@ -15,6 +14,7 @@ use synod_coordinator_core::machine::Machine;
 use synod_coordinator_core::machine::checkpoint::{FORMAT, Restoring};
 use synod_proto::codec;
 use synod_proto::ids::ClusterId;
+use synod_proto::version::ProtocolVersion;
 
 const MAGIC: &[u8; 8] = b"SYNODCKP";
 const FRAME_HEAD_BYTES: usize = 8;
@@ -56,10 +56,7 @@ pub fn encode(cluster: &ClusterId, machine: &Machine) -> impl Iterator<Item = By
 }
 
 fn checksum_of_format(format: u32) -> u32 {
-    match format {
-        1 | 2 | 12 => 0,
-        _ => crc32c::crc32c(&format.to_le_bytes()),
-    }
+    crc32c::crc32c(&format.to_le_bytes())
 }
 
 fn checksum_of(before: u32, frame: &[u8]) -> u32 {
@@ -68,8 +65,9 @@ fn checksum_of(before: u32, frame: &[u8]) -> u32 {
 }
 
 /// Reads a checkpoint that comes piece by piece.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Decoder {
+    newest_version: ProtocolVersion,
     buffer: BytesMut,
     format: Option<u32>,
     checksum: u32,
@@ -80,6 +78,21 @@ pub struct Decoder {
     has_ended: bool,
 }
 
+impl Default for Decoder {
+    fn default() -> Self {
+        Self {
+            newest_version: ProtocolVersion::NEWEST,
+            buffer: BytesMut::new(),
+            format: None,
+            checksum: 0,
+            cluster: None,
+            restoring: None,
+            only_checks: false,
+            has_ended: false,
+        }
+    }
+}
+
 impl Decoder {
     /// A decoder that only checks the bytes, and does not keep the state in memory.
     #[must_use]
@@ -87,6 +100,14 @@ impl Decoder {
         Self {
             only_checks: true,
             ..Self::default()
+        }
+    }
+
+    /// Accepts the checkpoint formats of protocol versions up to `newest_version`.
+    pub(crate) fn with_newest_version(self, newest_version: ProtocolVersion) -> Self {
+        Self {
+            newest_version,
+            ..self
         }
     }
 
@@ -127,7 +148,8 @@ impl Decoder {
 
     fn frame(&mut self, frame: &[u8]) -> Result<(), CheckpointError> {
         if let Some(found) = self.format.filter(|_| self.cluster.is_none()) {
-            self.restoring = Some(Restoring::of(found).ok_or(CheckpointError::UnknownFormat { found })?);
+            let restoring = Restoring::of(found, self.newest_version);
+            self.restoring = Some(restoring.ok_or(CheckpointError::UnknownFormat { found })?);
             let name = std::str::from_utf8(frame).ok().and_then(|name| name.parse().ok());
             self.cluster = Some(name.ok_or(CheckpointError::Corrupt)?);
         } else if frame.is_empty() {
@@ -197,13 +219,6 @@ mod tests {
             read(&[&bytes[..], &[0]].concat(), 64),
             Err(CheckpointError::Corrupt)
         );
-    }
-
-    /// J9: files of these formats exist, and their checksums do not cover the format.
-    #[test]
-    fn j9_former_formats_have_no_checksum_of_their_own() {
-        assert_eq!([1, 2, 12].map(checksum_of_format), [0; 3]);
-        assert_ne!(checksum_of_format(13), 0);
     }
 
     /// A10: a damaged format number is reported as damage, and not as another version.

@@ -67,6 +67,7 @@ impl Settings {
     pub(crate) fn log_options(&self) -> Options {
         Options {
             segment_bytes: self.segment_bytes,
+            ..Options::default()
         }
     }
 }

@@ -32,7 +32,7 @@ use std::sync::Arc;
 use synod_coordinator_core::machine::Machine;
 use synod_proto::ids::{ClusterId, Incarnation, ReplicaId};
 
-pub const FORMAT: u32 = 2;
+pub const FORMAT: u32 = 1;
 
 const IDENTITY: &str = "identity";
 const IDENTITY_NEW: &str = "identity.new";
@@ -373,7 +373,7 @@ fn write_identity(path: &Path, identity: &Identity, replicas: &BTreeSet<ReplicaI
     let mut file = File::create(path)?;
     writeln!(
         file,
-        "# Whose data directory this is. Written by Synod; a change makes the directory useless."
+        "# Identity of this data directory. Written by Synod; do not edit."
     )?;
     file.write_all(text.as_bytes())?;
     file.sync_all()

@@ -422,17 +422,17 @@ mod tests {
             decided_up_to: None,
             version: Some(version),
         };
+        let older = ProtocolVersion::NEWEST;
+        let newer = ProtocolVersion(older.0 + 1);
         let upgraded_in_part = Status {
-            version: ProtocolVersion::FIRST,
-            members: vec![
-                member(1, ProtocolVersion::NEWEST),
-                member(2, ProtocolVersion::FIRST),
-            ],
+            version: older,
+            newest_version: newer,
+            members: vec![member(1, newer), member(2, older)],
             ..leader
         };
         assert_warns(&upgraded_in_part, &["replica 2 runs an older program"]);
         let upgraded = Status {
-            version: ProtocolVersion::NEWEST,
+            version: newer,
             ..upgraded_in_part
         };
         assert_warns(&upgraded, &["the program of replica 2 is too old"]);

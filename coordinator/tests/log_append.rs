@@ -317,7 +317,10 @@ fn the_log_works_on_real_files() {
 
 #[test]
 fn a_segment_is_never_shorter_than_its_header_and_one_batch() {
-    let options = Options { segment_bytes: 1 };
+    let options = Options {
+        segment_bytes: 1,
+        ..Options::default()
+    };
     let batches = [one(1, "v"), one(2, "w")];
     let disk = written(options, &batches);
     assert_eq!(disk.contents(&segment(2)).map(|file| file.len()), Some(2 * BLOCK));

@@ -237,17 +237,17 @@ fn another_format_or_a_damaged_identity_is_refused() {
         fs::write(path.join("identity"), text).expect("writes");
         open(&path).expect_err("refused")
     };
-    let later = text.replace("format = 2", "format = 3\nnovelty = true");
-    assert!(matches!(refused(&later), DirectoryError::UnknownFormat(3)));
-    // The format before did not name the replicas.
+    let later = text.replace("format = 1", "format = 2\nnovelty = true");
+    assert!(matches!(refused(&later), DirectoryError::UnknownFormat(2)));
+    // An unknown format is reported as such, even if it lacks a key.
     let earlier = text
-        .replace("format = 2", "format = 1")
+        .replace("format = 1", "format = 0")
         .replace("replicas = [1, 2, 3]\n", "");
-    assert!(matches!(refused(&earlier), DirectoryError::UnknownFormat(1)));
+    assert!(matches!(refused(&earlier), DirectoryError::UnknownFormat(0)));
     let damaged = [
         String::new(),
         "format = ".to_owned(),
-        text.replace("format = 2", ""),
+        text.replace("format = 1", ""),
         text.replace("replicas = ", "others = "),
         text.replace("replica = 1", "replica = 1000"),
         text.replace("cluster = \"test\"", "cluster = \"Not A Name\""),

@@ -15,8 +15,8 @@ fn golden_batches() -> [Batch; 2] {
 const GOLDEN: &[(usize, &str)] = &[
     (
         0,
-        "53594e4f444c4f47020000000010000001000000000000000050000000000000696e6361726e6174696f6e2d30313233\
-         020474657374000000000000000000000000000000000000000000000000000000000000000000000000ab7653fa",
+        "53594e4f444c4f47010000000010000001000000000000000050000000000000696e6361726e6174696f6e2d30313233\
+         020474657374000000000000000000000000000000000000000000000000000000000000000000000000879cd255",
     ),
     (
         4096,
@@ -60,7 +60,7 @@ fn the_format_is_what_it_was() {
 
 /// The other direction: the golden bytes alone are a log (J9).
 #[test]
-fn a_log_of_format_2_is_read() {
+fn a_log_of_format_1_is_read() {
     let disk = MemoryDisk::default();
     let file = disk.create(&segment(1), 5 * BLOCK as u64).expect("creates");
     for (offset, bytes) in GOLDEN {
@@ -75,7 +75,7 @@ fn a_log_of_format_2_is_read() {
 fn a_later_format_is_refused_and_left_alone() {
     let disk = written(segments_of(4), &golden_batches());
     let mut header = disk.contents(&segment(1)).expect("it exists")[..BLOCK].to_vec();
-    header[8..12].copy_from_slice(&3u32.to_le_bytes());
+    header[8..12].copy_from_slice(&2u32.to_le_bytes());
     let checksum = crc32c::crc32c(&header[..90]);
     header[90..94].copy_from_slice(&checksum.to_le_bytes());
     disk.open(&segment(1))
@@ -86,8 +86,8 @@ fn a_later_format_is_refused_and_left_alone() {
     assert!(matches!(
         open(&disk, segments_of(4)),
         Err(LogError::UnknownFormat {
-            found: 3,
-            known: 2,
+            found: 2,
+            known: 1,
             ..
         })
     ));

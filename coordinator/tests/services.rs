@@ -369,7 +369,7 @@ async fn greetings_of_strangers_are_refused() {
         let other = if own == 1 { 2 } else { 1 };
         let cases = [
             (
-                greeting(11, "staging", [other, own], &[1, 2, 3]),
+                greeting(1, "staging", [other, own], &[1, 2, 3]),
                 "wrong cluster: that replica belongs to `staging`, this one to `test`",
             ),
             (
@@ -377,7 +377,7 @@ async fn greetings_of_strangers_are_refused() {
                 "speaks version 99 of the protocol",
             ),
             (
-                greeting(11, "test", [other, other], &[1, 2, 3]),
+                greeting(1, "test", [other, other], &[1, 2, 3]),
                 "check the addresses under `peers`",
             ),
             (codec::encode(&(ALIVE,)), "did not introduce itself"),
@@ -395,7 +395,7 @@ async fn greetings_of_strangers_are_refused() {
         // A peer that sends what no replica sends is cut off, too.
         let refusal = loop {
             let mut link = Link::open(address).await;
-            link.say(&greeting(11, "test", [other, own], &[1, 2, 3])).await;
+            link.say(&greeting(1, "test", [other, own], &[1, 2, 3])).await;
             link.say(b"what?").await;
             if let Some(reason) = link.hear_refusal().await {
                 break reason;

@@ -107,7 +107,7 @@ fn context_bytes(lineage: u8, gtid: Gtid, deadline: UnixMillis) -> bytes::Bytes 
         call: CallId(7),
         deadline,
     };
-    synod_proto::codec::encode(&(4u8, context))
+    synod_proto::codec::encode(&(1u8, context))
 }
 
 #[tokio::test]

@@ -67,9 +67,9 @@ async fn what_is_no_store_is_refused_and_left_alone() {
     let other = directory.path().join("other.redb");
     drop(RedbResource::open(&other).unwrap());
     for (version, what_to_do) in [
-        (5u32, "upgrade the program"),
+        (2u32, "upgrade the program"),
         (
-            3,
+            0,
             "finish its branches and messages with the version that wrote it, and begin with a new file",
         ),
     ] {
@@ -86,7 +86,7 @@ async fn what_is_no_store_is_refused_and_left_alone() {
         let refused = RedbResource::open(&other).unwrap_err();
         assert_eq!(
             refused.to_string(),
-            format!("the database has format {version}, and this program knows 4 only: {what_to_do}")
+            format!("the database has format {version}, and this program knows 1 only: {what_to_do}")
         );
     }
 }

@@ -119,7 +119,7 @@ pub struct ChangeMembers {
     pub replica: ReplicaId,
     /// The replica is admitted on this directory, which has given no promise yet. `None`: it is promoted, or removed.
     pub incarnation: Option<Incarnation>,
-    /// All voters from here on. Empty in old logs: then voters and learners stay as they are.
+    /// All voters after the change. Never empty.
     pub voters: BTreeSet<ReplicaId>,
     /// All replicas that learn without a vote.
     pub learners: BTreeSet<ReplicaId>,
@@ -165,17 +165,13 @@ const TAG_SETTLE: u8 = 4;
 const TAG_ATTACH: u8 = 5;
 const TAG_ABORT_BEFORE: u8 = 6;
 const TAG_CONFIRM_CLOCKS: u8 = 7;
-/// As `TAG_ATTACH`, with names. An attachment without any name keeps the older tag.
-const TAG_ATTACH_NAMED: u8 = 8;
-/// An admission that leaves voters and learners as they were.
-const TAG_READMIT: u8 = 9;
-const TAG_LOCKS: u8 = 10;
-const TAG_END_RESTORE: u8 = 11;
-const TAG_COMMIT_LOST: u8 = 12;
-const TAG_CHANGE_MEMBERS: u8 = 13;
-const TAG_RAISE_VERSION: u8 = 14;
-const TAG_LEAD: u8 = 15;
-const DECIDE_VERSION: u8 = 2;
+const TAG_CHANGE_MEMBERS: u8 = 8;
+const TAG_LOCKS: u8 = 9;
+const TAG_END_RESTORE: u8 = 10;
+const TAG_COMMIT_LOST: u8 = 11;
+const TAG_RAISE_VERSION: u8 = 12;
+const TAG_LEAD: u8 = 13;
+const DECIDE_VERSION: u8 = 1;
 const VERDICT_COMMIT: u8 = 1;
 const VERDICT_ABORT: u8 = 2;
 
@@ -198,10 +194,10 @@ impl Command {
             | Self::ChangeMembers(..)
             | Self::Locks(_)
             | Self::EndRestore(_)
-            | Self::CommitLost(..) => ProtocolVersion::FIRST,
-            // This kind exists since version 12, but only a program that knows the named version can read on.
+            | Self::CommitLost(..)
+            | Self::Lead(..) => ProtocolVersion::FIRST,
+            // Every binary decodes this command, but only one that supports the named version can apply it.
             Self::RaiseVersion(version) => *version,
-            Self::Lead(..) => ProtocolVersion(13),
         }
     }
 
@@ -275,14 +271,11 @@ impl Command {
                     databases.len() <= RESOURCE_COUNT_MAX,
                     "a command that no replica could read"
                 );
-                let is_named = databases.iter().any(|database| !database.name.is_empty());
-                out.put_u8(if is_named { TAG_ATTACH_NAMED } else { TAG_ATTACH });
+                out.put_u8(TAG_ATTACH);
                 put_count(&mut out, databases.len());
                 for database in databases {
                     out.put_slice(&database.id.0);
-                    if is_named {
-                        put_bytes(&mut out, database.name.as_str().as_bytes());
-                    }
+                    put_bytes(&mut out, database.name.as_str().as_bytes());
                 }
             }
             Self::AbortBefore(time) => {
@@ -295,26 +288,18 @@ impl Command {
                 put_signature(&mut out, signature);
             }
             Self::ChangeMembers(change, signature) => {
-                let is_whole = change.incarnation.is_some() || !change.voters.is_empty();
-                assert!(is_whole, "a command that no replica could read");
-                if change.voters.is_empty() {
-                    out.put_u8(TAG_READMIT);
-                    out.put_u8(change.replica.0);
-                } else {
-                    out.put_u8(TAG_CHANGE_MEMBERS);
-                    out.put_u8(change.replica.0);
-                    out.put_u8(change.incarnation.is_some().into());
-                }
+                assert!(!change.voters.is_empty(), "a command that no replica could read");
+                out.put_u8(TAG_CHANGE_MEMBERS);
+                out.put_u8(change.replica.0);
+                out.put_u8(change.incarnation.is_some().into());
                 out.put_slice(
                     change
                         .incarnation
                         .as_ref()
                         .map_or(&[], |incarnation| &incarnation.0),
                 );
-                if !change.voters.is_empty() {
-                    put_replicas(&mut out, &change.voters);
-                    put_replicas(&mut out, &change.learners);
-                }
+                put_replicas(&mut out, &change.voters);
+                put_replicas(&mut out, &change.learners);
                 put_signature(&mut out, signature);
             }
             Self::Locks(change) => {
@@ -372,34 +357,17 @@ impl Command {
                 let (call, execution) = reader.call()?;
                 Self::Settle(gtid.branch(call, execution), reader.signature()?)
             }
-            tag @ (TAG_ATTACH | TAG_ATTACH_NAMED) => {
+            TAG_ATTACH => {
                 let count = reader.count("resources", RESOURCE_COUNT_MAX)?;
                 let databases = reader.list(count, |reader| {
                     let id = ResourceId(reader.array()?);
-                    let name = match tag {
-                        TAG_ATTACH => DatabaseName::default(),
-                        _ => reader.database_name()?,
-                    };
+                    let name = reader.database_name()?;
                     Ok(Database { id, name })
                 })?;
-                if tag == TAG_ATTACH_NAMED && databases.iter().all(|database| database.name.is_empty()) {
-                    return Err(CommandError::Malformed {
-                        what: "attachment with names",
-                    });
-                }
                 Self::Attach(databases)
             }
             TAG_ABORT_BEFORE => Self::AbortBefore(UnixMillis(reader.u64()?)),
             TAG_CONFIRM_CLOCKS => Self::ConfirmClocks(UnixMillis(reader.u64()?), reader.signature()?),
-            TAG_READMIT => {
-                let change = ChangeMembers {
-                    replica: ReplicaId(reader.u8()?),
-                    incarnation: Some(Incarnation(reader.array()?)),
-                    voters: BTreeSet::new(),
-                    learners: BTreeSet::new(),
-                };
-                Self::ChangeMembers(change, reader.signature()?)
-            }
             TAG_CHANGE_MEMBERS => {
                 let change = ChangeMembers {
                     replica: ReplicaId(reader.u8()?),

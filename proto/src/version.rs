@@ -1,5 +1,12 @@
 //! The version of the protocol: one number for what replicas say to each other, write into the log, and keep as state.
 //!
+//! **Until the first release, every format has version 1 and changes in place**: peer messages, log commands and
+//! segments, checkpoints, the data directory, call headers, the `.proto` files, and the redb and SQL schemas. Update
+//! the golden bytes and fixtures with the change, and keep no reader for the previous encoding. Version 2 exists only
+//! in tests of the upgrade mechanism, which configure it as a replica's newest version.
+//!
+//! The rest of this page applies from the first release on.
+//!
 //! While a cluster is upgraded, replica after replica, two programs run in it, and each may replace the other. So a new
 //! version only adds:
 //!
@@ -21,11 +28,11 @@ pub struct ProtocolVersion(pub u32);
 
 impl ProtocolVersion {
     /// The version of a log that names no other.
-    pub const FIRST: Self = Self(11);
+    pub const FIRST: Self = Self(1);
     /// The oldest one that this program speaks with others.
     pub const OLDEST: Self = Self::FIRST;
     /// The newest one that this program knows.
-    pub const NEWEST: Self = Self(13);
+    pub const NEWEST: Self = Self(1);
 
     #[must_use]
     pub const fn before(self) -> Self {

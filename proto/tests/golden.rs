@@ -188,7 +188,7 @@ fn commands() -> BTreeMap<&'static str, Command> {
             change(
                 3,
                 Some(Incarnation([0x44; 16])),
-                ([].into(), [].into()),
+                ([1, 2, 3].into(), [].into()),
                 "new disk",
             ),
         ),
@@ -281,10 +281,10 @@ fn strange_commands_are_refused_by_name() {
     let limit = |what, max| CommandError::Limit { what, max };
 
     assert_eq!(decode(Bytes::new()), CommandError::Length);
-    assert_eq!(decode(patched("noop", 0, &[16])), unknown("command", 16));
+    assert_eq!(decode(patched("noop", 0, &[14])), unknown("command", 14));
     assert_eq!(
-        decode(patched("commit", 1, &[3])),
-        unknown("version of Decide", 3)
+        decode(patched("commit", 1, &[2])),
+        unknown("version of Decide", 2)
     );
     // Byte 24 holds the version of the UUID: 2 bytes of head, 16 of lineage, 6 of time.
     assert_eq!(
@@ -325,7 +325,7 @@ fn strange_commands_are_refused_by_name() {
         decode(patched("attach", 1, &65u16.to_be_bytes())),
         limit("resources", 64)
     );
-    // A name that no program makes, and no name at all: that would be an attachment of the older kind.
+    // A database name with a control character.
     assert_eq!(
         decode(patched("attach with names", 21, b"\n")),
         CommandError::Malformed {
@@ -333,10 +333,8 @@ fn strange_commands_are_refused_by_name() {
         }
     );
     assert_eq!(
-        decode(Bytes::from_static(&[8, 0, 0])),
-        CommandError::Malformed {
-            what: "attachment with names"
-        }
+        decode(patched("remove", 3, &[0, 0])),
+        CommandError::Malformed { what: "voters" }
     );
     // A lease of no time at all, a byte too many, and a varint that is longer than it must be.
     let change = CommandError::Malformed {

@@ -96,7 +96,7 @@ async fn clients_that_use_up_the_descriptors_are_refused() {
     let clients = silent_clients(&address).await;
     let mut peer = TcpStream::connect(&address).await.expect("the kernel takes it");
     // The first bytes of a link, and the greeting of another version.
-    peer.write_all(b"SYNODLNK\0\0\0\x07\0\x01\0\0\0\0\0")
+    peer.write_all(b"SYNODLNK\0\0\0\x07\0\x63\0\0\0\0\0")
         .await
         .expect("it reads");
     let answer = timeout(STEP, peer.read_u32()).await.expect("in time");

@@ -1,42 +1,21 @@
-//! J9: data directories of former versions: `fixtures/directory-1` of the first one with checkpoints,
-//! `fixtures/directory-2` of the last one before the log had a version. Each is of a cluster of one replica that was
-//! restored from a backup, with outcomes and a value from before and after that. When a format changes, add a directory
-//! of the last version, and remove none.
+//! J9: `fixtures/directory-1` is a data directory in format 1. It belongs to a one-replica cluster that was restored
+//! from a backup, and holds outcomes and a value from before and after the restore.
+//!
+//! Until the first release, regenerate it when a format changes: start the cluster `before`, abort a transaction and
+//! set the value `colour`, take a backup, restore it, abort another transaction, set `colour` to `green`, and stop the
+//! replica. After the first release, add a directory for each version and remove none.
 
 use crate::cli::{ask, directory, json, run, spawn};
 use serde_json::Value;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 
-struct Former {
-    name: &'static str,
-    checkpoint_up_to: u64,
-    applied_up_to: u64,
-    applied_hash: &'static str,
-    aborted: [&'static str; 2],
-}
-
-const FORMER: [Former; 2] = [
-    Former {
-        name: "directory-1",
-        checkpoint_up_to: 68_719_476_739,
-        applied_up_to: 68_719_476_742,
-        applied_hash: "41a69075c022e74e",
-        aborted: [
-            "01a29d64-45bd-7aaf-b37e-5b3494357437",
-            "01a29d64-4619-7e6d-8591-c12ec02a5d37",
-        ],
-    },
-    Former {
-        name: "directory-2",
-        checkpoint_up_to: 100_000_000_007,
-        applied_up_to: 100_000_000_009,
-        applied_hash: "9e63173360378020",
-        aborted: [
-            "01a29ece-dcd3-767d-86df-b804695ab954",
-            "01a29ece-f81c-710e-a207-f4bcca547d34",
-        ],
-    },
+const CHECKPOINT_UP_TO: u64 = 100_000_000_003;
+const APPLIED_UP_TO: u64 = 100_000_000_006;
+const APPLIED_HASH: &str = "2a94331cc7abf192";
+const ABORTED: [&str; 2] = [
+    "01a2b0c7-96bb-7bcd-9180-183db6388c7c",
+    "01a2b0c7-a81d-7a04-9d39-71a6dbe5651f",
 ];
 
 fn copy_of(name: &str, to: &Path) -> PathBuf {
@@ -53,23 +32,13 @@ fn copy_of(name: &str, to: &Path) -> PathBuf {
 }
 
 #[tokio::test]
-async fn j9_a_directory_of_a_former_version_is_read() {
-    for former in FORMER {
-        read(&former).await;
-    }
-}
-
-async fn read(former: &Former) {
+async fn j9_a_data_directory_of_format_1_is_read() {
     let temporary = directory();
-    let data = copy_of(former.name, temporary.path());
+    let data = copy_of("directory-1", temporary.path());
     let data = data.to_str().expect("UTF-8");
     let dump = json(&run(&["dump", "--data", data, "--json"]).await);
     let held = ["checkpoint_up_to", "applied_up_to", "applied_hash"].map(|name| &dump[name]);
-    let expected: [Value; 3] = [
-        former.checkpoint_up_to.into(),
-        former.applied_up_to.into(),
-        former.applied_hash.into(),
-    ];
+    let expected: [Value; 3] = [CHECKPOINT_UP_TO.into(), APPLIED_UP_TO.into(), APPLIED_HASH.into()];
     assert_eq!(held, expected.each_ref(), "the state is what it was");
     assert_eq!(
         (&dump["problems"], &dump["corrupt"]),
@@ -84,7 +53,7 @@ async fn read(former: &Former) {
     let own = ["start", "--cluster", "before", "--replica", "1"];
     let mut replica = spawn(&[&own[..], &["--data", data, "--peer", &peer]].concat());
     let address = replica.line("listening ").await;
-    for gtid in former.aborted {
+    for gtid in ABORTED {
         let got = ask(&["txn", "get", gtid], &address).await;
         assert_eq!(got["status"], "aborted", "{got}");
     }

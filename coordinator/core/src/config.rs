@@ -18,7 +18,7 @@ pub struct Config {
     pub limits: Limits,
     /// How far the watermark trails the stamps, in milliseconds.
     pub watermark_lag_ms: u64,
-    /// The newest version of the protocol that this replica knows. A simulation lowers it to run an older program.
+    /// The newest protocol version that this replica supports. Tests raise it to simulate a newer binary.
     pub newest_version: ProtocolVersion,
 }
 

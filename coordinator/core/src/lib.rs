@@ -44,13 +44,12 @@
 //!   `proto/src/wire/locks.rs` and `coordinator/cli/src/locks.rs`.
 //! - **A change of members**: a method `apply_…` of [`Members`](paxos::members::Members), which alone defines quorums,
 //!   with the barrier around its entry in the log. `leadership/members.rs` says which changes an operator may ask for.
-//! - **A part of the state**: a field of [`Machine`](machine::Machine). Until the log reaches the next version, the
-//!   state is still written without the field: copy today's types to `machine/former.rs`, and have
-//!   `machine/checkpoint.rs` use them for the versions so far.
+//! - **A part of the state**: a field of [`Machine`](machine::Machine); `machine/checkpoint.rs` encodes it.
 //!
-//! A new command, a new variant within one (such as a kind of lock), a new message between replicas and a new part of
-//! the state belong to the next [version](synod_proto::version) of the protocol, because older programs do not know
-//! them. `Command::since` names the version: without it, older replicas could not read the log.
+//! Until the first release, these formats change in place. After it, a new command, a new variant within one (such as a
+//! kind of lock), a new peer message and a new part of the state belong to the next protocol
+//! [version](synod_proto::version), because older binaries cannot decode them. `Command::since` names that version, and
+//! checkpoints keep the previous encoding until the log reaches it.
 //!
 //! # The contract with a driver
 //!

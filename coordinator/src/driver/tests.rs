@@ -38,6 +38,7 @@ impl Alone {
         };
         let options = Options {
             segment_bytes: 64 << 10,
+            ..Options::default()
         };
         Log::create(&disk, &identity, options).expect("a new log");
         let Opened { log, recovered, .. } = Log::open(disk.clone(), identity, options).expect("an empty log");

@@ -23,6 +23,7 @@ use synod_coordinator_core::paxos::learner::CATCH_UP_BYTES_MAX;
 use synod_coordinator_core::paxos::{Piece, Place, Slot};
 use synod_coordinator_core::replica::{Checkpointed, Input, Kept};
 use synod_proto::ids::ClusterId;
+use synod_proto::version::ProtocolVersion;
 
 const PREFIX: &str = "checkpoint-";
 const SUFFIX: &str = ".state";
@@ -120,9 +121,11 @@ pub(crate) fn read(
     disk: &impl Disk,
     name: &str,
     cluster: &ClusterId,
+    newest_version: ProtocolVersion,
     may_go_on: &dyn Fn() -> bool,
 ) -> io::Result<Machine> {
-    let decoder = decode(disk, name, Decoder::default(), may_go_on)?;
+    let decoder = Decoder::default().with_newest_version(newest_version);
+    let decoder = decode(disk, name, decoder, may_go_on)?;
     let (found, machine) = decoder.finish().map_err(io::Error::other)?;
     match found == *cluster {
         true => Ok(machine),
@@ -305,6 +308,7 @@ impl<D: Disk> Lender<D> for RefCell<&mut Log<D>> {
 pub struct CheckpointTasks<D: Disk> {
     disk: Arc<D>,
     cluster: ClusterId,
+    newest_version: ProtocolVersion,
     /// The file for a peer's checkpoint, and the place of the next piece.
     incoming: Option<(D::File, Place)>,
     /// How much is sent to a peer at once.
@@ -323,6 +327,7 @@ impl<D: Disk> CheckpointTasks<D> {
         Self {
             disk: Arc::clone(&log.disk),
             cluster: log.identity.cluster.clone(),
+            newest_version: log.options.newest_version,
             incoming: None,
             piece_bytes,
         }
@@ -375,7 +380,8 @@ impl<D: Disk> CheckpointTasks<D> {
                 let is_damaged = |one: &Checkpoint| {
                     // Otherwise the page cache would answer, and not the disk.
                     self.disk.open(&one.name()).iter().for_each(DiskFile::drop_cached);
-                    let read = decode(&*self.disk, &one.name(), Decoder::checking(), may_go_on)
+                    let decoder = Decoder::checking().with_newest_version(self.newest_version);
+                    let read = decode(&*self.disk, &one.name(), decoder, may_go_on)
                         .and_then(|decoder| decoder.check().map_err(io::Error::other));
                     // A checkpoint that was given up meanwhile may be gone, or cut: that is no damage.
                     read.is_err_and(|error| error.kind() != io::ErrorKind::Interrupted)
@@ -484,7 +490,13 @@ impl<D: Disk> CheckpointTasks<D> {
             return Ok(Kept::Piece);
         }
         self.incoming = None;
-        let machine = read(&*self.disk, INCOMING, &self.cluster, may_go_on)?;
+        let machine = read(
+            &*self.disk,
+            INCOMING,
+            &self.cluster,
+            self.newest_version,
+            may_go_on,
+        )?;
         let slot = machine.applied_up_to();
         let planned = plan(log, slot, false)?;
         self.disk.rename(INCOMING, &planned.name())?;

@@ -1,4 +1,4 @@
-//! The bytes of a segment, format 2. Little-endian throughout; pinned by golden bytes in the tests.
+//! The bytes of a segment, format 1. Little-endian throughout; pinned by golden bytes in the tests.
 //!
 //! ```text
 //! segment  = header block (4096) · batch · batch · … · zeros
@@ -26,7 +26,7 @@ use synod_coordinator_core::paxos::{Accepted, Ballot, Slot};
 use synod_proto::ids::{Incarnation, ProcessNonce, ReplicaId};
 
 /// The format that this program writes.
-pub const FORMAT: u32 = 2;
+pub const FORMAT: u32 = 1;
 /// Where the first batch of a segment begins, in bytes: behind the header's block.
 pub(crate) const DATA_START: u64 = BLOCK_BYTES as u64;
 /// The longest batch, padding included, in bytes. Far above what a driver merges; lengths are 32 bits wide on disk.

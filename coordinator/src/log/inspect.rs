@@ -13,6 +13,7 @@ use std::sync::Arc;
 use synod_coordinator_core::durable::Meta;
 use synod_coordinator_core::machine::Machine;
 use synod_coordinator_core::paxos::{Accepted, Ballot, Slot};
+use synod_proto::version::ProtocolVersion;
 
 #[derive(Debug)]
 pub struct Inspection<D: Disk> {
@@ -41,7 +42,7 @@ pub fn inspect<D: Disk>(disk: &Arc<D>, identity: &Identity) -> io::Result<Inspec
         machine,
         mut problems,
         ..
-    } = Base::find(&**disk, &names, identity);
+    } = Base::find(&**disk, &names, identity, ProtocolVersion::NEWEST);
     let mut scan = Scan::new(&newest);
     let mut founds = Vec::new();
     scan.report.unfinished = unfinished_names(&names);

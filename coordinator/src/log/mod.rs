@@ -61,6 +61,7 @@ use synod_coordinator_core::durable::{Batch, Meta, Recovered};
 use synod_coordinator_core::machine::Machine;
 use synod_coordinator_core::paxos::{Accepted, Ballot, Slot};
 use synod_proto::ids::{ClusterId, Incarnation, ReplicaId};
+use synod_proto::version::ProtocolVersion;
 
 /// To whom the log belongs. Every segment names it, and a log of another replica, cluster or directory is refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,6 +76,8 @@ pub struct Identity {
 pub struct Options {
     /// The length of a new segment in bytes, rounded up to [`BLOCK_BYTES`]. May differ from start to start.
     pub segment_bytes: u64,
+    /// The newest protocol version whose checkpoints are readable. Only tests of upgrades change it.
+    pub newest_version: ProtocolVersion,
 }
 
 impl Options {
@@ -88,6 +91,7 @@ impl Default for Options {
     fn default() -> Self {
         Self {
             segment_bytes: 16 << 20,
+            newest_version: ProtocolVersion::NEWEST,
         }
     }
 }

@@ -30,8 +30,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use synod_coordinator_core::durable::{Meta, Recovered};
 use synod_coordinator_core::machine::Machine;
-use synod_coordinator_core::machine::checkpoint::FORMAT as FORMAT_OF_CHECKPOINTS;
 use synod_coordinator_core::paxos::Slot;
+use synod_proto::version::ProtocolVersion;
 
 /// How many zeros are written at once over a torn tail.
 const CUT_BYTES: u64 = 1 << 20;
@@ -55,9 +55,9 @@ pub(super) fn open<D: Disk>(
         machine,
         problems,
         unknown,
-    } = Base::find(&*disk, &names, &identity);
+    } = Base::find(&*disk, &names, &identity, options.newest_version);
     if let Some((name, found)) = unknown {
-        let known = FORMAT_OF_CHECKPOINTS;
+        let known = options.newest_version.0;
         return Err(LogError::UnknownFormat { name, found, known });
     }
     let (useless, numbers): (Vec<_>, Vec<_>) = segment_numbers(&names)
@@ -143,7 +143,12 @@ pub(super) struct Base {
 }
 
 impl Base {
-    pub(super) fn find(disk: &impl Disk, names: &[String], identity: &Identity) -> Self {
+    pub(super) fn find(
+        disk: &impl Disk,
+        names: &[String],
+        identity: &Identity,
+        newest_version: ProtocolVersion,
+    ) -> Self {
         let checkpoints = Checkpoint::among(names);
         let newest = checkpoints.last().copied().unwrap_or(Checkpoint::NONE);
         let usable = checkpoints.iter().rev();
@@ -151,7 +156,7 @@ impl Base {
         let (mut problems, mut unknown) = (Vec::new(), None);
         let machine = usable.find_map(|one| {
             let name = one.name();
-            let read = checkpoints::read(disk, &name, &identity.cluster, &|| true);
+            let read = checkpoints::read(disk, &name, &identity.cluster, newest_version, &|| true);
             let read = read.inspect_err(|error| {
                 problems.push(format!("`{name}` cannot be used: {error}"));
                 let reason = error.get_ref().and_then(|reason| reason.downcast_ref());

@@ -410,10 +410,17 @@ mod tests {
     use tokio::io::DuplexStream;
 
     fn link(socket_bytes: usize) -> (LinkSender, Frames<DuplexStream>) {
+        link_with_version(socket_bytes, ProtocolVersion::FIRST)
+    }
+
+    fn link_with_version(
+        socket_bytes: usize,
+        version: ProtocolVersion,
+    ) -> (LinkSender, Frames<DuplexStream>) {
         let (near, far) = tokio::io::duplex(socket_bytes);
         let near: Box<dyn Io> = Box::new(near);
         let (_, socket) = tokio::io::split(near);
-        (LinkSender::new(socket, ProtocolVersion::FIRST), Frames::new(far))
+        (LinkSender::new(socket, version), Frames::new(far))
     }
 
     fn accept(slot: u64, bytes: usize) -> Message {
@@ -468,9 +475,11 @@ mod tests {
     /// J9: an older program would take an unknown message for damage, and end the link.
     #[tokio::test]
     async fn an_older_program_is_not_sent_what_it_does_not_know() {
-        let (sender, mut frames) = link(1_000);
-        let newer = Message::TooOld(ProtocolVersion::NEWEST);
-        assert_eq!(sender.send(newer), Sent::Withheld);
+        let version = accept(1, 1).since();
+        let (older, _frames) = link_with_version(1_000, version.before());
+        assert_eq!(older.send(accept(1, 1)), Sent::Withheld);
+        assert!(older.lock().unsent.is_empty());
+        let (sender, mut frames) = link_with_version(1_000, version);
         assert_eq!(sender.send(accept(1, 1)), Sent::Queued);
         sender.flush();
         let first = frames.next(1_000).await.expect("whole");

@@ -187,15 +187,12 @@ mod tests {
         let pinned = bytes
             .iter()
             .map(|(version, bytes)| (version.0, crc32c::crc32c(bytes)));
-        assert_eq!(
-            pinned.collect::<Vec<_>>(),
-            [(11, 4_219_145_289), (12, 2_741_315_089)]
-        );
+        assert_eq!(pinned.collect::<Vec<_>>(), [(1, 3_105_599_364)]);
         let said = |message| codec::encode(&message).to_vec();
         assert_eq!(said(LinkMessage::Refused("no".to_owned())), [1, 2, b'n', b'o']);
         assert_eq!(
             said(messages().remove(0))[..9],
-            [0, 11, 6, b'o', b'r', b'd', b'e', b'r', b's']
+            [0, 1, 6, b'o', b'r', b'd', b'e', b'r', b's']
         );
     }
 

@@ -252,7 +252,8 @@ mod tests {
     /// J9: whichever side connects, the link uses the newest version that both programs know.
     #[tokio::test]
     async fn two_programs_speak_what_the_older_one_knows() {
-        let (older, newer) = (ProtocolVersion::FIRST, ProtocolVersion::NEWEST);
+        let older = ProtocolVersion::NEWEST;
+        let newer = ProtocolVersion(older.0 + 1);
         for (calls, is_called) in [(older, newer), (newer, older), (newer, newer)] {
             let of = |replica, newest_version| Identity {
                 newest_version,

@@ -24,6 +24,7 @@ pub(crate) fn identity() -> Identity {
 pub(crate) fn segments_of(blocks: u64) -> Options {
     Options {
         segment_bytes: (1 + blocks) * BLOCK as u64,
+        ..Options::default()
     }
 }
 

@@ -12,7 +12,7 @@ pub struct SessionRequests {
 pub struct SessionRequest {
     #[prost(
         oneof = "session_request::Request",
-        tags = "1, 2, 3, 4, 5, 6, 7, 10, 11, 12, 17, 18"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12"
     )]
     pub request: ::core::option::Option<session_request::Request>,
 }
@@ -34,15 +34,15 @@ pub mod session_request {
         Outcome(super::QueryOutcome),
         #[prost(message, tag = "7")]
         AwaitDelivery(super::AwaitDelivery),
-        #[prost(message, tag = "10")]
+        #[prost(message, tag = "8")]
         Introduce(super::Introduce),
-        #[prost(message, tag = "11")]
+        #[prost(message, tag = "9")]
         PrepareAndDecide(super::PrepareAndDecide),
-        #[prost(message, tag = "12")]
+        #[prost(message, tag = "10")]
         Voted(super::Voted),
-        #[prost(message, tag = "17")]
+        #[prost(message, tag = "11")]
         Locks(super::AskLocks),
-        #[prost(message, tag = "18")]
+        #[prost(message, tag = "12")]
         Proved(super::Proved),
     }
 }
@@ -61,7 +61,7 @@ pub struct SessionResponses {
 pub struct SessionResponse {
     #[prost(
         oneof = "session_response::Response",
-        tags = "1, 2, 3, 4, 5, 6, 7, 9, 10, 13, 14"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11"
     )]
     pub response: ::core::option::Option<session_response::Response>,
 }
@@ -83,13 +83,13 @@ pub mod session_response {
         Delivered(super::Delivered),
         #[prost(message, tag = "7")]
         Refused(super::Refused),
-        #[prost(message, tag = "9")]
+        #[prost(message, tag = "8")]
         Watermark(super::Watermark),
-        #[prost(message, tag = "10")]
+        #[prost(message, tag = "9")]
         Prepare(super::PrepareBranch),
-        #[prost(message, tag = "13")]
+        #[prost(message, tag = "10")]
         Locks(super::AnsweredLocks),
-        #[prost(message, tag = "14")]
+        #[prost(message, tag = "11")]
         Prove(super::Prove),
     }
 }
@@ -580,9 +580,9 @@ pub struct SettleBranch {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConfirmClocksRequest {
-    #[prost(string, tag = "2")]
+    #[prost(string, tag = "1")]
     pub author: ::prost::alloc::string::String,
-    #[prost(string, tag = "3")]
+    #[prost(string, tag = "2")]
     pub reason: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3680,7 +3680,7 @@ pub struct DeliveryAnswer {
     pub position: u64,
     #[prost(uint64, tag = "2")]
     pub fence: u64,
-    #[prost(oneof = "delivery_answer::Answer", tags = "3, 4, 6, 7, 8, 9")]
+    #[prost(oneof = "delivery_answer::Answer", tags = "3, 4, 5, 6, 7, 8")]
     pub answer: ::core::option::Option<delivery_answer::Answer>,
 }
 /// Nested message and enum types in `DeliveryAnswer`.
@@ -3691,13 +3691,13 @@ pub mod delivery_answer {
         Applied(super::Nothing),
         #[prost(message, tag = "4")]
         Duplicate(super::Nothing),
-        #[prost(string, tag = "6")]
+        #[prost(string, tag = "5")]
         Failed(::prost::alloc::string::String),
-        #[prost(uint64, tag = "7")]
+        #[prost(uint64, tag = "6")]
         Gap(u64),
-        #[prost(message, tag = "8")]
+        #[prost(message, tag = "7")]
         Stale(super::Nothing),
-        #[prost(string, tag = "9")]
+        #[prost(string, tag = "8")]
         Busy(::prost::alloc::string::String),
     }
 }
@@ -3736,13 +3736,13 @@ pub struct ConsumerStatus {
     #[prost(uint64, tag = "4")]
     pub watermark: u64,
     /// The undelivered messages, and the dead letters among them.
-    #[prost(uint64, tag = "9")]
-    pub undelivered_count: u64,
     #[prost(uint64, tag = "5")]
+    pub undelivered_count: u64,
+    #[prost(uint64, tag = "6")]
     pub dead_count: u64,
     /// Why the consumer gets no messages now, or none of further keys of a topic; or which message it has refused for
     /// long, and why. Empty while a relay is connected and sends all.
-    #[prost(string, tag = "6")]
+    #[prost(string, tag = "7")]
     pub last_error: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3927,10 +3927,10 @@ pub struct ScheduledEntry {
 pub struct OutboxCancelRequest {
     #[prost(bytes = "bytes", tag = "1")]
     pub id: ::prost::bytes::Bytes,
-    #[prost(string, tag = "3")]
+    #[prost(string, tag = "2")]
     pub author: ::prost::alloc::string::String,
     /// Kept with the action; must say something.
-    #[prost(string, tag = "4")]
+    #[prost(string, tag = "3")]
     pub reason: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -4,7 +4,6 @@ use bytes::Bytes;
 use proptest::collection::{btree_map, btree_set, vec};
 use proptest::option;
 use proptest::prelude::*;
-use std::collections::BTreeSet;
 use synod_proto::command::{
     ChangeMembers, Command, DELIVERED_COUNT_MAX, Decide, Guard, NamedBranch, Proposal,
 };
@@ -265,16 +264,18 @@ pub(crate) fn decide() -> impl Strategy<Value = Decide> {
 }
 
 pub(crate) fn command() -> impl Strategy<Value = Command> {
-    let replicas = || btree_set(any::<u8>().prop_map(ReplicaId), 0..7);
-    let change = (any::<u8>(), option::of(any::<[u8; 16]>()), replicas(), replicas());
-    let change = change.prop_map(|(replica, id, voters, learners)| {
-        let is_former = voters.is_empty();
-        ChangeMembers {
-            replica: ReplicaId(replica),
-            incarnation: id.or(is_former.then_some([7; 16])).map(Incarnation),
-            voters,
-            learners: if is_former { BTreeSet::new() } else { learners },
-        }
+    let replicas = |count_min| btree_set(any::<u8>().prop_map(ReplicaId), count_min..7);
+    let change = (
+        any::<u8>(),
+        option::of(any::<[u8; 16]>()),
+        replicas(1),
+        replicas(0),
+    );
+    let change = change.prop_map(|(replica, id, voters, learners)| ChangeMembers {
+        replica: ReplicaId(replica),
+        incarnation: id.map(Incarnation),
+        voters,
+        learners,
     });
     prop_oneof![
         1 => Just(Command::Noop),

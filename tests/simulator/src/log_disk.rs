@@ -14,6 +14,7 @@ pub mod sites;
 use crate::chance::{place, place_of};
 use crate::checkers::{Check, Violation, require};
 use crate::store::{Store, Undo, UnsyncedWrite};
+use crate::world::TEST_VERSION;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::io::ErrorKind;
@@ -143,7 +144,10 @@ impl LogDisk {
         let mut own = Self {
             replica,
             incarnation,
-            options: Options { segment_bytes },
+            options: Options {
+                segment_bytes,
+                newest_version: TEST_VERSION,
+            },
             random: Random::new(seed),
             disk: Arc::new(MemoryDisk::default()),
             log: None,

@@ -36,6 +36,11 @@ use synod_coordinator_core::random::Random;
 use synod_coordinator_core::replica::{Config, Input, RoleName, Status};
 use synod_proto::ids::{Incarnation, ProcessNonce, ReplicaId, SessionId};
 use synod_proto::session::{Request, Response};
+use synod_proto::version::ProtocolVersion;
+
+/// A protocol version that exists only in tests. Simulated replicas support it, so every run that lasts long enough
+/// upgrades the log under faults.
+pub const TEST_VERSION: ProtocolVersion = ProtocolVersion(ProtocolVersion::NEWEST.0 + 1);
 
 /// Something that happens at a moment.
 #[derive(Clone, Debug)]
@@ -300,6 +305,7 @@ impl World {
         for id in &replicas {
             let incarnation = world.new_incarnation();
             let mut config = Config::new(*id, replicas.clone(), incarnation);
+            config.newest_version = TEST_VERSION;
             adapt(&mut config);
             let mut host = Host::new(config, Store::new(incarnation));
             host.disk = Disk::Healthy(setup.sync_us);

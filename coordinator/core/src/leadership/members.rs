@@ -26,10 +26,8 @@ impl Leadership {
         signature: Signature,
     ) -> Result<(), Refusal> {
         // The new leader records the handover: an entry of the former leader might be lost between the two.
-        let led = Command::Lead(replica, signature.clone());
-        if verb == MemberVerb::Lead && replica == cx.config.replica && cx.machine.version() >= led.since() {
-            let origin = Origin::Session(session, request);
-            return self.queue.push(led.encode(), origin, &cx.config.limits);
+        if verb == MemberVerb::Lead && replica == cx.config.replica {
+            return self.push(cx, &Command::Lead(replica, signature), (session, request));
         }
         if let Some(slot) = done(cx, verb, replica) {
             cx.effects
@@ -202,7 +200,7 @@ fn done(cx: &Context<'_>, verb: MemberVerb, replica: ReplicaId) -> Option<u64> {
             .contains(&replica)
             .then_some(members.changed_at()),
         MemberVerb::Remove => members.removed(replica),
-        MemberVerb::Lead => (replica == cx.config.replica).then_some(cx.decided_up_to),
+        MemberVerb::Lead => None,
     };
     slot.map(|slot| slot.0)
 }

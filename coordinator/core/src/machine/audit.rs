@@ -121,7 +121,7 @@ impl AuditRecord {
 }
 
 fn verb_of(change: &ChangeMembers) -> &'static str {
-    let is_voter = change.voters.is_empty() || change.voters.contains(&change.replica);
+    let is_voter = change.voters.contains(&change.replica);
     match change.incarnation {
         Some(_) if is_voter => "readmitted",
         Some(_) => "added",
@@ -206,11 +206,10 @@ mod tests {
             change(None, &[1, 2, 3, 4], &[]),
             change(None, &[1, 2, 3], &[]),
             change(new, &[1, 2, 4], &[]),
-            change(new, &[], &[]),
         ];
         assert_eq!(
             verbs.each_ref().map(verb_of),
-            ["added", "promoted", "removed", "readmitted", "readmitted"]
+            ["added", "promoted", "removed", "readmitted"]
         );
     }
 }

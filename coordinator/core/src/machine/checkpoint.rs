@@ -3,8 +3,8 @@
 //! It comes in parts, so that neither its writer nor its reader ever holds a second copy of a large state. The first
 //! part holds the state without most outcomes. Each further part holds some chapters of outcomes.
 
-use super::records::{self, Chapter};
-use super::{Machine, former};
+use super::Machine;
+use super::records::Chapter;
 use alloc::borrow::Cow;
 use alloc::vec::Vec;
 use bytes::{Bytes, BytesMut};
@@ -14,9 +14,6 @@ use synod_proto::version::ProtocolVersion;
 /// The newest version of this form that this program knows: that of the protocol. See [`Machine::format`].
 pub const FORMAT: u32 = ProtocolVersion::NEWEST.0;
 
-/// The form that belongs to the first version of the protocol.
-const FORMAT_OF_FIRST: u32 = 2;
-
 /// A part with outcomes is full at this length, in bytes. Its last chapter may go beyond.
 const PART_BYTES: usize = 256 << 10;
 
@@ -25,10 +22,7 @@ impl Machine {
     /// read the log can read the state, and an older program can replace a newer one until the log's version is raised.
     #[must_use]
     pub fn format(&self) -> u32 {
-        match self.version {
-            ProtocolVersion::FIRST => FORMAT_OF_FIRST,
-            ProtocolVersion(version) => version,
-        }
+        self.version.0
     }
 
     /// The state, part by part, for a [`Restoring`].
@@ -50,29 +44,25 @@ impl Machine {
             }
             Some(part.freeze())
         });
-        let first = core::iter::once_with(move || match first.format() {
-            FORMAT_OF_FIRST => former::encode(first),
-            _ => codec::encode(&first),
-        });
-        first.chain(outcomes)
+        core::iter::once_with(move || codec::encode(&first)).chain(outcomes)
     }
 }
 
 /// A state that is read part by part.
 #[derive(Debug)]
 pub struct Restoring {
-    format: u32,
+    version: ProtocolVersion,
     machine: Option<Machine>,
 }
 
 impl Restoring {
-    /// For a checkpoint in this format; `None`: this program does not read it.
+    /// Starts reading a checkpoint in `format`. Returns `None` if a binary that supports protocol versions up to
+    /// `newest` cannot read it.
     #[must_use]
-    pub fn of(format: u32) -> Option<Self> {
-        let is_known = matches!(format, 1..=FORMAT_OF_FIRST)
-            || (ProtocolVersion::FIRST.0 + 1..=FORMAT).contains(&format);
-        let machine = None;
-        is_known.then_some(Self { format, machine })
+    pub fn of(format: u32, newest: ProtocolVersion) -> Option<Self> {
+        let (version, machine) = (ProtocolVersion(format), None);
+        let is_known = (ProtocolVersion::FIRST..=newest).contains(&version);
+        is_known.then_some(Self { version, machine })
     }
 
     /// Takes the next part.
@@ -81,19 +71,13 @@ impl Restoring {
     /// The bytes are no part of a checkpoint in this format.
     pub fn take(&mut self, part: &[u8]) -> Result<(), codec::Error> {
         let Some(machine) = &mut self.machine else {
-            self.machine = Some(match self.format {
-                1 | FORMAT_OF_FIRST => former::machine(self.format, part)?,
-                version => Machine {
-                    version: ProtocolVersion(version),
-                    ..codec::decode(part)?
-                },
+            self.machine = Some(Machine {
+                version: self.version,
+                ..codec::decode(part)?
             });
             return Ok(());
         };
-        let chapters: Vec<Chapter> = match self.format {
-            1 => records::former::chapters(part)?,
-            _ => codec::decode_all(part)?,
-        };
+        let chapters: Vec<Chapter> = codec::decode_all(part)?;
         for chapter in chapters {
             machine.outcomes.records.restore(chapter)?;
         }
@@ -116,8 +100,11 @@ mod tests {
     use synod_proto::command::Command;
     use synod_proto::ids::UnixMillis;
 
+    /// A protocol version that exists only in tests.
+    const NEWER: ProtocolVersion = ProtocolVersion(FORMAT + 1);
+
     fn read_back(machine: &Machine) -> Option<Machine> {
-        let mut restoring = Restoring::of(machine.format()).expect("this program knows its own forms");
+        let mut restoring = Restoring::of(machine.format(), NEWER).expect("this program knows its own forms");
         machine
             .parts()
             .for_each(|part| restoring.take(&part).expect("it was written so"));
@@ -130,17 +117,26 @@ mod tests {
         let mut machine = Machine::default();
         assert_eq!(
             (machine.format(), read_back(&machine)),
-            (2, Some(machine.clone()))
+            (1, Some(machine.clone()))
         );
-        let raise = Command::RaiseVersion(ProtocolVersion::NEWEST).encode();
+        let raise = Command::RaiseVersion(NEWER).encode();
         let value = entry::encode(UnixMillis(9), UnixMillis(3), &[raise]);
-        machine.apply(Slot(1), &value).expect("an entry");
+        assert!(
+            machine.apply(Slot(1), &value).is_err(),
+            "the shipped binary rejects the test version"
+        );
+        machine
+            .apply_with_version(Slot(1), &value, NEWER)
+            .expect("an entry");
         assert_eq!(
             (machine.format(), read_back(&machine)),
-            (FORMAT, Some(machine.clone()))
+            (NEWER.0, Some(machine.clone()))
         );
-        for unknown in [0, 3, ProtocolVersion::FIRST.0, FORMAT + 1] {
-            assert!(Restoring::of(unknown).is_none(), "{unknown}");
+        for unknown in [0, NEWER.0] {
+            assert!(
+                Restoring::of(unknown, ProtocolVersion::NEWEST).is_none(),
+                "{unknown}"
+            );
         }
     }
 }

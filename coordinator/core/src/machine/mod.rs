@@ -23,7 +23,6 @@ pub mod checkpoint;
 mod compressed;
 pub mod databases;
 mod digest;
-mod former;
 mod lasting;
 pub mod locks;
 pub mod outcomes;
@@ -77,7 +76,7 @@ pub struct Machine {
     version: ProtocolVersion,
 }
 
-/// What is shown, and changes no decision. A state that was read in a former form lacks some of it, and is still equal.
+/// Diagnostic state; excluded from equality.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Told {
     /// The last slot that replicas compare their states at, with the digest there.
@@ -224,8 +223,21 @@ impl Machine {
     /// # Panics
     /// `slot` is not the next one: applied is a gap-free prefix.
     pub fn apply(&mut self, slot: Slot, value: &Bytes) -> Result<Vec<Applied>, EntryError> {
+        self.apply_with_version(slot, value, ProtocolVersion::NEWEST)
+    }
+
+    /// Like [`apply`](Self::apply), for a binary that supports protocol versions up to `newest`.
+    ///
+    /// # Errors
+    /// The same as [`apply`](Self::apply).
+    pub fn apply_with_version(
+        &mut self,
+        slot: Slot,
+        value: &Bytes,
+        newest: ProtocolVersion,
+    ) -> Result<Vec<Applied>, EntryError> {
         let mut commands = Vec::new();
-        self.begin_entry(slot, value, ProtocolVersion::NEWEST, &mut commands)?;
+        self.begin_entry(slot, value, newest, &mut commands)?;
         let applied = commands
             .into_iter()
             .map(|command| self.apply_command(command))

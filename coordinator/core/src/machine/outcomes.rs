@@ -24,11 +24,6 @@ use synod_proto::session::{AbortCause, AbortKind, Decision, Selection};
 /// the leader's deliveries. Settled commits are kept whole, too.
 pub const WHOLE_ROOM: usize = 20;
 
-/// After a restore, outcomes may be lost of transactions that began after the backup's watermark. `Lost::from` is this
-/// much lower. Where an earlier program restored the cluster, it is equal to the watermark: then nothing is forgotten
-/// until the end of the restore, at any replica.
-const BELOW_WATERMARK_MS: u64 = 1;
-
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Outcomes {
     watermark: UnixMillis,
@@ -83,9 +78,7 @@ impl Outcomes {
     /// This state comes from a backup. Until an operator ends the restore, nothing expires whose outcome may be lost:
     /// without a record it would count as aborted.
     pub(super) fn begin_restored(&mut self) {
-        let from = self
-            .lost
-            .map_or(self.watermark.minus(BELOW_WATERMARK_MS), |lost| lost.from);
+        let from = self.lost.map_or(self.watermark, |lost| lost.from);
         self.lost = Some(Lost { from, up_to: None });
     }
 
@@ -327,9 +320,9 @@ impl Outcomes {
     /// The watermark never falls here: only an operator sets it back. While outcomes may be lost, it stands still until
     /// it can pass all transactions that may have lost theirs.
     pub(super) fn raise_watermark(&mut self, watermark: UnixMillis) {
-        if let Some(Lost { from, up_to }) = self.lost {
+        if let Some(Lost { up_to, .. }) = self.lost {
             let has_passed = up_to.is_some_and(|up_to| watermark > up_to);
-            if !has_passed || from == self.watermark {
+            if !has_passed {
                 return;
             }
         }
@@ -421,7 +414,7 @@ mod tests {
         let without_record = |began_at| outcomes.outcome_without_record(gtid(began_at));
         assert_eq!(without_record(50_000), None);
         assert_eq!(without_record(101_000), Some(Decision::Expired));
-        assert_eq!(outcomes.settled_before(), UnixMillis(9_999));
+        assert_eq!(outcomes.settled_before(), UnixMillis(10_000));
         outcomes.apply_end_restore();
         outcomes.forget_passed();
         assert_eq!(
@@ -429,19 +422,5 @@ mod tests {
             Some(Decision::Expired)
         );
         assert_eq!(outcomes.count(), 1);
-    }
-
-    /// A2: whatever program applies the same log, it keeps the same records.
-    #[test]
-    fn a2_a_restore_by_an_earlier_program_keeps_all() {
-        let mut outcomes = Outcomes::default();
-        move_watermark(&mut outcomes, 10_000);
-        outcomes.lost = Some(Lost {
-            from: UnixMillis(10_000),
-            up_to: Some(UnixMillis(100_000)),
-        });
-        abort(&mut outcomes, 101_000);
-        move_watermark(&mut outcomes, 200_000);
-        assert_eq!((outcomes.watermark(), outcomes.count()), (UnixMillis(10_000), 1));
     }
 }

@@ -10,7 +10,6 @@
 //! A clone shares every chapter until one of the two changes it: a checkpoint takes one between two entries.
 
 mod chapter;
-pub(super) mod former;
 mod unfinished;
 
 pub(super) use chapter::Chapter;

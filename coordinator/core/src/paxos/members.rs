@@ -57,17 +57,6 @@ impl Members {
         }
     }
 
-    /// These replicas, some of which the log has admitted on another directory.
-    pub(crate) fn readmitted(voters: BTreeSet<ReplicaId>, admitted: BTreeMap<ReplicaId, Member>) -> Self {
-        let changes = admitted.values().map(|member| member.since);
-        Self {
-            changed_at: changes.max().unwrap_or_default(),
-            voters,
-            admitted,
-            ..Self::default()
-        }
-    }
-
     /// The members that the log names. Until it names any, the founders vote. They are not part of the replicated
     /// state: a replica that joined later was made with others, and must reach the same state.
     #[must_use]
@@ -153,10 +142,7 @@ impl Members {
     /// Applies a change, which holds for the slots above this one.
     pub(crate) fn apply_change(&mut self, slot: Slot, change: ChangeMembers) {
         let replica = change.replica;
-        // Early logs could not change members, and their entries name no voters.
-        if !change.voters.is_empty() {
-            (self.voters, self.learners) = (change.voters, change.learners);
-        }
+        (self.voters, self.learners) = (change.voters, change.learners);
         self.changed_at = slot;
         if let Some(incarnation) = change.incarnation {
             let since = slot;

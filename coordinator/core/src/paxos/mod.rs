@@ -336,8 +336,8 @@ impl Message {
             | Self::Recalled { .. }
             | Self::State { .. }
             | Self::Piece(_)
-            | Self::NextPiece(_) => ProtocolVersion::FIRST,
-            Self::TooOld(_) => ProtocolVersion(12),
+            | Self::NextPiece(_)
+            | Self::TooOld(_) => ProtocolVersion::FIRST,
         }
     }
 }

@@ -130,11 +130,22 @@ struct Bench {
 impl Bench {
     /// Replica 1 of `count`, started on `recovered` and not admitted yet, unless it is alone.
     fn started(count: u8, recovered: Recovered, values: Vec<Accepted>) -> (Self, Out) {
-        let config = Config::new(
+        Self::started_with_version(count, recovered, values, ProtocolVersion::NEWEST)
+    }
+
+    /// Like `started`, for a binary that supports protocol versions up to `newest_version`.
+    fn started_with_version(
+        count: u8,
+        recovered: Recovered,
+        values: Vec<Accepted>,
+        newest_version: ProtocolVersion,
+    ) -> (Self, Out) {
+        let mut config = Config::new(
             ReplicaId(1),
             (1..=count).map(ReplicaId).collect(),
             Incarnation([1; 16]),
         );
+        config.newest_version = newest_version;
         let now = Now {
             monotonic: Timestamp(1_000_000),
             wall: WALL,

@@ -27,7 +27,7 @@ pub(crate) const VOTES_KEY: HeaderName = HeaderName::from_static("synod-votes-bi
 pub(crate) const CALL_KEY: &str = "synod-call-bin";
 
 /// The version of both formats.
-const VERSION: u8 = 4;
+const VERSION: u8 = 1;
 
 /// The most failed calls that one reply lists. A single one is enough to keep the transaction from committing.
 const FAILED_COUNT_MAX: usize = 4;

@@ -121,7 +121,7 @@ fn the_form_is_pinned() {
     write_context(&context(), &mut map);
     assert_eq!(read_context(&map), Ok(Some(context())));
     let expected = [
-        &[4, 16][..],
+        &[1, 16][..],
         &[1; 16],
         &[16, 1, 2, 3, 4, 5, 6, 0x7f, 0xff, 0xbf],
         &[0xff; 7],
@@ -134,7 +134,7 @@ fn the_form_is_pinned() {
         ..Reply::default()
     };
     let map = HeaderMap::from_iter([(VOTES_KEY, votes(reply).expect("within the limits"))]);
-    assert_eq!(bytes(&map, &VOTES_KEY), [4, 5, 0, 1, 6, 7, 0, 0, 0]);
+    assert_eq!(bytes(&map, &VOTES_KEY), [1, 5, 0, 1, 6, 7, 0, 0, 0]);
 }
 
 #[test]

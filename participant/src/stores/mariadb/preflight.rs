@@ -11,10 +11,7 @@ use crate::resource::ResourceError::{self, Invalid};
 use crate::stores::sql::{Connections, SqlConnection as _, Tables, Value};
 
 /// The first one makes version 1 of the tables, and so on.
-const MIGRATIONS: [&str; 2] = [
-    include_str!("migrations/0001_initial.sql"),
-    include_str!("migrations/2.sql"),
-];
+const MIGRATIONS: [&str; 1] = [include_str!("migrations/0001_initial.sql")];
 
 /// Since this version a prepared branch survives the end of its connection.
 const SERVER_VERSION_MIN: (u64, u64, u64) = (10, 5, 2);

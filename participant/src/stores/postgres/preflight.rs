@@ -10,10 +10,7 @@ use crate::resource::ResourceError::{self, Invalid};
 use crate::stores::sql::{BranchName, Connections, SqlConnection, Tables, Value};
 
 /// The first one makes version 1 of the tables, and so on.
-const MIGRATIONS: [&str; 2] = [
-    include_str!("migrations/0001_initial.sql"),
-    include_str!("migrations/2.sql"),
-];
+const MIGRATIONS: [&str; 1] = [include_str!("migrations/0001_initial.sql")];
 
 /// The first version with `xid8`, transaction ids that are never used again.
 const SERVER_VERSION_MIN: u64 = 130_000;

@@ -31,7 +31,7 @@ pub(super) const MARKER: ByteTable = TableDefinition::new("synod:marker");
 pub(super) const RESERVED_PREFIX: &str = "synod:";
 
 /// The version of this layout and of the rows' types, from which their bytes are derived. Files of other versions are refused.
-pub(super) const FORMAT: u32 = 4;
+pub(super) const FORMAT: u32 = 1;
 
 pub(super) const NAME_FORMAT: &str = "format";
 pub(super) const NAME_RESOURCE: &str = "resource";
@@ -235,7 +235,7 @@ mod tests {
         assert_eq!(Marker::decode(&[1, 0xac, 2]).unwrap(), marker);
         assert!(Marker::decode(&[2, 0]).is_err() && Marker::decode(&[1, 1, 1]).is_err());
         let digest = 18_218_561_774_166_832_786_u64.to_be_bytes();
-        assert_eq!((FORMAT, row().encode().last_chunk()), (4, Some(&digest)));
+        assert_eq!((FORMAT, row().encode().last_chunk()), (1, Some(&digest)));
     }
 
     proptest! {

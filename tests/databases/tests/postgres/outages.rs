@@ -91,9 +91,9 @@ async fn a_checkpoint_over_many_branches_in_doubt_is_a_delay() {
     assert_eq!(shop.store.in_doubt().await.unwrap(), []);
 }
 
-/// D9: tables of an earlier version are updated and keep their rows. Tables of a later version are refused.
+/// D9: existing tables keep their rows. Tables with a newer schema version are rejected.
 #[tokio::test(flavor = "multi_thread")]
-async fn tables_of_earlier_versions_are_updated_and_later_ones_refused() {
+async fn existing_tables_are_kept_and_a_newer_schema_is_rejected() {
     let url = SERVER.create_database("of_version_1").unwrap();
     let mut admin = connect(&url).await;
     let first = include_str!("../../../../participant/src/stores/postgres/migrations/0001_initial.sql");

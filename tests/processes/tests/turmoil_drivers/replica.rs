@@ -114,6 +114,7 @@ pub async fn run(start: Start) -> turmoil::Result {
     let settings = Settings::new(identity.cluster.clone(), own, peers.collect(), "/".into());
     let options = Options {
         segment_bytes: SEGMENT_BYTES,
+        ..Options::default()
     };
     if disk.list()?.is_empty() {
         Log::create(&disk, &identity, options)?;

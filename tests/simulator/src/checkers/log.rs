@@ -4,6 +4,7 @@ use super::ballots::BallotChecker;
 use super::locks::LockChecker;
 use super::{Violation, require};
 use crate::host::Host;
+use crate::world::TEST_VERSION;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_coordinator_core::entry;
@@ -245,7 +246,8 @@ impl LogChecker {
 
     fn take(&mut self, slot: Slot, value: &Bytes) -> Result<Vec<(Gtid, Record)>, Violation> {
         let aborted_before = self.reference.outcomes().aborted_before();
-        let applied = self.reference.apply(slot, value).map_err(|error| {
+        let applied = self.reference.apply_with_version(slot, value, TEST_VERSION);
+        let applied = applied.map_err(|error| {
             Violation(format!(
                 "slot {slot}: a value that is no entry was decided: {error}"
             ))

@@ -9,7 +9,7 @@ use crate::run::{converge_after, populate};
 use crate::schedule::Micros;
 use crate::script::ELECTION_US;
 use crate::store::UnsyncedWrite;
-use crate::world::{Setup, World};
+use crate::world::{Setup, TEST_VERSION, World};
 use synod_coordinator_core::random::Random;
 use synod_proto::ids::ReplicaId;
 use synod_proto::version::ProtocolVersion;
@@ -27,7 +27,7 @@ const CALM_US: Micros = 70_000_000;
 const CHECKPOINT_BYTES: u64 = 128 << 10;
 
 /// The newest version that the older programs know.
-const OLDER: ProtocolVersion = ProtocolVersion::FIRST;
+const OLDER: ProtocolVersion = ProtocolVersion::NEWEST;
 
 /// J9: while one replica runs the older program, the log holds nothing that this program does not know, and each
 /// replica may go back. Then the log's version is raised.
@@ -60,7 +60,7 @@ fn play(seed: u64) -> Check {
     for _ in 0..CHANGE_COUNT {
         let id = pick(&mut random, &others);
         let version = match world.hosts[&id].config.newest_version {
-            OLDER => ProtocolVersion::NEWEST,
+            OLDER => TEST_VERSION,
             _ => OLDER,
         };
         replace_program(&mut world, &mut random, id, version)?;
@@ -70,10 +70,10 @@ fn play(seed: u64) -> Check {
         require(version == OLDER, || {
             format!("the log has reached version {version} before replica {id} knows it")
         })?;
-        replace_program(&mut world, &mut random, id, ProtocolVersion::NEWEST)?;
+        replace_program(&mut world, &mut random, id, TEST_VERSION)?;
     }
     let version = world.checkers.log.reference().version();
-    require(version == ProtocolVersion::NEWEST, || {
+    require(version == TEST_VERSION, || {
         format!("all replicas are upgraded, and the log stays at version {version}")
     })?;
     converge_after(&mut world, 1_000_000)

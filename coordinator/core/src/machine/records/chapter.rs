@@ -26,11 +26,8 @@ pub(in crate::machine) struct Chapter {
 #[derive(Serialize, Deserialize)]
 struct Stored {
     number: u64,
-    /// The unfinished commits. Earlier programs put finished records here, too.
+    /// The unfinished commits.
     whole: BTreeMap<Gtid, Record>,
-    unfinished_count: usize,
-    /// Only earlier programs read this field.
-    has_aborted: bool,
     commits: compressed::Stored,
     aborts: compressed::Stored,
 }
@@ -39,9 +36,7 @@ impl From<Chapter> for Stored {
     fn from(chapter: Chapter) -> Self {
         Self {
             number: chapter.number,
-            unfinished_count: chapter.unfinished.count(),
             whole: chapter.unfinished.into_sorted(),
-            has_aborted: chapter.aborts.count() > 0,
             commits: chapter.commits.into_stored(),
             aborts: chapter.aborts.into_stored(),
         }
@@ -52,9 +47,6 @@ impl TryFrom<Stored> for Chapter {
     type Error = codec::Error;
 
     fn try_from(stored: Stored) -> Result<Self, codec::Error> {
-        if stored.unfinished_count > stored.whole.len() {
-            return Err(codec::Error::DeserializeBadEncoding);
-        }
         let chapter = Self {
             commits: Compressed::from_stored(stored.commits)?,
             aborts: Compressed::from_stored(stored.aborts)?,

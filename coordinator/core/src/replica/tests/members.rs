@@ -413,11 +413,15 @@ fn who_is_to_lead_stands_at_once() {
     let slot = Slot(1);
     bench.sync(&leads);
     let serves = bench.hear(2, Message::Accepted { ballot: own, slot });
+    assert_eq!(serves.told, vec![], "the audit record is not decided yet");
+    bench.sync(&serves);
+    let slot = Slot(2);
+    let recorded = bench.hear(2, Message::Accepted { ballot: own, slot });
     let done = Response::MembersChanged {
         request: RequestId(1),
-        slot: 1,
+        slot: 2,
     };
-    assert_eq!(serves.told.first().map(|one| &one.response), Some(&done));
+    assert_eq!(recorded.told.first().map(|one| &one.response), Some(&done));
 }
 
 #[test]
@@ -476,9 +480,16 @@ fn a_leader_sends_on_who_wants_another_one() {
     let to_lead = |bench: &mut Bench, replica| change(bench, MemberVerb::Lead, replica);
     let answer = |out: &Out| out.told[0].response.clone();
     let request = RequestId(1);
+    let proposed = to_lead(&mut bench, 1);
     assert_eq!(
-        answer(&to_lead(&mut bench, 1)),
-        Response::MembersChanged { request, slot: 1 }
+        bench.settled(proposed),
+        vec![],
+        "the audit record is not decided yet"
+    );
+    let slot = Slot(2);
+    assert_eq!(
+        answer(&bench.hear(2, Message::Accepted { ballot: own, slot })),
+        Response::MembersChanged { request, slot: 2 }
     );
     assert!(refusal(&to_lead(&mut bench, 3)).contains("is not heard"));
     let leader = Some(ReplicaId(2));
@@ -488,7 +499,7 @@ fn a_leader_sends_on_who_wants_another_one() {
         Response::Refused { request, refusal }
     );
     let next = ballot(own.round + 1, 2);
-    let above = Slot(1);
+    let above = slot;
     let out = bench.hear(2, Message::Prepare { ballot: next, above });
     assert!(matches!(out.gated[0].message, Message::Promise { ballot, .. } if ballot == next));
     assert_eq!(bench.replica.status().role, RoleName::Follower);

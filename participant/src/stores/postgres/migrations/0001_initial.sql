@@ -87,3 +87,8 @@ CREATE TABLE synod_inbox_origin (
     unsettled_count BIGINT NOT NULL,
     PRIMARY KEY (source, consumer)
 );
+-- The highest fencing token that each lock has shown here.
+CREATE TABLE synod_fence (
+    name BYTEA PRIMARY KEY,
+    token BIGINT NOT NULL
+);
