@@ -1,16 +1,18 @@
 #!/usr/bin/env bash
-# MariaDB 10.11.19 (Debian 12) with default settings (innodb_flush_log_at_trx_commit = 1): a prepared XA transaction is rolled back, and the server
-# answers OK. Then the server process is killed, with the machine running on. After the restart XA RECOVER lists the transaction again, and its row is
-# locked. An XA COMMIT that was answered outlives the same kill. So a coordinator cannot forget a transaction once every database has confirmed its
-# rollback: it may be asked again.
+# MariaDB 10.11.19 (Debian 12) with default settings (innodb_flush_log_at_trx_commit = 1): XA ROLLBACK of a prepared
+# transaction returns OK, and then the server process is killed while the machine keeps running. After the restart, XA
+# RECOVER lists the transaction again and its row is locked. An acknowledged XA COMMIT survives the same crash. A
+# coordinator therefore cannot forget a transaction once every database has acknowledged its rollback: it may receive
+# another inquiry.
 #
-# Seen: prepared transactions after the answer and after the restart, may another session lock the row, and rows of the committed one
+# Observed: prepared transactions after the rollback and after the restart, the result of locking the row from another
+# session, and the rows of the committed transaction
 #   0 prepared; after the kill: 1 prepared, 1205, 1 rows
 set -euo pipefail
 
 work=$(mktemp -d)
 trap 'kill "${server:-}" 2>/dev/null && wait "$server" 2>/dev/null; rm -rf "$work"' EXIT
-# Debian's packages of Debian 12, unpacked and not installed.
+# Unpacks the Debian 12 packages without installing them.
 cd "$work"
 version=1:10.11.19-0+deb12u1
 apt-get download -q {mariadb-server-core,mariadb-client-core,libmariadb3}=$version >/dev/null 2>&1

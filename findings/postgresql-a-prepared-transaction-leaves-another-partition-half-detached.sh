@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
-# PostgreSQL 19.0: a prepared transaction has written to one partition of a table. DETACH PARTITION ... CONCURRENTLY of *another* partition waits for it,
-# fails at lock_timeout, and leaves that other partition half detached: the table no longer shows its rows, and refuses new ones for it, until somebody
-# runs DETACH ... FINALIZE. So a table that is partitioned by day, and loses its oldest day each night, is damaged by one forgotten transaction.
+# PostgreSQL 19.0: a prepared transaction has written to one partition of a table. DETACH PARTITION ... CONCURRENTLY of
+# *another* partition waits for it, fails at lock_timeout, and leaves that other partition half detached: the table
+# hides its rows and rejects inserts into it until an operator runs DETACH ... FINALIZE. One forgotten prepared
+# transaction can therefore break a table that is partitioned by day and drops its oldest partition every night.
 #
-# Seen: rows before; the answers to DETACH and to an INSERT for that partition; rows after
+# Observed: the rows before; the error codes of DETACH and of an INSERT into that partition; the rows after
 #   2 rows, 55P03, 23514, 1 rows
 set -euo pipefail
 
@@ -21,7 +22,7 @@ if [ "$(id -u)" = 0 ]; then chown nobody data && as=(setpriv --reuid=nobody --cl
 "${as[@]}" "$bin/initdb" -D data -U postgres --encoding=UTF8 --locale=C.UTF-8 --auth=trust >/dev/null
 "${as[@]}" "$bin/postgres" -D data -k "$work/data" -c listen_addresses= -c max_prepared_transactions=5 >log 2>&1 &
 server=$!
-# The package has no psql: Python speaks the protocol.
+# The package has no psql, so a Python script implements the wire protocol.
 python3 -m pip install --quiet --disable-pip-version-check --root-user-action=ignore --target "$work/python" pg8000==1.31.2 2>pip.log
 cat >client.py <<'PYTHON'
 import sys, time

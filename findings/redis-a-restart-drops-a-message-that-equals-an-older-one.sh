@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
-# Redis 8.8.0 with appendonly: XADD ... IDMPAUTO stores a message once, however often it is sent within a time (100 s unless set, here 1 s). The same
-# text sent later is a new message: it is acknowledged, stored and readable. After a clean restart it is gone. The log has it, but loading the log takes
-# no time, so to Redis it is a repetition of the first one. That lasts until the log is rewritten. With ids of one's own (IDMP) it is the same.
+# Redis 8.8.0 with appendonly: XADD ... IDMPAUTO deduplicates a message within a time window (100 s by default, 1 s
+# here). The same content sent later is a new message: it is acknowledged, stored and readable. After a clean restart it
+# is lost. The append-only file contains it, but replay takes almost no time, so Redis treats it as a duplicate of the
+# first message. This persists until the file is rewritten. Client-supplied ids (IDMP) behave the same way.
 #
-# Seen: messages in the stream before the restart, and after it
+# Observed: the number of messages in the stream before and after the restart
 #   2, 1
 set -euo pipefail
 

@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
-# sqlx 0.9.1 with PostgreSQL (Debian's): a program has written a row in a transaction, begins a nested one, and does not wait for that to its end, as
-# with a timeout around it. sqlx then rolls back the outer transaction as well, without a word: the next statement takes effect at once, and `commit`
-# answers Ok. So the first half of the work is lost, and the second one is kept.
+# sqlx 0.9.1 with Debian's PostgreSQL: an application writes a row in a transaction, begins a nested transaction, and
+# cancels that future, as a timeout would. sqlx then silently rolls back the outer transaction too: the next statement
+# is autocommitted, and `commit` returns Ok. The first half of the work is lost, and the second half is kept.
 #
-# Seen: answers of the statement behind the nested begin, and of the commit; the rows that are left of 1 (written before) and 2 (after)
+# Observed: the results of the statement after the nested begin and of the commit; which of the rows 1 (written before)
+# and 2 (written after) remain
 #   Ok, Ok: rows [2]
 set -euo pipefail
 

@@ -1,16 +1,17 @@
 #!/usr/bin/env bash
-# MariaDB 10.11.19 (Debian 12): an XA transaction that has changed a MyISAM, MEMORY or CSV table is prepared without a warning, and the row
-# stays after XA ROLLBACK. Only for an Aria table (TRANSACTIONAL = 1, its default) does XA PREPARE warn (1030); Aria with TRANSACTIONAL = 0 is
-# silent as well. So a coordinator cannot learn from the prepare that half of a branch could not be undone: it has to look at the tables' engines
-# before. (The warning 1196 comes with the rollback, when it is too late.)
+# MariaDB 10.11.19 (Debian 12): an XA transaction that has modified a MyISAM, MEMORY or CSV table is prepared without a
+# warning, and the row remains after XA ROLLBACK. XA PREPARE warns (1030) only for an Aria table with TRANSACTIONAL = 1,
+# the default, and not with TRANSACTIONAL = 0. A coordinator therefore cannot learn from the prepare that part of a
+# branch cannot be rolled back; it must check the tables' storage engines beforehand. (Warning 1196 is raised by the
+# rollback, which is too late.)
 #
-# Seen, as ENGINE: codes of warnings at XA PREPARE / rows left after XA ROLLBACK
+# Observed, as ENGINE: warning codes of XA PREPARE / rows left after XA ROLLBACK
 #   InnoDB: - / 0, MyISAM: - / 1, MEMORY: - / 1, CSV: - / 1, Aria: 1030 / 1, Aria TRANSACTIONAL=0: - / 1
 set -euo pipefail
 
 work=$(mktemp -d)
 trap 'kill "${server:-}" 2>/dev/null && wait "$server" 2>/dev/null; rm -rf "$work"' EXIT
-# Debian's packages of Debian 12, unpacked and not installed.
+# Unpacks the Debian 12 packages without installing them.
 cd "$work"
 version=1:10.11.19-0+deb12u1
 apt-get download -q {mariadb-server-core,mariadb-client-core,libmariadb3}=$version >/dev/null 2>&1

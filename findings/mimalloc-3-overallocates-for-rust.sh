@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# mimalloc 3.3.2 as the allocator of a Rust program (crates mimalloc 0.1.52, libmimalloc-sys 0.1.49): whoever asks for 80 bytes gets 96, and for
-# 160 gets 192. The crate asks for every block with its alignment. Version 3 holds even an alignment of 8 for certain only where a block's size is a
-# power of two. For other sizes it takes a longer way, and a larger block. Version 2.3.2 (feature `v2`) and version 3's own `mi_malloc` give 80
-# and 160 bytes. Others have met it, too: github.com/purpleprotocol/mimalloc_rust, pull request 170.
+# mimalloc 3.3.2 as the global allocator in Rust (crates mimalloc 0.1.52, libmimalloc-sys 0.1.49): a request for 80
+# bytes allocates 96, and one for 160 allocates 192. The crate passes the alignment with every request. Version 3
+# assumes that a block is aligned, even to 8 bytes, only if its size is a power of two; for other sizes it takes a
+# slower path and allocates a larger block. Version 2.3.2 (feature `v2`) and version 3's own `mi_malloc` allocate 80 and
+# 160 bytes. Also reported in github.com/purpleprotocol/mimalloc_rust, pull request 170.
 #
-# Seen: the block for 64, 80, 112, 128 and 160 bytes, asked for by Rust, and by `mi_malloc`
+# Observed: block sizes for requests of 64, 80, 112, 128 and 160 bytes, from Rust and from `mi_malloc`
 #   3.3.2: 64 96 128 128 192, 64 80 112 128 160
 #   2.3.2: 64 80 112 128 160, 64 80 112 128 160
 set -euo pipefail

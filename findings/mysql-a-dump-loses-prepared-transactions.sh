@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
-# MySQL 9.6.0: mysqldump --single-transaction runs while an XA transaction is prepared, which commits afterwards. Whoever restores that dump and replays
-# the binary log from the position that the dump names, as the manual says, loses the transaction: the dump does not have its rows, and the log has them
-# before that position, with the XA PREPARE. The XA COMMIT behind it fails with 1397, "unknown XID". Replicas that are made from such a dump stop there.
+# MySQL 9.6.0: mysqldump --single-transaction runs while an XA transaction is prepared, and the transaction commits
+# afterwards. Restoring that dump and replaying the binary log from the dump's position, as the manual describes, loses
+# the transaction: its rows are not in the dump, and the binary log has them before that position, with the XA PREPARE.
+# The subsequent XA COMMIT fails with 1397, "unknown XID". Replicas created from such a dump stop at that point.
 #
-# Seen: rows before; the error while restoring, and rows after
+# Observed: the rows before; the error during the restore, and the rows after it
 #   payment 1, payment 2; 1397, payment 2
 set -euo pipefail
 
@@ -40,7 +41,7 @@ start new
 "$bin/mysql" "${login[@]}" <dump.sql
 read -r file position < <(sed -nE "s/.*SOURCE_LOG_FILE='(.*)', SOURCE_LOG_POS=([0-9]+).*/\1 \2/p" dump.sql)
 "$bin/mysqlbinlog" --no-defaults --start-position="$position" "old/$file" >since.sql
-# With --force the client goes on after the error.
+# With --force the client continues after the error.
 "$bin/mysql" "${login[@]}" --force <since.sql 2>errors || true
 seen+="; $(sed -nE 's/^ERROR ([0-9]+).*/\1/p' errors), $(rows)"
 echo "$seen"

@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# PostgreSQL 19.0: when all slots of max_prepared_transactions are taken, PREPARE TRANSACTION fails with 53200, the code for "out of memory". Whoever
-# takes that class for a sick server gives up on a transaction that would succeed as soon as another one has ended.
+# PostgreSQL 19.0: when all max_prepared_transactions slots are in use, PREPARE TRANSACTION fails with 53200, the code
+# for "out of memory". A client that treats this error class as a server failure abandons a transaction that would
+# succeed as soon as another one finishes.
 #
-# Seen: the second transaction with one slot
+# Observed: the error of the second transaction, with one slot
 #   ERROR:  53200: maximum number of prepared transactions reached
 set -euo pipefail
 

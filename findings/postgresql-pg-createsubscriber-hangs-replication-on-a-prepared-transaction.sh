@@ -1,10 +1,12 @@
 #!/usr/bin/env bash
-# PostgreSQL 18.6: pg_createsubscriber makes a logical subscriber of a standby, while transactions are prepared and committed on the primary. It says
-# "prepared transactions will be replicated at COMMIT PREPARED", and reports success. But the subscriber can have one of them already: as a standby it
-# got the prepared transaction with its locks, and as a subscriber it gets the same rows again. There it waits for itself, for ever and without an error,
-# until somebody rolls that transaction back on it. Who commits it, as on the primary, ends replication by a conflict, or doubles rows without a key.
+# PostgreSQL 18.6: pg_createsubscriber converts a standby into a logical subscriber while transactions are prepared and
+# committed on the primary. It prints "prepared transactions will be replicated at COMMIT PREPARED" and reports success.
+# However, the subscriber may already have one of them: as a standby it received the prepared transaction with its
+# locks, and as a subscriber it receives the same rows again. It then blocks on its own locks, indefinitely and without
+# an error, until an operator rolls the transaction back on the subscriber. Committing it instead, as on the primary,
+# stops replication with a conflict, or duplicates rows in a table without a key.
 #
-# Seen: rows of both; what the subscriber waits for; its rows after ROLLBACK PREPARED
+# Observed: the row counts of both servers; the subscriber's wait event; its row count after ROLLBACK PREPARED
 #   publisher 4, subscriber 2, Lock transactionid; subscriber 4
 set -euo pipefail
 
@@ -25,7 +27,7 @@ sql 5401 'CREATE TABLE t (a INT PRIMARY KEY)'
 run pg_basebackup -h "$work" -p 5401 -U postgres -D subscriber --write-recovery-conf --checkpoint=fast
 
 prepare() { sql 5401 "BEGIN; INSERT INTO t VALUES ($1); PREPARE TRANSACTION '$1'"; }
-await() { # await PORT QUERY: until it answers with a row
+await() { # await PORT QUERY: waits until the query returns a row
     for _ in $(seq 600); do [ -n "$(sql "$1" "$2")" ] && return || sleep 0.1; done
     false
 }
