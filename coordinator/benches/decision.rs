@@ -1,6 +1,6 @@
-//! Measures the few functions in which a decision spends its time, for 128 decisions: one entry holds so many with 256
-//! transactions in flight. Run with `cargo bench -p synod-coordinator`.
-#![allow(missing_docs, reason = "criterion's macro makes a public function")]
+//! Microbenchmarks of the hot functions on the decision path. Each handles 128 decisions, the size of a log
+//! entry with 256 transactions in flight. Run with `cargo bench -p synod-coordinator`.
+#![allow(missing_docs, reason = "criterion's macro generates a public function")]
 
 mod support;
 
@@ -8,34 +8,34 @@ use bytes::Bytes;
 use criterion::{BatchSize, Bencher, Criterion, Throughput, criterion_group, criterion_main};
 use prost::Message as _;
 use std::hint::black_box;
-use support::{BEGUN, GROUP_COUNT, LINEAGE, RESOURCES, commands, decide};
+use support::{CLUSTER_ID, GROUP_COUNT, RESOURCES, START_TIME, commands, decide};
 use synod_coordinator_core::entry;
-use synod_coordinator_core::machine::Machine;
 use synod_coordinator_core::paxos::Slot;
+use synod_coordinator_core::state_machine::StateMachine;
 use synod_proto::command::{Command, Decide, Proposal};
 use synod_proto::ids::{BranchId, RequestId, ResourceId, UnixMillis};
-use synod_proto::session::{Decision, Outcome, Request, Response};
+use synod_proto::session::{Decision, Outcome, SessionRequest, SessionResponse};
 use synod_proto::wire::BranchPacker;
 use synod_proto::{v1, wire};
 
-/// How many outcomes the register holds when an entry is applied: the depth of its maps matters.
-const REGISTER_COUNT: u64 = 781 * GROUP_COUNT;
+/// Size of the outcome table when an entry is applied. It determines the depth of the table's maps.
+const OUTCOME_COUNT: u64 = 781 * GROUP_COUNT;
 
 fn value(commands: &[Bytes]) -> Bytes {
-    entry::encode(BEGUN, UnixMillis(0), commands)
+    entry::encode(START_TIME, UnixMillis(0), commands)
 }
 
-/// What the log says once every branch of a group has acknowledged.
+/// Returns the log entry that records that every branch of a batch has acknowledged.
 fn delivered(from: u64) -> Bytes {
     let gtids = (from..from + GROUP_COUNT).map(|number| decide(number).gtid);
     value(&[Command::Delivered(gtids.collect()).encode()])
 }
 
-/// A register that has been in use for a while: all is delivered but the last group.
-fn machine() -> Machine {
-    let mut machine = Machine::default();
+/// Returns a state machine in steady state: all batches but the last are delivered.
+fn machine() -> StateMachine {
+    let mut machine = StateMachine::default();
     let first = [
-        Command::Establish(LINEAGE).encode(),
+        Command::Establish(CLUSTER_ID).encode(),
         Command::Attach(RESOURCES.map(Into::into).to_vec()).encode(),
     ];
     machine.apply(Slot(1), &value(&first)).expect("a valid entry");
@@ -43,16 +43,16 @@ fn machine() -> Machine {
         let slot = machine.applied_up_to().next();
         machine.apply(slot, &entry).expect("a valid entry");
     };
-    for from in (0..REGISTER_COUNT / GROUP_COUNT).map(|group| group * GROUP_COUNT) {
+    for from in (0..OUTCOME_COUNT / GROUP_COUNT).map(|group| group * GROUP_COUNT) {
         apply(value(&commands(from)));
-        if from + GROUP_COUNT < REGISTER_COUNT {
+        if from + GROUP_COUNT < OUTCOME_COUNT {
             apply(delivered(from));
         }
     }
     machine
 }
 
-fn apply(bencher: &mut Bencher<'_>, machine: &Machine, entry: &Bytes) {
+fn apply(bencher: &mut Bencher<'_>, machine: &StateMachine, entry: &Bytes) {
     bencher.iter_batched_ref(
         || machine.clone(),
         |machine| {
@@ -63,27 +63,29 @@ fn apply(bencher: &mut Bencher<'_>, machine: &Machine, entry: &Bytes) {
     );
 }
 
-/// The watermark's work: the register forgets the outcomes that it passes.
-fn forgetting(criterion: &mut Criterion) {
+/// Measures eviction of the outcomes that the watermark passes.
+fn eviction(criterion: &mut Criterion) {
     let machine = machine();
-    let entry = entry::encode(BEGUN.plus(512), BEGUN.plus(512), &[]);
+    let entry = entry::encode(START_TIME.plus(512), START_TIME.plus(512), &[]);
     let mut after = machine.clone();
     let slot = after.applied_up_to().next();
     after.apply(slot, &entry).expect("a valid entry");
     let count = machine.outcomes().count() - after.outcomes().count();
-    assert!(count > 10_000, "the watermark passes outcomes: {count}");
+    assert!(count > 10_000, "the watermark passed too few outcomes: {count}");
     let mut group = criterion.benchmark_group("watermark");
     group.throughput(Throughput::Elements(count as u64));
-    group.bench_function("forget half a second", |bencher| apply(bencher, &machine, &entry));
+    group.bench_function("evict half a second of outcomes", |bencher| {
+        apply(bencher, &machine, &entry);
+    });
     group.finish();
 }
 
-/// The branches of a group, as they are delivered and acknowledged.
+/// Returns the branches of one batch, in delivery order.
 fn branches() -> Vec<(ResourceId, BranchId)> {
     let mut branches = Vec::new();
     for decide in (0..GROUP_COUNT).map(decide) {
         let Proposal::Commit { branches: named, .. } = decide.proposal else {
-            unreachable!("only commits are made");
+            unreachable!("all proposals are commits");
         };
         branches.extend(named.into_iter().map(|named| {
             let branch = BranchId {
@@ -97,14 +99,14 @@ fn branches() -> Vec<(ResourceId, BranchId)> {
     branches
 }
 
-/// Deliveries and acknowledgements travel packed: the leader packs deliveries and unpacks acknowledgements.
+/// Measures the packed encoding: the leader packs deliveries and unpacks acknowledgements.
 fn deliveries(criterion: &mut Criterion) {
     let branches = branches();
     let mut group = criterion.benchmark_group("two branches of 128 decisions");
     group.throughput(Throughput::Elements(GROUP_COUNT));
-    group.bench_function("write the deliveries", |bencher| {
+    group.bench_function("encode the deliveries", |bencher| {
         bencher.iter(|| {
-            let deliver = |(resource, branch): &(ResourceId, BranchId)| Response::Deliver {
+            let deliver = |(resource, branch): &(ResourceId, BranchId)| SessionResponse::Deliver {
                 branch: *branch,
                 resource: *resource,
                 outcome: Outcome::Committed,
@@ -137,7 +139,7 @@ fn deliveries(criterion: &mut Criterion) {
 fn decisions(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("128 decisions");
     group.throughput(Throughput::Elements(GROUP_COUNT));
-    let encoded = commands(REGISTER_COUNT);
+    let encoded = commands(OUTCOME_COUNT);
 
     group.bench_function("validate the proposals", |bencher| {
         bencher.iter(|| {
@@ -146,22 +148,22 @@ fn decisions(criterion: &mut Criterion) {
             }
         });
     });
-    group.bench_function("form the entry", |bencher| {
+    group.bench_function("encode the entry", |bencher| {
         bencher.iter(|| black_box(value(&encoded)));
     });
     let machine = machine();
     for (name, entry) in [
         ("apply the entry", value(&encoded)),
         (
-            "apply that all branches acknowledged",
-            delivered(REGISTER_COUNT - GROUP_COUNT),
+            "apply the acknowledgements of all branches",
+            delivered(OUTCOME_COUNT - GROUP_COUNT),
         ),
     ] {
         group.bench_function(name, |bencher| apply(bencher, &machine, &entry));
     }
 
     let requests = encoded.iter().zip(1..).map(|(command, number)| {
-        v1::SessionRequest::from(Request::Decide {
+        v1::SessionRequest::from(SessionRequest::Decide {
             request: RequestId(number),
             command: command.clone(),
         })
@@ -173,17 +175,17 @@ fn decisions(criterion: &mut Criterion) {
         }
         .encode_to_vec(),
     );
-    group.bench_function("read a session's message", |bencher| {
+    group.bench_function("decode a session message", |bencher| {
         bencher.iter(|| {
             let message = v1::SessionRequests::decode(message.clone()).expect("a valid message");
             for request in message.requests {
-                black_box(Request::try_from(request).expect("a valid request"));
+                black_box(SessionRequest::try_from(request).expect("a valid request"));
             }
         });
     });
-    group.bench_function("write a session's message", |bencher| {
+    group.bench_function("encode a session message", |bencher| {
         bencher.iter(|| {
-            let decided = |number| Response::Recorded {
+            let decided = |number| SessionResponse::Recorded {
                 request: RequestId(number),
                 decision: Decision::Committed,
             };
@@ -194,5 +196,5 @@ fn decisions(criterion: &mut Criterion) {
     group.finish();
 }
 
-criterion_group!(benches, decisions, deliveries, forgetting);
+criterion_group!(benches, decisions, deliveries, eviction);
 criterion_main!(benches);

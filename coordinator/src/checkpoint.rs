@@ -1,54 +1,61 @@
-//! The byte format of checkpoints and backups.
+//! The encoding of checkpoints and backups.
 //!
 //! ```text
-//! checkpoint = "SYNODCKP" · format u32 · frame (the cluster's name) · frame (a part of the state)* · frame (empty)
+//! checkpoint = "SYNODCKP" · format u32 · frame (cluster name) · frame (state chunk)* · frame (empty)
 //! frame      = length u32 · crc u32 · bytes
 //! ```
 //!
-//! Numbers are little-endian. Each CRC32C continues the one of the frame before, so a missing or misplaced frame is
-//! noticed. The first one continues a checksum of `format`, so that damage is not taken for a newer version. The
-//! core defines `format` and the parts of the state ([`checkpoint`](synod_coordinator_core::machine::checkpoint)).
+//! Integers are little-endian. Each frame's CRC32C is chained from the previous frame's, so a missing or
+//! reordered frame is detected. The first is chained from a checksum of `format`, so that corruption is not
+//! mistaken for a newer version. The core defines `format` and the encoding of the state
+//! ([`checkpoint`](synod_coordinator_core::state_machine::checkpoint)).
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use synod_coordinator_core::machine::Machine;
-use synod_coordinator_core::machine::checkpoint::{FORMAT, Restoring};
+use synod_coordinator_core::state_machine::StateMachine;
+use synod_coordinator_core::state_machine::checkpoint::{FORMAT, StateDecoder};
 use synod_proto::codec;
-use synod_proto::ids::ClusterId;
+use synod_proto::ids::ClusterName;
 use synod_proto::version::ProtocolVersion;
 
 const MAGIC: &[u8; 8] = b"SYNODCKP";
-const FRAME_HEAD_BYTES: usize = 8;
+const FRAME_HEADER_BYTES: usize = 8;
 
-/// Why bytes are no checkpoint that can be used.
+/// Error returned when a checkpoint or backup cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CheckpointError {
-    #[error("this is no checkpoint or backup of Synod's")]
-    Foreign,
+    #[error("not a Synod checkpoint or backup")]
+    BadMagic,
     #[error(
-        "it has format {found}; this program reads formats up to {FORMAT}: use the version that wrote it"
+        "unsupported format {found} (this binary reads formats up to {FORMAT}); use the version that \
+         wrote it"
     )]
     UnknownFormat { found: u32 },
-    #[error("it is damaged")]
+    #[error("the data is corrupt")]
     Corrupt,
-    #[error("its end is missing")]
-    Short,
+    #[error("the data is truncated")]
+    Truncated,
 }
 
-/// The checkpoint of a state, some bytes at a time.
-pub fn encode(cluster: &ClusterId, machine: &Machine) -> impl Iterator<Item = Bytes> {
+/// Encodes a checkpoint of the state machine as a sequence of chunks.
+pub fn encode(cluster: &ClusterName, machine: &StateMachine) -> impl Iterator<Item = Bytes> {
     let head = Bytes::copy_from_slice(cluster.as_str().as_bytes());
-    let frames = std::iter::once(head).chain(machine.parts()).chain([Bytes::new()]);
+    let frames = std::iter::once(head)
+        .chain(machine.encode_chunks())
+        .chain([Bytes::new()]);
     let mut start = Some(machine.format());
     let mut checksum = checksum_of_format(machine.format());
     frames.map(move |frame| {
-        let mut bytes = BytesMut::with_capacity(MAGIC.len() + 4 + FRAME_HEAD_BYTES + frame.len());
+        let mut bytes = BytesMut::with_capacity(MAGIC.len() + 4 + FRAME_HEADER_BYTES + frame.len());
         if let Some(format) = start.take() {
             bytes.put_slice(MAGIC);
             bytes.put_u32_le(format);
         }
         checksum = checksum_of(checksum, &frame);
-        bytes.put_u32_le(u32::try_from(frame.len()).expect("the bounds of values and locks are far below"));
+        bytes.put_u32_le(
+            u32::try_from(frame.len())
+                .expect("the size limits of values and locks keep a frame far below 4 GiB"),
+        );
         bytes.put_u32_le(checksum);
         bytes.put_slice(&frame);
         bytes.freeze()
@@ -64,21 +71,21 @@ fn checksum_of(before: u32, frame: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c_append(before, &length), frame)
 }
 
-/// Reads a checkpoint that comes piece by piece.
+/// An incremental checkpoint decoder.
 #[derive(Debug)]
-pub struct Decoder {
+pub struct CheckpointDecoder {
     newest_version: ProtocolVersion,
     buffer: BytesMut,
     format: Option<u32>,
     checksum: u32,
-    cluster: Option<ClusterId>,
-    /// From the first frame on.
-    restoring: Option<Restoring>,
+    cluster: Option<ClusterName>,
+    /// Present once the first frame has been decoded.
+    restoring: Option<StateDecoder>,
     only_checks: bool,
     has_ended: bool,
 }
 
-impl Default for Decoder {
+impl Default for CheckpointDecoder {
     fn default() -> Self {
         Self {
             newest_version: ProtocolVersion::NEWEST,
@@ -93,8 +100,8 @@ impl Default for Decoder {
     }
 }
 
-impl Decoder {
-    /// A decoder that only checks the bytes, and does not keep the state in memory.
+impl CheckpointDecoder {
+    /// Creates a decoder that only verifies the bytes, without building the state in memory.
     #[must_use]
     pub fn checking() -> Self {
         Self {
@@ -111,18 +118,19 @@ impl Decoder {
         }
     }
 
-    /// Takes the next bytes, as many as there are.
+    /// Decodes the next chunk, which may have any length.
     ///
     /// # Errors
-    /// They belong to no checkpoint that this program reads.
-    pub fn take(&mut self, bytes: &[u8]) -> Result<(), CheckpointError> {
+    ///
+    /// Fails if the bytes are not part of a checkpoint that this binary can read.
+    pub fn feed(&mut self, bytes: &[u8]) -> Result<(), CheckpointError> {
         self.buffer.put_slice(bytes);
         if self.format.is_none() {
             let Some((magic, rest)) = self.buffer.split_first_chunk::<8>() else {
                 return Ok(());
             };
             if magic != MAGIC {
-                return Err(CheckpointError::Foreign);
+                return Err(CheckpointError::BadMagic);
             }
             let Some(format) = rest.first_chunk().copied().map(u32::from_le_bytes) else {
                 return Ok(());
@@ -130,12 +138,12 @@ impl Decoder {
             (self.format, self.checksum) = (Some(format), checksum_of_format(format));
             self.buffer.advance(MAGIC.len() + 4);
         }
-        while let Some(mut head) = self.buffer.get(..FRAME_HEAD_BYTES) {
+        while let Some(mut head) = self.buffer.get(..FRAME_HEADER_BYTES) {
             let (length, checksum) = (head.get_u32_le() as usize, head.get_u32_le());
-            if self.buffer.len() - FRAME_HEAD_BYTES < length {
+            if self.buffer.len() - FRAME_HEADER_BYTES < length {
                 break;
             }
-            self.buffer.advance(FRAME_HEAD_BYTES);
+            self.buffer.advance(FRAME_HEADER_BYTES);
             let frame = self.buffer.split_to(length).freeze();
             self.checksum = checksum_of(self.checksum, &frame);
             if self.checksum != checksum || self.has_ended {
@@ -148,35 +156,38 @@ impl Decoder {
 
     fn frame(&mut self, frame: &[u8]) -> Result<(), CheckpointError> {
         if let Some(found) = self.format.filter(|_| self.cluster.is_none()) {
-            let restoring = Restoring::of(found, self.newest_version);
+            let restoring = StateDecoder::for_format(found, self.newest_version);
             self.restoring = Some(restoring.ok_or(CheckpointError::UnknownFormat { found })?);
             let name = std::str::from_utf8(frame).ok().and_then(|name| name.parse().ok());
             self.cluster = Some(name.ok_or(CheckpointError::Corrupt)?);
         } else if frame.is_empty() {
             self.has_ended = true;
         } else if let Some(restoring) = self.restoring.as_mut().filter(|_| !self.only_checks) {
-            let taken: Result<(), codec::Error> = restoring.take(frame);
+            let taken: Result<(), codec::Error> = restoring.push_chunk(frame);
             taken.map_err(|_| CheckpointError::Corrupt)?;
         }
         Ok(())
     }
 
-    /// The cluster and its state, once all was taken.
+    /// Returns the cluster name and the state, after all input has been decoded.
     ///
     /// # Errors
-    /// [`CheckpointError::Short`], or there is more than a checkpoint.
-    pub fn finish(mut self) -> Result<(ClusterId, Machine), CheckpointError> {
-        let machine = self.restoring.take().and_then(Restoring::finish);
+    ///
+    /// Returns [`CheckpointError::Truncated`] if the input is truncated, and [`CheckpointError::Corrupt`] if
+    /// it has trailing bytes or an invalid state.
+    pub fn finish(mut self) -> Result<(ClusterName, StateMachine), CheckpointError> {
+        let machine = self.restoring.take().and_then(StateDecoder::finish);
         Ok((self.check()?, machine.ok_or(CheckpointError::Corrupt)?))
     }
 
-    /// The cluster alone, once all was taken.
+    /// Returns only the cluster name, after all input has been decoded.
     ///
     /// # Errors
-    /// Those of [`finish`](Self::finish).
-    pub fn check(self) -> Result<ClusterId, CheckpointError> {
+    ///
+    /// The same as for [`finish`](Self::finish).
+    pub fn check(self) -> Result<ClusterName, CheckpointError> {
         match self.cluster {
-            _ if !self.has_ended => Err(CheckpointError::Short),
+            _ if !self.has_ended => Err(CheckpointError::Truncated),
             Some(cluster) if self.buffer.is_empty() => Ok(cluster),
             _ => Err(CheckpointError::Corrupt),
         }
@@ -185,35 +196,35 @@ impl Decoder {
 
 #[cfg(test)]
 mod tests {
-    use super::{CheckpointError, Decoder, FORMAT, MAGIC, checksum_of, checksum_of_format, encode};
-    use synod_coordinator_core::machine::Machine;
-    use synod_proto::ids::ClusterId;
+    use super::{CheckpointDecoder, CheckpointError, FORMAT, MAGIC, checksum_of, checksum_of_format, encode};
+    use synod_coordinator_core::state_machine::StateMachine;
+    use synod_proto::ids::ClusterName;
 
-    fn cluster() -> ClusterId {
+    fn cluster() -> ClusterName {
         "orders".parse().expect("a cluster's name")
     }
 
-    fn read(bytes: &[u8], piece_bytes: usize) -> Result<(ClusterId, Machine), CheckpointError> {
-        let mut decoder = Decoder::default();
+    fn read(bytes: &[u8], chunk_bytes: usize) -> Result<(ClusterName, StateMachine), CheckpointError> {
+        let mut decoder = CheckpointDecoder::default();
         bytes
-            .chunks(piece_bytes)
-            .try_for_each(|piece| decoder.take(piece))?;
+            .chunks(chunk_bytes)
+            .try_for_each(|chunk| decoder.feed(chunk))?;
         decoder.finish()
     }
 
-    /// A10: a checkpoint is read as it was written, in pieces of any length. A damaged or cut one is not read at all.
+    /// A10: a checkpoint round-trips with any chunk size. A corrupt or truncated one is rejected.
     #[test]
-    fn a10_a_checkpoint_is_read_as_it_was_written_or_not_at_all() {
-        let machine = Machine::default();
+    fn a10_checkpoint_round_trips_and_corruption_is_detected() {
+        let machine = StateMachine::default();
         let bytes = encode(&cluster(), &machine).collect::<Vec<_>>().concat();
-        for piece_bytes in [1, 7, bytes.len()] {
-            assert_eq!(read(&bytes, piece_bytes), Ok((cluster(), machine.clone())));
+        for chunk_bytes in [1, 7, bytes.len()] {
+            assert_eq!(read(&bytes, chunk_bytes), Ok((cluster(), machine.clone())));
         }
-        for place in 0..bytes.len() {
-            let mut damaged = bytes.clone();
-            damaged[place] ^= 1;
-            assert!(read(&damaged, 64).is_err(), "byte {place}");
-            assert!(read(&bytes[..place], 64).is_err(), "cut at {place}");
+        for offset in 0..bytes.len() {
+            let mut corrupt = bytes.clone();
+            corrupt[offset] ^= 1;
+            assert!(read(&corrupt, 64).is_err(), "byte {offset}");
+            assert!(read(&bytes[..offset], 64).is_err(), "truncated at {offset}");
         }
         assert_eq!(
             read(&[&bytes[..], &[0]].concat(), 64),
@@ -221,10 +232,10 @@ mod tests {
         );
     }
 
-    /// A10: a damaged format number is reported as damage, and not as another version.
+    /// A10: a corrupt format number is reported as corruption, not as an unknown version.
     #[test]
-    fn a10_a_damaged_format_is_no_other_version() {
-        let bytes = encode(&cluster(), &Machine::default())
+    fn a10_corrupt_format_number_is_not_an_unknown_version() {
+        let bytes = encode(&cluster(), &StateMachine::default())
             .collect::<Vec<_>>()
             .concat();
         let with_format = |format: u32| {
@@ -233,7 +244,7 @@ mod tests {
             bytes
         };
         for bit in 0..32 {
-            let format = Machine::default().format() ^ (1 << bit);
+            let format = StateMachine::default().format() ^ (1 << bit);
             assert_eq!(
                 read(&with_format(format), 64),
                 Err(CheckpointError::Corrupt),

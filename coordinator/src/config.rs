@@ -1,49 +1,50 @@
-//! The settings of a replica, and their defaults. The program `synod` reads them from a file and from flags, and checks
-//! them: `coordinator/cli/src/config.rs`.
+//! Replica settings and their defaults. The `synod` binary reads and validates them in
+//! `coordinator/cli/src/config/mod.rs`.
 
-use crate::log::Options;
+use crate::log::LogOptions;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use synod_proto::ids::{ClusterId, ReplicaId};
-use synod_proto::limits::WATERMARK_LAG_MS_DEFAULT;
+use synod_proto::ids::{ClusterName, ReplicaId};
+use synod_proto::limits::DEFAULT_WATERMARK_LAG_MS;
 
 pub const HEARTBEAT_MS_DEFAULT: u64 = 50;
-/// The shortest wait for a leader: five heartbeats, so that one lost packet elects nobody.
-pub const ELECTION_TIMEOUT_MS_MIN_DEFAULT: u64 = 250;
-/// The longest wait for a leader. The spread keeps two candidates apart.
-pub const ELECTION_TIMEOUT_MS_MAX_DEFAULT: u64 = 500;
+/// Default minimum election timeout: five heartbeats, so that one lost packet does not trigger an election.
+pub const DEFAULT_MIN_ELECTION_TIMEOUT_MS: u64 = 250;
+/// Default maximum election timeout. Randomizing between the two bounds avoids competing candidates.
+pub const DEFAULT_MAX_ELECTION_TIMEOUT_MS: u64 = 500;
 pub const SEGMENT_BYTES_DEFAULT: u64 = 16 << 20;
-/// The register keeps each outcome for `watermark_lag_ms` from its transaction's begin, so this number allows a steady
-/// load of somewhat more than 100,000 transactions a second. A delivered outcome takes 15 bytes of memory at every
-/// replica, and 6 more for each branch: up to 2 GB in all, and only under such a load.
-pub const OUTCOME_COUNT_MAX_DEFAULT: u64 = 72_000_000;
+/// Default capacity of the outcome table. An outcome is retained for `watermark_lag_ms` after its transaction
+/// began, so this allows a sustained load of slightly more than 100,000 transactions per second. A delivered
+/// outcome uses 15 bytes of memory on every replica, plus 6 per branch: up to 2 GB in total, and only under
+/// such a load.
+pub const DEFAULT_MAX_OUTCOMES: u64 = 72_000_000;
 
-const _: () = assert!(HEARTBEAT_MS_DEFAULT * 3 <= ELECTION_TIMEOUT_MS_MIN_DEFAULT);
-const _: () = assert!(ELECTION_TIMEOUT_MS_MIN_DEFAULT < ELECTION_TIMEOUT_MS_MAX_DEFAULT);
+const _: () = assert!(HEARTBEAT_MS_DEFAULT * 3 <= DEFAULT_MIN_ELECTION_TIMEOUT_MS);
+const _: () = assert!(DEFAULT_MIN_ELECTION_TIMEOUT_MS < DEFAULT_MAX_ELECTION_TIMEOUT_MS);
 
-/// The settings of one replica. The program `synod` checks them first; tests set them by hand.
+/// The settings of one replica. The `synod` binary validates them; tests construct them directly.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Settings {
-    pub cluster: ClusterId,
+pub struct ReplicaSettings {
+    pub cluster: ClusterName,
     pub replica: ReplicaId,
-    /// The address at which others reach each replica, this one included: `host:port`.
+    /// The advertised `host:port` of each replica, including this one.
     pub peers: BTreeMap<ReplicaId, String>,
-    /// This replica's directory.
+    /// This replica's data directory.
     pub data: PathBuf,
     pub listen: String,
     pub heartbeat_ms: u64,
-    pub election_timeout_ms_min: u64,
-    pub election_timeout_ms_max: u64,
+    pub min_election_timeout_ms: u64,
+    pub max_election_timeout_ms: u64,
     pub segment_bytes: u64,
     pub watermark_lag_ms: u64,
-    pub outcome_count_max: u64,
+    pub max_outcomes: u64,
 }
 
-impl Settings {
-    /// A replica with every default. `peers` must hold `replica`.
+impl ReplicaSettings {
+    /// Returns the default settings for a replica. `peers` must contain `replica`.
     #[must_use]
     pub fn new(
-        cluster: ClusterId,
+        cluster: ClusterName,
         replica: ReplicaId,
         peers: BTreeMap<ReplicaId, String>,
         data: PathBuf,
@@ -56,32 +57,29 @@ impl Settings {
             data,
             listen,
             heartbeat_ms: HEARTBEAT_MS_DEFAULT,
-            election_timeout_ms_min: ELECTION_TIMEOUT_MS_MIN_DEFAULT,
-            election_timeout_ms_max: ELECTION_TIMEOUT_MS_MAX_DEFAULT,
+            min_election_timeout_ms: DEFAULT_MIN_ELECTION_TIMEOUT_MS,
+            max_election_timeout_ms: DEFAULT_MAX_ELECTION_TIMEOUT_MS,
             segment_bytes: SEGMENT_BYTES_DEFAULT,
-            watermark_lag_ms: WATERMARK_LAG_MS_DEFAULT,
-            outcome_count_max: OUTCOME_COUNT_MAX_DEFAULT,
+            watermark_lag_ms: DEFAULT_WATERMARK_LAG_MS,
+            max_outcomes: DEFAULT_MAX_OUTCOMES,
         }
     }
 
-    pub(crate) fn log_options(&self) -> Options {
-        Options {
+    pub(crate) fn log_options(&self) -> LogOptions {
+        LogOptions {
             segment_bytes: self.segment_bytes,
-            ..Options::default()
+            ..LogOptions::default()
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::OUTCOME_COUNT_MAX_DEFAULT;
+    use super::DEFAULT_MAX_OUTCOMES;
     use synod_coordinator_core::replica::Limits;
 
     #[test]
-    fn the_core_has_the_same_bound() {
-        assert_eq!(
-            Limits::default().register_count_max as u64,
-            OUTCOME_COUNT_MAX_DEFAULT
-        );
+    fn default_capacity_matches_the_core() {
+        assert_eq!(Limits::default().max_outcomes as u64, DEFAULT_MAX_OUTCOMES);
     }
 }

@@ -1,22 +1,24 @@
-//! Limits how many file descriptors clients may use: a replica needs some for its log and its peers.
+//! The client connection limit, which reserves file descriptors for the log and for peers.
 //!
-//! A client's connection takes a [place](Places). If none is free, it is closed at once: waiting would not help.
+//! Each client connection holds a [permit](ConnectionLimiter). If none is available, the connection is closed
+//! immediately rather than queued.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// The descriptors that a process keeps for its log, its peers and itself. A replica uses about 20.
-const OWN_COUNT: usize = 32;
+/// File descriptors reserved for the log, the peers and the process itself. A replica uses about 20.
+const RESERVED_DESCRIPTORS: usize = 32;
 
-/// The most connections whose first bytes have not arrived yet. With so many, they are closed to make room.
-const SILENT_COUNT_MAX: usize = 1_024;
+/// Maximum number of connections whose first bytes have not arrived. At this limit, such connections are
+/// closed to admit new ones.
+const MAX_SILENT: usize = 1_024;
 
-/// The shortest time between two reports of the same kind.
-const TELL_PAUSE: Duration = Duration::from_secs(60);
+/// Minimum interval between two log messages of the same kind.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Lets this process open as many files as the system allows. If the system refuses, there are fewer places.
+/// Raises the process's soft limit on open files to the hard limit. If that fails, fewer clients can connect.
 pub fn raise_limit() {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     let all = Rlimit {
@@ -26,88 +28,92 @@ pub fn raise_limit() {
     let _ = setrlimit(Resource::Nofile, all);
 }
 
-/// Room for connections of clients. Clones share it.
+/// Limits the number of client connections. Clones share the limit.
 #[derive(Clone, Debug)]
-pub struct Places {
+pub struct ConnectionLimiter {
     free: Arc<Semaphore>,
-    silent_count_max: usize,
-    shortage: Report,
-    silence: Report,
+    max_silent: usize,
+    exhaustion_log: LogThrottle,
+    silence_log: LogThrottle,
 }
 
-/// When something was last reported.
+/// Rate limiter for one kind of log message.
 #[derive(Clone, Debug, Default)]
-struct Report(Arc<Mutex<Option<Instant>>>);
+struct LogThrottle(Arc<Mutex<Option<Instant>>>);
 
-impl Report {
-    /// `true` at most once in [`TELL_PAUSE`].
-    fn take_turn(&self) -> bool {
-        let mut told_at = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_due = told_at.is_none_or(|at| at.elapsed() >= TELL_PAUSE);
+impl LogThrottle {
+    /// Returns `true` at most once per [`LOG_INTERVAL`].
+    fn should_log(&self) -> bool {
+        let mut logged_at = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_due = logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL);
         if is_due {
-            *told_at = Some(Instant::now());
+            *logged_at = Some(Instant::now());
         }
         is_due
     }
 }
 
-/// Room for one connection, until it is dropped.
+/// A permit for one connection, released on drop.
 #[derive(Debug)]
-pub(crate) struct Place(#[expect(dead_code, reason = "held, not read")] OwnedSemaphorePermit);
+pub(crate) struct ConnectionPermit(
+    #[expect(dead_code, reason = "held only to be dropped")] OwnedSemaphorePermit,
+);
 
-impl Places {
-    /// The places of this process, counted from its limit of open files at the first call.
+impl ConnectionLimiter {
+    /// Returns the process-wide limiter, sized on the first call from the limit on open files.
     #[must_use]
-    pub fn of_process() -> Self {
-        static PLACES: LazyLock<Places> = LazyLock::new(|| {
+    pub fn global() -> Self {
+        static LIMITER: LazyLock<ConnectionLimiter> = LazyLock::new(|| {
             let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-            Places::under(usize::try_from(limit).unwrap_or(usize::MAX))
+            ConnectionLimiter::with_file_limit(usize::try_from(limit).unwrap_or(usize::MAX))
         });
-        PLACES.clone()
+        LIMITER.clone()
     }
 
-    /// The places of a process that may have `limit` files open.
+    /// Creates a limiter for a process that may have `limit` open files.
     #[must_use]
-    pub fn under(limit: usize) -> Self {
-        let silent_count_max = (limit / 8).clamp(1, SILENT_COUNT_MAX);
-        let count = limit.saturating_sub(OWN_COUNT + silent_count_max);
+    pub fn with_file_limit(limit: usize) -> Self {
+        let max_silent = (limit / 8).clamp(1, MAX_SILENT);
+        let count = limit.saturating_sub(RESERVED_DESCRIPTORS + max_silent);
         Self {
             free: Arc::new(Semaphore::new(count.clamp(1, Semaphore::MAX_PERMITS))),
-            silent_count_max,
-            shortage: Report::default(),
-            silence: Report::default(),
+            max_silent,
+            exhaustion_log: LogThrottle::default(),
+            silence_log: LogThrottle::default(),
         }
     }
 
-    /// How many connections may be silent at a time.
-    pub(crate) fn silent_count_max(&self) -> usize {
-        self.silent_count_max
+    /// Returns the maximum number of connections that have not sent anything yet.
+    pub(crate) fn max_silent(&self) -> usize {
+        self.max_silent
     }
 
-    pub(crate) fn take(&self) -> Option<Place> {
-        self.free.clone().try_acquire_owned().ok().map(Place)
+    pub(crate) fn try_acquire(&self) -> Option<ConnectionPermit> {
+        self.free.clone().try_acquire_owned().ok().map(ConnectionPermit)
     }
 
-    /// Reports that silent connections are closed, at most once a minute.
-    pub(crate) fn tell_silence(&self) {
-        if self.silence.take_turn() {
+    /// Logs that silent connections are being closed, at most once per minute.
+    pub(crate) fn log_silent_connections(&self) {
+        if self.silence_log.should_log() {
             tracing::warn!(
-                count = self.silent_count_max,
-                "many connections have sent nothing, and are closed so that file descriptors are left for others: find out who opens them"
+                count = self.max_silent,
+                "closing connections that have sent no data, to keep file descriptors available; find \
+                 the process that opens so many"
             );
         }
     }
 
-    /// Reports that descriptors have run out, at most once a minute.
-    pub(crate) fn tell_shortage(&self) {
-        if !self.shortage.take_turn() {
+    /// Logs that file descriptors are exhausted, at most once per minute.
+    pub(crate) fn log_exhaustion(&self) {
+        if !self.exhaustion_log.should_log() {
             return;
         }
         let limit = getrlimit(Resource::Nofile).current;
         tracing::error!(
             limit,
-            "no file descriptors are left for more clients: their connections are refused until others close. Let this process \
-             open more files (`ulimit -Hn`, or `LimitNOFILE=` in its systemd unit), or find out who opens so many connections"
+            "out of file descriptors: new client connections are rejected until others close; raise \
+             the limit on open files (`ulimit -Hn`, or `LimitNOFILE=` in the systemd unit), or find \
+             the process that opens so many connections"
         );
     }
 }

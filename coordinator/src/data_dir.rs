@@ -1,27 +1,28 @@
-//! A replica's data directory: makes it, checks that it belongs to this replica, and lets only one process use it.
+//! A replica's data directory: creation, identity check and exclusive locking.
 //!
-//! | file | holds |
+//! | file | contents |
 //! |---|---|
-//! | `identity` | format, cluster, replica, all replicas and the directory's incarnation, in TOML; written once |
-//! | `lock` | nothing; locked by the process that uses the directory |
+//! | `identity` | format, cluster name, replica id, initial members and the directory's incarnation, in TOML; written once |
+//! | `lock` | empty; locked by the process that uses the directory |
 //! | `segment-0000000001.log` … | the [`log`](crate::log) |
-//! | `segment-0000000002.log.new` | a segment that is being made; it holds nothing yet, and the next start removes it |
+//! | `segment-0000000002.log.new` | a segment being created; it has no records yet, and is removed at the next start |
 //!
-//! A new directory is complete once `identity.new` is renamed to `identity`; the log exists by then. So if a directory
-//! has an identity and no log, or a log and no identity, files are lost. Such a directory is refused: to begin anew in
-//! it would forget what the replica has promised.
+//! A new directory is complete once `identity.new` is renamed to `identity`, by which time the log exists. A
+//! directory with only one of the two has therefore lost files. It is rejected, since reinitializing it would
+//! forget the replica's promises.
 //!
-//! `identity` also names the *founders*: the replicas that the directory was made for. Until the log says otherwise, a
-//! quorum is a majority of the founders, whatever a later configuration names: two different sets could decide two
-//! values for one slot. Only a directory that never took part can get other founders.
+//! `identity` also records the *initial members*: the replicas that the directory was created for. Until a
+//! membership change is decided, a quorum is a majority of the initial members, regardless of later
+//! configuration; two different sets could decide two values for one slot. They can be changed only in a
+//! directory that has never participated in the protocol.
 
-use crate::config::Settings;
-use crate::error_text::chain;
+use crate::config::ReplicaSettings;
+use crate::error_text::format_error;
 use crate::log::checkpoints::{is_checkpoint, write_first};
 use crate::log::file_disk::DirectoryLock;
 use crate::log::format::{segment_number, unfinished_number};
 use crate::log::inspect::identity_of_segments;
-use crate::log::{Disk as _, FileDisk, Identity, Log, LogError, Opened, Options};
+use crate::log::{Disk as _, FileDisk, Log, LogError, LogIdentity, LogOptions, OpenedLog};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -29,74 +30,81 @@ use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write};
 use std::path::Path;
 use std::sync::Arc;
-use synod_coordinator_core::machine::Machine;
-use synod_proto::ids::{ClusterId, Incarnation, ReplicaId};
+use synod_coordinator_core::state_machine::StateMachine;
+use synod_proto::ids::{ClusterName, Incarnation, ReplicaId};
 
 pub const FORMAT: u32 = 1;
 
 const IDENTITY: &str = "identity";
 const IDENTITY_NEW: &str = "identity.new";
-/// The same file while a directory is made from a backup. An interrupted restore must not begin as an empty directory.
+/// The name of the same file during a restore. It keeps an interrupted restore from starting as an empty
+/// directory.
 const IDENTITY_RESTORED: &str = "identity.restored.new";
 const LOCK: &str = "lock";
-/// A new file system has this entry in its root, and that root may become a data directory.
+/// An entry in the root of a new file system, which may be used as a data directory.
 pub const LOST_AND_FOUND: &str = "lost+found";
 
-/// What a directory without an identity may hold beside an unfinished log.
-const OWN: [&str; 4] = [LOCK, IDENTITY_NEW, IDENTITY_RESTORED, LOST_AND_FOUND];
+/// Entries allowed in a directory without an identity, besides a partially created log.
+const ALLOWED_ENTRIES: [&str; 4] = [LOCK, IDENTITY_NEW, IDENTITY_RESTORED, LOST_AND_FOUND];
 
 /// A data directory that this process has locked.
 #[derive(Debug)]
-pub struct Directory {
+pub struct DataDir {
     disk: Arc<FileDisk>,
-    identity: Identity,
-    founders: BTreeSet<ReplicaId>,
-    options: Options,
+    identity: LogIdentity,
+    initial_members: BTreeSet<ReplicaId>,
+    options: LogOptions,
 }
 
-/// What is wrong with a data directory, and what to do. The caller puts the directory's path before the text.
+/// Error returned when a data directory cannot be used. The caller prefixes the message with the directory's
+/// path.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum DirectoryError {
-    #[error("is in use by another process: stop that one, or give this replica a directory of its own")]
+pub enum DataDirError {
+    #[error("is in use by another process; stop that process, or give this replica its own directory")]
     Locked,
-    #[error("is not a directory: name one that is empty or does not exist yet")]
+    #[error("is not a directory; specify an empty or new directory")]
     NotADirectory,
-    #[error("is no data directory: name the one that `synod start` was given, or a copy of it")]
-    NoDirectory,
+    #[error("is not a data directory; specify the one passed to `synod start`, or a copy of it")]
+    NotFound,
     #[error(
-        "is already a replica's data directory, and a restore never overwrites one: move it away and keep it"
+        "is already a replica's data directory, and a restore never overwrites one; move it aside and \
+         keep it"
     )]
-    Used,
-    #[error("is only half made from a backup: run the same `synod restore directory` again")]
-    HalfRestored,
-    #[error("is in use by a running replica: stop it, or copy the directory and look at the copy")]
+    AlreadyInitialized,
+    #[error("is only partially restored from a backup; run the same `synod restore directory` command again")]
+    PartiallyRestored,
+    #[error("is in use by a running replica; stop the replica, or inspect a copy of the directory")]
     Running,
-    #[error("cannot be created or written to: let this user write there, or name another directory")]
+    #[error("cannot be created or written to; grant this user write access, or specify another directory")]
     Unwritable(#[source] io::Error),
     #[error(
-        "is not a Synod data directory and not empty (it holds `{0}`): name one that is empty or does not exist yet"
+        "is not empty and is not a Synod data directory (it contains `{0}`); specify an empty or new \
+         directory"
     )]
-    Foreign(String),
-    #[error("belongs to cluster `{found}`, not `{expected}`: name the right cluster or another directory")]
-    OtherCluster { found: ClusterId, expected: ClusterId },
-    #[error("belongs to replica {found}, not {expected}: name the right replica or another directory")]
+    UnknownFile(String),
+    #[error("belongs to cluster `{found}`, not `{expected}`; check the cluster name and the directory")]
+    OtherCluster {
+        found: ClusterName,
+        expected: ClusterName,
+    },
+    #[error("belongs to replica {found}, not {expected}; check the replica id and the directory")]
     OtherReplica { found: ReplicaId, expected: ReplicaId },
-    #[error("has directory format {0}; this program reads format {FORMAT}: use the version that wrote it")]
+    #[error("has directory format {0}, but this binary reads format {FORMAT}; use the version that wrote it")]
     UnknownFormat(i64),
     #[error(
-        "holds a log (`{0}`) but no `identity`: restore that file, or move everything away and have this replica take part again \
-         (`synod member readmit`)"
+        "contains a log (`{0}`) but no `identity` file; restore that file, or move the contents aside \
+         and readmit this replica (`synod member readmit`)"
     )]
     IdentityMissing(String),
     #[error(
-        "has a damaged `identity` ({0}): restore that file, or move the directory away and have this replica take part again \
-         (`synod member readmit`)"
+        "has a corrupt `identity` file ({0}); restore that file, or move the directory aside and \
+         readmit this replica (`synod member readmit`)"
     )]
     IdentityUnreadable(String),
-    #[error("cannot hold a log")]
+    #[error("cannot be initialized with a log")]
     Log(#[source] LogError),
-    #[error("cannot be read or written: check the disk")]
+    #[error("cannot be read or written; check the disk")]
     Io(#[source] io::Error),
 }
 
@@ -110,30 +118,32 @@ struct IdentityFile {
     incarnation: String,
 }
 
-impl Directory {
-    /// Locks a replica's directory. If there is none, or an empty one, makes a new directory with an empty log, for the
-    /// replicas in `settings`. Blocks on the disk: up to a second for a new directory.
+impl DataDir {
+    /// Opens and locks a replica's data directory. A missing or empty directory is initialized with an empty
+    /// log and the replicas in `settings` as its initial members. Blocks on disk I/O, for up to a second when
+    /// initializing.
     ///
     /// # Errors
-    /// Each [`DirectoryError`] says what to do. A directory that is refused is left as it was.
-    pub fn open(settings: &Settings) -> Result<Self, DirectoryError> {
-        let (disk, entries) = enter(&settings.data)?;
+    ///
+    /// See [`DataDirError`]. A rejected directory is left unchanged.
+    pub fn open(settings: &ReplicaSettings) -> Result<Self, DataDirError> {
+        let (disk, entries) = lock_and_list(&settings.data)?;
         let has = |name: &str| entries.iter().any(|entry| entry == name);
-        let (identity, founders) = if has(IDENTITY) {
+        let (identity, initial_members) = if has(IDENTITY) {
             read_identity(&settings.data)?
         } else if has(IDENTITY_RESTORED) {
-            return Err(DirectoryError::HalfRestored);
+            return Err(DataDirError::PartiallyRestored);
         } else {
-            make(settings, &disk, &entries, None)?
+            initialize(settings, &disk, &entries, None)?
         };
         if identity.cluster != settings.cluster {
-            return Err(DirectoryError::OtherCluster {
+            return Err(DataDirError::OtherCluster {
                 found: identity.cluster,
                 expected: settings.cluster.clone(),
             });
         }
         if identity.replica != settings.replica {
-            return Err(DirectoryError::OtherReplica {
+            return Err(DataDirError::OtherReplica {
                 found: identity.replica,
                 expected: settings.replica,
             });
@@ -141,101 +151,109 @@ impl Directory {
         Ok(Self {
             disk,
             identity,
-            founders,
+            initial_members,
             options: settings.log_options(),
         })
     }
 
-    /// The replicas that the directory was made for.
+    /// Returns the replicas that the directory was created for.
     #[must_use]
-    pub fn founders(&self) -> &BTreeSet<ReplicaId> {
-        &self.founders
+    pub fn initial_members(&self) -> &BTreeSet<ReplicaId> {
+        &self.initial_members
     }
 
-    /// Gives other founders to a directory that never took part.
+    /// Replaces the initial members of a directory that has never participated in the protocol.
     ///
     /// # Errors
-    /// The file `identity` cannot be replaced.
-    pub fn found_with(&mut self, replicas: &BTreeSet<ReplicaId>) -> Result<(), DirectoryError> {
+    ///
+    /// Fails if the `identity` file cannot be replaced.
+    pub fn set_initial_members(&mut self, replicas: &BTreeSet<ReplicaId>) -> Result<(), DataDirError> {
         let path = self.disk.path();
         let new = path.join(IDENTITY_NEW);
         write_identity(&new, &self.identity, replicas)
             .and_then(|()| fs::rename(&new, path.join(IDENTITY)))
             .and_then(|()| self.disk.sync_directory())
-            .map_err(DirectoryError::Unwritable)?;
-        self.founders.clone_from(replicas);
+            .map_err(DataDirError::Unwritable)?;
+        self.initial_members.clone_from(replicas);
         Ok(())
     }
 
-    /// Makes a new directory, as [`open`](Self::open) does, with a state that was read from a backup.
+    /// Initializes a new directory, as [`open`](Self::open) does, with a state read from a backup.
     ///
     /// # Errors
-    /// [`DirectoryError::Used`] where there is one already; the others are those of `open`.
-    pub fn restore(settings: &Settings, machine: &Machine) -> Result<(), DirectoryError> {
-        let (disk, entries) = enter(&settings.data)?;
+    ///
+    /// Returns [`DataDirError::AlreadyInitialized`] if the directory is already initialized, and otherwise fails as
+    /// `open` does.
+    pub fn restore(settings: &ReplicaSettings, machine: &StateMachine) -> Result<(), DataDirError> {
+        let (disk, entries) = lock_and_list(&settings.data)?;
         if entries.iter().any(|entry| entry == IDENTITY) {
-            return Err(DirectoryError::Used);
+            return Err(DataDirError::AlreadyInitialized);
         }
-        make(settings, &disk, &entries, Some(machine)).map(drop)
+        initialize(settings, &disk, &entries, Some(machine)).map(drop)
     }
 
-    /// The directory stays locked until every clone of this is dropped.
+    /// Returns the directory's disk. The directory stays locked until every clone of it is dropped.
     #[must_use]
     pub fn disk(&self) -> Arc<FileDisk> {
         Arc::clone(&self.disk)
     }
 
-    /// Opens the log, and traces what was found. Reads the whole log, and blocks meanwhile.
-    pub fn open_log(&self) -> Result<Opened<FileDisk>, LogError> {
+    /// Opens the replicated log and logs the recovery report. Blocks while it reads the whole log.
+    pub fn open_log(&self) -> Result<OpenedLog<FileDisk>, LogError> {
         let opened = Log::open(self.disk(), self.identity.clone(), self.options)?;
-        opened.report.trace();
+        opened.report.log();
         Ok(opened)
     }
 
     #[must_use]
-    pub fn identity(&self) -> &Identity {
+    pub fn identity(&self) -> &LogIdentity {
         &self.identity
     }
 }
 
-/// A data directory that is only read: no file is created, repaired or removed.
+/// A data directory opened read-only: no file is created, repaired or removed.
 #[derive(Debug)]
-pub struct Untouched {
-    /// No replica can start in the directory until this is dropped.
+pub struct ReadOnlyDataDir {
+    /// Holds a shared lock, so no replica can start in the directory until this is dropped.
     pub disk: Arc<FileDisk>,
-    /// From the file `identity`, or else from the headers of the segments.
-    pub identity: Option<Identity>,
-    /// From the file `identity` alone.
+    /// The identity, from the `identity` file or, failing that, from the segment headers.
+    pub identity: Option<LogIdentity>,
+    /// The initial members, known only from the `identity` file.
     pub replicas: Option<BTreeSet<ReplicaId>>,
-    /// What is wrong with the file `identity`.
+    /// Errors encountered while reading the `identity` file.
     pub problems: Vec<String>,
 }
 
-impl Untouched {
-    /// The directory may be a copy.
+impl ReadOnlyDataDir {
+    /// Opens a data directory, or a copy of one, read-only.
     ///
     /// # Errors
-    /// [`DirectoryError::NoDirectory`], [`DirectoryError::Running`], or [`DirectoryError::Io`] if it cannot be read.
-    /// Damage is no error.
-    pub fn open(path: &Path) -> Result<Self, DirectoryError> {
+    ///
+    /// Returns [`DataDirError::NotFound`], [`DataDirError::Running`], or [`DataDirError::Io`] if it
+    /// cannot be read. Corruption is not an error.
+    pub fn open(path: &Path) -> Result<Self, DataDirError> {
         if !path.is_dir() {
-            return Err(DirectoryError::NoDirectory);
+            return Err(DataDirError::NotFound);
         }
         let lock = match File::open(path.join(LOCK)) {
-            Ok(file) => Some(DirectoryLock::share(file).map_err(|error| match error {
-                TryLockError::WouldBlock => DirectoryError::Running,
-                TryLockError::Error(source) => DirectoryError::Io(source),
+            Ok(file) => Some(DirectoryLock::shared(file).map_err(|error| match error {
+                TryLockError::WouldBlock => DataDirError::Running,
+                TryLockError::Error(source) => DataDirError::Io(source),
             })?),
-            // A copy may lack the file.
+            // A copy may lack the lock file.
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            Err(source) => return Err(DirectoryError::Io(source)),
+            Err(source) => return Err(DataDirError::Io(source)),
         };
         let disk = Arc::new(FileDisk::read_only(path.to_owned(), lock));
         let (identity, replicas, problems) = match read_identity(path) {
             Ok((identity, replicas)) => (Some(identity), Some(replicas), Vec::new()),
             Err(error) => {
-                let identity = identity_of_segments(&*disk).map_err(DirectoryError::Io)?;
-                (identity, None, vec![format!("the directory {}", chain(&error))])
+                let identity = identity_of_segments(&*disk).map_err(DataDirError::Io)?;
+                (
+                    identity,
+                    None,
+                    vec![format!("the directory {}", format_error(&error))],
+                )
             }
         };
         Ok(Self {
@@ -247,121 +265,125 @@ impl Untouched {
     }
 }
 
-/// Locks the directory, and lists what is in it.
-fn enter(path: &Path) -> Result<(Arc<FileDisk>, Vec<String>), DirectoryError> {
+/// Locks the directory and lists its entries.
+fn lock_and_list(path: &Path) -> Result<(Arc<FileDisk>, Vec<String>), DataDirError> {
     create_if_absent(path)?;
-    // Checked before the lock is taken, so that a directory that is not Synod's does not even get a lock file.
-    refuse_foreign(&entries(path)?)?;
+    // Check before locking, so that no lock file is created in an unrelated directory.
+    reject_unknown_files(&entries(path)?)?;
     let lock = lock(path)?;
     let entries = entries(path)?;
-    refuse_foreign(&entries)?;
+    reject_unknown_files(&entries)?;
     Ok((Arc::new(FileDisk::locked(path.to_owned(), lock)), entries))
 }
 
-/// Makes the name of a file or directory durable.
+/// Syncs the parent directory, making the entry for `path` durable.
 pub fn sync_parent(path: &Path) -> io::Result<()> {
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
 }
 
-fn create_if_absent(path: &Path) -> Result<(), DirectoryError> {
+fn create_if_absent(path: &Path) -> Result<(), DataDirError> {
     match fs::metadata(path) {
         Ok(metadata) if metadata.is_dir() => return Ok(()),
-        Ok(_) => return Err(DirectoryError::NotADirectory),
+        Ok(_) => return Err(DataDirError::NotADirectory),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(source) => return Err(DirectoryError::Unwritable(source)),
+        Err(source) => return Err(DataDirError::Unwritable(source)),
     }
-    // If a crash lost the directory's name, everything that the replica acknowledges from now on would be lost with it.
+    // If a crash lost the directory entry, every write that the replica had acknowledged would be lost with
+    // it.
     let created = fs::create_dir_all(path).and_then(|()| sync_parent(path));
-    created.map_err(DirectoryError::Unwritable)
+    created.map_err(DataDirError::Unwritable)
 }
 
-fn entries(path: &Path) -> Result<Vec<String>, DirectoryError> {
+fn entries(path: &Path) -> Result<Vec<String>, DataDirError> {
     let names = fs::read_dir(path).and_then(|entries| {
         let names = entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
         names.collect()
     });
-    names.map_err(DirectoryError::Io)
+    names.map_err(DataDirError::Io)
 }
 
-/// The number of a segment, finished or not.
+/// Returns the number of a complete or partially created segment.
 fn number_of(entry: &str) -> Option<u64> {
     segment_number(entry).or_else(|| unfinished_number(entry))
 }
 
-/// Whether the file is part of a log.
-fn is_of_log(entry: &str) -> bool {
+/// Returns whether the file is a segment or a checkpoint.
+fn is_log_file(entry: &str) -> bool {
     number_of(entry).is_some() || is_checkpoint(entry)
 }
 
-/// A directory without an identity must be empty, or hold no more than an interrupted [`make`] has left.
-fn refuse_foreign(entries: &[String]) -> Result<(), DirectoryError> {
+/// Checks that a directory without an identity is empty, apart from the leftovers of an interrupted [`initialize`].
+fn reject_unknown_files(entries: &[String]) -> Result<(), DataDirError> {
     let has = |name: &str| entries.iter().any(|entry| entry == name);
     if has(IDENTITY) {
         return Ok(());
     }
-    // `make` creates only the first segment, and `identity.new` before it; from a backup also a checkpoint.
+    // `initialize` creates `identity.new` and then only the first segment, plus a checkpoint when restoring.
     let is_unfinished =
         |entry: &str| has(IDENTITY_RESTORED) || (has(IDENTITY_NEW) && number_of(entry) == Some(1));
-    let (of_log, others): (Vec<_>, Vec<_>) = entries.iter().partition(|entry| is_of_log(entry));
-    if let Some(entry) = others.into_iter().find(|entry| !OWN.contains(&entry.as_str())) {
-        return Err(DirectoryError::Foreign(entry.clone()));
+    let (log_files, others): (Vec<_>, Vec<_>) = entries.iter().partition(|entry| is_log_file(entry));
+    if let Some(entry) = others
+        .into_iter()
+        .find(|entry| !ALLOWED_ENTRIES.contains(&entry.as_str()))
+    {
+        return Err(DataDirError::UnknownFile(entry.clone()));
     }
-    match of_log.into_iter().find(|entry| !is_unfinished(entry)) {
-        Some(entry) => Err(DirectoryError::IdentityMissing(entry.clone())),
+    match log_files.into_iter().find(|entry| !is_unfinished(entry)) {
+        Some(entry) => Err(DataDirError::IdentityMissing(entry.clone())),
         None => Ok(()),
     }
 }
 
-fn lock(path: &Path) -> Result<DirectoryLock, DirectoryError> {
+fn lock(path: &Path) -> Result<DirectoryLock, DataDirError> {
     let opened = OpenOptions::new()
         .create(true)
         .truncate(false)
         .write(true)
         .open(path.join(LOCK));
-    let file = opened.map_err(DirectoryError::Unwritable)?;
-    DirectoryLock::take(file).map_err(|error| match error {
-        TryLockError::WouldBlock => DirectoryError::Locked,
-        TryLockError::Error(source) => DirectoryError::Io(source),
+    let file = opened.map_err(DataDirError::Unwritable)?;
+    DirectoryLock::exclusive(file).map_err(|error| match error {
+        TryLockError::WouldBlock => DataDirError::Locked,
+        TryLockError::Error(source) => DataDirError::Io(source),
     })
 }
 
-/// Makes the files of a new directory. Returns its identity and its founders.
-fn make(
-    settings: &Settings,
+/// Creates the files of a new directory. Returns its identity and initial members.
+fn initialize(
+    settings: &ReplicaSettings,
     disk: &Arc<FileDisk>,
     entries: &[String],
-    machine: Option<&Machine>,
-) -> Result<(Identity, BTreeSet<ReplicaId>), DirectoryError> {
+    machine: Option<&StateMachine>,
+) -> Result<(LogIdentity, BTreeSet<ReplicaId>), DataDirError> {
     let path = &settings.data;
-    let identity = Identity {
+    let identity = LogIdentity {
         cluster: settings.cluster.clone(),
         replica: settings.replica,
-        incarnation: new_incarnation().map_err(DirectoryError::Io)?,
+        incarnation: new_incarnation().map_err(DataDirError::Io)?,
     };
-    let founders = settings.peers.keys().copied().collect();
-    // An interrupted `make` has left these. Nothing was acknowledged from them.
-    for entry in entries.iter().filter(|entry| is_of_log(entry)) {
-        fs::remove_file(path.join(entry)).map_err(DirectoryError::Io)?;
+    let initial_members = settings.peers.keys().copied().collect();
+    // These are leftovers of an interrupted `initialize`. Nothing in them was acknowledged.
+    for entry in entries.iter().filter(|entry| is_log_file(entry)) {
+        fs::remove_file(path.join(entry)).map_err(DataDirError::Io)?;
     }
     let new = path.join(match machine {
         Some(_) => IDENTITY_RESTORED,
         None => IDENTITY_NEW,
     });
-    write_identity(&new, &identity, &founders)
+    write_identity(&new, &identity, &initial_members)
         .and_then(|()| disk.sync_directory())
-        .map_err(DirectoryError::Unwritable)?;
-    Log::create(disk, &identity, settings.log_options()).map_err(DirectoryError::Log)?;
+        .map_err(DataDirError::Unwritable)?;
+    Log::create(disk, &identity, settings.log_options()).map_err(DataDirError::Log)?;
     if let Some(machine) = machine {
-        write_first(&**disk, &identity.cluster, machine).map_err(DirectoryError::Io)?;
+        write_first(&**disk, &identity.cluster, machine).map_err(DataDirError::Io)?;
     }
     fs::rename(&new, path.join(IDENTITY))
         .and_then(|()| disk.sync_directory())
-        .map_err(DirectoryError::Io)?;
-    Ok((identity, founders))
+        .map_err(DataDirError::Io)?;
+    Ok((identity, initial_members))
 }
 
-fn write_identity(path: &Path, identity: &Identity, replicas: &BTreeSet<ReplicaId>) -> io::Result<()> {
+fn write_identity(path: &Path, identity: &LogIdentity, replicas: &BTreeSet<ReplicaId>) -> io::Result<()> {
     let text = toml::to_string(&IdentityFile {
         format: FORMAT,
         cluster: identity.cluster.to_string(),
@@ -379,22 +401,22 @@ fn write_identity(path: &Path, identity: &Identity, replicas: &BTreeSet<ReplicaI
     file.sync_all()
 }
 
-fn read_identity(directory: &Path) -> Result<(Identity, BTreeSet<ReplicaId>), DirectoryError> {
-    let bytes = fs::read(directory.join(IDENTITY)).map_err(DirectoryError::Io)?;
+fn read_identity(directory: &Path) -> Result<(LogIdentity, BTreeSet<ReplicaId>), DataDirError> {
+    let bytes = fs::read(directory.join(IDENTITY)).map_err(DataDirError::Io)?;
     let text = String::from_utf8(bytes).map_err(unreadable)?;
     let table: toml::Table = text
         .parse()
         .map_err(|error: toml::de::Error| unreadable(error.message()))?;
-    // The format comes first, since another format may have other keys.
+    // Check the format first, since another format may have other keys.
     match table.get("format").and_then(toml::Value::as_integer) {
         Some(format) if format == i64::from(FORMAT) => {}
-        Some(found) => return Err(DirectoryError::UnknownFormat(found)),
-        None => return Err(unreadable("it names no format")),
+        Some(found) => return Err(DataDirError::UnknownFormat(found)),
+        None => return Err(unreadable("the `format` key is missing")),
     }
     let file: IdentityFile = table
         .try_into()
         .map_err(|error: toml::de::Error| unreadable(error.message()))?;
-    let identity = Identity {
+    let identity = LogIdentity {
         cluster: file.cluster.parse().map_err(unreadable)?,
         replica: ReplicaId(file.replica),
         incarnation: file.incarnation.parse().map_err(unreadable)?,
@@ -402,11 +424,11 @@ fn read_identity(directory: &Path) -> Result<(Identity, BTreeSet<ReplicaId>), Di
     Ok((identity, file.replicas.into_iter().map(ReplicaId).collect()))
 }
 
-fn unreadable(reason: impl Into<Box<dyn Error>>) -> DirectoryError {
-    DirectoryError::IdentityUnreadable(reason.into().to_string())
+fn unreadable(reason: impl Into<Box<dyn Error>>) -> DataDirError {
+    DataDirError::IdentityUnreadable(reason.into().to_string())
 }
 
-/// A random UUID (version 4).
+/// Returns a random (version 4) UUID.
 fn new_incarnation() -> io::Result<Incarnation> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes).map_err(|error| io::Error::other(error.to_string()))?;

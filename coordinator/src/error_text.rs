@@ -1,7 +1,7 @@
 //! Formats errors for messages and log output.
 
-/// An error and its causes in one line: what was tried, and what the disk said.
-pub(crate) fn chain(error: &dyn std::error::Error) -> String {
+/// Formats an error and its chain of sources on one line.
+pub(crate) fn format_error(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {

@@ -1,13 +1,13 @@
-//! Synod's coordinator: the replica as a process.
+//! Synod's coordinator server: the runtime around one replica.
 //!
-//! `synod-coordinator-core` makes every decision; this crate does the input, output and timers. One replica is one task
-//! that owns the core (`driver`), one thread that owns the log on disk ([`log`]), streams to the other replicas
-//! (`peer_transport`) and to participants (`service`, `sessions`). [`server::run`] puts them together, for the
-//! program `synod` (`coordinator/cli`) and for tests alike.
+//! `synod-coordinator-core` makes every protocol decision; this crate provides I/O and timers. A replica
+//! consists of a task that owns the core (`driver`), a thread that owns the on-disk log ([`log`]),
+//! connections to the other replicas (`peer_transport`), and streams to participants (`service`, `sessions`).
+//! [`server::run`] assembles them, both for the `synod` binary (`coordinator/cli`) and for tests.
 //!
-//! Ids such as T11 in tests: see `tests/FAILURE_MODES.md`.
+//! For ids such as T11 in tests, see `tests/FAILURE_MODES.md`.
 #![forbid(unsafe_code)]
-// `println!` waits for a slow reader, and panics if the reader has gone: see `stderr`.
+// `println!` blocks on a slow reader and panics on a closed pipe; see `stderr`.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 // The modules form layers, listed here from the lowest to the highest. A module imports only from lower layers and, without

@@ -1,6 +1,6 @@
-//! The sockets on which a replica accepts connections: one for each address that its host name resolves to.
+//! A replica's listening sockets: one for each address that its host name resolves to.
 
-use crate::connection_limit::Places;
+use crate::connection_limit::ConnectionLimiter;
 use futures::StreamExt as _;
 use futures::future::select_all;
 use futures::stream::{self, Stream};
@@ -13,10 +13,11 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::time::sleep;
 
-/// The pause after a failed `accept`. Mostly descriptors or memory are missing, and do not come back at once.
-const FAILURE_PAUSE: Duration = Duration::from_millis(200);
+/// Delay after a failed `accept`. The usual cause, a lack of descriptors or memory, does not clear
+/// immediately.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Open sockets, at least one.
+/// A non-empty set of listening sockets.
 #[derive(Debug)]
 pub struct Listeners(Vec<TcpListener>);
 
@@ -27,38 +28,40 @@ impl From<TcpListener> for Listeners {
 }
 
 impl Listeners {
-    /// Listens at every address of this machine that `address` (`host:port`) resolves to: `localhost` has two, and
-    /// clients use either. With port 0, all sockets use the port that the first one got.
+    /// Listens on every local address that `address` (`host:port`) resolves to. For example, `localhost` has
+    /// two, and clients may use either. With port 0, all sockets use the port assigned to the first.
     ///
     /// # Errors
-    /// One of the addresses is in use, or none belongs to this machine.
+    ///
+    /// Fails if one of the addresses is in use, or if none is local.
     pub async fn bind(address: &str) -> io::Result<Self> {
         Self::bind_all(lookup_host(address).await?.collect()).await
     }
 
     async fn bind_all(addresses: BTreeSet<SocketAddr>) -> io::Result<Self> {
         let mut listeners: Vec<TcpListener> = Vec::new();
-        let mut elsewhere = io::ErrorKind::NotFound.into();
+        let mut not_local = io::ErrorKind::NotFound.into();
         for mut address in addresses {
             if let (0, Some(first)) = (address.port(), listeners.first()) {
                 address.set_port(first.local_addr()?.port());
             }
             match TcpListener::bind(address).await {
                 Ok(listener) => listeners.push(listener),
-                Err(error) if is_elsewhere(&error) => elsewhere = error,
+                Err(error) if is_not_local(&error) => not_local = error,
                 Err(error) => return Err(error),
             }
         }
         if listeners.is_empty() {
-            return Err(elsewhere);
+            return Err(not_local);
         }
         Ok(Self(listeners))
     }
 
-    /// The addresses, as a list for `--endpoints`.
+    /// Returns the bound addresses in the format of `--endpoints`.
     ///
     /// # Errors
-    /// The operating system does not know them.
+    ///
+    /// Fails if the operating system cannot report a socket's address.
     pub fn addresses(&self) -> io::Result<String> {
         let addresses: io::Result<Vec<_>> = self
             .0
@@ -68,43 +71,44 @@ impl Listeners {
         Ok(addresses?.join(","))
     }
 
-    /// Awaits `done`, and meanwhile closes every new connection. So a client that looks for the leader asks the next
-    /// replica at once, and does not wait for a replica that still reads its log.
-    pub async fn turn_away_until<T>(&self, done: impl Future<Output = T>) -> T {
-        let turn_away = async |listener: &TcpListener| -> Infallible {
+    /// Awaits `done`, closing every new connection in the meantime. A client looking for the leader then
+    /// moves on immediately, instead of waiting for a replica that is still reading its log.
+    pub async fn reject_connections_until<T>(&self, done: impl Future<Output = T>) -> T {
+        let reject = async |listener: &TcpListener| -> Infallible {
             loop {
                 if listener.accept().await.is_err() {
-                    sleep(FAILURE_PAUSE).await;
+                    sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
         };
-        let each = self.0.iter().map(|listener| Box::pin(turn_away(listener)));
+        let each = self.0.iter().map(|listener| Box::pin(reject(listener)));
         tokio::select! {
             done = done => done,
             (never, ..) = select_all(each) => match never {},
         }
     }
 
-    /// Connections as they come. A failure to accept one ends nothing.
+    /// Returns a stream of accepted connections. Accept errors are retried.
     pub(crate) fn connections(
         self,
-        places: Places,
+        limiter: ConnectionLimiter,
     ) -> impl Stream<Item = io::Result<TcpStream>> + Send + 'static {
         let accept = move |listener: TcpListener| {
-            let places = places.clone();
+            let limiter = limiter.clone();
             async move {
                 loop {
                     match listener.accept().await {
                         Ok((connection, _)) => {
-                            // Fails only if the connection is gone already, which its reader will find out.
+                            // This fails only if the connection is already closed, which its reader will
+                            // detect.
                             let _ = connection.set_nodelay(true);
                             return Some((Ok(connection), listener));
                         }
                         Err(error) => {
-                            if is_shortage(&error) {
-                                places.tell_shortage();
+                            if is_resource_exhaustion(&error) {
+                                limiter.log_exhaustion();
                             }
-                            sleep(FAILURE_PAUSE).await;
+                            sleep(ACCEPT_RETRY_DELAY).await;
                         }
                     }
                 }
@@ -118,13 +122,14 @@ impl Listeners {
     }
 }
 
-/// A name may stand for several machines, and a machine need not have IPv6.
-fn is_elsewhere(error: &io::Error) -> bool {
+/// Returns whether a bind error means that the address is not local: a name may resolve to several hosts, and
+/// IPv6 may be disabled.
+fn is_not_local(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::AddrNotAvailable
         || error.raw_os_error() == Some(Errno::AFNOSUPPORT.raw_os_error())
 }
 
-fn is_shortage(error: &io::Error) -> bool {
+fn is_resource_exhaustion(error: &io::Error) -> bool {
     let shortages = [Errno::MFILE, Errno::NFILE, Errno::NOBUFS, Errno::NOMEM];
     error
         .raw_os_error()
@@ -137,38 +142,48 @@ mod tests {
     use tokio::io::AsyncReadExt as _;
     use tokio::time::timeout;
 
-    /// The last address is reserved for documentation: no machine has it.
+    /// The last address is reserved for documentation, so no machine has it.
     #[tokio::test]
-    async fn every_address_of_a_name_that_is_this_machines_is_listened_at() {
+    async fn listens_on_every_local_address_of_a_name() {
         let addresses = ["127.0.0.1:0", "127.0.0.2:0", "192.0.2.1:0"];
         let addresses = addresses.map(|address| address.parse().expect("an address"));
-        let listeners = Listeners::bind_all(addresses.into()).await.expect("two are here");
+        let listeners = Listeners::bind_all(addresses.into())
+            .await
+            .expect("two addresses are local");
         let listed = listeners.addresses().expect("known");
         let port = listed.rsplit(':').next().expect("a port");
         assert_eq!(listed, format!("127.0.0.1:{port},127.0.0.2:{port}"));
-        let mut connections = Box::pin(listeners.connections(Places::under(1_000)));
+        let mut connections = Box::pin(listeners.connections(ConnectionLimiter::with_file_limit(1_000)));
         for address in listed.split(',') {
-            let caller = TcpStream::connect(address).await.expect("somebody listens");
+            let caller = TcpStream::connect(address)
+                .await
+                .expect("the socket is listening");
             let accepted = connections.next().await.expect("a connection").expect("accepted");
             assert_eq!(accepted.peer_addr().ok(), caller.local_addr().ok(), "{address}");
         }
 
-        let elsewhere = Listeners::bind_all([addresses[2]].into()).await;
-        let error = elsewhere.expect_err("not this machine's");
+        let not_local = Listeners::bind_all([addresses[2]].into()).await;
+        let error = not_local.expect_err("the address is not local");
         assert_eq!(error.kind(), io::ErrorKind::AddrNotAvailable);
     }
 
-    /// The socket is there before the log is read, so that two replicas cannot have one address.
+    /// The socket is bound before the log is read, so that two replicas cannot use the same address.
     #[tokio::test]
-    async fn who_comes_before_a_replica_has_started_does_not_wait_for_it() {
+    async fn connections_are_closed_during_startup() {
         let address = ["127.0.0.1:0".parse().expect("an address")];
         let listeners = Listeners::bind_all(address.into()).await.expect("a free port");
         let address = listeners.addresses().expect("known");
-        let ask = async {
-            let mut caller = TcpStream::connect(address).await.expect("somebody listens");
+        let connect = async {
+            let mut caller = TcpStream::connect(address)
+                .await
+                .expect("the socket is listening");
             caller.read(&mut [0]).await
         };
-        let answer = timeout(Duration::from_secs(10), listeners.turn_away_until(ask)).await;
-        assert!(matches!(answer, Ok(Ok(0) | Err(_))), "{answer:?}");
+        let result = timeout(
+            Duration::from_secs(10),
+            listeners.reject_connections_until(connect),
+        )
+        .await;
+        assert!(matches!(result, Ok(Ok(0) | Err(_))), "{result:?}");
     }
 }

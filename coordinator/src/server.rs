@@ -1,26 +1,26 @@
-//! Runs one replica, from opening its directory to its last reply. `synod start` runs one, `synod dev` three, and tests
-//! any number.
+//! The server: runs one replica, from opening its data directory to shutdown. `synod start` runs one,
+//! `synod dev` three, and tests any number.
 
-use crate::config::Settings;
-use crate::connection_limit::Places;
-use crate::data_dir::{Directory, DirectoryError};
-use crate::driver::{Driver, Events, Health, StorageBroken};
-use crate::error_text::chain;
+use crate::config::ReplicaSettings;
+use crate::connection_limit::ConnectionLimiter;
+use crate::data_dir::{DataDir, DataDirError};
+use crate::driver::{Driver, DriverChannels, ReplicaHealth, StorageFailure};
+use crate::error_text::format_error;
 use crate::listeners::Listeners;
 use crate::log::{self, Disk, FileDisk, Log, LogError, ReadError, Storage};
-use crate::peer_transport::{self, Linked, Links};
-use crate::service::{EVENT_COUNT_MAX, Service};
+use crate::peer_transport::{self, PeerRegistry, PeerTransport};
+use crate::service::{CoordinatorService, MAX_EVENTS};
 use std::collections::BTreeSet;
 use std::future::Future;
 use std::path::PathBuf;
 use std::time::Duration;
-use synod_coordinator_core::machine::Machine;
 use synod_coordinator_core::paxos::Slot;
-use synod_coordinator_core::paxos::members::Members;
+use synod_coordinator_core::paxos::members::Membership;
 use synod_coordinator_core::replica::{Config, Replica};
+use synod_coordinator_core::state_machine::StateMachine;
 use synod_proto::environment::{Connector, Io, WallClock};
 use synod_proto::ids::{Incarnation, ProcessNonce, ReplicaId};
-use synod_proto::limits::MESSAGE_BYTES_MAX;
+use synod_proto::limits::MAX_MESSAGE_BYTES;
 use synod_proto::v1::coordinator_server::{CoordinatorServer, SERVICE_NAME};
 use synod_proto::v1::locks_server::LocksServer;
 use tokio::sync::{mpsc, watch};
@@ -34,57 +34,59 @@ use tonic::transport::Server;
 use tonic::transport::server::Connected;
 use tonic_health::ServingStatus;
 
-/// How long clients may take to read their last replies before their connections are cut.
+/// Time that clients get to read their last responses before their connections are closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The most events of links that wait for the driver. Above, the links' readers wait, and the peers drop envelopes.
-const LINK_EVENT_COUNT_MAX: usize = 1_024;
+/// Capacity of the channel from the peer transport to the driver. When it is full, the readers block and the
+/// peers drop messages.
+const MAX_PEER_EVENTS: usize = 1_024;
 
-/// A silent client is probed, so that one that vanished without a word does not keep its session for ever.
+/// Interval of HTTP/2 pings, so that a client that vanished does not keep its session forever.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How much one stream, and one connection, may send ahead of its reader, in bytes.
+/// HTTP/2 flow-control windows of a stream and of a connection, in bytes.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 
-/// The most streams on one connection: a session needs one, the rest are single calls.
-const STREAM_COUNT_MAX: u32 = 1_024;
+/// Maximum number of streams per connection. A session needs one; the rest are for unary RPCs.
+const MAX_STREAMS: u32 = 1_024;
 
-const _: () = assert!(MESSAGE_BYTES_MAX < STREAM_WINDOW_BYTES as usize);
+const _: () = assert!(MAX_MESSAGE_BYTES < STREAM_WINDOW_BYTES as usize);
 
-/// Why a replica did not start, or ended by itself.
+/// Error returned when a replica fails to start or stops unexpectedly.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
-    /// The data directory is not this replica's, or not usable. Nothing was started.
-    #[error("`{}` {}", .0.display(), chain(.1))]
-    Directory(PathBuf, DirectoryError),
+    /// The data directory is unusable or belongs to another replica. Nothing was started.
+    #[error("`{}` {}", .0.display(), format_error(.1))]
+    DataDir(PathBuf, DataDirError),
     /// The log cannot be opened. Nothing was started.
-    #[error("{}", chain(.0))]
+    #[error("{}", format_error(.0))]
     Log(#[from] LogError),
-    /// A value that was readable a moment ago cannot be read now. Nothing was started.
-    #[error("{}; start again, and look at the disk if that happens twice", chain(.0))]
+    /// A value became unreadable during startup. Nothing was started.
+    #[error("{}; restart the replica, and check the disk if this happens again", format_error(.0))]
     Read(#[from] ReadError),
-    /// The operating system gave no random numbers.
-    #[error("no random numbers: {0}")]
+    /// The operating system's random number generator failed.
+    #[error("cannot generate random numbers: {0}")]
     Random(String),
-    /// The operating system gave no thread.
+    /// The storage thread could not be spawned.
     #[error("cannot start the storage thread: {0}")]
     Thread(#[source] std::io::Error),
     /// The listening socket or the server failed.
-    #[error("the server: {0}")]
+    #[error("the gRPC server failed: {0}")]
     Server(#[source] std::io::Error),
-    /// The log could not be written. Nothing was acknowledged since.
-    #[error("the log could not be written, so this replica has ended: {0}")]
+    /// A log write failed. Nothing was acknowledged afterwards.
+    #[error("the replica stopped because a log write failed: {0}")]
     Storage(String),
 }
 
-/// [Opens](open) a replica and runs it until `shutdown` is cancelled; see [`Opened::run`].
+/// [Opens](open) a replica and runs it until `shutdown` is cancelled. See [`OpenedReplica::run`].
 ///
 /// # Errors
-/// See [`RunError`]; each says what to do next.
+///
+/// See [`RunError`].
 pub async fn run(
-    settings: Settings,
+    settings: ReplicaSettings,
     listeners: impl Into<Listeners>,
     shutdown: CancellationToken,
 ) -> Result<(), RunError> {
@@ -92,37 +94,42 @@ pub async fn run(
     opened.run(listeners, Routes::default(), shutdown).await
 }
 
-/// A replica whose directory is locked and whose log has been read. It has sent nothing yet.
+/// A replica whose data directory is locked and whose log is recovered. It has not sent any message yet.
 #[derive(Debug)]
-pub struct Opened {
-    settings: Settings,
+pub struct OpenedReplica {
+    settings: ReplicaSettings,
     replica: Replica,
     log: Log<FileDisk>,
 }
 
-/// Opens a replica's directory and log.
+/// Opens a replica's data directory and recovers its log.
 ///
 /// # Errors
-/// The directory or the log is not this replica's, or not usable; nothing was started.
-pub async fn open(settings: Settings) -> Result<Opened, RunError> {
-    // The blocking thread runs to its end also if this future is dropped, and only then unlocks the directory.
-    let opened = tokio::task::spawn_blocking(move || Opened::open(settings)).await;
+///
+/// Fails if the directory or the log is unusable or belongs to another replica. Nothing was started.
+pub async fn open(settings: ReplicaSettings) -> Result<OpenedReplica, RunError> {
+    // If this future is dropped, the blocking task still runs to completion, and only then unlocks the
+    // directory.
+    let opened = tokio::task::spawn_blocking(move || OpenedReplica::open(settings)).await;
     opened.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
 }
 
-impl Opened {
-    fn open(settings: Settings) -> Result<Self, RunError> {
-        let refused = |error| RunError::Directory(settings.data.clone(), error);
-        let mut directory = Directory::open(&settings).map_err(refused)?;
+impl OpenedReplica {
+    fn open(settings: ReplicaSettings) -> Result<Self, RunError> {
+        let rejected = |error| RunError::DataDir(settings.data.clone(), error);
+        let mut directory = DataDir::open(&settings).map_err(rejected)?;
         let opened = directory.open_log()?;
         let replicas = settings.peers.keys().copied().collect();
-        if *directory.founders() != replicas && opened.is_untouched() {
-            directory.found_with(&replicas).map_err(refused)?;
+        if *directory.initial_members() != replicas && opened.is_pristine() {
+            directory.set_initial_members(&replicas).map_err(rejected)?;
         }
         let process = ProcessNonce(random()?);
-        let (replica, log) = load(&settings, directory.founders(), opened, process, random()?)?;
-        tell_difference(
-            &replica.machine().members().or_founders(directory.founders()),
+        let (replica, log) = load(&settings, directory.initial_members(), opened, process, random()?)?;
+        log_membership_mismatch(
+            &replica
+                .machine()
+                .members()
+                .or_initial_members(directory.initial_members()),
             &replicas,
         );
         Ok(Self {
@@ -132,89 +139,97 @@ impl Opened {
         })
     }
 
-    /// Runs the replica until `shutdown` is cancelled: then it resigns, answers what it can, closes its streams, and
-    /// returns once its log is closed. Dropping the future instead is like a crash of the process. `routes` are
-    /// further gRPC services on the same port.
+    /// Runs the replica until `shutdown` is cancelled. It then steps down, responds to the requests that it
+    /// can, closes its streams, and returns once its log is closed. Dropping the future instead is equivalent
+    /// to a crash. `routes` are additional gRPC services on the same port.
     ///
     /// # Errors
-    /// The server failed, or the log cannot be written.
+    ///
+    /// Fails if the server fails or the log cannot be written.
     pub async fn run(
         self,
         listeners: impl Into<Listeners>,
         routes: Routes,
         shutdown: CancellationToken,
     ) -> Result<(), RunError> {
-        let places = Places::of_process();
+        let limiter = ConnectionLimiter::global();
         let platform = Platform {
             incarnation: self.log.identity().incarnation,
             storage: Storage::start(self.log).map_err(RunError::Thread)?,
             clock: WallClock::system(),
             connector: Connector::tcp(),
-            incoming: listeners.into().connections(places.clone()),
-            places,
+            incoming: listeners.into().connections(limiter.clone()),
+            limiter,
             routes,
         };
         run_on(platform, &self.settings, self.replica, shutdown).await
     }
 }
 
-/// What a replica needs from its machine: storage, a wall clock and a network. [`Opened::run`] uses the real ones; a
-/// simulation gives its own, with tokio's virtual time.
+/// A replica's environment: storage, wall clock and network. [`OpenedReplica::run`] uses the real ones; a
+/// simulation supplies its own, on tokio's virtual time.
 #[derive(Debug)]
 pub struct Platform<I> {
     pub incarnation: Incarnation,
     /// The log that the replica was [loaded](load) from.
     pub storage: Storage,
-    /// The clock from which the log's entries get their time.
+    /// The clock that timestamps log entries.
     pub clock: WallClock,
     pub connector: Connector,
-    /// Connections of peers and clients, as a listener yields them.
+    /// The stream of incoming peer and client connections.
     pub incoming: I,
-    /// Room for connections of clients.
-    pub places: Places,
-    /// Further gRPC services on the same port.
+    /// The limit on client connections.
+    pub limiter: ConnectionLimiter,
+    /// Additional gRPC services on the same port.
     pub routes: Routes,
 }
 
-/// Tells whoever changed `peers` that this changes no members: the log names them, and `peers` their addresses.
-fn tell_difference(members: &Members, peers: &BTreeSet<ReplicaId>) {
+/// Logs a notice if `peers` differs from the membership. The log determines membership, and `peers` only
+/// supplies addresses.
+fn log_membership_mismatch(members: &Membership, peers: &BTreeSet<ReplicaId>) {
     let members: BTreeSet<ReplicaId> = members.voters().union(members.learners()).copied().collect();
     if members != *peers {
         tracing::info!(
             members = peer_transport::list(&members),
             peers = peer_transport::list(peers),
-            "`peers` only says where replicas are; `synod member` changes who is a member"
+            "`peers` differs from the membership; it only supplies addresses, so use `synod member` to \
+             change the members"
         );
     }
 }
 
-/// Makes the replica's core from what the log holds. `founders` are the replicas that its directory was made for.
-/// `process` is a random number of this process. From `seed` come the random election timeouts, and the lineage of a
-/// new coordinator: no two replicas or coordinators may have the same seed.
+/// Builds the replica's core from the recovered log. `initial_members` are the initial members of its data
+/// directory, and `process` is a random nonce of this process. `seed` determines the election timeouts and
+/// the id of a new cluster, so it must be unique across replicas and clusters.
 ///
 /// # Errors
-/// A value cannot be read.
+///
+/// Fails if a value is unreadable.
 pub fn load<D: Disk>(
-    settings: &Settings,
-    founders: &BTreeSet<ReplicaId>,
-    opened: log::Opened<D>,
+    settings: &ReplicaSettings,
+    initial_members: &BTreeSet<ReplicaId>,
+    opened: log::OpenedLog<D>,
     process: ProcessNonce,
     seed: u64,
 ) -> Result<(Replica, Log<D>), ReadError> {
-    let log::Opened {
+    let log::OpenedLog {
         log,
         recovered,
         machine,
         ..
     } = opened;
-    let mut config = Config::new(settings.replica, founders.clone(), log.identity().incarnation);
+    let mut config = Config::new(
+        settings.replica,
+        initial_members.clone(),
+        log.identity().incarnation,
+    );
     config.timing.heartbeat_us = settings.heartbeat_ms * 1_000;
-    config.timing.election_timeout_us_min = settings.election_timeout_ms_min * 1_000;
-    config.timing.election_timeout_us_max = settings.election_timeout_ms_max * 1_000;
+    config.timing.min_election_timeout_us = settings.min_election_timeout_ms * 1_000;
+    config.timing.max_election_timeout_us = settings.max_election_timeout_ms * 1_000;
     config.watermark_lag_ms = settings.watermark_lag_ms;
-    config.limits.register_count_max = usize::try_from(settings.outcome_count_max).unwrap_or(usize::MAX);
+    config.limits.max_outcomes = usize::try_from(settings.max_outcomes).unwrap_or(usize::MAX);
     let mut replica = Replica::new(config, recovered, process, seed);
-    let checkpoint = machine.as_ref().map_or(Slot::ZERO, Machine::applied_up_to);
+    let checkpoint = machine.as_ref().map_or(Slot::ZERO, StateMachine::applied_up_to);
     if let Some(machine) = machine {
         replica.resume(machine);
     }
@@ -226,13 +241,14 @@ fn random() -> Result<u64, RunError> {
     getrandom::u64().map_err(|error| RunError::Random(error.to_string()))
 }
 
-/// As [`Opened::run`], on the caller's platform.
+/// Like [`OpenedReplica::run`], on a caller-supplied platform.
 ///
 /// # Errors
-/// The server failed, or the log cannot be written.
+///
+/// Fails if the server fails or the log cannot be written.
 pub async fn run_on<I, S>(
     platform: Platform<I>,
-    settings: &Settings,
+    settings: &ReplicaSettings,
     replica: Replica,
     shutdown: CancellationToken,
 ) -> Result<(), RunError>
@@ -246,15 +262,16 @@ where
         clock,
         connector,
         incoming: connections,
-        places,
+        limiter,
         routes,
     } = platform;
-    // After `stopping` the replica takes no more requests. After `stopped` the driver has ended, and streams may close.
+    // After `stopping`, the replica accepts no more requests. After `stopped`, the driver has exited and
+    // streams may close.
     let stopping = shutdown;
     let stopped = CancellationToken::new();
-    let _ended_if_dropped = stopped.clone().drop_guard();
+    let _cancel_on_drop = stopped.clone().drop_guard();
 
-    let identity = peer_transport::Identity {
+    let identity = peer_transport::LocalIdentity {
         cluster: settings.cluster.clone(),
         replica: settings.replica,
         process: replica.process(),
@@ -262,30 +279,34 @@ where
         peers: settings.peers.keys().copied().collect(),
         newest_version: replica.newest_version(),
     };
-    let (link_events, links) = mpsc::channel(LINK_EVENT_COUNT_MAX);
-    let (session_events, sessions) = mpsc::channel(EVENT_COUNT_MAX);
-    let (health, health_changes) = watch::channel(Health::NotServing);
+    let (peer_events, peers) = mpsc::channel(MAX_PEER_EVENTS);
+    let (session_events, sessions) = mpsc::channel(MAX_EVENTS);
+    let (health, health_changes) = watch::channel(ReplicaHealth::NotServing);
 
-    let linked = Linked::new(&settings.peers);
-    let own_links = Links {
+    let registry = PeerRegistry::new(&settings.peers);
+    let transport = PeerTransport {
         identity,
-        linked: linked.clone(),
-        events: link_events,
+        peers: registry.clone(),
+        events: peer_events,
     };
-    // Aborted when this function ends or is dropped.
+    // These tasks are aborted when this function returns or its future is dropped.
     let mut tasks = JoinSet::new();
     for (peer, address) in settings
         .peers
         .iter()
         .filter(|(peer, _)| **peer != settings.replica)
     {
-        tasks.spawn(own_links.clone().keep(connector.clone(), *peer, address.clone()));
+        tasks.spawn(
+            transport
+                .clone()
+                .maintain(connector.clone(), *peer, address.clone()),
+        );
     }
-    let service = Service::new(
+    let service = CoordinatorService::new(
         settings.cluster.clone(),
         settings.replica,
         incarnation,
-        linked,
+        registry,
         session_events,
         stopping.clone(),
     );
@@ -293,23 +314,23 @@ where
         service,
         routes,
         health_changes,
-        peer_transport::without_links(connections, own_links, places, stopped.clone()),
+        peer_transport::demultiplex(connections, transport, limiter, stopped.clone()),
         stopped.clone(),
         &mut tasks,
     );
     let mut server = AbortOnDropHandle::new(tokio::spawn(server));
 
     let mut driver = Driver::new(settings.replica, replica, storage, clock, health);
-    let mut events = Events { links, sessions };
+    let mut events = DriverChannels { peers, sessions };
     let mut result = tokio::select! {
         result = driver.run(&mut events, &stopping) => result.map_err(storage_error),
-        ended = &mut server => Err(RunError::Server(server_end(ended))),
+        ended = &mut server => Err(RunError::Server(server_error(ended))),
     };
-    // From here on, every request is answered with "shutting down".
+    // From here on, every request fails with "shutting down".
     drop(events);
     stopped.cancel();
     if result.is_ok() && timeout(CLOSE_TIMEOUT, &mut server).await.is_err() {
-        tracing::info!("cut the connections of clients that did not close them");
+        tracing::info!("closing client connections that are still open");
     }
     drop(server);
     let closed = driver.close().await.map_err(storage_error);
@@ -319,23 +340,25 @@ where
     result
 }
 
-fn storage_error(StorageBroken(text): StorageBroken) -> RunError {
+fn storage_error(StorageFailure(text): StorageFailure) -> RunError {
     RunError::Storage(text)
 }
 
-fn server_end(ended: Result<Result<(), tonic::transport::Error>, tokio::task::JoinError>) -> std::io::Error {
+fn server_error(
+    ended: Result<Result<(), tonic::transport::Error>, tokio::task::JoinError>,
+) -> std::io::Error {
     match ended {
-        Ok(Ok(())) => std::io::Error::other("ended by itself"),
+        Ok(Ok(())) => std::io::Error::other("stopped unexpectedly"),
         Ok(Err(error)) => std::io::Error::other(error),
         Err(error) => std::io::Error::other(error),
     }
 }
 
-/// Every gRPC service of a replica, on one port.
+/// Builds the gRPC server with all of a replica's services on one port.
 fn server<I, S>(
-    service: Service,
+    service: CoordinatorService,
     routes: Routes,
-    mut health_changes: watch::Receiver<Health>,
+    mut health_changes: watch::Receiver<ReplicaHealth>,
     connections: I,
     stopped: CancellationToken,
     tasks: &mut JoinSet<()>,
@@ -344,16 +367,16 @@ where
     I: Stream<Item = std::io::Result<S>> + Send + 'static,
     S: Io + Connected + 'static,
 {
-    let locks = LocksServer::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let locks = LocksServer::new(service.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let coordinator = CoordinatorServer::new(service)
-        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(usize::MAX);
     let (reporter, health) = tonic_health::server::health_reporter();
     tasks.spawn(async move {
         loop {
             let status = match *health_changes.borrow_and_update() {
-                Health::Serving => ServingStatus::Serving,
-                Health::NotServing => ServingStatus::NotServing,
+                ReplicaHealth::Serving => ServingStatus::Serving,
+                ReplicaHealth::NotServing => ServingStatus::NotServing,
             };
             for name in ["", SERVICE_NAME] {
                 reporter.set_service_status(name, status).await;
@@ -368,7 +391,7 @@ where
         .http2_keepalive_timeout(Some(KEEP_ALIVE_TIMEOUT))
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .max_concurrent_streams(STREAM_COUNT_MAX)
+        .max_concurrent_streams(MAX_STREAMS)
         .add_routes(routes)
         .add_service(coordinator)
         .add_service(locks)

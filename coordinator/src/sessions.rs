@@ -1,21 +1,21 @@
-//! Sessions: the queues between the gRPC services and the driver.
+//! The session queues between the gRPC services and the driver.
 //!
-//! A session is a participant's stream, or a single call for as long as it lasts. All sessions send their requests to
-//! the driver through one channel, and each gets its responses through a queue of its own. Both are bounded. If a
-//! client does not read and its queue is full, its session is closed. When the client returns, the core repeats
-//! deliveries, and the client repeats requests.
+//! A session is a participant's stream, or a unary RPC for its duration. All sessions send requests to the
+//! driver through one channel, and each has its own response queue. Both are bounded. A session is closed if
+//! its client stops reading and its queue fills up. When the client reconnects, the core repeats its
+//! deliveries and the client repeats its requests.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
-use synod_coordinator_core::effects::Told;
-use synod_coordinator_core::machine::Machine;
-use synod_coordinator_core::replica::TOLD_COUNT_MAX;
+use synod_coordinator_core::effects::OutgoingResponse;
+use synod_coordinator_core::replica::MAX_DELIVERY_BURST;
+use synod_coordinator_core::state_machine::StateMachine;
 use synod_proto::ids::{ReplicaId, SessionId};
-use synod_proto::limits::RESOURCE_COUNT_MAX;
-use synod_proto::session::{Request, Response};
+use synod_proto::limits::MAX_RESOURCES;
+use synod_proto::session::{SessionRequest, SessionResponse};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::Stream;
 use tokio_util::sync::CancellationToken;
@@ -23,64 +23,66 @@ use tonic::Status;
 
 use crate::status::ReplicaStatus;
 
-/// The most requests of one session that wait for an answer. Further ones are refused as `Overloaded`, so that one
-/// process does not crowd out the others.
-pub(crate) const UNANSWERED_COUNT_MAX: usize = 16_384;
+/// Maximum number of pending requests per session. Further ones are rejected as `Overloaded`, so that one
+/// process cannot starve the others.
+pub(crate) const MAX_PENDING_REQUESTS: usize = 16_384;
 
-/// The most responses that wait for one client: answers to its requests, and what it is told of its databases.
-const UNREAD_COUNT_MAX: usize = UNANSWERED_COUNT_MAX + RESOURCE_COUNT_MAX * TOLD_COUNT_MAX;
+/// Maximum number of responses queued for one client: responses to its requests, plus notifications for its
+/// databases.
+const MAX_UNREAD_RESPONSES: usize = MAX_PENDING_REQUESTS + MAX_RESOURCES * MAX_DELIVERY_BURST;
 
-/// What the services tell the driver.
+/// An event that the gRPC services send to the driver.
 #[derive(Debug)]
 pub(crate) enum SessionEvent {
-    /// A session begins. Always the first event of its id.
+    /// A session was opened. Always the first event for its id.
     Opened(SessionId, ResponseSender),
-    /// Requests of one session, in the order in which the client sent them.
-    Requests(SessionId, Vec<Request>),
-    /// A session ended. Always the last event of its id.
+    /// Requests of one session, in the order sent.
+    Requests(SessionId, Vec<SessionRequest>),
+    /// A session was closed. Always the last event for its id.
     Closed(SessionId),
-    /// An operator asks for this replica's status.
+    /// A query for this replica's status.
     Status(oneshot::Sender<ReplicaStatus>),
-    /// An operator asks for the whole state. Only a leader has it; any other replica says who leads.
-    State(oneshot::Sender<Result<Machine, Option<ReplicaId>>>),
+    /// A query for the whole state machine. Only the leader returns it; any other replica returns the
+    /// leader's id.
+    State(oneshot::Sender<Result<StateMachine, Option<ReplicaId>>>),
 }
 
-/// The driver's end of one session.
+/// The sending half of a session's response queue.
 #[derive(Clone, Debug)]
 pub(crate) struct ResponseSender {
-    /// All responses of one step of the driver go to the session's task together: each hand-over costs time.
-    responses: mpsc::UnboundedSender<Vec<Response>>,
-    shared: Arc<Shared>,
+    /// Carries all responses of one driver step as a batch, since each handoff has a cost.
+    responses: mpsc::UnboundedSender<Vec<SessionResponse>>,
+    shared: Arc<ResponseQueueState>,
 }
 
-/// The client's end: what its stream or call reads.
+/// The receiving half of a session's response queue, read by its stream or unary call.
 #[derive(Debug)]
-pub(crate) struct Responses {
-    responses: mpsc::UnboundedReceiver<Vec<Response>>,
-    ready: VecDeque<Response>,
-    shared: Arc<Shared>,
+pub(crate) struct ResponseReceiver {
+    responses: mpsc::UnboundedReceiver<Vec<SessionResponse>>,
+    ready: VecDeque<SessionResponse>,
+    shared: Arc<ResponseQueueState>,
 }
 
 #[derive(Debug, Default)]
-struct Shared {
-    unanswered_count: AtomicUsize,
-    /// Responses that the client has not taken. This number bounds the queue.
+struct ResponseQueueState {
+    pending_count: AtomicUsize,
+    /// Number of queued responses that the client has not read. It bounds the queue.
     unread_count: AtomicUsize,
-    /// Why the session was closed; the first reason stays.
-    closing: OnceLock<Status>,
+    /// The reason why the session was closed. The first one set wins.
+    close_reason: OnceLock<Status>,
     closed: CancellationToken,
 }
 
-/// Makes the two ends of a session's queue of responses.
-pub(crate) fn response_queue() -> (ResponseSender, Responses) {
+/// Creates the two halves of a session's response queue.
+pub(crate) fn response_queue() -> (ResponseSender, ResponseReceiver) {
     let (sender, receiver) = mpsc::unbounded_channel();
-    let shared = Arc::new(Shared::default());
+    let shared = Arc::new(ResponseQueueState::default());
     (
         ResponseSender {
             responses: sender,
             shared: shared.clone(),
         },
-        Responses {
+        ResponseReceiver {
             responses: receiver,
             ready: VecDeque::new(),
             shared,
@@ -89,39 +91,39 @@ pub(crate) fn response_queue() -> (ResponseSender, Responses) {
 }
 
 impl ResponseSender {
-    /// Closes the session: its client still reads the queued responses, then `status`.
+    /// Closes the session. Its client receives the queued responses, followed by `status`.
     pub(crate) fn close(&self, status: Status) {
-        let _ = self.shared.closing.set(status);
+        let _ = self.shared.close_reason.set(status);
         self.shared.closed.cancel();
     }
 
-    /// Resolves once somebody closed the session.
+    /// Resolves once the session is closed.
     pub(crate) async fn closed(&self) {
         self.shared.closed.cancelled().await;
     }
 
-    /// Counts a request that will be answered, if there is room for it.
-    pub(crate) fn admit(&self) -> Admitted {
-        // Only the session's own reader counts up, so the bound holds without a loop.
-        if self.shared.unanswered_count.load(Ordering::Relaxed) >= UNANSWERED_COUNT_MAX {
-            return Admitted::Full;
+    /// Counts a request as pending, unless the session is at its limit.
+    pub(crate) fn admit(&self) -> RequestAdmission {
+        // Only the session's reader increments the count, so no compare-and-swap loop is needed.
+        if self.shared.pending_count.load(Ordering::Relaxed) >= MAX_PENDING_REQUESTS {
+            return RequestAdmission::Full;
         }
-        self.shared.unanswered_count.fetch_add(1, Ordering::Relaxed);
-        Admitted::Yes
+        self.shared.pending_count.fetch_add(1, Ordering::Relaxed);
+        RequestAdmission::Accepted
     }
 
-    /// Queues a response that answers no counted request.
-    pub(crate) fn refuse(&self, response: Response) {
+    /// Queues the rejection of a request that was not counted as pending.
+    pub(crate) fn reject(&self, response: SessionResponse) {
         self.queue(vec![response]);
     }
 
-    fn queue(&self, mut responses: Vec<Response>) {
+    fn queue(&self, mut responses: Vec<SessionResponse>) {
         let unread = self.shared.unread_count.load(Ordering::Relaxed);
-        let room = UNREAD_COUNT_MAX.saturating_sub(unread);
-        let is_full = responses.len() > room;
-        responses.truncate(room);
+        let capacity = MAX_UNREAD_RESPONSES.saturating_sub(unread);
+        let is_full = responses.len() > capacity;
+        responses.truncate(capacity);
         if !responses.is_empty() {
-            // Counted before the reader can count it down. If the reader has gone, nobody needs the response.
+            // Increment before the reader can decrement. If the reader is gone, the responses are not needed.
             self.shared
                 .unread_count
                 .fetch_add(responses.len(), Ordering::Relaxed);
@@ -129,39 +131,40 @@ impl ResponseSender {
         }
         if is_full {
             self.close(Status::resource_exhausted(format!(
-                "the client left {UNREAD_COUNT_MAX} responses unread; open a new session and read it"
+                "the client left {MAX_UNREAD_RESPONSES} responses unread; open a new session and read its \
+                 responses"
             )));
         }
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Admitted {
-    Yes,
+pub(crate) enum RequestAdmission {
+    Accepted,
     Full,
 }
 
-impl Responses {
-    /// Takes up to `count_max` queued responses. There are none once the session is closed and all were read.
-    pub(crate) fn poll_many(&mut self, cx: &mut Context<'_>, count_max: usize) -> Poll<Vec<Response>> {
+impl ResponseReceiver {
+    /// Takes up to `max_count` queued responses. Returns none once the session is closed and drained.
+    pub(crate) fn poll_many(&mut self, cx: &mut Context<'_>, max_count: usize) -> Poll<Vec<SessionResponse>> {
         if !ready!(self.poll_ready(cx)) {
             return Poll::Ready(Vec::new());
         }
-        while self.ready.len() < count_max
+        while self.ready.len() < max_count
             && let Ok(more) = self.responses.try_recv()
         {
             self.ready.extend(more);
         }
-        let taken: Vec<_> = match self.ready.len() <= count_max {
-            // Mostly the driver's vector goes on as it is, and nothing is copied.
+        let taken: Vec<_> = match self.ready.len() <= max_count {
+            // Usually the driver's vector is passed on without copying.
             true => std::mem::take(&mut self.ready).into(),
-            false => self.ready.drain(..count_max).collect(),
+            false => self.ready.drain(..max_count).collect(),
         };
         self.shared.unread_count.fetch_sub(taken.len(), Ordering::Relaxed);
         Poll::Ready(taken)
     }
 
-    /// Whether there is something to read; `false` at the end.
+    /// Polls for a queued response. Returns `false` at the end of the stream.
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
         if self.ready.is_empty() {
             match ready!(self.responses.poll_recv(cx)) {
@@ -172,16 +175,16 @@ impl Responses {
         Poll::Ready(true)
     }
 
-    /// Why the session was closed, if there is a reason.
-    pub(crate) fn closing(&self) -> Option<Status> {
-        self.shared.closing.get().cloned()
+    /// Returns the reason why the session was closed, if any.
+    pub(crate) fn close_reason(&self) -> Option<Status> {
+        self.shared.close_reason.get().cloned()
     }
 }
 
-impl Stream for Responses {
-    type Item = Response;
+impl Stream for ResponseReceiver {
+    type Item = SessionResponse;
 
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Response>> {
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<SessionResponse>> {
         if !ready!(self.poll_ready(cx)) {
             return Poll::Ready(None);
         }
@@ -190,44 +193,44 @@ impl Stream for Responses {
     }
 }
 
-/// Whether a response answers a counted request.
-fn is_answer(response: &Response) -> bool {
+/// Returns whether a response completes a pending request.
+fn completes_request(response: &SessionResponse) -> bool {
     match response {
-        Response::Attached { .. }
-        | Response::Recorded { .. }
-        | Response::Status { .. }
-        | Response::Delivered { .. }
-        | Response::Listed { .. }
-        | Response::ListedInDoubt { .. }
-        | Response::MembersChanged { .. }
-        | Response::Locks { .. }
-        | Response::Refused { .. } => true,
-        Response::Answered { .. }
-        | Response::Deliver { .. }
-        | Response::Prepare { .. }
-        | Response::Prove { .. }
-        | Response::Watermark { .. } => false,
+        SessionResponse::Attached { .. }
+        | SessionResponse::Recorded { .. }
+        | SessionResponse::Status { .. }
+        | SessionResponse::Delivered { .. }
+        | SessionResponse::Listed { .. }
+        | SessionResponse::ListedInDoubt { .. }
+        | SessionResponse::MembersChanged { .. }
+        | SessionResponse::Locks { .. }
+        | SessionResponse::Rejected { .. } => true,
+        SessionResponse::InquiryResponse { .. }
+        | SessionResponse::Deliver { .. }
+        | SessionResponse::Prepare { .. }
+        | SessionResponse::Prove { .. }
+        | SessionResponse::Watermark { .. } => false,
     }
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Sessions {
-    open: BTreeMap<SessionId, Open>,
-    /// The sessions that got responses since the last [`flush`](Self::flush).
-    told: Vec<SessionId>,
+pub(crate) struct SessionRegistry {
+    open: BTreeMap<SessionId, OpenSession>,
+    /// Sessions with responses queued since the last [`flush`](Self::flush).
+    dirty: Vec<SessionId>,
 }
 
 #[derive(Debug)]
-struct Open {
+struct OpenSession {
     sender: ResponseSender,
-    pending: Vec<Response>,
-    /// How many responses the last flush had. The next has about as many, and a vector that grows is copied.
+    pending: Vec<SessionResponse>,
+    /// Number of responses in the last flush, used to presize the next batch and avoid reallocation.
     flushed_count: usize,
 }
 
-impl Sessions {
+impl SessionRegistry {
     pub(crate) fn open(&mut self, session: SessionId, sender: ResponseSender) {
-        let open = Open {
+        let open = OpenSession {
             sender,
             pending: Vec::new(),
             flushed_count: 0,
@@ -235,14 +238,14 @@ impl Sessions {
         self.open.insert(session, open);
     }
 
-    /// Forgets a session. Its client still reads the queued responses.
+    /// Removes a session. Its client still receives the queued responses.
     pub(crate) fn close(&mut self, session: SessionId) {
         if let Some(mut open) = self.open.remove(&session) {
             open.flush();
         }
     }
 
-    /// Ends a session from this side: its client still reads the queued responses, then `status`.
+    /// Closes a session from the server side. Its client receives the queued responses, followed by `status`.
     pub(crate) fn end(&mut self, session: SessionId, status: Status) {
         if let Some(mut open) = self.open.remove(&session) {
             open.flush();
@@ -261,21 +264,21 @@ impl Sessions {
         self.open.len()
     }
 
-    /// Queues a response until the next [`flush`](Self::flush). Drops the response if its session has ended.
-    pub(crate) fn tell(&mut self, told: Told) {
-        let Some(open) = self.open.get_mut(&told.session) else {
+    /// Queues a response until the next [`flush`](Self::flush). Drops it if the session is closed.
+    pub(crate) fn send(&mut self, outgoing: OutgoingResponse) {
+        let Some(open) = self.open.get_mut(&outgoing.session) else {
             return;
         };
         if open.pending.is_empty() {
-            self.told.push(told.session);
+            self.dirty.push(outgoing.session);
             open.pending.reserve(open.flushed_count.next_power_of_two());
         }
-        open.pending.push(told.response);
+        open.pending.push(outgoing.response);
     }
 
-    /// Hands the queued responses to the sessions' tasks.
+    /// Passes the queued responses to the sessions' tasks.
     pub(crate) fn flush(&mut self) {
-        for session in self.told.drain(..) {
+        for session in self.dirty.drain(..) {
             if let Some(open) = self.open.get_mut(&session) {
                 open.flush();
             }
@@ -283,79 +286,87 @@ impl Sessions {
     }
 }
 
-impl Open {
+impl OpenSession {
     fn flush(&mut self) {
         if self.pending.is_empty() {
             return;
         }
         let responses = std::mem::take(&mut self.pending);
         self.flushed_count = responses.len();
-        let answer_count = responses.iter().filter(|response| is_answer(response)).count();
-        // A second answer to one request would be a bug in the core, and must not make the count wrap.
-        let count = &self.sender.shared.unanswered_count;
+        let completed_count = responses
+            .iter()
+            .filter(|response| completes_request(response))
+            .count();
+        // Saturate: a duplicate response would be a bug in the core, and must not make the count wrap.
+        let count = &self.sender.shared.pending_count;
         let _ = count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| {
-            Some(count.saturating_sub(answer_count))
+            Some(count.saturating_sub(completed_count))
         });
         self.sender.queue(responses);
     }
 }
 
-/// The status that every client gets once the process or its driver has begun to end.
+/// Returns the status that clients receive once the process or its driver is shutting down.
 pub(crate) fn shutting_down() -> Status {
-    Status::unavailable("this replica is shutting down; ask another one")
+    Status::unavailable("this replica is shutting down; retry at another replica")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use synod_proto::ids::{Lineage, RequestId};
+    use synod_proto::ids::{ClusterId, RequestId};
 
-    fn attached(request: u64) -> Response {
-        Response::Attached {
+    fn attached(request: u64) -> SessionResponse {
+        SessionResponse::Attached {
             request: RequestId(request),
-            lineage: Lineage([1; 16]),
+            cluster_id: ClusterId([1; 16]),
             restore_count: 0,
         }
     }
 
-    /// A20: a client that never reads costs a bounded queue, and is told why it was closed.
+    /// A20: a client that never reads uses a bounded queue, and receives the reason for its session's
+    /// closure.
     #[tokio::test]
-    async fn a_client_that_does_not_read_is_closed() {
-        let mut sessions = Sessions::default();
+    async fn a20_session_of_a_client_that_does_not_read_is_closed() {
+        let mut sessions = SessionRegistry::default();
         let (sender, mut responses) = response_queue();
         let session = SessionId(1);
         sessions.open(session, sender.clone());
-        for request in 0..=UNREAD_COUNT_MAX as u64 {
-            sessions.tell(Told {
+        for request in 0..=MAX_UNREAD_RESPONSES as u64 {
+            sessions.send(OutgoingResponse {
                 session,
                 response: attached(request),
             });
             sessions.flush();
         }
         sender.closed().await;
-        let closing = responses.closing().expect("a reason");
-        assert_eq!(closing.code(), tonic::Code::ResourceExhausted);
+        let close_reason = responses.close_reason().expect("a reason");
+        assert_eq!(close_reason.code(), tonic::Code::ResourceExhausted);
         let read = std::future::poll_fn(|cx| responses.poll_many(cx, 1)).await;
-        assert_eq!(read, [attached(0)], "what was queued before is still read");
+        assert_eq!(
+            read,
+            [attached(0)],
+            "responses queued earlier are still delivered"
+        );
     }
 
-    /// A20: the requests of one session that wait for an answer are bounded, and answers make room.
+    /// A20: a session's pending requests are bounded, and each response frees capacity.
     #[test]
-    fn unanswered_requests_are_bounded() {
-        let mut sessions = Sessions::default();
+    fn a20_pending_requests_are_bounded() {
+        let mut sessions = SessionRegistry::default();
         let (sender, _responses) = response_queue();
         let session = SessionId(1);
         sessions.open(session, sender.clone());
-        for _ in 0..UNANSWERED_COUNT_MAX {
-            assert_eq!(sender.admit(), Admitted::Yes);
+        for _ in 0..MAX_PENDING_REQUESTS {
+            assert_eq!(sender.admit(), RequestAdmission::Accepted);
         }
-        assert_eq!(sender.admit(), Admitted::Full);
-        sessions.tell(Told {
+        assert_eq!(sender.admit(), RequestAdmission::Full);
+        sessions.send(OutgoingResponse {
             session,
             response: attached(1),
         });
         sessions.flush();
-        assert_eq!(sender.admit(), Admitted::Yes);
-        assert_eq!(sender.admit(), Admitted::Full);
+        assert_eq!(sender.admit(), RequestAdmission::Accepted);
+        assert_eq!(sender.admit(), RequestAdmission::Full);
     }
 }

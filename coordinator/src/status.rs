@@ -1,31 +1,31 @@
-//! A replica's status, as `synod status` shows it, with warnings and advice for the operator.
+//! Builds the replica status that `synod status` shows, including warnings and advice for the operator.
 
-use crate::peer_transport::{Linked, list};
+use crate::peer_transport::{PeerRegistry, list};
 use bytes::Bytes;
 use std::cmp::Reverse;
-use synod_coordinator_core::machine::outcomes::WHOLE_ROOM;
 use synod_coordinator_core::replica::{
-    Admission, DatabaseStatus, MemberPlace, MemberStatus, Replica, RoleName, Status,
+    AdmissionState, CoreStatus, DatabaseStatus, MemberRole, MemberStatus, Replica, RoleName,
 };
-use synod_proto::ids::{ClusterId, Incarnation, Lineage, ReplicaId};
-use synod_proto::limits::SET_BACK_MS_MIN;
+use synod_coordinator_core::state_machine::outcomes::UNCOMPRESSED_WEIGHT;
+use synod_proto::ids::{ClusterId, ClusterName, Incarnation, ReplicaId};
+use synod_proto::limits::MIN_SET_BACK_MS;
 use synod_proto::v1;
 use synod_proto::version::ProtocolVersion;
 
-/// An operator is not told of smaller leaps of a clock.
-const CLOCK_LEAP_MS_MIN: u64 = 60_000;
+/// Clock jumps up to this size are not reported.
+const MIN_CLOCK_JUMP_MS: u64 = 60_000;
 
-/// What the driver knows of its replica.
+/// A snapshot of the replica's status and the driver's counters.
 #[derive(Clone, Debug)]
 pub(crate) struct ReplicaStatus {
-    status: Status,
+    status: CoreStatus,
     databases: Vec<DatabaseStatus>,
     session_count: usize,
     log_write_count: u64,
 }
 
-/// The most databases in one status. Those with hazards or unacknowledged commits come first.
-const DATABASE_COUNT_MAX: usize = 100;
+/// Maximum number of databases in a status. Those with hazards or unacknowledged commits come first.
+const MAX_DATABASES: usize = 100;
 
 impl ReplicaStatus {
     pub(crate) fn new(replica: &Replica, session_count: usize, log_write_count: u64) -> Self {
@@ -37,29 +37,29 @@ impl ReplicaStatus {
         }
     }
 
-    /// The coordinator's lineage, once this replica has applied the entry that made it.
-    pub(crate) fn lineage(&self) -> Option<Lineage> {
-        self.status.lineage
+    /// Returns the cluster id, once this replica has applied the entry that established it.
+    pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
+        self.status.cluster_id
     }
 
-    pub(crate) fn into_reply(
+    pub(crate) fn into_response(
         self,
-        cluster: &ClusterId,
+        cluster: &ClusterName,
         replica: ReplicaId,
         incarnation: Incarnation,
-        linked: &Linked,
-    ) -> v1::StatusReply {
+        peers: &PeerRegistry,
+    ) -> v1::StatusResponse {
         let status = self.status;
         let peer = |(id, address): (&ReplicaId, &String)| v1::PeerStatus {
             replica: u32::from(id.0),
             address: address.clone(),
             connected: status.connected.contains(id),
         };
-        let addresses = linked.addresses();
+        let addresses = peers.addresses();
         let member = |member: &MemberStatus| v1::MemberStatus {
             replica: u32::from(member.replica.0),
             address: addresses.get(&member.replica).cloned().unwrap_or_default(),
-            role: place(member.place).to_owned(),
+            role: member_role(member.role).to_owned(),
             decided_up_to: member.decided_up_to.unwrap_or_default().0,
         };
         let members = status.members.iter().map(member).collect();
@@ -72,14 +72,14 @@ impl ReplicaStatus {
             let waiting = (one.hazard_count, one.unacknowledged_count);
             (Reverse(waiting), one.database.name.clone(), one.database.id)
         });
-        databases.truncate(DATABASE_COUNT_MAX);
-        v1::StatusReply {
+        databases.truncate(MAX_DATABASES);
+        v1::StatusResponse {
             cluster: cluster.to_string(),
             replica: u32::from(replica.0),
             incarnation: Bytes::copy_from_slice(&incarnation.0),
-            lineage: status
-                .lineage
-                .map(|lineage| Bytes::copy_from_slice(&lineage.0))
+            cluster_id: status
+                .cluster_id
+                .map(|cluster_id| Bytes::copy_from_slice(&cluster_id.0))
                 .unwrap_or_default(),
             role: role(status.role).to_owned(),
             leader: status.leader.map_or(0, |leader| u32::from(leader.0)),
@@ -90,7 +90,7 @@ impl ReplicaStatus {
             }),
             decided_up_to: status.decided_up_to.0,
             applied_up_to: status.applied_up_to.0,
-            stamp_unix_ms: status.stamp.0,
+            log_time_unix_ms: status.timestamp.0,
             watermark_unix_ms: status.watermark.0,
             outcome_count: status.outcome_count as u64,
             unfinished_count: status.unfinished_count as u64,
@@ -117,65 +117,68 @@ impl ReplicaStatus {
     }
 }
 
-fn place(place: MemberPlace) -> &'static str {
-    match place {
-        MemberPlace::Voter => "voter",
-        MemberPlace::Learner => "learner",
-        MemberPlace::Refused => "refused",
-        MemberPlace::Applicant => "applicant",
+fn member_role(role: MemberRole) -> &'static str {
+    match role {
+        MemberRole::Voter => "voter",
+        MemberRole::Learner => "learner",
+        MemberRole::Rejected => "rejected",
+        MemberRole::Applicant => "applicant",
     }
 }
 
-/// What an operator has to know.
-fn warnings(status: &Status) -> Vec<String> {
+/// Returns the warnings for the operator.
+fn warnings(status: &CoreStatus) -> Vec<String> {
     let mut all: Vec<_> = own_warnings(status).collect();
     if status.role == RoleName::Serving {
-        all.extend(common_warnings(status));
+        all.extend(cluster_warnings(status));
     }
     all
 }
 
-/// Warnings about this replica.
-fn own_warnings(status: &Status) -> impl Iterator<Item = String> {
+/// Returns the warnings about this replica.
+fn own_warnings(status: &CoreStatus) -> impl Iterator<Item = String> {
     let checkpoint = status.checkpoint_failure.as_ref().map(|text| {
         format!(
-            "the last checkpoint could not be written, and the log grows until the next one is: {text}. It takes room for one more copy of the \
-             state beside all that is in the data directory"
+            "the last checkpoint could not be written, and the log grows until one succeeds: {text}. A \
+             checkpoint needs free disk space for one more copy of the state"
         )
     });
     let unreadable = (status.unreadable_count > 0).then(|| {
         format!(
-            "{} entries of its log cannot be read here, and are asked of the other replicas: the disk may be failing",
+            "{} log entries are unreadable on this replica and are being repaired from its peers; the \
+             disk may be failing",
             status.unreadable_count
         )
     });
-    // A replica that differs from most has a failure, which says so.
+    // A replica that differs from the majority reports that as its failure instead.
     let is_open = status.failure.is_none() && !status.differing.is_empty();
     let differing = is_open.then(|| {
         format!(
-            "replica {} has come to another state than this one with the same log, and nobody knows yet whose is right: start all replicas, and \
-             whoever differs from most stops answering and says what to do",
+            "replica {} has diverged from this one on the same log, and it is not yet known which \
+             state is correct; start all replicas, and any that differs from the majority will stop \
+             serving and report what to do",
             list(&status.differing)
         )
     });
     [checkpoint, unreadable, differing].into_iter().flatten()
 }
 
-/// Warnings about the whole coordinator. Only its leader gives them, so that each appears once.
-fn common_warnings(status: &Status) -> impl Iterator<Item = String> {
-    let full = status.room_taken >= status.outcome_count_max;
-    let full = full.then(|| full_register(status));
+/// Returns the cluster-wide warnings. Only the leader reports them, so that each appears once.
+fn cluster_warnings(status: &CoreStatus) -> impl Iterator<Item = String> {
+    let full = status.used_capacity >= status.max_outcomes;
+    let full = full.then(|| outcome_table_full(status));
     let restored = status.lost.is_some().then(|| {
-        "this cluster was restored from a backup: transactions that began since then and have no outcome wait for an operator. `synod \
-         restore check` shows them; `synod restore release --author YOU --reason WHY` ends that"
+        "this cluster was restored from a backup: undecided transactions whose outcomes may have \
+         been lost are held for an operator; list them with `synod restore check`, and finish with `synod \
+         restore release --author WHO --reason WHY`"
             .to_owned()
     });
     let all = full.into_iter().chain(clocks(status));
-    all.chain(restored).chain(older_programs(status))
+    all.chain(restored).chain(outdated_replicas(status))
 }
 
-/// Which replicas have yet to be upgraded.
-fn older_programs(status: &Status) -> Option<String> {
+/// Returns a warning about replicas that have not been upgraded.
+fn outdated_replicas(status: &CoreStatus) -> Option<String> {
     let older = |than: ProtocolVersion| {
         let members = status.members.iter();
         let older = members.filter(|one| one.version.is_some_and(|known| known < than));
@@ -184,48 +187,53 @@ fn older_programs(status: &Status) -> Option<String> {
     };
     if let Some(replicas) = older(status.version) {
         return Some(format!(
-            "the program of replica {replicas} is too old for the log, and follows it no further: install the one that this replica runs"
+            "replica {replicas} runs a version that is too old to apply the log; upgrade it to the \
+             version that this replica runs"
         ));
     }
     older(status.newest_version).map(|replicas| {
         format!(
-            "replica {replicas} runs an older program than this one: upgrade it as well. Until then the older program can still be put back"
+            "replica {replicas} runs an older version than this one; upgrade it too. Until then, a \
+             downgrade is still possible"
         )
     })
 }
 
-/// Warns if the clocks and the log's time differ so much that an operator has to act.
-fn clocks(status: &Status) -> Option<String> {
-    let confirm = "`synod clock confirm --author YOU --reason WHY`";
+/// Returns a warning if the clocks and log time differ enough to need operator action.
+fn clocks(status: &CoreStatus) -> Option<String> {
+    let confirm = "`synod clock confirm --author WHO --reason WHY`";
     if status.watermark_ahead_ms > 0 {
-        let then = match status.watermark_ahead_ms < SET_BACK_MS_MIN {
-            true => "then wait for so long".to_owned(),
-            false => format!("then {confirm} sets the log's time back"),
+        let then = match status.watermark_ahead_ms < MIN_SET_BACK_MS {
+            true => "then wait for that long".to_owned(),
+            false => format!("then run {confirm} to set log time back"),
         };
         return Some(format!(
-            "the log's time is {} ahead of this machine's clock, and new transactions are refused as too old: the clock \
-             is behind, or clocks were ahead for long. Set them right; {then}",
-            span(status.watermark_ahead_ms)
+            "log time is {} ahead of this machine's clock, so new transactions are rejected as too \
+             old: either the clock is behind, or the clocks were ahead for a long time. Correct the \
+             clocks; {then}",
+            format_duration(status.watermark_ahead_ms)
         ));
     }
     if let Some(ahead_ms) = status.clock_unconfirmed_ms {
         return Some(format!(
-            "this machine's clock is {} ahead of the log, too far to be believed: transactions that begin by such a time are refused. Set \
-             the clocks right; or, if they are, confirm them: {confirm}",
-            span(ahead_ms)
+            "this machine's clock is {} ahead of log time, which is implausible, so transactions with \
+             such a begin time are rejected. Correct the clocks or, if they are right, confirm them: \
+             {confirm}",
+            format_duration(ahead_ms)
         ));
     }
-    (status.clock_leap_ms > CLOCK_LEAP_MS_MIN).then(|| {
+    (status.clock_jump_ms > MIN_CLOCK_JUMP_MS).then(|| {
         format!(
-            "this machine's clock has leapt ahead by {} while the replica ran. The log's time follows within the hour, or at once after \
-             {confirm}; if the clock is wrong, set it right before",
-            span(status.clock_leap_ms)
+            "this machine's clock jumped forward by {} while the replica was running. Log time follows \
+             within an hour, or immediately after {confirm}; if the clock is wrong, correct it before \
+             then",
+            format_duration(status.clock_jump_ms)
         )
     })
 }
 
-/// A length of time, as precise as it matters.
-fn span(length_ms: u64) -> String {
+/// Formats a duration in minutes, hours or days.
+fn format_duration(length_ms: u64) -> String {
     match length_ms.div_ceil(60_000) {
         minutes @ ..120 => format!("{minutes} min"),
         minutes @ ..2_880 => format!("{} h", minutes / 60),
@@ -233,32 +241,34 @@ fn span(length_ms: u64) -> String {
     }
 }
 
-fn full_register(status: &Status) -> String {
-    let Status {
+fn outcome_table_full(status: &CoreStatus) -> String {
+    let CoreStatus {
         outcome_count,
         unfinished_count,
-        room_in_ms,
+        next_expiry_in_ms,
         ..
     } = status;
-    let refused = "and new transactions are refused as overloaded";
-    // If unfinished commits take most of the room, a larger register would soon be full, too.
-    if unfinished_count * WHOLE_ROOM > status.outcome_count_max / 2 {
+    let rejected = "and new transactions are rejected as overloaded";
+    // If unfinished commits use most of the capacity, a larger table would soon fill up too.
+    if unfinished_count * UNCOMPRESSED_WEIGHT > status.max_outcomes / 2 {
         return format!(
-            "the register is full, {refused}: {unfinished_count} commits wait for a database, and each takes the room of {WHOLE_ROOM} others \
-             until that has confirmed it. Start the service that `synod txn list --in-doubt` names"
+            "the outcome table is full, {rejected}: {unfinished_count} commits are waiting for a \
+             database, and each counts as {UNCOMPRESSED_WEIGHT} outcomes until it is acknowledged. Start the \
+             service that `synod txn list --in-doubt` shows"
         );
     }
-    let room = match room_in_ms {
-        Some(room_in_ms) => format!(
-            "in {} min the first ones are forgotten",
-            room_in_ms.div_ceil(60_000)
+    let eviction = match next_expiry_in_ms {
+        Some(next_expiry_in_ms) => format!(
+            "the oldest are evicted in {} min",
+            next_expiry_in_ms.div_ceil(60_000)
         ),
-        None => "none of them will be forgotten soon".to_owned(),
+        None => "none will be evicted soon".to_owned(),
     };
     format!(
-        "the register is full with {outcome_count} outcomes, {refused}: {room}; raise `outcome_count_max` if this is the usual load. \
-         {unfinished_count} are commits that a database has not acknowledged (`synod txn list --unfinished`): each takes the room of \
-         {WHOLE_ROOM}, and stays until it has"
+        "the outcome table is full with {outcome_count} outcomes, {rejected}: {eviction}; raise \
+         `max_outcomes` if this load is normal. {unfinished_count} are commits that a database has not \
+         acknowledged (`synod txn list --unfinished`); each counts as {UNCOMPRESSED_WEIGHT} outcomes and is \
+         retained until it is acknowledged"
     )
 }
 
@@ -272,54 +282,57 @@ fn database(status: &DatabaseStatus) -> v1::DatabaseStatus {
     }
 }
 
-/// What helps a replica that was refused, or is no member.
-pub(crate) fn advice(status: &Status, replica: ReplicaId) -> Option<String> {
+/// Returns advice for a replica that was rejected or is not a member.
+pub(crate) fn advice(status: &CoreStatus, replica: ReplicaId) -> Option<String> {
     let text = match status.is_newcomer {
-        true => format!("`synod member add {replica} --author WHO --reason WHY` has the replica join"),
+        true => format!("to add the replica, run `synod member add {replica} --author WHO --reason WHY`"),
         false => format!(
-            "if this is the directory to go on with, `synod member readmit {replica} --author WHO --reason WHY` has the replica take part again"
+            "to continue with this data directory, run `synod member readmit {replica} --author WHO \
+             --reason WHY`"
         ),
     };
     status.is_applicant.then_some(text)
 }
 
-/// The admission as one word, and a sentence that explains it.
+/// Returns the name of the admission state, and an explanation.
 fn admission(
-    admission: Admission,
+    admission: AdmissionState,
     advice: Option<String>,
     members: &[MemberStatus],
 ) -> (&'static str, String) {
     match admission {
-        Admission::Admitted => ("admitted", String::new()),
-        Admission::Pending { kept_out_by, .. } if !kept_out_by.is_empty() => {
+        AdmissionState::Admitted => ("admitted", String::new()),
+        AdmissionState::Pending { blocked_by, .. } if !blocked_by.is_empty() => {
             let text = format!(
-                "waits, since replica {} still hears another process of this replica: if two run, on copies of one directory, \
-                 stop one; if the other has just ended, this one is let in within seconds",
-                list(kept_out_by)
+                "waiting because replica {} is still connected to another process of this replica; if \
+                 two are running on copies of one data directory, stop one; if the other has just \
+                 exited, this one is admitted within seconds",
+                list(blocked_by)
             );
             ("pending", text)
         }
-        Admission::Pending { consistent, .. } => {
-            let voters = members.iter().filter(|one| one.place != MemberPlace::Learner);
+        AdmissionState::Pending { consistent, .. } => {
+            let voters = members.iter().filter(|one| one.role != MemberRole::Learner);
             let silent = voters
                 .map(|one| one.replica)
                 .filter(|id| !consistent.contains(id));
             let text = format!(
-                "waits to hear from replica {} that its directory is the one they know; a directory that was never \
-                 admitted waits for all of them, any other for a majority",
+                "waiting for replica {} to confirm this data directory; a directory that was never \
+                 admitted needs all replicas, any other needs a majority",
                 list(silent)
             );
             ("pending", text)
         }
-        Admission::Refused { contradiction } => {
+        AdmissionState::Rejected { contradiction } => {
             let texts = [Some(contradiction), advice];
             let texts: Vec<_> = texts.into_iter().flatten().collect();
-            ("refused", texts.join("; "))
+            ("rejected", texts.join("; "))
         }
     }
 }
 
-/// A new leader that still applies earlier entries of the log does not serve yet, so it is shown as a candidate.
+/// Returns the role's name. A new leader that is still applying earlier entries does not serve yet, and is
+/// shown as a candidate.
 fn role(role: RoleName) -> &'static str {
     match role {
         RoleName::Serving => "leader",
@@ -332,31 +345,31 @@ fn role(role: RoleName) -> &'static str {
 mod tests {
     use super::*;
 
-    /// A follower without any problem.
-    fn healthy() -> Status {
-        Status {
+    /// Returns the status of a healthy follower.
+    fn healthy() -> CoreStatus {
+        CoreStatus {
             role: RoleName::Follower,
             leader: Some(ReplicaId(1)),
             ballot: Default::default(),
             decided_up_to: Default::default(),
             applied_up_to: Default::default(),
-            lineage: None,
+            cluster_id: None,
             version: ProtocolVersion::NEWEST,
             newest_version: ProtocolVersion::NEWEST,
-            stamp: Default::default(),
+            timestamp: Default::default(),
             watermark: Default::default(),
             clock_unconfirmed_ms: None,
-            clock_leap_ms: 0,
+            clock_jump_ms: 0,
             watermark_ahead_ms: 0,
             lost: None,
             outcome_count: 0,
-            room_taken: 0,
-            outcome_count_max: 10_000,
-            room_in_ms: Some(539_000),
+            used_capacity: 0,
+            max_outcomes: 10_000,
+            next_expiry_in_ms: Some(539_000),
             unfinished_count: 3,
             hazard_count: 0,
             session_count: 0,
-            admission: Admission::Admitted,
+            admission: AdmissionState::Admitted,
             is_applicant: false,
             is_newcomer: false,
             members: Vec::new(),
@@ -370,19 +383,19 @@ mod tests {
     }
 
     #[track_caller]
-    fn assert_warns(status: &Status, says: &[&str]) {
+    fn assert_warns(status: &CoreStatus, fragments: &[&str]) {
         let text = warnings(status).concat();
-        for said in says {
-            assert!(text.contains(said), "{said}: {text}");
+        for fragment in fragments {
+            assert!(text.contains(fragment), "{fragment}: {text}");
         }
     }
 
     #[test]
-    fn what_is_wrong_is_said_with_what_to_do() {
-        let full = Status {
+    fn warnings_state_the_problem_and_the_fix() {
+        let full = CoreStatus {
             role: RoleName::Serving,
             outcome_count: 9_943,
-            room_taken: 10_000,
+            used_capacity: 10_000,
             ..healthy()
         };
         assert_warns(
@@ -390,57 +403,60 @@ mod tests {
             &[
                 "full with 9943 outcomes",
                 "in 9 min",
-                "`outcome_count_max`",
+                "`max_outcomes`",
                 "3 are commits",
             ],
         );
-        let away = Status {
+        let database_unavailable = CoreStatus {
             unfinished_count: 990,
             ..full.clone()
         };
-        assert_warns(&away, &["990 commits wait", "`synod txn list --in-doubt`"]);
-        let leader = Status {
-            room_taken: 9_999,
+        assert_warns(
+            &database_unavailable,
+            &["990 commits are waiting", "`synod txn list --in-doubt`"],
+        );
+        let leader = CoreStatus {
+            used_capacity: 9_999,
             ..full
         };
         assert_eq!(warnings(&leader), Vec::<String>::new());
-        let clocks = Status {
+        let clocks = CoreStatus {
             clock_unconfirmed_ms: Some(400 * 86_400_000),
             ..leader.clone()
         };
         assert_warns(&clocks, &["is 400 days ahead", "`synod clock confirm"]);
-        let ahead = |watermark_ahead_ms| Status {
+        let ahead = |watermark_ahead_ms| CoreStatus {
             watermark_ahead_ms,
             ..clocks.clone()
         };
-        assert_warns(&ahead(SET_BACK_MS_MIN), &["`synod clock confirm"]);
-        // The log would refuse to be set back.
-        assert_warns(&ahead(SET_BACK_MS_MIN - 1), &["then wait for so long"]);
+        assert_warns(&ahead(MIN_SET_BACK_MS), &["`synod clock confirm"]);
+        // The state machine would reject setting log time back.
+        assert_warns(&ahead(MIN_SET_BACK_MS - 1), &["then wait for that long"]);
         let member = |id, version| MemberStatus {
             replica: ReplicaId(id),
-            place: MemberPlace::Voter,
+            role: MemberRole::Voter,
             decided_up_to: None,
             version: Some(version),
         };
         let older = ProtocolVersion::NEWEST;
         let newer = ProtocolVersion(older.0 + 1);
-        let upgraded_in_part = Status {
+        let upgraded_in_part = CoreStatus {
             version: older,
             newest_version: newer,
             members: vec![member(1, newer), member(2, older)],
             ..leader
         };
-        assert_warns(&upgraded_in_part, &["replica 2 runs an older program"]);
-        let upgraded = Status {
+        assert_warns(&upgraded_in_part, &["replica 2 runs an older version"]);
+        let upgraded = CoreStatus {
             version: newer,
             ..upgraded_in_part
         };
-        assert_warns(&upgraded, &["the program of replica 2 is too old"]);
+        assert_warns(&upgraded, &["replica 2 runs a version that is too old"]);
     }
 
-    /// A follower leaves warnings about the whole coordinator to the leader.
+    /// A follower reports its own warnings and leaves cluster-wide ones to the leader.
     #[test]
-    fn a_follower_warns_of_itself() {
+    fn follower_reports_only_its_own_warnings() {
         let mut status = healthy();
         assert_eq!(warnings(&status), Vec::<String>::new());
         status.checkpoint_failure = Some("no space left on device".to_owned());
@@ -449,58 +465,57 @@ mod tests {
         assert_eq!(warnings(&status).len(), 3);
         assert_warns(
             &status,
-            &[
-                "no space left",
-                "3 entries",
-                "replica 2 has come to another state",
-            ],
+            &["no space left", "3 log entries", "replica 2 has diverged"],
         );
     }
 
     #[test]
-    fn who_is_not_admitted_says_why() {
+    fn unadmitted_replica_reports_the_reason() {
         let members = [1, 2, 3].map(|id| MemberStatus {
             replica: ReplicaId(id),
-            place: MemberPlace::Voter,
+            role: MemberRole::Voter,
             decided_up_to: None,
             version: None,
         });
         assert_eq!(
-            admission(Admission::Admitted, None, &members),
+            admission(AdmissionState::Admitted, None, &members),
             ("admitted", String::new())
         );
         let (state, text) = admission(
-            Admission::Pending {
+            AdmissionState::Pending {
                 consistent: [ReplicaId(1)].into(),
-                kept_out_by: [].into(),
+                blocked_by: [].into(),
             },
             None,
             &members,
         );
         assert_eq!(
-            (state, text.starts_with("waits to hear from replica 2, 3 that")),
+            (state, text.starts_with("waiting for replica 2, 3 to")),
             ("pending", true),
             "{text}"
         );
         let (state, text) = admission(
-            Admission::Pending {
+            AdmissionState::Pending {
                 consistent: [ReplicaId(1), ReplicaId(3)].into(),
-                kept_out_by: [ReplicaId(2)].into(),
+                blocked_by: [ReplicaId(2)].into(),
             },
             None,
             &members,
         );
         assert_eq!(
-            (state, text.starts_with("waits, since replica 2 still hears")),
+            (
+                state,
+                text.starts_with("waiting because replica 2 is still connected")
+            ),
             ("pending", true),
             "{text}"
         );
-        let refused = Admission::Refused {
+        let rejected = AdmissionState::Rejected {
             contradiction: "the directory was wiped".to_owned(),
         };
-        let (state, text) = admission(refused.clone(), None, &members);
-        assert_eq!((state, text.as_str()), ("refused", "the directory was wiped"));
-        let (_, text) = admission(refused, Some("`synod member readmit 3`".to_owned()), &members);
+        let (state, text) = admission(rejected.clone(), None, &members);
+        assert_eq!((state, text.as_str()), ("rejected", "the directory was wiped"));
+        let (_, text) = admission(rejected, Some("`synod member readmit 3`".to_owned()), &members);
         assert!(text.contains("`synod member readmit 3`"), "{text}");
     }
 }

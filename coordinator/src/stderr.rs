@@ -1,80 +1,80 @@
-//! Standard error for programs that run replicas: writing never waits, and never fails.
+//! A non-blocking, lossy writer for standard error, for processes that run replicas.
 //!
-//! A replica must not wait for the reader of its trace: the disk behind stderr may be full, and a pipe may have no
-//! reader. So a separate thread writes the lines, from a bounded queue. Lines that find no room, or that cannot be
-//! written, are dropped; their number is written as soon as lines get through again.
+//! A replica must never block on its log output: the disk behind stderr may be full, or a pipe may have no
+//! reader. A background thread therefore writes the lines from a bounded queue. Lines that do not fit or
+//! cannot be written are dropped, and their number is reported once output resumes.
 
 use std::io::{self, Write};
 use std::sync::{Arc, Condvar, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-/// The most bytes that wait to be written.
-const WAITING_BYTES_MAX: usize = 1 << 20;
+/// Maximum number of queued bytes.
+const MAX_QUEUED_BYTES: usize = 1 << 20;
 
-/// How long the end of the process waits until its last lines are written.
-const END_TIMEOUT: Duration = Duration::from_millis(500);
+/// Timeout for flushing the queue when the process exits.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
-static STDERR: LazyLock<Lines> = LazyLock::new(|| Lines::new(io::stderr()));
+static STDERR: LazyLock<LossyWriter> = LazyLock::new(|| LossyWriter::new(io::stderr()));
 
-/// A writer for a trace. Each write must hold whole lines.
+/// Returns a writer for log output. Each write must consist of whole lines.
 #[must_use]
 pub fn writer() -> impl Write {
     &*STDERR
 }
 
-/// Writes a sentence for people.
-pub fn say(sentence: &str) {
-    STDERR.push(format!("{sentence}\n").as_bytes());
+/// Writes a human-readable message as one line.
+pub fn write_line(message: &str) {
+    STDERR.push(format!("{message}\n").as_bytes());
 }
 
-/// Waits until the lines so far are written, for half a second at most. Call this before the process ends.
+/// Waits up to half a second for the queued lines to be written. Call this before the process exits.
 pub fn finish() {
-    STDERR.finish(END_TIMEOUT);
+    STDERR.finish(FLUSH_TIMEOUT);
 }
 
-/// Calls [`finish`] when it is dropped, which a panic does, too.
+/// A guard that calls [`finish`] when dropped, including during a panic.
 #[derive(Debug)]
-pub struct Finish;
+pub struct FlushGuard;
 
-impl Drop for Finish {
+impl Drop for FlushGuard {
     fn drop(&mut self) {
         finish();
     }
 }
 
-/// Lines on their way to a writer that may be slow, stuck or gone.
-struct Lines(Arc<Shared>);
+/// A queue of lines in front of a writer that may be slow, blocked or closed.
+struct LossyWriter(Arc<LossyWriterState>);
 
 #[derive(Default)]
-struct Shared {
-    queue: Mutex<Queue>,
+struct LossyWriterState {
+    queue: Mutex<LineQueue>,
     changed: Condvar,
 }
 
 #[derive(Default)]
-struct Queue {
-    /// Whole lines.
+struct LineQueue {
+    /// Queued bytes, always whole lines.
     waiting: Vec<u8>,
     is_writing: bool,
-    /// Lines that were dropped since the last notice of dropped lines.
+    /// Number of lines dropped since the last report.
     dropped_count: usize,
 }
 
-impl Lines {
+impl LossyWriter {
     fn new(out: impl Write + Send + 'static) -> Self {
-        let shared = Arc::new(Shared::default());
+        let shared = Arc::new(LossyWriterState::default());
         let writer = Arc::clone(&shared);
-        // Without the thread nothing is written, but the replica works.
+        // If the thread cannot be spawned, output is lost but the replica still works.
         let _ = thread::Builder::new()
-            .name("synod-trace".to_owned())
+            .name("synod-stderr".to_owned())
             .spawn(move || writer.write_to(out));
         Self(shared)
     }
 
     fn push(&self, lines: &[u8]) {
         let mut queue = self.0.lock();
-        if queue.waiting.len() + lines.len() > WAITING_BYTES_MAX {
+        if queue.waiting.len() + lines.len() > MAX_QUEUED_BYTES {
             queue.dropped_count += count(lines);
             return;
         }
@@ -82,15 +82,15 @@ impl Lines {
         self.0.changed.notify_all();
     }
 
-    /// Waits until everything is written, but not for longer than this.
+    /// Waits until the queue is written, or until the timeout.
     fn finish(&self, timeout: Duration) {
-        let is_busy = |queue: &mut Queue| queue.is_writing || !queue.waiting.is_empty();
+        let is_busy = |queue: &mut LineQueue| queue.is_writing || !queue.waiting.is_empty();
         let _ = self.0.changed.wait_timeout_while(self.0.lock(), timeout, is_busy);
     }
 }
 
-/// For the trace, which writes each event at once.
-impl Write for &Lines {
+/// Used by the log subscriber, which writes each event in a single call.
+impl Write for &LossyWriter {
     fn write(&mut self, lines: &[u8]) -> io::Result<usize> {
         self.push(lines);
         Ok(lines.len())
@@ -101,12 +101,12 @@ impl Write for &Lines {
     }
 }
 
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, Queue> {
+impl LossyWriterState {
+    fn lock(&self) -> MutexGuard<'_, LineQueue> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What the thread does, until the process ends.
+    /// Body of the writer thread, which runs until the process exits.
     fn write_to(&self, mut out: impl Write) {
         let mut queue = self.lock();
         loop {
@@ -122,14 +122,15 @@ impl Shared {
             let lines = std::mem::take(&mut queue.waiting);
             let dropped_count = std::mem::take(&mut queue.dropped_count);
             drop(queue);
-            let untold_count = write(&mut out, &lines, dropped_count);
+            let unreported_count = write(&mut out, &lines, dropped_count);
             queue = self.lock();
-            queue.dropped_count += untold_count;
+            queue.dropped_count += unreported_count;
         }
     }
 }
 
-/// Writes lines, and then how many were dropped before them. Returns how many dropped lines nobody was told of.
+/// Writes the lines, followed by the number previously dropped. Returns the number of dropped lines that
+/// remain unreported.
 fn write(out: &mut impl Write, lines: &[u8], dropped_count: usize) -> usize {
     let mut left = lines;
     while !left.is_empty() {
@@ -142,7 +143,7 @@ fn write(out: &mut impl Write, lines: &[u8], dropped_count: usize) -> usize {
     if dropped_count == 0 {
         return 0;
     }
-    let notice = format!("synod: lines missing here, since nobody took them: {dropped_count}\n");
+    let notice = format!("synod: log lines dropped because stderr was not writable: {dropped_count}\n");
     match out.write_all(notice.as_bytes()) {
         Ok(()) => 0,
         Err(_) => dropped_count,
@@ -160,19 +161,19 @@ mod tests {
 
     const LONG: Duration = Duration::from_secs(20);
 
-    /// Takes a write whenever it is told how: `false` is an error.
-    struct Reader {
+    /// A writer that blocks until the test supplies each write's result; `false` is an error.
+    struct ScriptedWriter {
         orders: mpsc::Receiver<bool>,
         taken: mpsc::Sender<String>,
     }
 
-    impl Write for Reader {
+    impl Write for ScriptedWriter {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             if !self.orders.recv().unwrap_or(false) {
                 return Err(io::ErrorKind::StorageFull.into());
             }
             let text = String::from_utf8(bytes.to_vec()).expect("text");
-            self.taken.send(text).expect("the test waits for it");
+            self.taken.send(text).expect("the test is receiving");
             Ok(bytes.len())
         }
 
@@ -181,16 +182,16 @@ mod tests {
         }
     }
 
-    fn reader() -> (Lines, mpsc::Sender<bool>, mpsc::Receiver<String>) {
+    fn scripted_writer() -> (LossyWriter, mpsc::Sender<bool>, mpsc::Receiver<String>) {
         let ((order, orders), (taken, read)) = (mpsc::channel(), mpsc::channel());
-        (Lines::new(Reader { orders, taken }), order, read)
+        (LossyWriter::new(ScriptedWriter { orders, taken }), order, read)
     }
 
     #[test]
-    fn lines_that_an_error_took_are_counted() {
-        let (lines, order, read) = reader();
+    fn lines_lost_to_write_errors_are_counted() {
+        let (lines, order, read) = scripted_writer();
         for is_taken in [false, false, true, true] {
-            order.send(is_taken).expect("the thread lives");
+            order.send(is_taken).expect("the writer thread is running");
         }
         for line in ["one\n", "two\nthree\n", "four\n"] {
             lines.push(line.as_bytes());
@@ -199,33 +200,36 @@ mod tests {
         let read: Vec<_> = read.try_iter().collect();
         assert_eq!(
             read,
-            ["four\n", "synod: lines missing here, since nobody took them: 3\n"]
+            [
+                "four\n",
+                "synod: log lines dropped because stderr was not writable: 3\n"
+            ]
         );
     }
 
-    /// If nobody reads, nothing waits: neither the threads that write lines nor the end of the process.
+    /// A blocked reader blocks neither the logging threads nor process exit.
     #[test]
-    fn a_reader_that_sleeps_costs_lines_and_holds_up_nobody() {
-        let (lines, order, read) = reader();
+    fn blocked_reader_drops_lines_without_blocking() {
+        let (lines, order, read) = scripted_writer();
         lines.push(b"first\n");
-        let long = format!("{}\n", "x".repeat(WAITING_BYTES_MAX / 4));
+        let long = format!("{}\n", "x".repeat(MAX_QUEUED_BYTES / 4));
         for _ in 0..10 {
             lines.push(long.as_bytes());
         }
         lines.finish(Duration::from_millis(1));
         for _ in 0..4 {
-            order.send(true).expect("the thread lives");
+            order.send(true).expect("the writer thread is running");
         }
         lines.finish(LONG);
         let read: String = read.try_iter().collect();
-        let missing = read
-            .lines()
-            .filter_map(|line| line.strip_prefix("synod: lines missing here, since nobody took them: "));
+        let missing = read.lines().filter_map(|line| {
+            line.strip_prefix("synod: log lines dropped because stderr was not writable: ")
+        });
         let missing_count: usize = missing
             .map(|count| count.parse::<usize>().expect("a number"))
             .sum();
         assert!(read.starts_with("first\n"));
-        assert!(missing_count > 0, "there was no room for all");
+        assert!(missing_count > 0, "the queue overflowed");
         assert_eq!(read.matches(&long).count() + missing_count, 10);
     }
 }

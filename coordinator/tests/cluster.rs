@@ -1,40 +1,42 @@
-//! Three replicas on real sockets and disks: outcomes, redirects, and what a crash, a shutdown and a restart leave.
+//! Tests of a three-replica cluster on real sockets and disks: outcomes, redirects, crashes, shutdowns and
+//! restarts.
 
 use crate::support::{
-    Cluster, Session, abort_call, commit, commit_call, deliver, eventually, gtid, named, resource, within,
+    RawSession, TestCluster, abort_call, commit, commit_call, deliver, eventually, gtid, named, resource,
+    within,
 };
-use synod_proto::ids::{Gtid, Lineage, RequestId};
+use synod_proto::ids::{ClusterId, Gtid, RequestId};
 use synod_proto::session::{
-    AbortCause, AbortKind, BranchStatus, Decision, DeliveryStatus, Refusal, Request, Response,
-    TransactionStatus, TransactionSummary,
+    AbortCause, AbortKind, BranchStatus, Decision, DeliveryStatus, Rejection, SessionRequest,
+    SessionResponse, TransactionStatus, TransactionSummary,
 };
 use synod_proto::v1;
 use tonic::Code;
 use tonic::transport::Channel;
 
-pub(crate) type Client = v1::coordinator_client::CoordinatorClient<Channel>;
+pub(crate) type GrpcClient = v1::coordinator_client::CoordinatorClient<Channel>;
 
-async fn outcome(client: &mut Client, gtid: Gtid) -> TransactionStatus {
+async fn outcome(client: &mut GrpcClient, gtid: Gtid) -> TransactionStatus {
     let reply = client
         .outcome(v1::OutcomeRequest { gtid: gtid.into() })
         .await
-        .expect("an answer");
+        .expect("a response");
     reply.into_inner().try_into().expect("well formed")
 }
 
-async fn decided(client: &mut Client, call: v1::CommitRequest) -> Decision {
+async fn decided(client: &mut GrpcClient, call: v1::CommitRequest) -> Decision {
     client
         .commit(call)
         .await
-        .expect("an answer")
+        .expect("a response")
         .into_inner()
         .try_into()
         .expect("well formed")
 }
 
-async fn aborted(client: &mut Client, gtid: Gtid, lineage: Lineage, reason: &str) -> Decision {
-    let reply = client.abort(abort_call(gtid, lineage, reason)).await;
-    let decision = reply.expect("an answer").into_inner();
+async fn aborted(client: &mut GrpcClient, gtid: Gtid, cluster_id: ClusterId, reason: &str) -> Decision {
+    let reply = client.abort(abort_call(gtid, cluster_id, reason)).await;
+    let decision = reply.expect("a response").into_inner();
     decision.try_into().expect("well formed")
 }
 
@@ -42,33 +44,34 @@ fn requested(reason: &str) -> AbortCause {
     AbortCause::new(AbortKind::Requested, reason.to_owned())
 }
 
-/// B8, T5, T6: the first proposal is the outcome; every later proposal gets that outcome as its answer, word for word.
+/// B8, T5, T6: the first proposal becomes the outcome, and every later proposal receives exactly that
+/// outcome.
 #[tokio::test]
-async fn single_calls_decide_once() {
+async fn b8_unary_calls_decide_once() {
     within(async {
-        let (_cluster, _, mut client, lineage) = Cluster::led().await;
-        let (_session, attached) = Session::attached(&mut client, resource(1)).await;
-        assert_eq!(attached, lineage);
+        let (_cluster, _, mut client, cluster_id) = TestCluster::start_with_leader().await;
+        let (_session, attached) = RawSession::attached(&mut client, resource(1)).await;
+        assert_eq!(attached, cluster_id);
 
         let one = gtid();
         let branches = [named(1, resource(1)), named(2, resource(1))];
         assert_eq!(outcome(&mut client, one).await, TransactionStatus::Undecided);
         for _ in 0..2 {
             assert_eq!(
-                decided(&mut client, commit_call(one, lineage, &branches)).await,
+                decided(&mut client, commit_call(one, cluster_id, &branches)).await,
                 Decision::Committed
             );
         }
         assert_eq!(
-            decided(&mut client, commit_call(one, lineage, &branches[..1])).await,
+            decided(&mut client, commit_call(one, cluster_id, &branches[..1])).await,
             Decision::Mismatch
         );
         assert_eq!(
-            aborted(&mut client, one, lineage, "too late").await,
+            aborted(&mut client, one, cluster_id, "too late").await,
             Decision::Committed,
-            "the commit was first"
+            "the commit came first"
         );
-        let pending = |named: &synod_proto::command::NamedBranch| BranchStatus {
+        let pending = |named: &synod_proto::command::BranchRef| BranchStatus {
             id: Some((named.call, named.execution)),
             resource: named.resource.into(),
             delivery: DeliveryStatus::Pending,
@@ -81,18 +84,21 @@ async fn single_calls_decide_once() {
 
         let two = gtid();
         let first = Decision::Aborted(requested("changed my mind"));
-        assert_eq!(aborted(&mut client, two, lineage, "changed my mind").await, first);
-        let late = decided(&mut client, commit_call(two, lineage, &branches)).await;
+        assert_eq!(
+            aborted(&mut client, two, cluster_id, "changed my mind").await,
+            first
+        );
+        let late = decided(&mut client, commit_call(two, cluster_id, &branches)).await;
         assert_eq!(late, first);
 
         let mut gtids = Vec::new();
         for selection in [
-            v1::Selection::All,
-            v1::Selection::Unfinished,
-            v1::Selection::Aborted,
+            v1::TransactionFilter::All,
+            v1::TransactionFilter::Unfinished,
+            v1::TransactionFilter::Aborted,
         ] {
             let request = v1::ListRequest {
-                selection: selection.into(),
+                filter: selection.into(),
                 ..Default::default()
             };
             let reply = client.list(request).await.expect("a list").into_inner();
@@ -104,41 +110,41 @@ async fn single_calls_decide_once() {
     .await;
 }
 
-/// T16, B10: a session gets the decision, and the delivery again and again until it acknowledges.
+/// T16, B10: a session receives the decision, and the delivery is repeated until it is acknowledged.
 #[tokio::test]
 async fn a_session_decides_delivers_and_acknowledges() {
     within(async {
-        let (_cluster, _, mut client, lineage) = Cluster::led().await;
-        let (mut session, _) = Session::attached(&mut client, resource(1)).await;
+        let (_cluster, _, mut client, cluster_id) = TestCluster::start_with_leader().await;
+        let (mut session, _) = RawSession::attached(&mut client, resource(1)).await;
         let gtid = gtid();
         let named = named(7, resource(1));
-        let command = commit(gtid, lineage, std::slice::from_ref(&named)).encode();
-        let decide = Request::Decide {
+        let command = commit(gtid, cluster_id, std::slice::from_ref(&named)).encode();
+        let decide = SessionRequest::Decide {
             request: RequestId(2),
             command,
         };
-        let wait = Request::AwaitDelivery {
+        let wait = SessionRequest::AwaitDelivery {
             request: RequestId(3),
             gtid,
         };
         session.send([decide]).await;
         let deliver = deliver(gtid, &named);
-        let mut told = vec![session.next().await, session.next().await];
-        told.sort_by_key(|response| matches!(response, Response::Deliver { .. }));
-        let committed = Response::Recorded {
+        let mut responses = vec![session.next().await, session.next().await];
+        responses.sort_by_key(|response| matches!(response, SessionResponse::Deliver { .. }));
+        let committed = SessionResponse::Recorded {
             request: RequestId(2),
             decision: Decision::Committed,
         };
-        assert_eq!(told, [committed, deliver.clone()]);
+        assert_eq!(responses, [committed, deliver.clone()]);
 
         session.send([wait]).await;
         assert_eq!(
             session.next().await,
             deliver,
-            "told again while it does not acknowledge"
+            "the delivery is repeated until acknowledged"
         );
         session
-            .send([Request::Acknowledge {
+            .send([SessionRequest::Acknowledge {
                 branch: named.id(gtid),
                 resource: named.resource,
             }])
@@ -151,12 +157,12 @@ async fn a_session_decides_delivers_and_acknowledges() {
         };
         assert_eq!(
             delivered,
-            Response::Delivered {
+            SessionResponse::Delivered {
                 request: RequestId(3),
                 gtid
             }
         );
-        eventually("every branch is known as acknowledged", async || {
+        eventually("every branch is recorded as acknowledged", async || {
             let status = outcome(&mut client, gtid).await;
             let TransactionStatus::Committed { branches, .. } = status else {
                 panic!("{status:?}")
@@ -168,63 +174,70 @@ async fn a_session_decides_delivers_and_acknowledges() {
     .await;
 }
 
-/// A5, T10: a replica that does not lead names the leader, to single calls and to sessions, and gives no other answer.
+/// A5, T10: a follower responds to unary RPCs and sessions only with a redirect to the leader.
 #[tokio::test]
-async fn followers_send_clients_to_the_leader() {
+async fn a5_followers_redirect_clients_to_the_leader() {
     within(async {
-        let cluster = Cluster::start().await;
-        let (leader, followers, lineage) = cluster.roles().await;
+        let cluster = TestCluster::start().await;
+        let (leader, followers, cluster_id) = cluster.roles().await;
         let address = cluster.peers[&leader].clone();
         for follower in followers {
             let mut client = cluster.client(follower).await;
-            let refused = client
-                .commit(commit_call(gtid(), lineage, &[named(1, resource(1))]))
+            let rejected = client
+                .commit(commit_call(gtid(), cluster_id, &[named(1, resource(1))]))
                 .await
-                .expect_err("refused");
-            assert_eq!(refused.code(), Code::FailedPrecondition);
-            let leader_address = refused.metadata().get("synod-leader").expect("where to go");
+                .expect_err("rejected");
+            assert_eq!(rejected.code(), Code::FailedPrecondition);
+            let leader_address = rejected
+                .metadata()
+                .get("synod-leader")
+                .expect("the leader's address");
             assert_eq!(leader_address.as_bytes(), address.as_bytes());
-            let refused = client
+            let rejected = client
                 .outcome(v1::OutcomeRequest { gtid: gtid().into() })
                 .await
-                .expect_err("refused");
-            assert_eq!(refused.code(), Code::FailedPrecondition);
+                .expect_err("rejected");
+            assert_eq!(rejected.code(), Code::FailedPrecondition);
 
-            let mut session = Session::open(&mut client).await;
+            let mut session = RawSession::open(&mut client).await;
             session
-                .send([Request::Attach {
+                .send([SessionRequest::Attach {
                     request: RequestId(1),
-                    lineage: None,
+                    cluster_id: None,
                     resources: Vec::new(),
                 }])
                 .await;
-            let response = session.next_wire().await.expect("no status").expect("a response");
-            let Some(v1::session_response::Response::Refused(refused)) = response.response else {
-                panic!("not refused")
+            let response = session
+                .next_wire()
+                .await
+                .expect("no error status")
+                .expect("a response");
+            let Some(v1::session_response::Response::Rejected(rejected)) = response.response else {
+                panic!("not rejected")
             };
-            let refusal = refused.refusal.expect("a refusal");
+            let rejection = rejected.rejection.expect("a rejection");
             assert_eq!(
-                synod_proto::wire::leader_address(&refusal),
+                synod_proto::wire::leader_address(&rejection),
                 Some(address.as_str())
             );
             assert_eq!(
-                Refusal::try_from(refusal),
-                Ok(Refusal::NotLeader { leader: Some(leader) })
+                Rejection::try_from(rejection),
+                Ok(Rejection::NotLeader { leader: Some(leader) })
             );
         }
     })
     .await;
 }
 
-/// A4, B8: a new leader knows the outcomes that were recorded under the old one, and resumes the deliveries.
+/// A4, B8: a new leader has the outcomes recorded under the old one, and resumes their delivery.
 #[tokio::test]
-async fn a_killed_leader_is_replaced_and_nothing_is_forgotten() {
+async fn a4_killed_leader_is_replaced_without_losing_outcomes() {
     within(async {
-        let (mut cluster, first, mut client, lineage) = Cluster::led().await;
-        let (mut session, _) = Session::attached(&mut client, resource(1)).await;
+        let (mut cluster, first, mut client, cluster_id) = TestCluster::start_with_leader().await;
+        let (mut session, _) = RawSession::attached(&mut client, resource(1)).await;
         let gtid = gtid();
         let branches = [named(1, resource(1))];
-        let call = commit_call(gtid, lineage, &branches);
+        let call = commit_call(gtid, cluster_id, &branches);
         assert_eq!(decided(&mut client, call.clone()).await, Decision::Committed);
 
         cluster.kill(first);
@@ -233,19 +246,19 @@ async fn a_killed_leader_is_replaced_and_nothing_is_forgotten() {
             Code::Unavailable | Code::Unknown | Code::Cancelled | Code::Internal
         ));
         let (second, _, same) = cluster.roles().await;
-        assert_eq!(same, lineage, "T11: the lineage is for ever");
+        assert_eq!(same, cluster_id, "T11: the cluster id is permanent");
         let mut client = cluster.client(second).await;
         assert_eq!(decided(&mut client, call).await, Decision::Committed);
-        // The delivery that nobody acknowledged is resumed by the new leader.
-        let (mut session, _) = Session::attached(&mut client, resource(1)).await;
+        // The new leader resumes the unacknowledged delivery.
+        let (mut session, _) = RawSession::attached(&mut client, resource(1)).await;
         assert_eq!(session.next().await, deliver(gtid, &branches[0]));
 
-        // The one that died comes back, catches up and follows.
+        // The killed replica restarts, catches up and follows.
         cluster.start_replica(first).await;
         let (leader, followers, _) = cluster.roles().await;
         assert!(leader == second || followers.contains(&second));
         let decided_up_to = cluster.status(leader).await.expect("a status").decided_up_to;
-        eventually("the replica that was away has caught up", async || {
+        eventually("the restarted replica has caught up", async || {
             (cluster.status(first).await?.applied_up_to >= decided_up_to).then_some(())
         })
         .await;
@@ -253,19 +266,19 @@ async fn a_killed_leader_is_replaced_and_nothing_is_forgotten() {
     .await;
 }
 
-/// L1, L2: what was answered is on disk: all replicas die at once and the outcomes are there.
+/// L1, L2: reported outcomes are durable, and survive a simultaneous crash of all replicas.
 #[tokio::test]
-async fn outcomes_survive_the_restart_of_all() {
+async fn outcomes_survive_a_full_cluster_restart() {
     within(async {
-        let (mut cluster, _, mut client, lineage) = Cluster::led().await;
-        let (session, _) = Session::attached(&mut client, resource(1)).await;
+        let (mut cluster, _, mut client, cluster_id) = TestCluster::start_with_leader().await;
+        let (session, _) = RawSession::attached(&mut client, resource(1)).await;
         let (one, two) = (gtid(), gtid());
         let branches = [named(1, resource(1))];
         assert_eq!(
-            decided(&mut client, commit_call(one, lineage, &branches)).await,
+            decided(&mut client, commit_call(one, cluster_id, &branches)).await,
             Decision::Committed
         );
-        aborted(&mut client, two, lineage, "no").await;
+        aborted(&mut client, two, cluster_id, "no").await;
         drop(session);
         let ids = cluster.ids();
         for id in &ids {
@@ -275,10 +288,10 @@ async fn outcomes_survive_the_restart_of_all() {
             cluster.start_replica(*id).await;
         }
         let (leader, _, same) = cluster.roles().await;
-        assert_eq!(same, lineage);
+        assert_eq!(same, cluster_id);
         let mut client = cluster.client(leader).await;
         assert_eq!(
-            decided(&mut client, commit_call(one, lineage, &branches)).await,
+            decided(&mut client, commit_call(one, cluster_id, &branches)).await,
             Decision::Committed
         );
         assert_eq!(
@@ -289,44 +302,44 @@ async fn outcomes_survive_the_restart_of_all() {
     .await;
 }
 
-/// A replica that is told to end resigns, tells its sessions, closes its log and returns; the others go on.
+/// On shutdown, a replica steps down, notifies its sessions, closes its log and returns. The others continue.
 #[tokio::test]
-async fn a_graceful_shutdown_ends_sessions_and_resigns() {
+async fn graceful_shutdown_closes_sessions_and_steps_down() {
     within(async {
-        let (mut cluster, leader, mut client, lineage) = Cluster::led().await;
-        let (mut session, _) = Session::attached(&mut client, resource(1)).await;
+        let (mut cluster, leader, mut client, cluster_id) = TestCluster::start_with_leader().await;
+        let (mut session, _) = RawSession::attached(&mut client, resource(1)).await;
         let one = gtid();
-        session.commit(2, one, lineage, &[named(1, resource(1))]).await;
+        session.commit(2, one, cluster_id, &[named(1, resource(1))]).await;
 
-        cluster.shut_down(leader).expect("an orderly end");
+        cluster.shut_down(leader).expect("graceful shutdown");
         let end = session.end().await;
         assert_eq!(end.code(), Code::Unavailable, "{end}");
         let (next, _, _) = cluster.roles().await;
         assert_ne!(next, leader);
         let mut client = cluster.client(next).await;
-        let (_session, _) = Session::attached(&mut client, resource(1)).await;
-        let aborted = aborted(&mut client, gtid(), lineage, "after").await;
+        let (_session, _) = RawSession::attached(&mut client, resource(1)).await;
+        let aborted = aborted(&mut client, gtid(), cluster_id, "after").await;
         assert_eq!(aborted, Decision::Aborted(requested("after")));
-        // Without a quorum the last replica resigns, and answers only what it knows for certain.
+        // Without a quorum, the last replica steps down and reports only outcomes that it has applied.
         for id in cluster.ids().into_iter().filter(|id| *id != next) {
-            cluster.shut_down(id).expect("an orderly end");
+            cluster.shut_down(id).expect("graceful shutdown");
         }
-        eventually("a leader without a quorum resigns", async || {
+        eventually("a leader without a quorum steps down", async || {
             (cluster.status(next).await?.role != "leader").then_some(())
         })
         .await;
-        let refused = client
-            .abort(abort_call(gtid(), lineage, "alone"))
+        let rejected = client
+            .abort(abort_call(gtid(), cluster_id, "alone"))
             .await
-            .expect_err("refused");
+            .expect_err("rejected");
         assert!(
-            matches!(refused.code(), Code::Unavailable | Code::DeadlineExceeded),
-            "{refused}"
+            matches!(rejected.code(), Code::Unavailable | Code::DeadlineExceeded),
+            "{rejected}"
         );
         let committed = outcome(&mut client, one).await;
         assert!(
             matches!(committed, TransactionStatus::Committed { .. }),
-            "T10: a positive fact: {committed:?}"
+            "T10: an applied outcome is still served: {committed:?}"
         );
     })
     .await;

@@ -1,15 +1,15 @@
-//! Appending, reading and starting again, on a disk that works, or reports its failures (L2, L7, L9).
+//! Tests of appending, reading and reopening on a disk that works or reports its failures (L2, L7, L9).
 
 use crate::log_support::{
-    BLOCK, State, accepted, assert_holds, batch, create, identity, one, open, segment, segments_of,
+    BLOCK, LogContents, accepted, assert_holds, batch, create, identity, one, open, segment, segments_of,
     unfinished, written,
 };
 use std::io;
 use std::sync::Arc;
 use synod_coordinator::log::{
-    Disk, FileDisk, Identity, Log, LogError, MemoryDisk, OpenReport, Options, ReadError,
+    Disk, FileDisk, Log, LogError, LogIdentity, LogOptions, MemoryDisk, ReadError, RecoveryReport,
 };
-use synod_coordinator_core::durable::{Batch, Recovered};
+use synod_coordinator_core::durable::{RecoveredState, WriteBatch};
 use synod_coordinator_core::paxos::Slot;
 use synod_proto::ids::ReplicaId;
 
@@ -22,19 +22,19 @@ fn a_new_log_is_empty() {
     let (disk, log) = create(segments_of(4));
     drop(log);
     let opened = open(&disk, segments_of(4)).expect("opens");
-    assert_eq!(opened.recovered, Recovered::default());
+    assert_eq!(opened.recovered, RecoveredState::default());
     assert_eq!(
         opened.report,
-        OpenReport {
+        RecoveryReport {
             segment_count: 1,
-            ..OpenReport::default()
+            ..RecoveryReport::default()
         }
     );
     assert_eq!(opened.log.read(Slot(1)).expect("no error"), None);
 }
 
 #[test]
-fn what_was_appended_is_found_again() {
+fn appended_batches_are_recovered() {
     let batches = [
         batch(1, 0, 0, vec![]),
         batch(1, 0, 2, vec![accepted(1, 1, "one"), accepted(2, 1, "")]),
@@ -47,17 +47,17 @@ fn what_was_appended_is_found_again() {
     ];
     let disk = written(segments_of(8), &batches);
     let opened = open(&disk, segments_of(8)).expect("opens");
-    assert_eq!(State::of(&opened), State::after(&batches));
-    let report = OpenReport {
+    assert_eq!(LogContents::of(&opened), LogContents::after(&batches));
+    let report = RecoveryReport {
         segment_count: 1,
         batch_count: 3,
-        ..OpenReport::default()
+        ..RecoveryReport::default()
     };
     assert_eq!(opened.report, report);
 }
 
 #[test]
-fn for_one_slot_the_later_record_wins_within_a_batch_too() {
+fn later_record_of_a_slot_wins_within_a_batch() {
     let batches = [batch(
         2,
         0,
@@ -72,7 +72,7 @@ fn for_one_slot_the_later_record_wins_within_a_batch_too() {
 }
 
 #[test]
-fn full_segments_are_left_behind_and_a_large_batch_gets_a_segment_of_its_own() {
+fn full_segments_roll_and_a_large_batch_gets_its_own_segment() {
     let large = vec![5; 5 * BLOCK];
     let batches = [one(1, "a"), one(2, "b"), one(3, large), one(4, "c")];
     let disk = written(segments_of(2), &batches);
@@ -84,8 +84,8 @@ fn full_segments_are_left_behind_and_a_large_batch_gets_a_segment_of_its_own() {
 }
 
 #[test]
-fn the_segment_length_may_change_between_starts() {
-    let mut batches: Vec<Batch> = (1..=5).map(|slot| one(slot, "v")).collect();
+fn segment_size_may_change_between_runs() {
+    let mut batches: Vec<WriteBatch> = (1..=5).map(|slot| one(slot, "v")).collect();
     let disk = written(segments_of(2), &batches);
     let mut log = open(&disk, segments_of(9)).expect("opens").log;
     for slot in 6..=20 {
@@ -110,7 +110,7 @@ fn a_batch_costs_one_write_and_one_sync() {
 }
 
 #[test]
-fn a_range_read_stops_at_its_bound_and_leaves_gaps_out() {
+fn range_read_respects_its_limit_and_skips_gaps() {
     let records = vec![
         accepted(1, 1, vec![1; 10]),
         accepted(2, 1, vec![2; 10]),
@@ -126,64 +126,66 @@ fn a_range_read_stops_at_its_bound_and_leaves_gaps_out() {
     assert_eq!(
         log.read_range(slots(2, 9), 5).expect("readable"),
         records[1..2],
-        "at least one"
+        "at least one value is returned"
     );
     assert_eq!(log.read_range(slots(3, 4), 5).expect("readable"), []);
     let (first, up_to) = (Slot(2), Slot(1));
     assert_eq!(log.read_range(first..=up_to, 5).expect("readable"), []);
 }
 
-/// L9: after a failed write the log answers with that error and touches the disk no more.
+/// L9: after a failed write, the log returns that error and no longer touches the disk.
 #[test]
-fn after_a_failed_write_or_sync_every_call_answers_the_first_error() {
+fn l9_every_call_after_a_failed_write_returns_the_first_error() {
     for failing in [0, 1] {
         let (disk, mut log) = create(segments_of(4));
         log.append(&one(1, "kept")).expect("appends");
         disk.fail(failing, io::ErrorKind::TimedOut);
         let first = log.append(&one(2, "lost")).expect_err("the disk failed");
-        assert!(
-            matches!(&first, LogError::Broken { source, .. } if source.kind() == io::ErrorKind::TimedOut)
-        );
+        assert!(matches!(&first, LogError::Io { source, .. } if source.kind() == io::ErrorKind::TimedOut));
         let operations = disk.operation_count();
         let second = log.append(&batch(1, 0, 2, vec![])).expect_err("poisoned");
         assert_eq!(first.to_string(), second.to_string());
-        assert_eq!(disk.operation_count(), operations, "a sync is never tried again");
+        assert_eq!(
+            disk.operation_count(),
+            operations,
+            "a failed sync is never retried"
+        );
         assert_eq!(log.read(Slot(1)).expect("readable"), Some(accepted(1, 1, "kept")));
         assert_eq!(
             log.read(Slot(2)).expect("readable"),
             None,
-            "nothing rests on a failed write (L2)"
+            "a failed write is not visible (L2)"
         );
         assert!(log.close().is_err());
     }
 }
 
-/// Traps A11: the page cache shows what a failed sync lost. What a start reports must be on the platter by then.
+/// A11: the page cache still shows data that a failed sync lost. Recovery must make what it reports durable.
 #[test]
-fn what_a_failed_sync_left_in_the_page_cache_is_made_durable_before_it_is_reported() {
+fn a11_recovery_syncs_data_left_in_the_page_cache() {
     let (disk, mut log) = create(segments_of(4));
     let batches = [one(1, "one"), batch(2, 0, 2, vec![accepted(2, 2, "two")])];
     log.append(&batches[0]).expect("appends");
     disk.fail(1, io::ErrorKind::Other);
     log.append(&batches[1]).expect_err("the sync failed");
     drop(log);
-    // Without a start in between, the power cut shows the loss.
+    // Without an intervening recovery, a power failure reveals the loss.
     assert_holds(&disk.crash(|_| 0), segments_of(4), &batches[..1]);
-    // The process restarts, the machine does not.
+    // The process restarts, but the machine does not.
     assert_holds(&disk, segments_of(4), &batches);
     assert_holds(&disk.crash(|_| 0), segments_of(4), &batches);
 }
 
-/// L9: a full disk is noticed between two batches, and is not taken for a broken one. Reads go on, and so does the log
-/// once there is room, with or without a restart.
+/// L9: a full disk is detected between batches and is not mistaken for a failed one. Reads continue, and
+/// writes resume once there is space, with or without a restart.
 #[test]
-fn a_full_disk_is_found_at_the_end_of_a_segment_and_not_in_a_batch() {
+fn l9_full_disk_is_detected_at_a_segment_boundary() {
     let (disk, mut log) = create(segments_of(2));
     disk.limit(Some(2 * 3 * BLOCK as u64));
     let next = |slot| one(slot, "v");
     let mut batches: Vec<_> = (1..=4).map(next).collect();
     for batch in &batches {
-        log.append(batch).expect("two segments of two");
+        log.append(batch).expect("two segments hold two batches each");
     }
     let fifth = next(5);
     for _ in 0..2 {
@@ -196,43 +198,43 @@ fn a_full_disk_is_found_at_the_end_of_a_segment_and_not_in_a_batch() {
     );
     let copy = disk.fork();
     disk.limit(None);
-    log.append(&fifth).expect("there is room again");
+    log.append(&fifth).expect("there is space again");
     batches.push(fifth);
     assert_holds(&disk.crash(|_| 0), segments_of(2), &batches);
     let restarted = open(&copy, segments_of(2)).expect("opens");
-    assert_eq!(State::of(&restarted), State::after(&batches[..4]));
+    assert_eq!(LogContents::of(&restarted), LogContents::after(&batches[..4]));
 }
 
 #[test]
-fn a_segment_that_cannot_be_created_for_another_reason_is_a_broken_disk() {
+fn other_segment_creation_errors_are_fatal() {
     let (disk, mut log) = create(segments_of(2));
     log.append(&batch(1, 0, 0, vec![])).expect("appends");
     log.append(&batch(1, 0, 0, vec![])).expect("appends");
     disk.fail(0, io::ErrorKind::PermissionDenied);
     let error = log.append(&batch(1, 0, 0, vec![])).expect_err("no next segment");
-    assert!(matches!(error, LogError::Broken { .. }) && !error.is_full());
+    assert!(matches!(error, LogError::Io { .. }) && !error.is_full());
 }
 
-/// Segments that a crash left unused: one that was ready is used, one that was half made is removed.
+/// Of the segments that a crash left unused, a complete one is used and a partial one is removed.
 #[test]
-fn an_unused_segment_behind_the_last_batch_does_no_harm() {
+fn unused_segment_after_the_last_batch_is_harmless() {
     let batches = [one(1, "v"), one(2, "w")];
     let usable = written(segments_of(2), &batches);
     let third = one(3, "x");
-    // The third batch begins segment 2; its write does not arrive.
+    // The third batch starts segment 2, and its write does not persist.
     let mut log = open(&usable, segments_of(2)).expect("opens").log;
     usable.halt(5);
     log.append(&third).expect_err("stopped");
     let usable = usable.crash(|_| 0);
-    let half_made = usable.fork();
-    half_made
+    let partial = usable.fork();
+    partial
         .rename(&segment(2), &unfinished(2))
-        .expect("has another name");
-    half_made.truncate(&unfinished(2), BLOCK - 7);
-    for (disk, left) in [(usable, segment(2)), (half_made, unfinished(2))] {
+        .expect("the rename succeeds");
+    partial.truncate(&unfinished(2), BLOCK - 7);
+    for (disk, left) in [(usable, segment(2)), (partial, unfinished(2))] {
         assert!(disk.contents(&left).is_some());
         let mut opened = open(&disk, segments_of(2)).expect("opens");
-        assert_eq!(State::of(&opened), State::after(&batches));
+        assert_eq!(LogContents::of(&opened), LogContents::after(&batches));
         assert_eq!(opened.report.torn, None);
         assert_eq!(disk.contents(&unfinished(2)), None);
         opened.log.append(&third).expect("appends");
@@ -241,28 +243,28 @@ fn an_unused_segment_behind_the_last_batch_does_no_harm() {
     }
 }
 
-/// L10, J4: a log of somebody else is refused, and stays as it is.
+/// L10, J4: a log with another owner is rejected and left unchanged.
 #[test]
-fn a_log_of_another_replica_cluster_or_directory_is_refused() {
+fn log_of_another_replica_cluster_or_directory_is_rejected() {
     let disk = written(segments_of(2), &[one(1, "v")]);
     let before = disk.contents(&segment(1));
     let others = [
-        Identity {
-            cluster: "other".parse().expect("a cluster id"),
+        LogIdentity {
+            cluster: "other".parse().expect("a valid cluster name"),
             ..identity()
         },
-        Identity {
+        LogIdentity {
             replica: ReplicaId(1),
             ..identity()
         },
-        Identity {
+        LogIdentity {
             incarnation: synod_proto::ids::Incarnation([1; 16]),
             ..identity()
         },
     ];
     for other in others {
         let error = Log::open(Arc::new(disk.clone()), other, segments_of(2)).expect_err("foreign");
-        assert!(matches!(error, LogError::Foreign { .. }), "{error}");
+        assert!(matches!(error, LogError::ForeignSegment { .. }), "{error}");
     }
     assert_eq!(disk.contents(&segment(1)), before);
 
@@ -271,8 +273,8 @@ fn a_log_of_another_replica_cluster_or_directory_is_refused() {
 }
 
 #[test]
-#[should_panic(expected = "a promise never falls")]
-fn a_batch_that_takes_a_promise_back_does_not_reach_the_disk() {
+#[should_panic(expected = "the promised ballot never decreases")]
+fn batch_that_lowers_the_promise_panics() {
     let (_disk, mut log) = create(segments_of(2));
     log.append(&batch(2, 0, 0, vec![])).expect("appends");
     log.append(&batch(1, 0, 0, vec![])).ok();
@@ -280,7 +282,7 @@ fn a_batch_that_takes_a_promise_back_does_not_reach_the_disk() {
 
 #[test]
 #[should_panic(expected = "meta covers every record")]
-fn a_batch_whose_meta_does_not_cover_its_records_does_not_reach_the_disk() {
+fn batch_whose_meta_does_not_cover_its_records_panics() {
     let (_disk, mut log) = create(segments_of(2));
     log.append(&batch(1, 0, 1, vec![accepted(2, 1, "v")])).ok();
 }
@@ -294,7 +296,7 @@ fn the_log_works_on_real_files() {
     let mut batches = Vec::new();
     for round in 1..=4 {
         let mut opened = Log::open(Arc::clone(&disk), identity(), options).expect("opens");
-        assert_eq!(State::of(&opened), State::after(&batches));
+        assert_eq!(LogContents::of(&opened), LogContents::after(&batches));
         for slot in round * 10..round * 10 + 5 {
             let value = vec![7; usize::try_from(slot * 130).expect("small")];
             batches.push(batch(round, 0, slot, vec![accepted(slot, round, value)]));
@@ -305,7 +307,7 @@ fn the_log_works_on_real_files() {
         }
     }
     let opened = Log::open(Arc::clone(&disk), identity(), options).expect("opens");
-    assert_eq!(State::of(&opened), State::after(&batches));
+    assert_eq!(LogContents::of(&opened), LogContents::after(&batches));
     assert!(
         opened.report.segment_count > 3 && opened.report.corrupt.is_empty() && opened.report.torn.is_none()
     );
@@ -317,9 +319,9 @@ fn the_log_works_on_real_files() {
 
 #[test]
 fn a_segment_is_never_shorter_than_its_header_and_one_batch() {
-    let options = Options {
+    let options = LogOptions {
         segment_bytes: 1,
-        ..Options::default()
+        ..LogOptions::default()
     };
     let batches = [one(1, "v"), one(2, "w")];
     let disk = written(options, &batches);

@@ -1,20 +1,21 @@
-//! Rot in what was synced once: unreadable is not empty, and a torn tail is not rot (L3, L7, A10).
+//! Tests of corruption in synced data: an unreadable slot is not empty, and a torn tail is not corruption
+//! (L3, L7, A10).
 
 use crate::log_support;
 use crate::log_support::{
-    BLOCK, State, accepted, batch, create, identity, one, open, random_batch, roll, segment, segments_of,
-    written,
+    BLOCK, LogContents, accepted, batch, create, identity, one, open, random_batch, random_below, segment,
+    segments_of, written,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use synod_coordinator::log::report::{CorruptPlace, Damage, OpenReport, Torn};
-use synod_coordinator::log::{Disk, Log, LogError, MemoryDisk, Opened, ReadError};
-use synod_coordinator_core::durable::{Batch, Meta, Recovered};
+use synod_coordinator::log::report::{LogCorruption, LogCorruptionKind, RecoveryReport, TornTail};
+use synod_coordinator::log::{Disk, Log, LogError, MemoryDisk, OpenedLog, ReadError};
+use synod_coordinator_core::durable::{DurableMeta, RecoveredState, WriteBatch};
 use synod_coordinator_core::paxos::{Ballot, Slot};
 use synod_proto::random::Random;
 
-/// Four batches of one block each, so that batch `n` begins at block `n`.
-fn four_batches() -> [Batch; 4] {
+/// Returns four batches of one block each, so that batch `n` starts at block `n`.
+fn four_batches() -> [WriteBatch; 4] {
     [
         batch(
             1,
@@ -48,44 +49,44 @@ fn unreadable(slots: &[u64]) -> BTreeSet<Slot> {
     slots.iter().copied().map(Slot).collect()
 }
 
-fn corrupt(opened: &Opened<MemoryDisk>) -> &[CorruptPlace] {
-    assert_eq!(opened.report.torn, None, "corruption is never cut");
+fn corrupt(opened: &OpenedLog<MemoryDisk>) -> &[LogCorruption] {
+    assert_eq!(opened.report.torn, None, "corruption is never truncated");
     &opened.report.corrupt
 }
 
 fn position_of(disk: &MemoryDisk, number: u64, text: &str) -> usize {
-    let file = disk.contents(&segment(number)).expect("it exists");
+    let file = disk.contents(&segment(number)).expect("the segment exists");
     file.windows(text.len())
         .position(|window| window == text.as_bytes())
-        .expect("the value is in it")
+        .expect("the segment contains the value")
 }
 
-/// The rule of L3 for a lost batch: it costs no slot that was decided before the gap, and none above the highest slot
-/// accepted behind the gap. Of the others, those without a later record are unreadable.
+/// L3: a lost batch affects no slot decided before the gap, and none above the highest slot accepted after
+/// it. Of the other slots, those without a later record are unreadable.
 #[test]
-fn a_lost_batch_makes_every_slot_unreadable_that_it_may_have_held() {
+fn l3_lost_batch_marks_every_slot_it_may_have_held_unreadable() {
     let batches = four_batches();
     let disk = written(segments_of(8), &batches);
     disk.flip(&segment(1), 3 * BLOCK + 60, 3);
-    let opened = open(&disk, segments_of(8)).expect("corruption is no error");
-    let expected = Recovered {
+    let opened = open(&disk, segments_of(8)).expect("corruption is not an error");
+    let expected = RecoveredState {
         meta: batches[3].meta.clone(),
         readable: ballots(&[(1, 1), (2, 1), (7, 2)]),
         unreadable: unreadable(&[3, 4, 5, 6]),
-        ..Recovered::default()
+        ..RecoveredState::default()
     };
     assert_eq!(opened.recovered, expected);
-    let damage = Damage::Batches {
+    let kind = LogCorruptionKind::Batches {
         count: 1,
         first: Slot(3),
         up_to: Slot(6),
     };
     assert_eq!(
         corrupt(&opened),
-        [CorruptPlace {
+        [LogCorruption {
             segment: 1,
             offset: 3 * BLOCK as u64,
-            damage
+            kind
         }]
     );
     assert!(matches!(
@@ -105,42 +106,42 @@ fn a_lost_batch_makes_every_slot_unreadable_that_it_may_have_held() {
 }
 
 #[test]
-fn a_rotten_value_costs_its_own_slot_and_no_older_value_stands_in_for_it() {
+fn corrupt_value_loses_only_its_slot_and_no_older_value_is_used() {
     let batches = four_batches();
     let disk = written(segments_of(8), &batches);
     let at = position_of(&disk, 1, "three, again");
     disk.flip(&segment(1), at, 0);
     let opened = open(&disk, segments_of(8)).expect("opens");
-    let expected = Recovered {
+    let expected = RecoveredState {
         meta: batches[3].meta.clone(),
         readable: ballots(&[(1, 1), (2, 1), (4, 1), (5, 1), (6, 2), (7, 2)]),
         unreadable: unreadable(&[3]),
-        ..Recovered::default()
+        ..RecoveredState::default()
     };
     assert_eq!(opened.recovered, expected);
-    let damage = Damage::Value { slot: Slot(3) };
+    let kind = LogCorruptionKind::Value { slot: Slot(3) };
     assert_eq!(
         corrupt(&opened),
-        [CorruptPlace {
+        [LogCorruption {
             segment: 1,
             offset: at as u64,
-            damage
+            kind
         }]
     );
 }
 
 #[test]
-fn a_rotten_value_that_was_replaced_costs_nothing() {
+fn corrupt_superseded_value_loses_nothing() {
     let batches = four_batches();
     let disk = written(segments_of(8), &batches);
     disk.flip(&segment(1), position_of(&disk, 1, "three"), 0);
     let opened = open(&disk, segments_of(8)).expect("opens");
-    assert_eq!(State::of(&opened), State::after(&batches));
-    assert_eq!(corrupt(&opened).len(), 1, "it is reported all the same");
+    assert_eq!(LogContents::of(&opened), LogContents::after(&batches));
+    assert_eq!(corrupt(&opened).len(), 1, "the corruption is still reported");
 }
 
 #[test]
-fn a_later_record_heals_a_slot_for_this_life_and_the_next() {
+fn later_record_repairs_a_slot_durably() {
     let disk = written(segments_of(8), &four_batches());
     disk.flip(&segment(1), 3 * BLOCK + 60, 3);
     let mut opened = open(&disk, segments_of(8)).expect("opens");
@@ -160,9 +161,9 @@ fn a_later_record_heals_a_slot_for_this_life_and_the_next() {
     );
 }
 
-/// Bytes that vanish altogether are noticed by the gap in the batches' numbers.
+/// A zeroed batch is detected by the gap in the sequence numbers.
 #[test]
-fn a_batch_that_turned_to_zeros_is_missed() {
+fn zeroed_batch_is_detected() {
     let disk = written(segments_of(8), &four_batches());
     disk.overwrite(&segment(1), 3 * BLOCK..4 * BLOCK, 0);
     let opened = open(&disk, segments_of(8)).expect("opens");
@@ -170,10 +171,10 @@ fn a_batch_that_turned_to_zeros_is_missed() {
 }
 
 #[test]
-fn a_missing_segment_in_the_middle_is_corruption_of_all_it_held() {
+fn missing_middle_segment_is_reported_as_corruption() {
     let batches = four_batches();
-    // One batch a segment: `expected` is what lies between the prefix decided before the gap and the highest slot
-    // accepted behind it, less what the batches behind it hold themselves.
+    // There is one batch per segment. `expected` is the slots between the prefix decided before the gap and
+    // the highest slot accepted after it, minus those that later batches hold.
     for (gone, expected) in [(1, vec![1, 2]), (2, vec![1, 2, 4, 5]), (3, vec![3, 4, 5, 6])] {
         let disk = written(segments_of(1), &batches);
         disk.remove(&segment(gone)).expect("removed");
@@ -186,8 +187,8 @@ fn a_missing_segment_in_the_middle_is_corruption_of_all_it_held() {
         assert_eq!(opened.recovered.meta, batches[3].meta);
         assert!(matches!(
             corrupt(&opened),
-            [CorruptPlace {
-                damage: Damage::Batches { count: 1, .. },
+            [LogCorruption {
+                kind: LogCorruptionKind::Batches { count: 1, .. },
                 ..
             }]
         ));
@@ -195,20 +196,20 @@ fn a_missing_segment_in_the_middle_is_corruption_of_all_it_held() {
 }
 
 #[test]
-fn a_sector_that_cannot_be_read_is_damage_like_any_other() {
+fn unreadable_sector_is_treated_as_corruption() {
     let disk = written(segments_of(8), &four_batches());
-    disk.spoil(&segment(1), 3 * BLOCK + 1000);
+    disk.make_unreadable(&segment(1), 3 * BLOCK + 1000);
     let opened = open(&disk, segments_of(8)).expect("opens");
     assert_eq!(opened.recovered.unreadable, unreadable(&[3, 4, 5, 6]));
 }
 
 #[test]
-fn rot_after_the_start_is_an_error_and_not_a_wrong_or_missing_value() {
+fn corruption_after_startup_is_a_read_error() {
     let disk = written(segments_of(8), &four_batches());
     let opened = open(&disk, segments_of(8)).expect("opens");
     let at = position_of(&disk, 1, "five");
     disk.flip(&segment(1), at + 1, 7);
-    let error = opened.log.read(Slot(5)).expect_err("rotten");
+    let error = opened.log.read(Slot(5)).expect_err("the value is corrupt");
     assert!(
         matches!(error, ReadError::Corrupt { slot: Slot(5), segment: 1, offset } if offset == at as u64),
         "{error}"
@@ -221,9 +222,9 @@ fn rot_after_the_start_is_an_error_and_not_a_wrong_or_missing_value() {
     assert!(opened.log.read(Slot(4)).expect("readable").is_some());
 }
 
-/// The known limit: damage in the last batch alone looks like an interrupted write, and is cut off.
+/// Known limitation: corruption confined to the last batch looks like a torn write, and is truncated.
 #[test]
-fn damage_in_the_last_batch_alone_is_a_torn_tail() {
+fn corruption_of_only_the_last_batch_is_a_torn_tail() {
     let batches = four_batches();
     for at in [
         4 * BLOCK + 3,
@@ -233,33 +234,33 @@ fn damage_in_the_last_batch_alone_is_a_torn_tail() {
         let disk = written(segments_of(8), &batches);
         disk.flip(&segment(1), at, 1);
         let opened = open(&disk, segments_of(8)).expect("opens");
-        assert_eq!(State::of(&opened), State::after(&batches[..3]));
-        let torn = Some(Torn {
+        assert_eq!(LogContents::of(&opened), LogContents::after(&batches[..3]));
+        let torn = Some(TornTail {
             segment: 1,
             offset: 4 * BLOCK as u64,
             bytes: BLOCK as u64,
         });
         assert_eq!(
             opened.report,
-            OpenReport {
+            RecoveryReport {
                 segment_count: 1,
                 batch_count: 3,
                 torn,
-                ..OpenReport::default()
+                ..RecoveryReport::default()
             }
         );
-        let file = disk.contents(&segment(1)).expect("it exists");
+        let file = disk.contents(&segment(1)).expect("the segment exists");
         assert!(
             file[4 * BLOCK..].iter().all(|byte| *byte == 0),
-            "nothing is left to come back"
+            "the torn tail is zeroed"
         );
         assert_eq!(open(&disk, segments_of(8)).expect("opens").report.torn, None);
     }
 }
 
-/// An orderly stop leaves a batch without records behind, so the known limit concerns only crashed replicas.
+/// A graceful shutdown appends an empty batch, so the known limitation affects only crashed replicas.
 #[test]
-fn after_an_orderly_stop_damage_in_the_last_records_is_corruption() {
+fn corruption_of_the_last_records_is_detected_after_a_graceful_shutdown() {
     let batches = four_batches();
     let (disk, mut log) = create(segments_of(8));
     for batch in &batches {
@@ -272,71 +273,74 @@ fn after_an_orderly_stop_damage_in_the_last_records_is_corruption() {
     assert_eq!(opened.recovered.meta, batches[3].meta);
 }
 
-/// L7: an unreadable promise is no promise. More damage at the end than one write explains is refused, untouched.
+/// L7: an unreadable promise cannot be kept. A log with more corruption at its tail than one write explains
+/// is rejected and left unchanged.
 #[test]
 fn a_log_that_may_have_lost_its_last_promise_does_not_open() {
-    type Damaging = fn(&MemoryDisk);
-    let damage: [(&str, Damaging); 6] = [
+    type Corruptor = fn(&MemoryDisk);
+    let corruption: [(&str, Corruptor); 6] = [
         ("two headers", |disk| {
             disk.flip(&segment(3), BLOCK + 60, 1);
             disk.flip(&segment(3), 2 * BLOCK + 60, 1);
         }),
-        ("a value, and the header behind it", |disk| {
+        ("a value and the next header", |disk| {
             disk.flip(&segment(3), position_of(disk, 3, "value 5"), 1);
             disk.flip(&segment(3), 2 * BLOCK + 60, 1);
         }),
-        ("a header that landed on the one before it", |disk| {
+        ("a header misdirected onto the previous one", |disk| {
             let (own, before) = (2 * BLOCK, BLOCK);
-            let sector = disk.part(&segment(3), own..own + 512).expect("it is there");
-            disk.paste(&segment(3), before, &sector);
+            let sector = disk
+                .contents_in(&segment(3), own..own + 512)
+                .expect("the range exists");
+            disk.misdirect_write(&segment(3), before, &sector);
             disk.overwrite(&segment(3), own..own + 512, 0);
         }),
         ("two segments", |disk| {
             disk.flip(&segment(2), 2 * BLOCK + 60, 1);
             disk.overwrite(&segment(3), BLOCK..3 * BLOCK, 0x55);
         }),
-        ("a file cut short", |disk| disk.truncate(&segment(3), 2 * BLOCK)),
-        ("all of a segment", |disk| {
+        ("a truncated file", |disk| disk.truncate(&segment(3), 2 * BLOCK)),
+        ("a whole segment", |disk| {
             disk.overwrite(&segment(3), 0..3 * BLOCK, 0x55);
         }),
     ];
-    let batches: Vec<Batch> = (1..=6).map(|slot| one(slot, format!("value {slot}"))).collect();
-    for (what, damage) in damage {
+    let batches: Vec<WriteBatch> = (1..=6).map(|slot| one(slot, format!("value {slot}"))).collect();
+    for (what, corruption) in corruption {
         let disk = written(segments_of(2), &batches);
-        damage(&disk);
+        corruption(&disk);
         let before: Vec<_> = (1..=3).map(|number| disk.contents(&segment(number))).collect();
         let opened = open(&disk, segments_of(2));
         assert!(
-            matches!(opened, Err(LogError::EndLost { .. })),
+            matches!(opened, Err(LogError::TailLost { .. })),
             "{what}: {opened:?}"
         );
         let after: Vec<_> = (1..=3).map(|number| disk.contents(&segment(number))).collect();
-        assert!(before == after, "{what}: a log that is refused is left as it is");
+        assert!(before == after, "{what}: a rejected log is left unchanged");
     }
 }
 
 #[test]
-fn a_log_that_ends_before_a_segment_that_was_ready_does_not_open() {
-    let batches: Vec<Batch> = (1..=3).map(|slot| one(slot, "v")).collect();
+fn missing_segment_before_a_preallocated_one_is_rejected() {
+    let batches: Vec<WriteBatch> = (1..=3).map(|slot| one(slot, "v")).collect();
     let disk = written(segments_of(1), &batches);
-    // The fourth batch creates segment 4, and does not arrive in it.
+    // The fourth batch creates segment 4, and its write does not persist.
     let mut log = open(&disk, segments_of(1)).expect("opens").log;
     disk.halt(5);
     log.append(&batch(2, 0, 3, vec![])).expect_err("stopped");
     let crashed = disk.crash(|_| 0);
     assert!(crashed.contents(&segment(4)).is_some());
-    // Segment 3 had the last promise.
+    // Segment 3 held the latest promise.
     crashed.remove(&segment(3)).expect("removed");
     assert!(matches!(
         open(&crashed, segments_of(1)),
-        Err(LogError::EndLost { segment: 3, .. })
+        Err(LogError::TailLost { segment: 3, .. })
     ));
 }
 
-/// L3, A10: a segment gets its name once it is whole. So a last segment that is too short was cut, and may have lost
-/// synced batches and promises: it is never taken for one that was being made.
+/// L3, A10: a segment is named only once it is complete. A short last segment was therefore truncated and may
+/// have lost synced batches and promises; it is never mistaken for a partially created one.
 #[test]
-fn l3_a_last_segment_that_was_cut_short_is_never_taken_for_an_empty_one() {
+fn l3_truncated_last_segment_is_never_treated_as_empty() {
     let batches = four_batches();
     for (what, written_count) in [
         ("holds batches", 4),
@@ -350,98 +354,97 @@ fn l3_a_last_segment_that_was_cut_short_is_never_taken_for_an_empty_one() {
             log.append(batch).expect("appends");
         }
         if what == "was never used" {
-            log.make_next_segment().expect("makes it");
+            log.preallocate_next_segment().expect("the segment is created");
         }
         drop(log);
         let last = disk.list().expect("lists").pop().expect("a segment");
-        let whole = disk.contents(&last).expect("it exists").len();
+        let whole = disk.contents(&last).expect("the segment exists").len();
         for length in [0, 1, 50, 93, 94, BLOCK - 1, BLOCK, BLOCK + 1, whole - 1] {
             let cut = disk.fork();
             cut.truncate(&last, length);
             let opened = open(&cut, segments_of(1));
             assert!(
-                matches!(opened, Err(LogError::EndLost { .. })),
-                "{what}, cut to {length}: {opened:?}"
+                matches!(opened, Err(LogError::TailLost { .. })),
+                "{what}, truncated to {length}: {opened:?}"
             );
-            let left = cut
-                .contents(&last)
-                .expect("a log that is refused is left as it is");
+            let left = cut.contents(&last).expect("a rejected log is left unchanged");
             assert_eq!(left.len(), length);
         }
     }
 }
 
-/// L3: if its header is damaged, a segment without batches is whole only if one byte of the header is wrong.
+/// L3: a segment with a corrupt header and no batches is known to be empty only if just one header byte is
+/// wrong.
 #[test]
 fn l3_a_segment_without_its_header_is_not_known_to_be_empty() {
     let disk = written(segments_of(2), &four_batches()[..2]);
     let mut log = open(&disk, segments_of(2)).expect("opens").log;
-    log.make_next_segment().expect("makes it");
+    log.preallocate_next_segment().expect("the segment is created");
     drop(log);
-    let rotten = |byte: usize, bit: u8| {
+    let corrupted = |byte: usize, bit: u8| {
         let disk = disk.fork();
         disk.flip(&segment(2), byte, bit);
         disk
     };
     for byte in 0..94 {
-        let opened = open(&rotten(byte, 3), segments_of(2)).expect("one rotten byte is known to be one");
-        assert_eq!(State::of(&opened), State::after(&four_batches()[..2]));
-        let place = CorruptPlace {
+        let opened = open(&corrupted(byte, 3), segments_of(2)).expect("a single corrupt byte is recognized");
+        assert_eq!(LogContents::of(&opened), LogContents::after(&four_batches()[..2]));
+        let site = LogCorruption {
             segment: 2,
             offset: 0,
-            damage: Damage::SegmentHeader,
+            kind: LogCorruptionKind::SegmentHeader,
         };
-        assert_eq!(corrupt(&opened), [place]);
+        assert_eq!(corrupt(&opened), [site]);
     }
-    let twice = rotten(40, 3);
+    let twice = corrupted(40, 3);
     twice.flip(&segment(2), 41, 3);
     let zeros = disk.fork();
     zeros.overwrite(&segment(2), 0..3 * BLOCK, 0);
-    for damaged in [twice, zeros] {
-        let opened = open(&damaged, segments_of(2));
+    for image in [twice, zeros] {
+        let opened = open(&image, segments_of(2));
         assert!(
-            matches!(opened, Err(LogError::EndLost { segment: 2, .. })),
+            matches!(opened, Err(LogError::TailLost { segment: 2, .. })),
             "{opened:?}"
         );
     }
 }
 
-/// L3: the segment made ahead of need shows that the one before it held a batch, if nothing else does.
+/// L3: a preallocated segment proves that its predecessor held a batch, even if nothing else does.
 #[test]
-fn l3_the_segment_behind_shows_that_the_last_batch_was_synced() {
+fn l3_preallocated_segment_proves_that_the_last_batch_was_synced() {
     let disk = written(segments_of(1), &four_batches());
     let cut = disk.fork();
     cut.flip(&segment(4), BLOCK + 60, 1);
-    let opened = open(&cut, segments_of(1)).expect("the limit: it looks like a torn write");
+    let opened = open(&cut, segments_of(1)).expect("known limitation: this looks like a torn write");
     assert!(opened.report.torn.is_some());
     open(&disk, segments_of(1))
         .expect("opens")
         .log
-        .make_next_segment()
-        .expect("makes it");
-    let damage: [fn(&MemoryDisk); 2] = [
+        .preallocate_next_segment()
+        .expect("the segment is created");
+    let corruption: [fn(&MemoryDisk); 2] = [
         |disk| disk.flip(&segment(4), BLOCK + 60, 1),
         |disk| disk.overwrite(&segment(4), BLOCK..2 * BLOCK, 0),
     ];
-    for damage in damage {
-        let damaged = disk.fork();
-        damage(&damaged);
-        let opened = open(&damaged, segments_of(1));
+    for corruption in corruption {
+        let corrupt = disk.fork();
+        corruption(&corrupt);
+        let opened = open(&corrupt, segments_of(1));
         assert!(
-            matches!(opened, Err(LogError::EndLost { segment: 4, .. })),
+            matches!(opened, Err(LogError::TailLost { segment: 4, .. })),
             "{opened:?}"
         );
     }
 }
 
-/// One flipped bit anywhere in a log: it changes nothing, or the loss is reported, or it is in the last batch, which is
-/// cut off.
+/// A single bit flip anywhere in a log is harmless, or is reported, or hits the last batch, which is
+/// truncated.
 #[test]
 fn a_flipped_bit_in_any_sector_never_loses_anything_silently() {
     let mut random = Random::new(11);
     let mut batches = Vec::new();
     let (disk, mut log) = create(segments_of(5));
-    let mut meta = Meta::default();
+    let mut meta = DurableMeta::default();
     while batches.len() < 14 {
         let next = random_batch(&meta, &mut random, 3 * BLOCK);
         log.append(&next).expect("appends");
@@ -450,8 +453,8 @@ fn a_flipped_bit_in_any_sector_never_loses_anything_silently() {
     }
     drop(log);
     let (whole, cut) = (
-        State::after(&batches),
-        State::after(&batches[..batches.len() - 1]),
+        LogContents::after(&batches),
+        LogContents::after(&batches[..batches.len() - 1]),
     );
     let closed = disk.fork();
     open(&closed, segments_of(5))
@@ -466,18 +469,20 @@ fn a_flipped_bit_in_any_sector_never_loses_anything_silently() {
 
     let (mut untouched, mut reported, mut torn) = (0, 0, 0);
     for name in disk.list().expect("lists") {
-        let length = disk.contents(&name).expect("it exists").len();
+        let length = disk.contents(&name).expect("the file exists").len();
         for (sector, closes) in
             (0..length / 512).flat_map(|sector| [(sector, false), (sector, true)].repeat(4))
         {
-            // Structure lies at the beginning of sectors, values anywhere.
-            let byte = sector * 512 + [roll(&mut random, 512), roll(&mut random, 96)][roll(&mut random, 2)];
-            let bit = u8::try_from(roll(&mut random, 8)).expect("below 8");
-            let rotten = if closes { closed.fork() } else { disk.fork() };
-            rotten.flip(&name, byte, bit);
+            // Headers are at the start of a sector; values may be anywhere.
+            let byte = sector * 512
+                + [random_below(&mut random, 512), random_below(&mut random, 96)]
+                    [random_below(&mut random, 2)];
+            let bit = u8::try_from(random_below(&mut random, 8)).expect("below 8");
+            let corrupted = if closes { closed.fork() } else { disk.fork() };
+            corrupted.flip(&name, byte, bit);
             let opened =
-                open(&rotten, segments_of(5)).unwrap_or_else(|error| panic!("{name} {byte}: {error}"));
-            let state = State::of(&opened);
+                open(&corrupted, segments_of(5)).unwrap_or_else(|error| panic!("{name} {byte}: {error}"));
+            let state = LogContents::of(&opened);
             if state == whole {
                 untouched += 1;
                 continue;
@@ -499,8 +504,11 @@ fn a_flipped_bit_in_any_sector_never_loses_anything_silently() {
                     "{name} {byte}: slot {slot}"
                 );
             }
-            // The next start says the same: nothing was cleaned away.
-            assert_eq!(State::of(&open(&rotten, segments_of(5)).expect("opens")), state);
+            // The next recovery reports the same state: no evidence was removed.
+            assert_eq!(
+                LogContents::of(&open(&corrupted, segments_of(5)).expect("opens")),
+                state
+            );
         }
     }
     assert!(

@@ -1,15 +1,15 @@
-//! Crashes at any moment, with any part of what was not synced on the disk: nothing synced is lost, nothing is made up
-//! (L2, L7).
+//! Crash tests: after a crash at any point, with any subset of the unsynced writes persisted, no synced data
+//! is lost and none is fabricated (L2, L7).
 
 use crate::log_support::{
-    BLOCK, State, assert_holds, create, identity, one, open, random_batch, segment, segments_of, unfinished,
-    written,
+    BLOCK, LogContents, assert_holds, create, identity, one, open, random_batch, segment, segments_of,
+    unfinished, written,
 };
 use proptest::prelude::*;
 use std::io;
 use std::sync::Arc;
 use synod_coordinator::log::{CrashImage, Disk, Log, LogError, MemoryDisk};
-use synod_coordinator_core::durable::{Batch, Meta};
+use synod_coordinator_core::durable::{DurableMeta, WriteBatch};
 use synod_proto::random::Random;
 
 fn crash() -> impl Strategy<Value = CrashImage> {
@@ -22,18 +22,18 @@ fn crash() -> impl Strategy<Value = CrashImage> {
     ]
 }
 
-/// One life of a process: how many operations its disk takes before the machine stops, how that leaves the disk, and
-/// whether the next start stops as well, after so many operations.
+/// One run of a process: the number of disk operations before the machine halts, the resulting crash image,
+/// and optionally a second crash during the following recovery.
 #[derive(Clone, Debug)]
-struct Life {
+struct ProcessRun {
     operations: u64,
     crash: CrashImage,
     interrupted_start: Option<(u64, CrashImage)>,
 }
 
-fn life() -> impl Strategy<Value = Life> {
+fn process_run() -> impl Strategy<Value = ProcessRun> {
     (0u64..30, crash(), proptest::option::of((0u64..4, crash()))).prop_map(
-        |(operations, crash, interrupted_start)| Life {
+        |(operations, crash, interrupted_start)| ProcessRun {
             operations,
             crash,
             interrupted_start,
@@ -41,19 +41,19 @@ fn life() -> impl Strategy<Value = Life> {
     )
 }
 
-fn live(blocks: u64, lives: &[Life], seed: u64) {
+fn simulate(blocks: u64, runs: &[ProcessRun], seed: u64) {
     let options = segments_of(blocks);
     let mut random = Random::new(seed);
     let (mut disk, log) = create(options);
     drop(log);
-    let mut batches: Vec<Batch> = Vec::new();
-    for life in lives {
+    let mut batches: Vec<WriteBatch> = Vec::new();
+    for process_run in runs {
         let mut opened = open(&disk, options).expect("a crashed log opens");
-        assert_eq!(State::of(&opened), State::after(&batches));
-        disk.halt(life.operations);
+        assert_eq!(LogContents::of(&opened), LogContents::after(&batches));
+        disk.halt(process_run.operations);
         let mut meta = batches
             .last()
-            .map_or_else(Meta::default, |batch| batch.meta.clone());
+            .map_or_else(DurableMeta::default, |batch| batch.meta.clone());
         let interrupted = loop {
             let next = random_batch(&meta, &mut random, 3 * BLOCK);
             match opened.log.append(&next) {
@@ -64,14 +64,14 @@ fn live(blocks: u64, lives: &[Life], seed: u64) {
                 Err(_) => break next,
             }
         };
-        disk = disk.crash_to(life.crash);
-        if let Some((operations, crash)) = life.interrupted_start {
+        disk = disk.crash_to(process_run.crash);
+        if let Some((operations, crash)) = process_run.interrupted_start {
             disk.halt(operations);
             open(&disk, options).ok();
             disk = disk.crash_to(crash);
         }
         let opened = open(&disk, options).expect("a crashed log opens");
-        let state = State::of(&opened);
+        let state = LogContents::of(&opened);
         assert!(
             opened.report.corrupt.is_empty(),
             "a crash is not corruption: {:?}",
@@ -79,14 +79,14 @@ fn live(blocks: u64, lives: &[Life], seed: u64) {
         );
         let mut with_interrupted = batches.clone();
         with_interrupted.push(interrupted);
-        // The interrupted batch may have arrived whole; then it counts from now on.
-        if state == State::after(&with_interrupted) {
+        // The interrupted batch may have persisted completely, in which case it counts from now on.
+        if state == LogContents::after(&with_interrupted) {
             batches = with_interrupted;
         } else {
             assert_eq!(
                 state,
-                State::after(&batches),
-                "what was synced is there, and nothing else"
+                LogContents::after(&batches),
+                "exactly the synced batches are recovered"
             );
         }
     }
@@ -94,33 +94,34 @@ fn live(blocks: u64, lives: &[Life], seed: u64) {
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
-    /// L7: whatever a power cut leaves of the last writes, the log has all synced batches, and nothing made up.
+    /// L7: whatever a power failure leaves of the last writes, the log recovers every synced batch and
+    /// fabricates nothing.
     #[test]
-    fn a_crash_loses_nothing_synced_and_invents_nothing(
+    fn l7_crash_loses_no_synced_batch_and_fabricates_none(
         blocks in 1u64..12,
-        lives in proptest::collection::vec(life(), 1..6),
+        runs in proptest::collection::vec(process_run(), 1..6),
         seed in any::<u64>(),
     ) {
-        live(blocks, &lives, seed);
+        simulate(blocks, &runs, seed);
     }
 
-    /// Bytes that nobody wrote never panic the start, whatever they are.
+    /// Recovery never panics on arbitrary corruption.
     #[test]
-    fn arbitrary_damage_never_panics(
+    fn arbitrary_corruption_never_panics(
         seed in any::<u64>(),
-        damage in proptest::collection::vec((any::<u32>(), 1usize..5000, any::<u8>()), 1..6),
+        corruption in proptest::collection::vec((any::<u32>(), 1usize..5000, any::<u8>()), 1..6),
     ) {
         let mut random = Random::new(seed);
         let options = segments_of(4);
         let (disk, mut log) = create(options);
-        let mut meta = Meta::default();
+        let mut meta = DurableMeta::default();
         for _ in 0..8 {
             let next = random_batch(&meta, &mut random, 2 * BLOCK);
             meta = next.meta.clone();
             log.append(&next).expect("appends");
         }
         drop(log);
-        for (at, length, byte) in damage {
+        for (at, length, byte) in corruption {
             let number = u64::from(at % 3) + 1;
             if let Some(file) = disk.contents(&segment(number)) {
                 let start = at as usize / 3 % file.len();
@@ -128,17 +129,17 @@ proptest! {
             }
         }
         if let Ok(opened) = open(&disk, options) {
-            let found = State::of(&opened);
+            let found = LogContents::of(&opened);
             prop_assert!(found.meta.accepted_up_to <= meta.accepted_up_to);
         }
     }
 }
 
-/// A longer batch is torn, a shorter one takes its place, and the machine stops again: what was left of the longer one
-/// must not come back behind it.
+/// A long batch is torn, a shorter one replaces it, and the machine crashes again. The remains of the long
+/// batch must not reappear.
 #[test]
-fn what_is_left_of_a_torn_batch_never_comes_back() {
-    // Some blocks, and more than is zeroed at once.
+fn remains_of_a_torn_batch_never_reappear() {
+    // A few blocks, and more than one write can zero.
     for blocks in [4, 700] {
         let options = segments_of(1000);
         let short = |slot| one(slot, "short");
@@ -147,7 +148,7 @@ fn what_is_left_of_a_torn_batch_never_comes_back() {
         log.append(&short(1)).expect("appends");
         disk.halt(1);
         log.append(&long).expect_err("stopped");
-        // All of it but the first sector arrives.
+        // Everything but the first sector persists.
         let mut is_first = true;
         let disk = disk.crash(|bound| usize::from(!std::mem::take(&mut is_first)) * (bound - 1));
 
@@ -156,19 +157,23 @@ fn what_is_left_of_a_torn_batch_never_comes_back() {
         assert!(torn.bytes >= (blocks * BLOCK) as u64);
         let rest = disk
             .contents(&segment(1))
-            .expect("it exists")
+            .expect("the segment exists")
             .split_off(2 * BLOCK);
         assert!(rest.iter().all(|byte| *byte == 0));
         opened.log.append(&short(2)).expect("appends");
         let disk = disk.crash(|_| 0);
         let opened = open(&disk, options).expect("opens");
         assert_eq!(opened.report.torn, None);
-        assert_eq!(State::of(&opened), State::after(&[short(1), short(2)]));
+        assert_eq!(
+            LogContents::of(&opened),
+            LogContents::after(&[short(1), short(2)])
+        );
     }
 }
 
-/// The operations of a segment's making: creation, header, its sync, the name, the sync of the directory.
-const MAKING: u64 = 5;
+/// Number of disk operations in creating a segment: create, write the header, sync, rename, and sync the
+/// directory.
+const CREATION_STEPS: u64 = 5;
 
 fn every_crash() -> impl Iterator<Item = CrashImage> {
     let subsets = (0..40).map(CrashImage::Subset);
@@ -177,64 +182,65 @@ fn every_crash() -> impl Iterator<Item = CrashImage> {
         .chain(subsets)
 }
 
-/// A crash at every step while a log is made: afterwards there is no log, or an empty one, and it can be made again.
+/// After a crash at any step of creating a log, there is either no log or an empty one, and it can be created
+/// again.
 #[test]
-fn a_crash_while_a_log_is_made_leaves_it_to_be_made_again() {
-    for operations in 0..MAKING {
+fn log_creation_can_be_retried_after_a_crash() {
+    for operations in 0..CREATION_STEPS {
         for crash in every_crash() {
             let disk = MemoryDisk::default();
             disk.halt(operations);
-            let made = Log::create(&Arc::new(disk.clone()), &identity(), segments_of(2));
-            assert!(made.is_err());
+            let created = Log::create(&Arc::new(disk.clone()), &identity(), segments_of(2));
+            assert!(created.is_err());
             let disk = disk.crash_to(crash);
             match open(&disk, segments_of(2)) {
-                Ok(opened) => assert_eq!(State::of(&opened), State::default()),
+                Ok(opened) => assert_eq!(LogContents::of(&opened), LogContents::default()),
                 Err(error) => assert!(matches!(error, LogError::NoSegments), "{error}"),
             }
-            // What the directory does with a log whose making it had not finished.
+            // This is how the data directory handles a partially created log.
             for name in disk.list().expect("lists") {
                 disk.remove(&name).expect("removed");
             }
             Log::create(&Arc::new(disk.clone()), &identity(), segments_of(2)).expect("creates");
             assert_eq!(
-                State::of(&open(&disk, segments_of(2)).expect("opens")),
-                State::default()
+                LogContents::of(&open(&disk, segments_of(2)).expect("opens")),
+                LogContents::default()
             );
         }
     }
 }
 
-/// L3, A10: a crash at every step while the next segment is made, early or when it is needed, with any part of it on
-/// the disk; and another one while the next start removes the rest. Nothing synced is lost, nothing is taken for
-/// corruption, and the log goes on.
+/// L3, A10: crash at every step of creating the next segment, in advance or on demand, with any part of it
+/// persisted, and again during the following recovery. No synced data is lost, nothing is mistaken for
+/// corruption, and the log remains usable.
 #[test]
-fn l3_a_crash_at_every_step_of_a_segments_making_costs_nothing() {
+fn l3_crash_at_any_step_of_segment_creation_loses_nothing() {
     let options = segments_of(2);
-    let batches: Vec<Batch> = (1..=2).map(|slot| one(slot, format!("value {slot}"))).collect();
+    let batches: Vec<WriteBatch> = (1..=2).map(|slot| one(slot, format!("value {slot}"))).collect();
     let third = one(3, "value 3");
     let (mut left_unfinished, mut left_ready) = (0, 0);
     for is_ahead in [false, true] {
-        for operations in 0..MAKING {
+        for operations in 0..CREATION_STEPS {
             for crash in every_crash() {
                 let disk = written(options, &batches);
                 let mut log = open(&disk, options).expect("opens").log;
                 disk.halt(operations);
                 if is_ahead {
-                    log.make_next_segment().expect_err("stopped");
+                    log.preallocate_next_segment().expect_err("stopped");
                 } else {
                     log.append(&third).expect_err("stopped");
                 }
                 let disk = disk.crash_to(crash);
                 left_unfinished += u64::from(disk.contents(&unfinished(2)).is_some());
                 left_ready += u64::from(disk.contents(&segment(2)).is_some());
-                // The start stops as well, at its first operations.
+                // Crash again during the first operations of recovery.
                 for again in 0..4 {
                     let disk = disk.fork();
                     disk.halt(again);
                     open(&disk, options).ok();
-                    check_goes_on(&disk.crash_to(crash), &batches, &third);
+                    assert_recovers(&disk.crash_to(crash), &batches, &third);
                 }
-                check_goes_on(&disk, &batches, &third);
+                assert_recovers(&disk, &batches, &third);
             }
         }
     }
@@ -244,33 +250,33 @@ fn l3_a_crash_at_every_step_of_a_segments_making_costs_nothing() {
     );
 }
 
-fn check_goes_on(disk: &MemoryDisk, batches: &[Batch], third: &Batch) {
+fn assert_recovers(disk: &MemoryDisk, batches: &[WriteBatch], third: &WriteBatch) {
     let options = segments_of(2);
     let before = disk.contents(&unfinished(2)).is_some();
     let mut opened = open(disk, options).expect("a crashed log opens");
-    assert_eq!(State::of(&opened), State::after(batches));
+    assert_eq!(LogContents::of(&opened), LogContents::after(batches));
     assert_eq!(opened.report.corrupt, []);
     assert_eq!(opened.report.torn, None);
     assert_eq!(opened.report.unfinished.len(), usize::from(before));
     assert_eq!(
         disk.contents(&unfinished(2)),
         None,
-        "what was being made is removed"
+        "the partial segment is removed"
     );
-    opened.log.append(third).expect("goes on");
+    opened.log.append(third).expect("the log remains writable");
     let disk = disk.crash(|_| 0);
     let mut all = batches.to_vec();
     all.push(third.clone());
     assert_holds(&disk, options, &all);
 }
 
-/// If any operation fails while a segment is made, this does not hinder the next try or the next start.
+/// A failure at any step of creating a segment hinders neither a retry nor the next startup.
 #[test]
-fn a_making_that_failed_is_tried_once_more_and_overwrites_nothing() {
+fn failed_segment_creation_is_retried_without_overwriting() {
     let options = segments_of(2);
     let first = one(1, "v");
-    for failing in 0..MAKING {
-        // The removal of the unfinished segment succeeds, or fails as well.
+    for failing in 0..CREATION_STEPS {
+        // Removing the partial segment either succeeds or also fails.
         for second_failing in [None, Some(failing + 1)] {
             let disk = written(options, std::slice::from_ref(&first));
             let mut log = open(&disk, options).expect("opens").log;
@@ -278,19 +284,22 @@ fn a_making_that_failed_is_tried_once_more_and_overwrites_nothing() {
             if let Some(second) = second_failing {
                 disk.fail(second, io::ErrorKind::Other);
             }
-            let error = log.make_next_segment().expect_err("failed");
-            assert!(matches!(error, LogError::Broken { .. }), "{error}");
-            disk.mend();
-            let tried_again = log.make_next_segment();
-            // A name that could not be taken back is left alone: the next start uses the segment.
+            let error = log.preallocate_next_segment().expect_err("failed");
+            assert!(matches!(error, LogError::Io { .. }), "{error}");
+            disk.clear_faults();
+            let retried = log.preallocate_next_segment();
+            // A renamed file that could not be removed is left in place, and the next startup uses it.
             let is_named = disk.contents(&segment(2)).is_some();
-            assert!(tried_again.is_ok() || (is_named && second_failing.is_some()));
+            assert!(retried.is_ok() || (is_named && second_failing.is_some()));
             drop(log);
             let mut opened = open(&disk, options).expect("opens");
-            assert_eq!(State::of(&opened), State::after(std::slice::from_ref(&first)));
+            assert_eq!(
+                LogContents::of(&opened),
+                LogContents::after(std::slice::from_ref(&first))
+            );
             for slot in 2..6 {
                 let next = one(slot, "w");
-                opened.log.append(&next).expect("goes on");
+                opened.log.append(&next).expect("the log remains writable");
             }
         }
     }

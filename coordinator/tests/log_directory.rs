@@ -1,36 +1,37 @@
-//! The data directory: it has one owner and one process at a time, and is never begun afresh by mistake (L10, J3, J4).
+//! Tests of the data directory: it has one owner, is used by one process at a time, and is never
+//! reinitialized by mistake (L10, J3, J4).
 
 use crate::log_support::{accepted, one, segment, segments_of, unfinished};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use synod_coordinator::config::Settings;
-use synod_coordinator::data_dir::{Directory, DirectoryError};
-use synod_coordinator::log::{Disk, LogError, Opened};
-use synod_coordinator_core::machine::Machine;
+use synod_coordinator::config::ReplicaSettings;
+use synod_coordinator::data_dir::{DataDir, DataDirError};
+use synod_coordinator::log::{Disk, LogError, OpenedLog};
 use synod_coordinator_core::paxos::Slot;
+use synod_coordinator_core::state_machine::StateMachine;
 use synod_proto::ids::ReplicaId;
 
 fn replicas(ids: &[u8]) -> BTreeSet<ReplicaId> {
     ids.iter().copied().map(ReplicaId).collect()
 }
 
-/// The settings of replica 1 of three.
-fn settings(path: &Path) -> Settings {
+/// Returns the settings of replica 1 of three.
+fn settings(path: &Path) -> ReplicaSettings {
     let peers = [1, 2, 3].map(|id| (ReplicaId(id), format!("r{id}:1")));
-    let cluster = "test".parse().expect("a cluster id");
-    Settings {
+    let cluster = "test".parse().expect("a valid cluster name");
+    ReplicaSettings {
         segment_bytes: segments_of(4).segment_bytes,
-        ..Settings::new(cluster, ReplicaId(1), peers.into(), path.to_owned())
+        ..ReplicaSettings::new(cluster, ReplicaId(1), peers.into(), path.to_owned())
     }
 }
 
-fn open(path: &Path) -> Result<Directory, DirectoryError> {
-    Directory::open(&settings(path))
+fn open(path: &Path) -> Result<DataDir, DataDirError> {
+    DataDir::open(&settings(path))
 }
 
-/// What is in a directory: names and content.
+/// Returns the names and contents of a directory's files.
 fn listing(path: &Path) -> Vec<(String, Option<Vec<u8>>)> {
     let entries = fs::read_dir(path).expect("readable");
     let mut listing: Vec<_> = entries
@@ -51,18 +52,21 @@ fn temporary() -> (tempfile::TempDir, PathBuf) {
 }
 
 #[test]
-fn a_new_directory_is_made_and_keeps_its_identity() {
+fn new_directory_is_initialized_and_keeps_its_identity() {
     let (_temporary, path) = temporary();
-    let directory = open(&path).expect("is made");
+    let directory = open(&path).expect("the directory is created");
     let identity = directory.identity().clone();
     assert_eq!(
         (identity.cluster.as_str(), identity.replica),
         ("test", ReplicaId(1))
     );
-    let Opened {
+    let OpenedLog {
         mut log, recovered, ..
     } = directory.open_log().expect("an empty log");
-    assert_eq!(recovered, synod_coordinator_core::durable::Recovered::default());
+    assert_eq!(
+        recovered,
+        synod_coordinator_core::durable::RecoveredState::default()
+    );
     log.append(&one(1, "v")).expect("appends");
     drop((directory, log));
 
@@ -75,30 +79,38 @@ fn a_new_directory_is_made_and_keeps_its_identity() {
 }
 
 #[test]
-fn two_directories_are_two_incarnations() {
+fn each_directory_has_its_own_incarnation() {
     let (_first, first) = temporary();
     let (_second, second) = temporary();
-    let incarnation = |path: &Path| open(path).expect("is made").identity().incarnation;
+    let incarnation = |path: &Path| {
+        open(path)
+            .expect("the directory is created")
+            .identity()
+            .incarnation
+    };
     assert_ne!(incarnation(&first), incarnation(&second));
 }
 
 #[test]
-fn an_empty_directory_and_a_fresh_file_system_are_taken() {
+fn empty_directory_and_fresh_file_system_are_accepted() {
     let temporary = tempfile::tempdir().expect("a temporary directory");
-    fs::create_dir(temporary.path().join("lost+found")).expect("is made");
-    let identity = open(temporary.path()).expect("is made").identity().clone();
+    fs::create_dir(temporary.path().join("lost+found")).expect("the directory is created");
+    let identity = open(temporary.path())
+        .expect("the directory is initialized")
+        .identity()
+        .clone();
     assert_eq!(*open(temporary.path()).expect("opens").identity(), identity);
 }
 
-/// In this test's second process: says whether the directory is locked.
+/// Runs as the second process of the lock test, and prints whether the directory is locked.
 #[test]
-#[ignore = "run by `a_second_process_is_locked_out`"]
+#[ignore = "run by `second_process_is_locked_out_while_the_log_is_open`"]
 fn second_process() {
     let path = std::env::var_os("SYNOD_TEST_DIRECTORY").expect("set by the first process");
     let result = open(Path::new(&path));
     println!(
         "second process: {}",
-        if matches!(result, Err(DirectoryError::Locked)) {
+        if matches!(result, Err(DataDirError::Locked)) {
             "locked"
         } else {
             "free"
@@ -107,10 +119,10 @@ fn second_process() {
 }
 
 #[test]
-fn a_second_process_is_locked_out_for_as_long_as_the_log_is_open() {
+fn second_process_is_locked_out_while_the_log_is_open() {
     let (_temporary, path) = temporary();
-    let ask = || {
-        let output = Command::new(std::env::current_exe().expect("this test"))
+    let probe = || {
+        let output = Command::new(std::env::current_exe().expect("the test binary's path"))
             .args([
                 "--exact",
                 "log_directory::second_process",
@@ -123,128 +135,133 @@ fn a_second_process_is_locked_out_for_as_long_as_the_log_is_open() {
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         ["locked", "free"]
             .into_iter()
-            .find(|answer| text.contains(&format!("second process: {answer}")))
-            .expect("it answers")
+            .find(|state| text.contains(&format!("second process: {state}")))
+            .expect("the second process prints a result")
     };
-    let directory = open(&path).expect("is made");
-    assert_eq!(ask(), "locked");
+    let directory = open(&path).expect("the directory is created");
+    assert_eq!(probe(), "locked");
     assert!(
-        matches!(open(&path), Err(DirectoryError::Locked)),
-        "nor twice by one process"
+        matches!(open(&path), Err(DataDirError::Locked)),
+        "the same process cannot open it twice either"
     );
     let log = directory.open_log().expect("opens").log;
     drop(directory);
-    assert_eq!(ask(), "locked", "whoever can write holds the lock");
+    assert_eq!(probe(), "locked", "the open log holds the lock");
     drop(log);
-    assert_eq!(ask(), "free");
+    assert_eq!(probe(), "free");
 }
 
 #[test]
-fn another_cluster_or_replica_is_refused() {
+fn another_cluster_or_replica_is_rejected() {
     let (_temporary, path) = temporary();
-    drop(open(&path).expect("is made"));
+    drop(open(&path).expect("the directory is created"));
     let before = listing(&path);
-    let other = Settings {
-        cluster: "other".parse().expect("a cluster id"),
+    let other = ReplicaSettings {
+        cluster: "other".parse().expect("a valid cluster name"),
         ..settings(&path)
     };
     assert_eq!(
-        Directory::open(&other).expect_err("another cluster").to_string(),
-        "belongs to cluster `test`, not `other`: name the right cluster or another directory"
+        DataDir::open(&other).expect_err("another cluster").to_string(),
+        "belongs to cluster `test`, not `other`; check the cluster name and the directory"
     );
-    let other = Settings {
+    let other = ReplicaSettings {
         replica: ReplicaId(2),
         ..settings(&path)
     };
-    let refused = Directory::open(&other).expect_err("another replica").to_string();
-    assert!(refused.starts_with("belongs to replica 1, not 2"), "{refused}");
+    let rejected = DataDir::open(&other).expect_err("another replica").to_string();
+    assert!(rejected.starts_with("belongs to replica 1, not 2"), "{rejected}");
     assert!(before == listing(&path));
 }
 
-/// L6: another set of replicas has other quorums. So the replicas count for which the directory was made, whatever a
-/// later configuration names. Only a directory that never took part can be made for others.
+/// L6: a different replica set has different quorums, so a directory keeps its initial members regardless of
+/// later configuration. They can be changed only in a directory that has never participated.
 #[test]
-fn a_directory_keeps_the_replicas_that_it_was_made_for() {
+fn l6_directory_keeps_its_initial_members() {
     let (_temporary, path) = temporary();
-    drop(open(&path).expect("is made"));
+    drop(open(&path).expect("the directory is created"));
     let mut others = settings(&path);
     others.peers.remove(&ReplicaId(3));
-    let mut directory = Directory::open(&others).expect("opens");
-    assert_eq!(directory.founders(), &replicas(&[1, 2, 3]));
-    directory.found_with(&replicas(&[1, 2])).expect("is written");
+    let mut directory = DataDir::open(&others).expect("opens");
+    assert_eq!(directory.initial_members(), &replicas(&[1, 2, 3]));
+    directory
+        .set_initial_members(&replicas(&[1, 2]))
+        .expect("the identity is rewritten");
     drop(directory);
-    assert_eq!(open(&path).expect("opens").founders(), &replicas(&[1, 2]));
+    assert_eq!(open(&path).expect("opens").initial_members(), &replicas(&[1, 2]));
 }
 
 #[test]
-fn a_foreign_directory_is_refused_and_left_as_it_was() {
+fn unrelated_directory_is_rejected_and_left_unchanged() {
     let temporary = tempfile::tempdir().expect("a temporary directory");
     fs::write(temporary.path().join("thesis.txt"), "irreplaceable").expect("writes");
     let before = listing(temporary.path());
     let error = open(temporary.path()).expect_err("foreign");
     assert!(
-        matches!(&error, DirectoryError::Foreign(entry) if entry == "thesis.txt"),
+        matches!(&error, DataDirError::UnknownFile(entry) if entry == "thesis.txt"),
         "{error}"
     );
-    assert!(before == listing(temporary.path()), "not even a lock file");
+    assert!(
+        before == listing(temporary.path()),
+        "not even a lock file is created"
+    );
 
     let file = temporary.path().join("thesis.txt");
-    assert!(matches!(open(&file), Err(DirectoryError::NotADirectory)));
+    assert!(matches!(open(&file), Err(DataDirError::NotADirectory)));
     assert!(matches!(
         open(&file.join("below")),
-        Err(DirectoryError::Unwritable(_))
+        Err(DataDirError::Unwritable(_))
     ));
 }
 
 #[test]
-fn a_directory_that_cannot_be_made_is_refused() {
-    // The one file system on every Linux machine in which not even root can make a directory.
-    let error = open(Path::new("/proc/synod-test")).expect_err("not in /proc");
-    assert!(matches!(error, DirectoryError::Unwritable(_)), "{error}");
+fn directory_that_cannot_be_created_is_rejected() {
+    // On every Linux machine, even root cannot create a directory in this file system.
+    let error = open(Path::new("/proc/synod-test")).expect_err("/proc is not writable");
+    assert!(matches!(error, DataDirError::Unwritable(_)), "{error}");
 }
 
-/// Traps J4: a log without its identity is a loss, not a new beginning.
+/// J4: a log without its identity indicates data loss, and is not reinitialized.
 #[test]
-fn a_log_without_identity_is_refused() {
+fn j4_a_log_without_identity_is_rejected() {
     let (_temporary, path) = temporary();
-    drop(open(&path).expect("is made"));
+    drop(open(&path).expect("the directory is created"));
     fs::remove_file(path.join("identity")).expect("removed");
-    assert!(matches!(open(&path), Err(DirectoryError::IdentityMissing(_))));
-    // A left-over `identity.new` does not help either, once the log has more than its first segment.
+    assert!(matches!(open(&path), Err(DataDirError::IdentityMissing(_))));
+    // A leftover `identity.new` does not change that once the log has more than one segment.
     fs::write(path.join("identity.new"), "").expect("writes");
     fs::copy(path.join(segment(1)), path.join(segment(2))).expect("copies");
     let before = listing(&path);
-    assert!(matches!(open(&path), Err(DirectoryError::IdentityMissing(_))));
+    assert!(matches!(open(&path), Err(DataDirError::IdentityMissing(_))));
     assert!(before == listing(&path));
 }
 
-/// Traps J4, the other way round.
+/// J4: the same holds for an identity without its log.
 #[test]
-fn an_identity_without_log_is_refused() {
+fn an_identity_without_log_is_rejected() {
     let (_temporary, path) = temporary();
-    drop(open(&path).expect("is made"));
+    drop(open(&path).expect("the directory is created"));
     fs::remove_file(path.join(segment(1))).expect("removed");
-    let directory = open(&path).expect("the identity is there");
+    let directory = open(&path).expect("the identity exists");
     assert!(matches!(directory.open_log(), Err(LogError::NoSegments)));
 }
 
 #[test]
-fn another_format_or_a_damaged_identity_is_refused() {
+fn another_format_or_a_corrupt_identity_is_rejected() {
     let (_temporary, path) = temporary();
-    drop(open(&path).expect("is made"));
+    drop(open(&path).expect("the directory is created"));
     let text = fs::read_to_string(path.join("identity")).expect("readable");
-    let refused = |text: &str| {
+    let rejected = |text: &str| {
         fs::write(path.join("identity"), text).expect("writes");
-        open(&path).expect_err("refused")
+        open(&path).expect_err("rejected")
     };
     let later = text.replace("format = 1", "format = 2\nnovelty = true");
-    assert!(matches!(refused(&later), DirectoryError::UnknownFormat(2)));
+    assert!(matches!(rejected(&later), DataDirError::UnknownFormat(2)));
     // An unknown format is reported as such, even if it lacks a key.
     let earlier = text
         .replace("format = 1", "format = 0")
         .replace("replicas = [1, 2, 3]\n", "");
-    assert!(matches!(refused(&earlier), DirectoryError::UnknownFormat(0)));
-    let damaged = [
+    assert!(matches!(rejected(&earlier), DataDirError::UnknownFormat(0)));
+    let corrupt = [
         String::new(),
         "format = ".to_owned(),
         text.replace("format = 1", ""),
@@ -254,19 +271,19 @@ fn another_format_or_a_damaged_identity_is_refused() {
         text.replace("incarnation = \"", "incarnation = \"x"),
         format!("{text}\nunknown = 1"),
     ];
-    for damaged in damaged {
+    for corrupt in corrupt {
         assert!(
-            matches!(refused(&damaged), DirectoryError::IdentityUnreadable(_)),
-            "{damaged}"
+            matches!(rejected(&corrupt), DataDirError::IdentityUnreadable(_)),
+            "{corrupt}"
         );
     }
     fs::write(path.join("identity"), text).expect("writes");
     assert!(open(&path).is_ok());
 }
 
-/// A crash at any step of the making: the next start begins again.
+/// After a crash at any step of initialization, the next startup starts over.
 #[test]
-fn a_making_that_was_interrupted_is_begun_again() {
+fn interrupted_initialization_starts_over() {
     let remains: [&[&str]; 7] = [
         &[],
         &["lock"],
@@ -293,9 +310,9 @@ fn a_making_that_was_interrupted_is_begun_again() {
     }
 }
 
-/// A crash while a directory is made from a backup: it never begins empty, and the same command makes it again.
+/// After a crash during a restore, the directory never starts empty, and the same command can be repeated.
 #[test]
-fn a_restore_that_was_interrupted_is_begun_again_and_nothing_else() {
+fn interrupted_restore_can_only_be_repeated() {
     let temporary = tempfile::tempdir().expect("a temporary directory");
     let path = temporary.path();
     let checkpoint = "checkpoint-0000000001-0000000000000007-0000000000000007-0000000001.state.new";
@@ -307,46 +324,46 @@ fn a_restore_that_was_interrupted_is_begun_again_and_nothing_else() {
     ] {
         fs::write(path.join(name), "half").expect("writes");
     }
-    let refused = open(path).expect_err("a start would forget the backup");
-    assert!(matches!(refused, DirectoryError::HalfRestored), "{refused}");
-    let machine = Machine::default().restored(&replicas(&[1, 2, 3]));
-    Directory::restore(&settings(path), &machine).expect("is made");
-    let opened = open(path).expect("it is whole").open_log();
+    let rejected = open(path).expect_err("starting would discard the backup");
+    assert!(matches!(rejected, DataDirError::PartiallyRestored), "{rejected}");
+    let machine = StateMachine::default().restored(&replicas(&[1, 2, 3]));
+    DataDir::restore(&settings(path), &machine).expect("the restore succeeds");
+    let opened = open(path).expect("the directory is complete").open_log();
     assert_eq!(opened.expect("readable").machine, Some(machine));
 }
 
-/// L3, J4: a directory with an identity once had a whole first segment. An unfinished file does not replace it.
+/// L3, J4: a directory with an identity once had a complete first segment. A partial file cannot replace it.
 #[test]
-fn a_first_segment_that_was_cut_or_lost_is_refused() {
+fn truncated_or_missing_first_segment_is_rejected() {
     let (_temporary, path) = temporary();
-    drop(open(&path).expect("is made"));
+    drop(open(&path).expect("the directory is created"));
     let whole = fs::read(path.join(segment(1))).expect("readable");
     for length in [0, 50, 4096] {
         fs::write(path.join(segment(1)), &whole[..length]).expect("writes");
-        let opened = open(&path).expect("the identity is there").open_log();
+        let opened = open(&path).expect("the identity exists").open_log();
         assert!(
-            matches!(opened, Err(LogError::EndLost { segment: 1, .. })),
+            matches!(opened, Err(LogError::TailLost { segment: 1, .. })),
             "{length}"
         );
     }
     fs::rename(path.join(segment(1)), path.join(unfinished(1))).expect("renames");
-    let opened = open(&path).expect("the identity is there").open_log();
+    let opened = open(&path).expect("the identity exists").open_log();
     assert!(matches!(opened, Err(LogError::NoSegments)));
     assert!(
         path.join(unfinished(1)).exists(),
-        "a log that is refused is left as it is"
+        "a rejected log is left unchanged"
     );
 }
 
-/// On real files: what an interrupted making left is removed, and a segment never replaces another.
+/// On real files, a partially created segment is removed, and a segment never overwrites another.
 #[test]
-fn an_unfinished_segment_is_removed_at_the_start() {
+fn partial_segment_is_removed_at_startup() {
     let (_temporary, path) = temporary();
-    let directory = open(&path).expect("is made");
+    let directory = open(&path).expect("the directory is created");
     fs::write(path.join(unfinished(2)), "half").expect("writes");
     let mut log = directory.open_log().expect("opens").log;
     assert!(!path.join(unfinished(2)).exists());
-    // One that appears meanwhile is in nobody's way either.
+    // A partial file that appears later is harmless too.
     fs::write(path.join(unfinished(2)), "half").expect("writes");
     for slot in 1..=9 {
         let value = vec![7; 5000];
@@ -356,10 +373,10 @@ fn an_unfinished_segment_is_removed_at_the_start() {
     assert_eq!(names[2..], [1, 2, 3, 4, 5].map(segment), "{names:?}");
 
     let disk = directory.disk();
-    disk.create(&unfinished(9), 4096).expect("is made");
+    disk.create(&unfinished(9), 4096).expect("the file is created");
     let error = disk
         .rename(&unfinished(9), &segment(1))
-        .expect_err("there is one");
+        .expect_err("the target exists");
     assert_eq!(error.kind(), std::io::ErrorKind::AlreadyExists);
     assert!(disk.rename("nothing", &segment(9)).is_err());
 }

@@ -1,17 +1,17 @@
-//! The bytes on disk, pinned: a log that was written must be readable by every later version (J9).
+//! Golden tests of the on-disk format: every later version must be able to read an existing log (J9).
 
-use crate::log_support::{BLOCK, State, accepted, batch, open, segment, segments_of, written};
+use crate::log_support::{BLOCK, LogContents, accepted, batch, open, segment, segments_of, written};
 use synod_coordinator::log::{Disk, DiskFile, LogError, MemoryDisk};
-use synod_coordinator_core::durable::Batch;
+use synod_coordinator_core::durable::WriteBatch;
 
-fn golden_batches() -> [Batch; 2] {
+fn golden_batches() -> [WriteBatch; 2] {
     [
         batch(1, 0, 2, vec![accepted(1, 1, "one"), accepted(2, 1, "")]),
         batch(2, 1, 2, vec![accepted(2, 2, "two")]),
     ]
 }
 
-/// Offset and bytes of everything in segment 1 that is not zero padding.
+/// Offsets and bytes of everything in segment 1 except zero padding.
 const GOLDEN: &[(usize, &str)] = &[
     (
         0,
@@ -36,9 +36,9 @@ const GOLDEN: &[(usize, &str)] = &[
 ];
 
 #[test]
-fn the_format_is_what_it_was() {
+fn j9_written_segment_matches_the_golden_bytes() {
     let disk = written(segments_of(4), &golden_batches());
-    let file = disk.contents(&segment(1)).expect("it exists");
+    let file = disk.contents(&segment(1)).expect("the segment exists");
     let mut expected = vec![0; 5 * BLOCK];
     for (offset, bytes) in GOLDEN {
         let bytes = hex::decode(bytes).expect("hexadecimal");
@@ -58,7 +58,7 @@ fn the_format_is_what_it_was() {
     assert_eq!(print(&file), print(&expected));
 }
 
-/// The other direction: the golden bytes alone are a log (J9).
+/// J9: conversely, the golden bytes can be read as a log.
 #[test]
 fn a_log_of_format_1_is_read() {
     let disk = MemoryDisk::default();
@@ -68,13 +68,13 @@ fn a_log_of_format_1_is_read() {
             .expect("writes");
     }
     let opened = open(&disk, segments_of(4)).expect("opens");
-    assert_eq!(State::of(&opened), State::after(&golden_batches()));
+    assert_eq!(LogContents::of(&opened), LogContents::after(&golden_batches()));
 }
 
 #[test]
-fn a_later_format_is_refused_and_left_alone() {
+fn newer_format_is_rejected_and_left_unchanged() {
     let disk = written(segments_of(4), &golden_batches());
-    let mut header = disk.contents(&segment(1)).expect("it exists")[..BLOCK].to_vec();
+    let mut header = disk.contents(&segment(1)).expect("the segment exists")[..BLOCK].to_vec();
     header[8..12].copy_from_slice(&2u32.to_le_bytes());
     let checksum = crc32c::crc32c(&header[..90]);
     header[90..94].copy_from_slice(&checksum.to_le_bytes());

@@ -1,19 +1,19 @@
-//! The storage thread: answers only after the sync, lets nobody wait for ever, and is gone when it says so (L2, L9,
-//! A18).
+//! Tests of the storage thread: it responds only after the sync, never leaves a caller waiting forever, and
+//! has exited when it reports so (L2, L9, A18).
 
-use crate::log_support::{BLOCK, State, assert_holds, batch, identity, one, segment, segments_of};
+use crate::log_support::{BLOCK, LogContents, assert_holds, batch, identity, one, segment, segments_of};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use synod_coordinator::config::Settings;
-use synod_coordinator::data_dir::{Directory, DirectoryError};
+use synod_coordinator::config::ReplicaSettings;
+use synod_coordinator::data_dir::{DataDir, DataDirError};
 use synod_coordinator::log::{Disk, DiskFile, Log, LogError, MemoryDisk, ReadError, Storage};
-use synod_coordinator_core::durable::Batch;
+use synod_coordinator_core::durable::WriteBatch;
 use synod_coordinator_core::effects::CheckpointTask;
 use synod_coordinator_core::entry;
-use synod_coordinator_core::machine::Machine;
-use synod_coordinator_core::paxos::{Accepted, Slot};
-use synod_coordinator_core::replica::Input;
+use synod_coordinator_core::paxos::{AcceptedValue, Slot};
+use synod_coordinator_core::replica::ReplicaInput;
+use synod_coordinator_core::state_machine::StateMachine;
 use synod_proto::ids::ReplicaId;
 use tokio::time::timeout;
 
@@ -22,10 +22,10 @@ const DEADLINE: Duration = Duration::from_secs(30);
 async fn in_time<T>(future: impl Future<Output = T>) -> T {
     timeout(DEADLINE, future)
         .await
-        .expect("the storage thread answers")
+        .expect("the storage thread responds")
 }
 
-fn next(slot: u64) -> Batch {
+fn next(slot: u64) -> WriteBatch {
     one(slot, format!("value {slot}"))
 }
 
@@ -33,7 +33,7 @@ async fn append(storage: &Storage, slot: u64) -> Result<(), LogError> {
     in_time(storage.append(Arc::new(next(slot)))).await
 }
 
-/// Starts on a new log.
+/// Starts a storage thread on a new log.
 fn start(disk: impl Disk, blocks: u64) -> Storage {
     let disk = Arc::new(disk);
     Log::create(&disk, &identity(), segments_of(blocks)).expect("creates");
@@ -41,78 +41,79 @@ fn start(disk: impl Disk, blocks: u64) -> Storage {
     Storage::start(opened.log).expect("a thread")
 }
 
-async fn read(storage: &Storage, first: u64, up_to: u64) -> Vec<Accepted> {
+async fn read(storage: &Storage, first: u64, up_to: u64) -> Vec<AcceptedValue> {
     let read = storage.read_range(Slot(first)..=Slot(up_to), usize::MAX, false);
     in_time(read).await.expect("readable")
 }
 
 #[tokio::test]
-async fn an_answered_append_outlives_a_power_cut_and_can_be_read() {
+async fn acknowledged_append_is_durable_and_readable() {
     let disk = MemoryDisk::default();
     let storage = start(disk.clone(), 4);
-    let batches: Vec<Batch> = (1..=40).map(next).collect();
+    let batches: Vec<WriteBatch> = (1..=40).map(next).collect();
     for (count, batch) in batches.iter().enumerate() {
         in_time(storage.append(Arc::new(batch.clone())))
             .await
-            .expect("a sound disk");
+            .expect("the disk is healthy");
         assert_holds(&disk.crash(|_| 0), segments_of(4), &batches[..=count]);
         let slot = batch.accepted[0].slot.0;
         assert_eq!(read(&storage, slot, slot).await, batch.accepted);
     }
     let all: Vec<_> = batches.iter().flat_map(|batch| batch.accepted.clone()).collect();
     assert_eq!(read(&storage, 1, 99).await, all);
-    in_time(storage.stop()).await.expect("an orderly stop");
+    in_time(storage.stop()).await.expect("graceful stop");
     assert_holds(&disk, segments_of(4), &batches);
 }
 
-/// L2: a write in the caller's thread is synced when it returns, and mixes with the storage thread's writes. It is left
-/// to that thread if it had to wait for a queued write or for the next segment.
+/// L2: a write on the caller's thread is synced when it returns, and interleaves with the storage thread's
+/// writes. It is deferred to that thread if it would have to wait for a queued write or the next segment.
 #[tokio::test]
-async fn an_append_in_the_callers_thread_is_as_durable() {
+async fn append_on_the_callers_thread_is_durable() {
     let disk = MemoryDisk::default();
     let storage = start(disk.clone(), 4);
-    let batches: Vec<Batch> = (1..=40).map(next).collect();
+    let batches: Vec<WriteBatch> = (1..=40).map(next).collect();
     let mut handed_over_count = 0;
     for (count, batch) in batches.iter().enumerate() {
         match storage.append_now(batch) {
-            Some(result) => result.expect("a sound disk"),
+            Some(result) => result.expect("the disk is healthy"),
             None => {
                 handed_over_count += 1;
                 in_time(storage.append(Arc::new(batch.clone())))
                     .await
-                    .expect("a sound disk");
+                    .expect("the disk is healthy");
             }
         }
         assert_holds(&disk.crash(|_| 0), segments_of(4), &batches[..=count]);
     }
-    // Four batches fill a segment, so every fourth one rolls; a batch also goes to the thread while that is busy.
+    // Four batches fill a segment, so every fourth one rolls. A batch also goes to the storage thread while
+    // that is busy.
     assert!(
         (9..40).contains(&handed_over_count),
         "{handed_over_count} batches went to the thread"
     );
-    in_time(storage.stop()).await.expect("an orderly stop");
+    in_time(storage.stop()).await.expect("graceful stop");
     assert_holds(&disk, segments_of(4), &batches);
 }
 
-/// L9: after a write that failed in the caller's thread, nothing is acknowledged either.
+/// L9: nothing is acknowledged after a failed write on the caller's thread either.
 #[tokio::test]
-async fn a_failed_write_in_the_callers_thread_is_answered_as_such_for_ever() {
+async fn failed_write_on_the_callers_thread_fails_all_later_writes() {
     let disk = MemoryDisk::default();
     let storage = start(disk.clone(), 64);
     let now = |slot| storage.append_now(&next(slot)).expect("the thread is idle");
     now(1).expect("appends");
     disk.fail(1, io::ErrorKind::Other);
     for _ in 0..2 {
-        assert!(matches!(now(2), Err(LogError::Broken { .. })));
+        assert!(matches!(now(2), Err(LogError::Io { .. })));
     }
     let handed_over = append(&storage, 2).await;
-    assert!(matches!(handed_over, Err(LogError::Broken { .. })));
+    assert!(matches!(handed_over, Err(LogError::Io { .. })));
 }
 
-/// A disk that stalls holds up its caller once: the next writes go to the storage thread.
+/// A stalling disk blocks the caller only once; subsequent writes go to the storage thread.
 #[tokio::test]
-async fn after_a_slow_write_the_caller_hands_over() {
-    let storage = start(Odd(MemoryDisk::default()), 64);
+async fn writes_go_to_the_storage_thread_after_a_slow_write() {
+    let storage = start(StallingDisk(MemoryDisk::default()), 64);
     let stalled = one(1, "stall");
     storage.append_now(&stalled).expect("idle").expect("appends");
     assert!(storage.append_now(&next(2)).is_none());
@@ -120,7 +121,7 @@ async fn after_a_slow_write_the_caller_hands_over() {
     in_time(storage.stop()).await.expect("stops");
 }
 
-/// The next segment is made while this one fills, on another thread.
+/// The next segment is preallocated on another thread while the current one fills.
 #[tokio::test]
 async fn the_next_segment_is_ready_before_this_one_is_full() {
     let disk = MemoryDisk::default();
@@ -138,87 +139,85 @@ async fn the_next_segment_is_ready_before_this_one_is_full() {
 }
 
 #[tokio::test]
-async fn batches_asked_for_together_are_written_in_order_though_nobody_waits() {
+async fn queued_batches_are_written_in_order_even_if_not_awaited() {
     let disk = MemoryDisk::default();
     let storage = start(disk.clone(), 4);
     let mut last = None;
     for slot in 1..=20 {
         last = Some(storage.append(Arc::new(next(slot))));
     }
-    in_time(last.expect("asked")).await.expect("appends");
+    in_time(last.expect("a write was submitted"))
+        .await
+        .expect("appends");
     in_time(storage.stop()).await.expect("stops");
     assert_holds(&disk, segments_of(4), &(1..=20).map(next).collect::<Vec<_>>());
 }
 
-/// L9: nothing is acknowledged after a failure, reads go on, and the stop says what happened.
+/// L9: after a failure, nothing is acknowledged, reads continue, and `stop` returns the error.
 #[tokio::test]
-async fn a_failed_write_is_answered_as_such_for_ever() {
+async fn failed_write_fails_all_later_writes() {
     let disk = MemoryDisk::default();
-    // Long enough that no segment is prepared meanwhile, which would meet the fault instead.
+    // Use a segment large enough that no preallocation runs and consumes the injected fault.
     let storage = start(disk.clone(), 64);
     append(&storage, 1).await.expect("appends");
     disk.fail(1, io::ErrorKind::Other);
     for _ in 0..3 {
         let error = append(&storage, 2).await.expect_err("the disk failed");
-        assert!(matches!(error, LogError::Broken { .. }));
+        assert!(matches!(error, LogError::Io { .. }));
     }
     assert_eq!(read(&storage, 1, 9).await, next(1).accepted);
-    assert!(matches!(
-        in_time(storage.stop()).await,
-        Err(LogError::Broken { .. })
-    ));
+    assert!(matches!(in_time(storage.stop()).await, Err(LogError::Io { .. })));
 }
 
 #[tokio::test]
-async fn a_full_disk_is_answered_as_such_and_the_log_goes_on_with_the_same_batch() {
+async fn full_disk_is_reported_and_the_batch_can_be_retried() {
     let disk = MemoryDisk::default();
     let storage = start(disk.clone(), 4);
     disk.limit(Some(5 * BLOCK as u64));
     for slot in 1..=4 {
-        append(&storage, slot)
-            .await
-            .expect("there is room in the segment");
+        append(&storage, slot).await.expect("the segment has space");
     }
     let fifth = Arc::new(next(5));
     for _ in 0..2 {
-        let refused = in_time(storage.append_after(Duration::ZERO, fifth.clone())).await;
-        assert!(refused.expect_err("no next segment").is_full());
+        let rejected = in_time(storage.append_after(Duration::ZERO, fifth.clone())).await;
+        assert!(rejected.expect_err("no next segment").is_full());
     }
     assert_eq!(read(&storage, 1, 9).await.len(), 4);
     disk.limit(None);
     in_time(storage.append_after(Duration::ZERO, fifth))
         .await
-        .expect("there is room again");
+        .expect("there is space again");
     in_time(storage.stop()).await.expect("stops");
-    let all: Vec<Batch> = (1..=5).map(next).collect();
+    let all: Vec<WriteBatch> = (1..=5).map(next).collect();
     assert_holds(&disk, segments_of(4), &all);
 }
 
 #[tokio::test]
-async fn space_that_is_freed_before_it_is_needed_is_taken() {
+async fn space_freed_after_a_failed_preallocation_is_used() {
     let disk = MemoryDisk::default();
     let storage = start(disk.clone(), 4);
     disk.limit(Some(5 * BLOCK as u64));
-    // The next segment is prepared in vain.
+    // Preallocating the next segment fails.
     for slot in 1..=4 {
-        append(&storage, slot)
-            .await
-            .expect("there is room in the segment");
+        append(&storage, slot).await.expect("the segment has space");
     }
     disk.limit(None);
-    append(&storage, 5).await.expect("there is room for the next");
+    append(&storage, 5)
+        .await
+        .expect("there is space for the next segment");
     in_time(storage.stop()).await.expect("stops");
 }
 
-/// A disk that is slow to write a batch which contains "stall", and opens no checkpoint while there is a file `wait`.
+/// A disk that is slow to write a batch containing "stall", and blocks opening checkpoints while a file named
+/// `wait` exists.
 #[derive(Debug)]
-struct Odd(MemoryDisk);
+struct StallingDisk(MemoryDisk);
 
 #[derive(Debug)]
-struct OddFile<F>(F);
+struct StallingFile<F>(F);
 
-impl Disk for Odd {
-    type File = OddFile<<MemoryDisk as Disk>::File>;
+impl Disk for StallingDisk {
+    type File = StallingFile<<MemoryDisk as Disk>::File>;
 
     fn list(&self) -> io::Result<Vec<String>> {
         self.0.list()
@@ -228,11 +227,11 @@ impl Disk for Odd {
         while name.starts_with("checkpoint-") && self.0.contents("wait").is_some() {
             std::thread::sleep(Duration::from_millis(1));
         }
-        self.0.open(name).map(OddFile)
+        self.0.open(name).map(StallingFile)
     }
 
     fn create(&self, name: &str, length: u64) -> io::Result<Self::File> {
-        self.0.create(name, length).map(OddFile)
+        self.0.create(name, length).map(StallingFile)
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -248,7 +247,7 @@ impl Disk for Odd {
     }
 }
 
-impl<F: DiskFile> DiskFile for OddFile<F> {
+impl<F: DiskFile> DiskFile for StallingFile<F> {
     fn length(&self) -> io::Result<u64> {
         self.0.length()
     }
@@ -276,9 +275,9 @@ impl<F: DiskFile> DiskFile for OddFile<F> {
 #[tokio::test]
 async fn a_panic_of_the_storage_thread_is_a_failed_write() {
     let storage = start(MemoryDisk::default(), 4);
-    let takes_a_promise_back = batch(0, 0, 0, vec![]);
+    let lowers_the_promise = batch(0, 0, 0, vec![]);
     append(&storage, 1).await.expect("appends");
-    let failed = storage.append(Arc::new(takes_a_promise_back));
+    let failed = storage.append(Arc::new(lowers_the_promise));
     assert!(matches!(in_time(failed).await, Err(LogError::Stopped)));
     assert!(matches!(append(&storage, 2).await, Err(LogError::Stopped)));
     let read = storage.read_range(Slot(1)..=Slot(1), 1, false);
@@ -286,50 +285,59 @@ async fn a_panic_of_the_storage_thread_is_a_failed_write() {
     assert!(matches!(in_time(storage.stop()).await, Err(LogError::Stopped)));
 }
 
-/// Large checkpoints take minutes to verify. Under load a new one must be written meanwhile, or the log would grow.
+/// Verifying large checkpoints takes minutes. Under load, a new one must be written meanwhile, or the log
+/// would keep growing.
 #[tokio::test]
-async fn a_new_checkpoint_does_not_wait_until_the_old_ones_are_looked_at() {
+async fn new_checkpoint_does_not_wait_for_verification() {
     let disk = MemoryDisk::default();
-    let storage = start(Odd(disk.clone()), 4);
-    let mut machine = Machine::default();
+    let storage = start(StallingDisk(disk.clone()), 4);
+    let mut machine = StateMachine::default();
     let mut checkpoint = async |slot| {
-        machine.apply(Slot(slot), &entry::noop()).expect("an entry");
+        machine.apply(Slot(slot), &entry::noop()).expect("a valid entry");
         let written = storage.run_checkpoint_task(CheckpointTask::Checkpoint(Box::new(machine.clone())));
         let written = in_time(written).await;
-        assert!(matches!(written, Some(Input::Checkpointed(Ok(_)))), "{written:?}");
+        assert!(
+            matches!(written, Some(ReplicaInput::Checkpointed(Ok(_)))),
+            "{written:?}"
+        );
     };
     checkpoint(1).await;
     disk.create("wait", 0).expect("a new file");
-    let looked = storage.run_checkpoint_task(CheckpointTask::Verify);
+    let verified = storage.run_checkpoint_task(CheckpointTask::Verify);
     checkpoint(2).await;
-    // The core asks again after a full disk: this starts no second check, and does not wait for the first.
+    // The core repeats the request after a full disk. This neither starts a second verification nor waits for
+    // the first.
     let again = in_time(storage.run_checkpoint_task(CheckpointTask::Verify)).await;
-    assert_eq!(again, Some(Input::Verified(true)));
+    assert_eq!(again, Some(ReplicaInput::Verified(true)));
     checkpoint(3).await;
-    disk.remove("wait").expect("it is there");
-    assert_eq!(in_time(looked).await, Some(Input::Verified(true)));
+    disk.remove("wait").expect("the file exists");
+    assert_eq!(in_time(verified).await, Some(ReplicaInput::Verified(true)));
     in_time(storage.stop()).await.expect("stops");
 }
 
-/// Traps A18: whoever starts a replica again on the same directory finds it free once the old one is gone, and the old
-/// one's last write in it.
+/// A18: once the old storage has stopped, its directory is unlocked and contains its last write.
 #[tokio::test]
-async fn when_the_storage_is_gone_its_directory_is_free() {
+async fn a18_stopped_storage_releases_its_directory() {
     let temporary = tempfile::tempdir().expect("a temporary directory");
     let path = temporary.path().join("data");
     let replica = ReplicaId(1);
     let peers = [(replica, "a:1".to_owned())].into();
-    let mut settings = Settings::new("test".parse().expect("a cluster id"), replica, peers, path);
+    let mut settings = ReplicaSettings::new(
+        "test".parse().expect("a valid cluster name"),
+        replica,
+        peers,
+        path,
+    );
     settings.segment_bytes = 5 * BLOCK as u64;
     let mut batches = Vec::new();
     for slot in 1..=12 {
-        let directory = Directory::open(&settings).expect("the directory is free");
+        let directory = DataDir::open(&settings).expect("the directory is unlocked");
         let opened = directory.open_log().expect("opens");
         drop(directory);
-        assert_eq!(State::of(&opened), State::after(&batches));
+        assert_eq!(LogContents::of(&opened), LogContents::after(&batches));
         let storage = Storage::start(opened.log).expect("a thread");
-        assert!(matches!(Directory::open(&settings), Err(DirectoryError::Locked)));
-        // Nobody waits for the write; it is finished all the same.
+        assert!(matches!(DataDir::open(&settings), Err(DataDirError::Locked)));
+        // The write completes although its future is dropped.
         drop(storage.append(Arc::new(next(slot))));
         batches.push(next(slot));
         if slot % 2 == 0 {
@@ -340,8 +348,8 @@ async fn when_the_storage_is_gone_its_directory_is_free() {
     }
 }
 
-/// Without a thread, a batch is written when it is awaited, after the latency in virtual time. A batch that nobody
-/// awaits is lost, as by a crash. After the stop nothing is written.
+/// Inline storage writes a batch when it is awaited, after the latency in virtual time. A batch that is never
+/// awaited is lost, as in a crash. Nothing is written after `stop`.
 #[tokio::test(start_paused = true)]
 async fn inline_storage_writes_what_is_awaited() {
     let disk = MemoryDisk::default();

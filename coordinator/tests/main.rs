@@ -1,5 +1,5 @@
-//! All tests of this package that use only its public interface. They are one program, since each further program would
-//! compile and link its own copies of the shared code.
+//! Integration tests of this package's public API. They form one test binary, since each additional one would
+//! compile and link the shared code again.
 
 mod cluster;
 mod log_append;

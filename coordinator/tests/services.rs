@@ -1,13 +1,13 @@
-//! The gRPC interface of a cluster: limits, clear errors and health.
+//! Tests of a cluster's gRPC interface: limits, error messages and health checks.
 
 use crate::support::{
-    Cluster, STEP, Session, abort_call, commit, commit_call, deliver, eventually, gtid, gtid_at, named, now,
-    resource, within,
+    RawSession, STEP_TIMEOUT, TestCluster, abort_call, commit, commit_call, deliver, eventually, gtid,
+    gtid_at, named, now, resource, within,
 };
 use bytes::Bytes;
 use std::time::Duration;
-use synod_proto::ids::{Lineage, RequestId};
-use synod_proto::session::{Decision, Refusal, Request, Response};
+use synod_proto::ids::{ClusterId, RequestId};
+use synod_proto::session::{Decision, Rejection, SessionRequest, SessionResponse};
 use synod_proto::{codec, v1};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -18,30 +18,30 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-/// Every kind of bad input to a single call has its own code, and a text that says what is wrong (J8). None leaves a
-/// trace in the register.
+/// J8: each kind of invalid input to a unary RPC has a specific status code and message. None changes the
+/// outcome table.
 #[tokio::test]
-async fn bad_calls_are_refused_by_name() {
+async fn j8_invalid_calls_are_rejected_with_specific_errors() {
     within(async {
-        let (_cluster, _, mut client, lineage) = Cluster::led().await;
-        let (_session, _) = Session::attached(&mut client, resource(1)).await;
-        let good = commit_call(gtid(), lineage, &[named(1, resource(1))]);
+        let (_cluster, _, mut client, cluster_id) = TestCluster::start_with_leader().await;
+        let (_session, _) = RawSession::attached(&mut client, resource(1)).await;
+        let good = commit_call(gtid(), cluster_id, &[named(1, resource(1))]);
 
         let mut wide = good.clone();
         wide.branches = (0..65).map(|n| named(n, resource(1)).into()).collect();
         let mut twice = good.clone();
         twice.branches.push(good.branches[0].clone());
-        let mut nobody = good.clone();
-        nobody.branches.clear();
+        let mut incomplete = good.clone();
+        incomplete.branches.clear();
         let mut short = good.clone();
         short.gtid = good.gtid.slice(..15);
         let mut random = good.clone();
         random.gtid = vec![7; 16].into();
         let mut late = good.clone();
         late.deadline_unix_ms += 24 * 3_600_000;
-        let future = commit_call(gtid_at(now().plus(60_000)), lineage, &[named(1, resource(1))]);
-        let foreign = commit_call(gtid(), Lineage([9; 16]), &[named(1, resource(1))]);
-        let unknown = commit_call(gtid(), lineage, &[named(1, resource(77))]);
+        let future = commit_call(gtid_at(now().plus(60_000)), cluster_id, &[named(1, resource(1))]);
+        let foreign = commit_call(gtid(), ClusterId([9; 16]), &[named(1, resource(1))]);
+        let unknown = commit_call(gtid(), cluster_id, &[named(1, resource(77))]);
 
         let cases = [
             (
@@ -51,7 +51,7 @@ async fn bad_calls_are_refused_by_name() {
             ),
             (twice, Code::InvalidArgument, "twice"),
             (
-                nobody,
+                incomplete,
                 Code::InvalidArgument,
                 "`CommitRequest.branches` is missing",
             ),
@@ -79,46 +79,54 @@ async fn bad_calls_are_refused_by_name() {
             .await
             .expect("a list")
             .into_inner();
-        assert_eq!(list.transactions, Vec::new(), "nothing was half done");
+        assert_eq!(list.transactions, Vec::new(), "no rejected call had an effect");
 
-        let reply = client.commit(good).await.expect("an answer").into_inner();
+        let reply = client.commit(good).await.expect("a response").into_inner();
         assert_eq!(Decision::try_from(reply), Ok(Decision::Committed));
     })
     .await;
 }
 
-/// T14: the register holds as many outcomes as `outcome_count_max` says, and a commit that waits for a database counts
-/// as twenty. A full register refuses new transactions for now, and still answers for those that it has.
+/// T14: the outcome table's capacity is `max_outcomes`, and a commit that is waiting for a database
+/// counts as twenty outcomes. A full table temporarily rejects new transactions, and still serves those that
+/// it contains.
 #[tokio::test]
-async fn the_register_is_as_large_as_configured() {
+async fn t14_outcome_table_has_the_configured_capacity() {
     within(async {
-        let cluster = Cluster::start_with(|settings| settings.outcome_count_max = 21).await;
-        let (leader, _, lineage) = cluster.roles().await;
+        let cluster = TestCluster::start_with(|settings| settings.max_outcomes = 21).await;
+        let (leader, _, cluster_id) = cluster.roles().await;
         let mut client = cluster.client(leader).await;
-        let (_session, _) = Session::attached(&mut client, resource(1)).await;
-        let calls = [(); 3].map(|()| commit_call(gtid(), lineage, &[named(1, resource(1))]));
+        let (_session, _) = RawSession::attached(&mut client, resource(1)).await;
+        let calls = [(); 3].map(|()| commit_call(gtid(), cluster_id, &[named(1, resource(1))]));
         for call in &calls[..2] {
-            client.commit(call.clone()).await.expect("there is room");
+            client.commit(call.clone()).await.expect("the table has capacity");
         }
-        let refused = client.commit(calls[2].clone()).await.expect_err("it is full");
-        assert_eq!(refused.code(), Code::ResourceExhausted, "{refused:?}");
+        let rejected = client
+            .commit(calls[2].clone())
+            .await
+            .expect_err("the table is full");
+        assert_eq!(rejected.code(), Code::ResourceExhausted, "{rejected:?}");
         assert!(
-            refused.message().contains("outcomes in the register"),
-            "{refused:?}"
+            rejected.message().contains("outcomes in the outcome table"),
+            "{rejected:?}"
         );
-        client.commit(calls[0].clone()).await.expect("it is known");
+        client
+            .commit(calls[0].clone())
+            .await
+            .expect("the outcome is already recorded");
     })
     .await;
 }
 
-/// J6, A20: a message over 1 MiB is refused before it is decoded; the caller is told the sizes, and others go on.
+/// J6, A20: a message over 1 MiB is rejected before decoding. The error gives the sizes, and other clients
+/// are unaffected.
 #[tokio::test]
-async fn messages_over_a_mebibyte_are_refused() {
+async fn j6_messages_over_a_mebibyte_are_rejected() {
     within(async {
-        let (_cluster, _, mut client, lineage) = Cluster::led().await;
-        let (mut other, _) = Session::attached(&mut client, resource(1)).await;
+        let (_cluster, _, mut client, cluster_id) = TestCluster::start_with_leader().await;
+        let (mut other, _) = RawSession::attached(&mut client, resource(1)).await;
 
-        let huge = abort_call(gtid(), lineage, &"x".repeat(1 << 20));
+        let huge = abort_call(gtid(), cluster_id, &"x".repeat(1 << 20));
         let is_clear = |status: &Status| {
             status.code() == Code::OutOfRange
                 && status.message().contains("too large")
@@ -127,7 +135,7 @@ async fn messages_over_a_mebibyte_are_refused() {
         let status = client.abort(huge).await.expect_err("too large");
         assert!(is_clear(&status), "{status}");
 
-        let mut session = Session::open(&mut client).await;
+        let mut session = RawSession::open(&mut client).await;
         let command = vec![0; 1 << 20].into();
         let decide = v1::Decide { request: 1, command };
         session
@@ -138,20 +146,23 @@ async fn messages_over_a_mebibyte_are_refused() {
         let status = session.end().await;
         assert!(is_clear(&status), "{status}");
 
-        other.commit(2, gtid(), lineage, &[named(1, resource(1))]).await;
+        other
+            .commit(2, gtid(), cluster_id, &[named(1, resource(1))])
+            .await;
     })
     .await;
 }
 
-/// One malformed request in a session is refused by its number; its neighbours are answered.
+/// A malformed request in a session is rejected under its request id, and the others in its message are
+/// served.
 #[tokio::test]
-async fn a_malformed_request_does_not_end_its_session() {
+async fn malformed_request_does_not_close_its_session() {
     within(async {
-        let (_cluster, _, mut client, lineage) = Cluster::led().await;
-        let (mut session, _) = Session::attached(&mut client, resource(1)).await;
-        let good = Request::Decide {
+        let (_cluster, _, mut client, cluster_id) = TestCluster::start_with_leader().await;
+        let (mut session, _) = RawSession::attached(&mut client, resource(1)).await;
+        let good = SessionRequest::Decide {
             request: RequestId(3),
-            command: commit(gtid(), lineage, &[named(1, resource(1))]).encode(),
+            command: commit(gtid(), cluster_id, &[named(1, resource(1))]).encode(),
         };
         let query = v1::QueryOutcome {
             request: 2,
@@ -160,43 +171,43 @@ async fn a_malformed_request_does_not_end_its_session() {
         let bad = v1::SessionRequest {
             request: Some(v1::session_request::Request::Outcome(query)),
         };
-        let garbage = Request::Decide {
+        let garbage = SessionRequest::Decide {
             request: RequestId(4),
             command: vec![1, 2, 3].into(),
         };
         session.send_wire(vec![bad, good.into(), garbage.into()]).await;
-        let mut answers = Vec::new();
-        while answers.len() < 3 {
+        let mut responses = Vec::new();
+        while responses.len() < 3 {
             match session.next().await {
-                Response::Refused {
+                SessionResponse::Rejected {
                     request,
-                    refusal: Refusal::Invalid { text },
-                } => answers.push((request.0, text)),
-                Response::Recorded { request, decision } => {
-                    answers.push((request.0, format!("{decision:?}")));
+                    rejection: Rejection::Invalid { text },
+                } => responses.push((request.0, text)),
+                SessionResponse::Recorded { request, decision } => {
+                    responses.push((request.0, format!("{decision:?}")));
                 }
-                Response::Deliver { .. } => {}
+                SessionResponse::Deliver { .. } => {}
                 other => panic!("{other:?}"),
             }
         }
-        answers.sort();
+        responses.sort();
         assert_eq!(
-            answers[0],
+            responses[0],
             (2, "`QueryOutcome.gtid` has 3 bytes instead of 16".to_owned())
         );
-        assert_eq!(answers[1], (3, "Committed".to_owned()));
+        assert_eq!(responses[1], (3, "Committed".to_owned()));
         assert!(
-            answers[2].0 == 4 && answers[2].1.starts_with("malformed proposal"),
-            "{answers:?}"
+            responses[2].0 == 4 && responses[2].1.starts_with("malformed proposal"),
+            "{responses:?}"
         );
 
-        // A malformed request without a number ends the session.
-        let nobody = v1::SessionRequest {
+        // A malformed request without an id closes the session.
+        let incomplete = v1::SessionRequest {
             request: Some(v1::session_request::Request::Acknowledge(
                 v1::Acknowledge::default(),
             )),
         };
-        session.send_wire(vec![nobody]).await;
+        session.send_wire(vec![incomplete]).await;
         let status = session.end().await;
         assert_eq!(
             (status.code(), status.message().contains("`Acknowledge.branch`")),
@@ -207,52 +218,52 @@ async fn a_malformed_request_does_not_end_its_session() {
     .await;
 }
 
-/// A20: the requests of one session that wait for deliveries are bounded. Above, the oldest are refused, and answers
-/// make room again.
+/// A20: a session's requests that await delivery are bounded. Beyond the limit the oldest are rejected, and
+/// responses free capacity.
 #[tokio::test]
-async fn a_session_that_asks_too_much_is_told() {
+async fn a20_excess_delivery_waits_are_rejected() {
     within(async {
-        let (_cluster, _, mut client, lineage) = Cluster::led().await;
-        let (mut session, _) = Session::attached(&mut client, resource(1)).await;
+        let (_cluster, _, mut client, cluster_id) = TestCluster::start_with_leader().await;
+        let (mut session, _) = RawSession::attached(&mut client, resource(1)).await;
         let gtid = gtid();
         let named = named(1, resource(1));
         session
-            .commit(1, gtid, lineage, std::slice::from_ref(&named))
+            .commit(1, gtid, cluster_id, std::slice::from_ref(&named))
             .await;
-        let wait = |number: u64| Request::AwaitDelivery {
+        let wait = |number: u64| SessionRequest::AwaitDelivery {
             request: RequestId(number),
             gtid,
         };
-        // Each waits for a delivery that is not acknowledged. Whoever sent the oldest has most likely given up.
-        const AWAITED_COUNT_MAX: u64 = 8192;
-        let numbers: Vec<u64> = (2..AWAITED_COUNT_MAX + 5).collect();
+        // Each request awaits an unacknowledged delivery. The sender of the oldest has most likely timed out.
+        const MAX_AWAITED: u64 = 8192;
+        let numbers: Vec<u64> = (2..MAX_AWAITED + 5).collect();
         for numbers in numbers.chunks(1_000) {
             session.send(numbers.iter().copied().map(wait)).await;
         }
         let deliver = deliver(gtid, &named);
-        let mut refused = Vec::new();
-        while refused.len() < 3 {
+        let mut rejected = Vec::new();
+        while rejected.len() < 3 {
             match session.next().await {
                 repeated if repeated == deliver => {}
-                Response::Refused {
+                SessionResponse::Rejected {
                     request: RequestId(number),
-                    refusal: Refusal::Overloaded { what },
-                } if what == "requests of this session that wait for deliveries" => refused.push(number),
+                    rejection: Rejection::Overloaded { what },
+                } if what == "requests of this session awaiting delivery" => rejected.push(number),
                 other => panic!("{other:?}"),
             }
         }
-        assert_eq!(refused, [2, 3, 4]);
+        assert_eq!(rejected, [2, 3, 4]);
 
         session
-            .send([Request::Acknowledge {
+            .send([SessionRequest::Acknowledge {
                 branch: named.id(gtid),
                 resource: named.resource,
             }])
             .await;
         let mut delivered_count = 0;
-        while delivered_count < AWAITED_COUNT_MAX {
+        while delivered_count < MAX_AWAITED {
             match session.next().await {
-                Response::Delivered { .. } => delivered_count += 1,
+                SessionResponse::Delivered { .. } => delivered_count += 1,
                 repeated if repeated == deliver => {}
                 other => panic!("{other:?}"),
             }
@@ -260,7 +271,7 @@ async fn a_session_that_asks_too_much_is_told() {
         session.send([wait(1)]).await;
         assert_eq!(
             session.next().await,
-            Response::Delivered {
+            SessionResponse::Delivered {
                 request: RequestId(1),
                 gtid
             }
@@ -269,12 +280,12 @@ async fn a_session_that_asks_too_much_is_told() {
     .await;
 }
 
-/// A client that goes away leaves no session behind.
+/// A session is removed when its client disconnects.
 #[tokio::test]
 async fn a_session_ends_with_its_client() {
     within(async {
-        let (cluster, leader, mut client, _) = Cluster::led().await;
-        let (session, _) = Session::attached(&mut client, resource(1)).await;
+        let (cluster, leader, mut client, _) = TestCluster::start_with_leader().await;
+        let (session, _) = RawSession::attached(&mut client, resource(1)).await;
         let count = async || Some(cluster.status(leader).await?.session_count);
         eventually("the session is counted", async || {
             (count().await? == 1).then_some(())
@@ -289,23 +300,24 @@ async fn a_session_ends_with_its_client() {
     .await;
 }
 
-/// A call that the log cannot answer in its client's own time ends in DEADLINE_EXCEEDED, not in an outcome (T7).
+/// T7: a call that the log cannot decide within the client's deadline fails with `DEADLINE_EXCEEDED` rather
+/// than reporting an outcome.
 #[tokio::test]
-async fn a_clients_deadline_is_kept() {
+async fn client_deadline_is_honored() {
     within(async {
-        let mut cluster = Cluster::start().await;
-        let (leader, followers, lineage) = cluster.roles().await;
+        let mut cluster = TestCluster::start().await;
+        let (leader, followers, cluster_id) = cluster.roles().await;
         let mut client = cluster.client(leader).await;
         for follower in followers {
             cluster.kill(follower);
         }
-        let mut request = tonic::Request::new(abort_call(gtid(), lineage, "nobody hears it"));
+        let mut request = tonic::Request::new(abort_call(gtid(), cluster_id, "never decided"));
         request.set_timeout(Duration::from_millis(100));
-        let status = timeout(STEP, client.abort(request))
+        let status = timeout(STEP_TIMEOUT, client.abort(request))
             .await
             .expect("in time")
             .expect_err("no quorum");
-        // The leader may have noticed first that it is alone, and resigned.
+        // The leader may have detected the loss of its quorum first, and stepped down.
         let codes = [Code::DeadlineExceeded, Code::Cancelled, Code::Unavailable];
         assert!(codes.contains(&status.code()), "{status}");
     })
@@ -320,11 +332,11 @@ async fn channel(address: &str) -> Option<Channel> {
         .ok()
 }
 
-/// Load balancers see which replica serves.
+/// The health service tells load balancers which replicas are serving.
 #[tokio::test]
-async fn health_says_which_replicas_serve() {
+async fn health_check_reports_serving_replicas() {
     within(async {
-        let mut cluster = Cluster::start().await;
+        let mut cluster = TestCluster::start().await;
         let (leader, followers, _) = cluster.roles().await;
         let check = async |address: &str, service: &str| {
             let mut health = HealthClient::new(channel(address).await?);
@@ -345,7 +357,7 @@ async fn health_says_which_replicas_serve() {
             }
         }
 
-        // The last one of three has no leader, and says so.
+        // The last of the three replicas has no leader, and reports that.
         cluster.kill(leader);
         cluster.kill(followers[0]);
         let last = cluster.peers[&followers[1]].clone();
@@ -357,51 +369,57 @@ async fn health_says_which_replicas_serve() {
     .await;
 }
 
-/// A link from another cluster, or to another replica, is refused, and hears why. (Each mismatch has its case in
-/// `peer_transport/mod.rs`.)
+/// A peer connection from another cluster, or to the wrong replica, is rejected with a reason.
+/// `peer_transport/mod.rs` tests each mismatch.
 #[tokio::test]
-async fn greetings_of_strangers_are_refused() {
+async fn invalid_handshakes_are_rejected() {
     within(async {
-        let cluster = Cluster::start().await;
+        let cluster = TestCluster::start().await;
         let (leader, _, _) = cluster.roles().await;
         let address = &cluster.peers[&leader];
         let own = leader.0;
         let other = if own == 1 { 2 } else { 1 };
         let cases = [
             (
-                greeting(1, "staging", [other, own], &[1, 2, 3]),
-                "wrong cluster: that replica belongs to `staging`, this one to `test`",
+                handshake(1, "staging", [other, own], &[1, 2, 3]),
+                "wrong cluster: the other replica belongs to `staging`, this one to `test`",
             ),
             (
-                greeting(99, "test", [other, own], &[1, 2, 3]),
-                "speaks version 99 of the protocol",
+                handshake(99, "test", [other, own], &[1, 2, 3]),
+                "uses protocol version 99,",
             ),
             (
-                greeting(1, "test", [other, other], &[1, 2, 3]),
-                "check the addresses under `peers`",
+                handshake(1, "test", [other, other], &[1, 2, 3]),
+                "check the addresses in `peers`",
             ),
-            (codec::encode(&(ALIVE,)), "did not introduce itself"),
+            (codec::encode(&(KEEP_ALIVE,)), "no handshake received"),
         ];
         for (message, text) in cases {
-            let mut link = Link::open(address).await;
-            link.say(&message).await;
-            let refusal = link.hear_refusal().await;
+            let mut connection = RawPeerConnection::open(address).await;
+            connection.send(&message).await;
+            let rejection = connection.receive_rejection().await;
             assert!(
-                refusal.as_ref().is_some_and(|reason| reason.contains(text)),
-                "{refusal:?} instead of {text}"
+                rejection.as_ref().is_some_and(|reason| reason.contains(text)),
+                "{rejection:?} instead of {text}"
             );
-            assert_eq!(link.hear().await, None, "a refusal is the last word");
+            assert_eq!(
+                connection.receive().await,
+                None,
+                "the rejection is the last message"
+            );
         }
-        // A peer that sends what no replica sends is cut off, too.
-        let refusal = loop {
-            let mut link = Link::open(address).await;
-            link.say(&greeting(1, "test", [other, own], &[1, 2, 3])).await;
-            link.say(b"what?").await;
-            if let Some(reason) = link.hear_refusal().await {
+        // A peer that sends a malformed message is disconnected too.
+        let rejection = loop {
+            let mut connection = RawPeerConnection::open(address).await;
+            connection
+                .send(&handshake(1, "test", [other, own], &[1, 2, 3]))
+                .await;
+            connection.send(b"what?").await;
+            if let Some(reason) = connection.receive_rejection().await {
                 break reason;
             }
         };
-        assert!(refusal.contains("this version does not know"), "{refusal}");
+        assert!(rejection.contains("cannot decode a peer message"), "{rejection}");
         eventually("both peers are connected", async || {
             let status = cluster.status(leader).await?;
             let connected_count = status.peers.iter().filter(|peer| peer.connected).count();
@@ -412,45 +430,45 @@ async fn greetings_of_strangers_are_refused() {
     .await;
 }
 
-/// The kinds of messages on a link.
-const GREETING: u32 = 0;
-const REFUSED: u32 = 1;
-const ALIVE: u32 = 2;
+/// Tags of the peer messages.
+const HANDSHAKE: u32 = 0;
+const REJECTED: u32 = 1;
+const KEEP_ALIVE: u32 = 2;
 
-fn greeting(version: u32, cluster: &str, [replica, to]: [u8; 2], replicas: &[u8]) -> Bytes {
+fn handshake(version: u32, cluster: &str, [replica, to]: [u8; 2], replicas: &[u8]) -> Bytes {
     let process = 7_u64;
-    codec::encode(&(GREETING, version, cluster, replica, to, process, replicas))
+    codec::encode(&(HANDSHAKE, version, cluster, replica, to, process, replicas))
 }
 
-/// The calling end of a link, byte by byte.
-struct Link(TcpStream);
+/// The dialing side of a peer connection, at the byte level.
+struct RawPeerConnection(TcpStream);
 
-impl Link {
+impl RawPeerConnection {
     async fn open(address: &str) -> Self {
         let mut stream = TcpStream::connect(address).await.expect("connects");
         stream.write_all(b"SYNODLNK").await.expect("the replica reads");
         Self(stream)
     }
 
-    /// Ignores errors: `hear` shows whether the replica is still there.
-    async fn say(&mut self, message: &[u8]) {
+    /// Sends a frame, ignoring errors. `receive` shows whether the connection is still open.
+    async fn send(&mut self, message: &[u8]) {
         let length = u32::try_from(message.len()).expect("short");
         let _ = self.0.write_u32(length).await;
         let _ = self.0.write_all(message).await;
     }
 
-    /// Why the replica ends the link; `None` where it does not say.
-    async fn hear_refusal(&mut self) -> Option<String> {
+    /// Returns the replica's reason for closing the connection, or `None` if it gives none.
+    async fn receive_rejection(&mut self) -> Option<String> {
         loop {
-            // Before the refusal, the replica may have sent messages as to a peer.
-            if let Ok((REFUSED, reason)) = codec::decode(&self.hear().await?) {
+            // The rejection may be preceded by ordinary peer messages.
+            if let Ok((REJECTED, reason)) = codec::decode(&self.receive().await?) {
                 return Some(reason);
             }
         }
     }
 
-    /// The next message, `None` at the end.
-    async fn hear(&mut self) -> Option<Vec<u8>> {
+    /// Returns the next message, or `None` at the end of the stream.
+    async fn receive(&mut self) -> Option<Vec<u8>> {
         let length = self.0.read_u32().await.ok()?;
         let mut bytes = vec![0; length as usize];
         self.0.read_exact(&mut bytes).await.ok()?;

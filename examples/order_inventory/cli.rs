@@ -1,4 +1,5 @@
-//! The command line. The driver starts its processes from this same executable, by hidden sub-commands.
+//! Command-line interface. The driver starts its child processes from the same executable, using hidden
+//! subcommands.
 
 use std::ffi::OsString;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -8,75 +9,77 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use serde::Serialize;
 use synod_examples::replica::ReplicaArgs;
 
-/// The most orders at a time: each order holds a prepared branch in both services, which limit how many they hold.
-const IN_FLIGHT_MAX: u16 = 1024;
+/// Maximum number of concurrent orders. Each order holds a prepared branch in both services, and the services
+/// limit their prepared branches.
+const MAX_IN_FLIGHT: u16 = 1024;
 
 const EXAMPLES: &str = "\
 Examples (with cargo: cargo run --bin order_inventory -- FLAGS):
-  order_inventory                                      400 orders that ship with the example, and three kills
-  order_inventory --kill leader                        only the leader is killed
-  order_inventory --kill billing,relay,billing         both ends of the messages are
-  order_inventory --no-kill                            nobody is, for comparison
-  order_inventory --orders my.csv --stock stock.csv    your own files
-  order_inventory --keep /tmp/shop                     leave databases, logs and traces behind
-  order_inventory --json | jq .kills                   the summary for programs, on stdout
-  order_inventory --with-databases                     over a PostgreSQL and a MariaDB (cargo run --features databases ...)
+  order_inventory                                      400 bundled orders, three kills
+  order_inventory --kill leader                        kill only the leader
+  order_inventory --kill billing,relay,billing         kill a consumer and the relay
+  order_inventory --no-kill                            kill nothing, as a baseline
+  order_inventory --orders my.csv --stock stock.csv    use your own input files
+  order_inventory --keep /tmp/shop                     keep databases and log files
+  order_inventory --json | jq .kills                   print the summary as JSON
+  order_inventory --with-databases                     use PostgreSQL and MariaDB (cargo run --features databases ...)
 
 Exit codes:
-  0    every order was placed or refused, and the services' databases add up
-  1    something does not add up, or the run could not be finished
-  2    bad command line, input file, directory or database; nothing was started
+  0    every order was placed or rejected, and the databases are consistent
+  1    a consistency check failed, or the run did not complete
+  2    invalid arguments, input file, directory or database; nothing was started
   130  interrupted";
 
-/// Places orders over two services, one global transaction each, informs two more services by messages, and kills the
-/// coordinator's leader, a participant and the relay on the way.
+/// Places orders across two services, one distributed transaction per order, and notifies two more services
+/// through a transactional outbox, while killing the coordinator's leader, a participant and the relay.
 ///
-/// Three coordinator replicas and the services `orders`, `inventory`, `notifications` and `billing` run as processes of
-/// their own on loopback ports, each with its own files. At the end the services' databases are read, and every order,
-/// item, notification and invoice is counted.
+/// Three coordinator replicas and the `orders`, `inventory`, `notifications` and `billing` services run as
+/// separate processes on loopback ports, each with its own files. At the end, the example reads the services'
+/// databases and verifies every order, item, notification and invoice.
 #[derive(Debug, Parser)]
 #[command(name = "order_inventory", version, after_help = EXAMPLES, args_conflicts_with_subcommands = true)]
 #[command(override_usage = "order_inventory [OPTIONS]", disable_help_subcommand = true)]
-// A service inherits the options' environment variables, which must not make other options required.
+// Child processes inherit the options' environment variables, which must not make other options required.
 #[command(subcommand_negates_reqs = true)]
-pub(crate) struct Cli {
+pub(crate) struct OrderInventoryCli {
     #[command(flatten)]
-    pub(crate) run: Run,
+    pub(crate) run: RunOptions,
     #[command(subcommand)]
-    pub(crate) role: Option<Role>,
+    pub(crate) role: Option<ChildRole>,
 }
 
-/// What the user asks for.
+/// Options for a run of the example.
 #[derive(Debug, Args)]
-pub(crate) struct Run {
-    /// CSV file with the header `order_id,customer,sku,quantity` [default: 400 orders that ship with the example]
+pub(crate) struct RunOptions {
+    /// CSV file with the header `order_id,customer,sku,quantity` [default: 400 bundled orders]
     #[arg(long, value_name = "FILE")]
     pub(crate) orders: Option<PathBuf>,
-    /// CSV file with the header `sku,quantity` [default: 25 skus that ship with the example]
+    /// CSV file with the header `sku,quantity` [default: 25 bundled SKUs]
     #[arg(long, value_name = "FILE")]
     pub(crate) stock: Option<PathBuf>,
-    /// How many orders are placed at the same time, 1 to 1024
-    #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=i64::from(IN_FLIGHT_MAX)))]
+    /// Number of concurrent orders, 1 to 1024
+    #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=i64::from(MAX_IN_FLIGHT)))]
     pub(crate) in_flight: u16,
-    /// Put databases, logs and traces into DIR (new or empty) and leave them there [default: a temporary directory]
+    /// Keep databases, replica data and log files in DIR, which must be new or empty [default: a temporary
+    /// directory]
     #[arg(long, value_name = "DIR")]
     pub(crate) keep: Option<PathBuf>,
-    /// Print the summary as JSON on stdout instead of the table
+    /// Print the summary to stdout as JSON instead of a table
     #[arg(long)]
     pub(crate) json: bool,
-    /// Which processes get SIGKILL, one after the other, and are started again [default: leader,inventory,relay, and
-    /// postgres,mariadb where the example has started them]
-    #[arg(long, value_name = "WHO,...", value_enum, value_delimiter = ',')]
-    pub(crate) kill: Vec<Victim>,
-    /// Kill nobody
+    /// Processes to kill with SIGKILL and restart, in this order [default: leader,inventory,relay, plus
+    /// postgres,mariadb if the example started them]
+    #[arg(long, value_name = "PROCESS,...", value_enum, value_delimiter = ',')]
+    pub(crate) kill: Vec<KillTarget>,
+    /// Do not kill any process
     #[arg(long, conflicts_with = "kill")]
     pub(crate) no_kill: bool,
-    /// Keep orders in a PostgreSQL and inventory in a MariaDB, which are started from what is installed, and deleted at
-    /// the end
+    /// Store orders in PostgreSQL and inventory in MariaDB, using temporary servers started from the
+    /// installed packages
     #[arg(long)]
     pub(crate) with_databases: bool,
-    /// Keep orders in an empty PostgreSQL database of yours: postgres://user:password@host/database. Other users of
-    /// this machine see a password on the command line, but not in the environment
+    /// Store orders in an existing, empty PostgreSQL database: postgres://user:password@host/database. Prefer
+    /// the environment variable for a password, since other local users can see command lines
     #[arg(
         long,
         value_name = "URL",
@@ -85,7 +88,7 @@ pub(crate) struct Run {
         hide_env_values = true
     )]
     pub(crate) orders_db: Option<String>,
-    /// Keep inventory in an empty MariaDB database of yours: mysql://user:password@host/database
+    /// Store inventory in an existing, empty MariaDB database: mysql://user:password@host/database
     #[arg(
         long,
         value_name = "URL",
@@ -96,20 +99,21 @@ pub(crate) struct Run {
     pub(crate) inventory_db: Option<String>,
 }
 
-impl Run {
-    /// Refuses options that are valid alone and not together.
+impl RunOptions {
+    /// Rejects invalid combinations of options.
     pub(crate) fn check(&self) -> Result<(), &'static str> {
         let wants_databases = self.with_databases || self.orders_db.is_some();
         if wants_databases && cfg!(not(feature = "databases")) {
             return Err(
-                "this program was compiled without the drivers of databases; type\n  \
-                 cargo run --features databases --bin order_inventory -- --with-databases",
+                "this binary was built without database drivers; run\n  cargo run --features databases \
+                 --bin order_inventory -- --with-databases",
             );
         }
-        let is_server = |victim: &Victim| matches!(victim, Victim::Postgres | Victim::Mariadb);
+        let is_server = |victim: &KillTarget| matches!(victim, KillTarget::Postgres | KillTarget::Mariadb);
         if self.kill.iter().any(is_server) && !self.starts_databases() {
             return Err(
-                "--kill postgres and --kill mariadb need --with-databases: only a server that the example has started is killed",
+                "--kill postgres and --kill mariadb require --with-databases: the example only kills \
+                 servers that it started",
             );
         }
         Ok(())
@@ -119,14 +123,14 @@ impl Run {
         self.with_databases && self.orders_db.is_none()
     }
 
-    /// The processes to kill, in this order.
-    pub(crate) fn victims(&self) -> &[Victim] {
-        const DEFAULT: [Victim; 5] = [
-            Victim::Leader,
-            Victim::Inventory,
-            Victim::Relay,
-            Victim::Postgres,
-            Victim::Mariadb,
+    /// Returns the processes to kill, in order.
+    pub(crate) fn kill_targets(&self) -> &[KillTarget] {
+        const DEFAULT: [KillTarget; 5] = [
+            KillTarget::Leader,
+            KillTarget::Inventory,
+            KillTarget::Relay,
+            KillTarget::Postgres,
+            KillTarget::Mariadb,
         ];
         match &self.kill[..] {
             [] if self.no_kill => &[],
@@ -137,85 +141,86 @@ impl Run {
     }
 }
 
-/// A process that can be killed without anything being lost.
+/// A process that the example can kill and restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Victim {
-    /// The replica that leads the coordinator
+pub(crate) enum KillTarget {
+    /// The coordinator's current leader
     Leader,
-    /// The service inventory: a participant
+    /// The inventory service, a participant
     Inventory,
-    /// The service orders: a participant too, in whose process the relay runs
+    /// The orders service, a participant that also runs the outbox relay
     Relay,
-    /// The service billing: a consumer of messages
+    /// The billing service, a message consumer
     Billing,
-    /// The PostgreSQL that has orders' database
+    /// The PostgreSQL server of the orders service
     Postgres,
-    /// The MariaDB that has inventory's database
+    /// The MariaDB server of the inventory service
     Mariadb,
 }
 
-/// The role of a process that the driver has started.
+/// Role of a child process started by the driver.
 #[derive(Debug, Subcommand)]
-pub(crate) enum Role {
-    /// A replica of the coordinator
+pub(crate) enum ChildRole {
+    /// Run a coordinator replica
     #[command(hide = true)]
     Replica(ReplicaArgs),
-    /// The service *orders*
+    /// Run the orders service
     #[command(hide = true)]
     OrdersService(OrdersArgs),
-    /// The service *inventory*
+    /// Run the inventory service
     #[command(hide = true)]
     InventoryService(ParticipantArgs),
-    /// The service *orders* over PostgreSQL
+    /// Run the orders service on PostgreSQL
     #[cfg(feature = "databases")]
     #[command(hide = true)]
     OrdersSqlService(OrdersArgs),
-    /// The service *inventory* over MariaDB
+    /// Run the inventory service on MariaDB
     #[cfg(feature = "databases")]
     #[command(hide = true)]
     InventorySqlService(ParticipantArgs),
-    /// The service *notifications*
+    /// Run the notifications service
     #[command(hide = true)]
     NotificationsService(ServiceArgs),
-    /// The service *billing*
+    /// Run the billing service
     #[command(hide = true)]
     BillingService(ServiceArgs),
 }
 
-/// The environment variable with a service's database. A URL may have a password, which a command line would show.
+/// Environment variable that holds a service's database path or URL. A URL may contain a password, which a
+/// command line would expose.
 pub(crate) const DATABASE: &str = "ORDER_INVENTORY_DATABASE";
 
-/// How the driver starts a service.
+/// Arguments common to all services.
 #[derive(Debug, Args)]
 pub(crate) struct ServiceArgs {
-    /// Its file, or its URL
+    /// Database file or URL
     #[arg(long, env = DATABASE)]
     pub(crate) database: OsString,
-    /// Where it listens: a killed service comes back on the same port
+    /// Listen address; a killed service restarts on the same port
     #[arg(long, default_value_t = SocketAddr::from((Ipv4Addr::LOCALHOST, 0)))]
     pub(crate) listen: SocketAddr,
 }
 
-/// How the driver starts a service that takes part in global transactions.
+/// Arguments of a service that participates in global transactions.
 #[derive(Debug, Args)]
 pub(crate) struct ParticipantArgs {
     #[command(flatten)]
     pub(crate) service: ServiceArgs,
-    /// The replicas' addresses, `http://host:port`
+    /// Coordinator replica addresses, as `http://host:port`
     #[arg(long, value_delimiter = ',', required = true)]
     pub(crate) coordinators: Vec<String>,
 }
 
-/// How the driver starts *orders*, which has messages for others.
+/// Arguments of the orders service, which also publishes messages.
 #[derive(Debug, Args)]
 pub(crate) struct OrdersArgs {
     #[command(flatten)]
     pub(crate) participant: ParticipantArgs,
-    /// Where to reach notifications, `http://host:port`
+    /// Address of the notifications service, as `http://host:port`
     #[arg(long)]
     pub(crate) notifications: String,
-    /// Where to reach billing, `http://host:port`
+    /// Address of the billing service, as `http://host:port`
     #[arg(long)]
     pub(crate) billing: String,
 }

@@ -1,4 +1,4 @@
-//! The driver: runs the example, from the input files to the exit code.
+//! The driver: reads the input, starts the processes, runs the workload and reports the result.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -7,29 +7,29 @@ use std::time::{Duration, Instant};
 
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::audit::Audit;
-use crate::cli::Run;
+use crate::audit::AuditTotals;
+use crate::cli::RunOptions;
 use crate::databases::Databases;
-use crate::input::{self, Input};
-use crate::kills::{self, KillError, Killed, Turn};
+use crate::input::{self, ShopInput};
+use crate::kills::{self, KillError, KillRecord, KillSchedule};
 use crate::measure::{latency, longest_gap, millis, per_second};
-use crate::report::{Kill, Summary};
+use crate::report::{KillSummary, RunSummary};
 use crate::services::Services;
-use crate::workload::{Shop, Workload, WorkloadError};
+use crate::workload::{OrderInitiator, WorkloadError, WorkloadResults};
 use synod_coordinator::stderr;
 use synod_examples::cluster::{Cluster, ClusterError};
 use synod_examples::process::{Process, ProcessError};
-use synod_examples::program::{Directory, DirectoryError};
+use synod_examples::runner::{DirectoryError, RunDirectory};
 
-/// The exit codes beside success; they are part of the help text.
+/// Non-zero exit codes, as documented in the help text.
 const EXIT_FAILED: u8 = 1;
 const EXIT_BAD_INPUT: u8 = 2;
 const EXIT_INTERRUPTED: u8 = 130;
 
-/// How long to wait, after a failed call, for the news that the called service has died.
-const DEATH_WAIT: Duration = Duration::from_millis(500);
+/// Time to wait after a failed call to see whether the called service has exited.
+const EXIT_WAIT: Duration = Duration::from_millis(500);
 
-/// Why there is no summary.
+/// Error that ends a run without a summary.
 #[derive(Debug, thiserror::Error)]
 enum DriverError {
     #[error(transparent)]
@@ -44,37 +44,37 @@ enum DriverError {
     Workload(#[from] WorkloadError),
     #[error("{0}")]
     Databases(synod::BoxError),
-    #[error("the services' databases cannot be read: {0}")]
+    #[error("cannot read the services' databases: {0}")]
     Read(#[from] synod::resource::ResourceError),
     #[error("interrupted")]
     Interrupted,
 }
 
-/// Runs the example and reports.
-pub(crate) fn main(run: &Run) -> ExitCode {
-    let _finish = stderr::Finish;
+/// Runs the example and prints the summary.
+pub(crate) fn main(run: &RunOptions) -> ExitCode {
+    let _finish = stderr::FlushGuard;
     if let Err(error) = run.check() {
-        synod_examples::say!("error: {error}");
+        synod_examples::progress!("error: {error}");
         return ExitCode::from(EXIT_BAD_INPUT);
     }
     let input = match input::read(run.orders.as_deref(), run.stock.as_deref()) {
         Ok(input) => input,
         Err(error) => {
-            synod_examples::say!("error: {error}");
+            synod_examples::progress!("error: {error}");
             return ExitCode::from(EXIT_BAD_INPUT);
         }
     };
     let runtime = match tokio::runtime::Runtime::new() {
         Ok(runtime) => runtime,
         Err(error) => {
-            synod_examples::say!("error: {error}");
+            synod_examples::progress!("error: {error}");
             return ExitCode::from(EXIT_FAILED);
         }
     };
-    match runtime.block_on(in_directory(run, &input)) {
+    match runtime.block_on(run_in_directory(run, &input)) {
         Ok(summary) => print(run, &summary),
         Err(error) => {
-            synod_examples::say!("error: {error}");
+            synod_examples::progress!("error: {error}");
             ExitCode::from(match error {
                 DriverError::Directory(_) | DriverError::Databases(_) => EXIT_BAD_INPUT,
                 DriverError::Interrupted => EXIT_INTERRUPTED,
@@ -84,50 +84,49 @@ pub(crate) fn main(run: &Run) -> ExitCode {
     }
 }
 
-/// The summary is the only thing that goes to stdout.
-fn print(run: &Run, summary: &Summary) -> ExitCode {
-    // The summary follows the lines about the run.
+/// Prints the summary, which is the only output on stdout.
+fn print(run: &RunOptions, summary: &RunSummary) -> ExitCode {
+    // Flush the progress lines first, so that the summary follows them.
     stderr::finish();
     let text = if run.json {
-        summary
-            .to_json()
-            .expect("a struct of numbers and strings is JSON")
+        summary.to_json().expect("the summary serializes to JSON")
     } else {
         summary.to_string()
     };
     match writeln!(std::io::stdout(), "{text}") {
-        Ok(()) if summary.adds_up => ExitCode::SUCCESS,
+        Ok(()) if summary.consistent => ExitCode::SUCCESS,
         Ok(()) => ExitCode::from(EXIT_FAILED),
         Err(error) => {
-            synod_examples::say!("error: stdout: {error}");
+            synod_examples::progress!("error: stdout: {error}");
             ExitCode::from(EXIT_FAILED)
         }
     }
 }
 
-/// Chooses the directory. On Ctrl-C or SIGTERM everything below is dropped: processes are killed and a temporary
-/// directory is deleted.
-async fn in_directory(run: &Run, input: &Input) -> Result<Summary, DriverError> {
-    let directory = Directory::choose("order_inventory", run.keep.as_deref(), "initiator.txt")?;
+/// Runs the example in its working directory. On SIGINT or SIGTERM the run's future is dropped, which kills
+/// the child processes and deletes a temporary directory.
+async fn run_in_directory(run: &RunOptions, input: &ShopInput) -> Result<RunSummary, DriverError> {
+    let directory = RunDirectory::choose("order_inventory", run.keep.as_deref(), "initiator.txt")?;
     let signals = async {
         let (Ok(mut interrupt), Ok(mut terminate)) =
             (signal(SignalKind::interrupt()), signal(SignalKind::terminate()))
         else {
-            // Without handlers, a signal ends this process. Its pipes then close, which ends the other processes.
+            // Without handlers, a signal terminates this process. That closes its pipes, and the child
+            // processes exit.
             return std::future::pending().await;
         };
         tokio::select! { _ = interrupt.recv() => {}, _ = terminate.recv() => {} }
     };
     tokio::select! {
-        summary = all(run, input, &directory.data, &directory.traces) => summary,
+        summary = run_and_verify(run, input, &directory.data, &directory.log_dir) => summary,
         () = signals => Err(DriverError::Interrupted),
     }
 }
 
-/// What the run has shown before the audit.
-struct Seen {
-    workload: Workload,
-    kills: Vec<Killed>,
+/// Observations made during the run, before the databases are checked.
+struct RunObservations {
+    workload: WorkloadResults,
+    kills: Vec<KillRecord>,
     delivered: usize,
     undelivered_messages: Vec<String>,
     settled: Duration,
@@ -135,23 +134,28 @@ struct Seen {
     unfinished: u64,
 }
 
-async fn all(run: &Run, input: &Input, data: &Path, traces: &Path) -> Result<Summary, DriverError> {
-    synod_examples::say!(
-        "{} orders; {} skus in stock",
+async fn run_and_verify(
+    run: &RunOptions,
+    input: &ShopInput,
+    data: &Path,
+    log_dir: &Path,
+) -> Result<RunSummary, DriverError> {
+    synod_examples::progress!(
+        "{} orders; {} SKUs in stock",
         input.orders.len(),
         input.stock.len()
     );
     let databases = Databases::open(run).await.map_err(DriverError::Databases)?;
-    let mut cluster = Cluster::start(data, traces).await?;
-    cluster.processes().for_each(introduce);
-    let mut services = Services::start(data, traces, &cluster.coordinators(), databases).await?;
-    services.processes().into_iter().for_each(introduce);
-    let seen = match work(run, input, &mut cluster, &mut services).await {
-        Ok(seen) => seen,
-        // If the call failed because its service has just died, report the death: it explains more.
+    let mut cluster = Cluster::start(data, log_dir).await?;
+    cluster.processes().for_each(print_process);
+    let mut services = Services::start(data, log_dir, &cluster.coordinators(), databases).await?;
+    services.processes().into_iter().for_each(print_process);
+    let observations = match run_workload(run, input, &mut cluster, &mut services).await {
+        Ok(observations) => observations,
+        // If the call failed because its service just exited, report the exit, which is the root cause.
         Err(error @ DriverError::Workload(_)) => {
             return Err(
-                match tokio::time::timeout(DEATH_WAIT, services.unexpected_end()).await {
+                match tokio::time::timeout(EXIT_WAIT, services.unexpected_exit()).await {
                     Ok(death) => death.into(),
                     Err(_) => error,
                 },
@@ -161,30 +165,33 @@ async fn all(run: &Run, input: &Input, data: &Path, traces: &Path) -> Result<Sum
     };
     services.stop().await?;
     cluster.stop().await?;
-    let (audit, problems) = services.read().await?.check(input, &seen.workload.verdicts());
-    Ok(summarize(run, input, data, seen, audit, problems))
+    let (audit, problems) = services
+        .read()
+        .await?
+        .check(input, &observations.workload.outcomes());
+    Ok(summarize(run, input, data, observations, audit, problems))
 }
 
-/// Does everything for which the processes must run.
-async fn work(
-    run: &Run,
-    input: &Input,
+/// Runs the steps that need live processes: the workload, the kills and the wait for delivery.
+async fn run_workload(
+    run: &RunOptions,
+    input: &ShopInput,
     cluster: &mut Cluster,
     services: &mut Services,
-) -> Result<Seen, DriverError> {
+) -> Result<RunObservations, DriverError> {
     let (orders, inventory) = (services.orders.address, services.inventory.address);
-    let shop = Shop::open(&cluster.coordinators(), orders, inventory).await?;
+    let shop = OrderInitiator::open(&cluster.coordinators(), orders, inventory).await?;
     shop.fill(&input.stock).await?;
-    let victims = run.victims();
-    let turn = Turn::new(input.orders.len(), victims.len());
-    let place = async { Ok(shop.place_all(&input.orders, run.in_flight, &turn).await?) };
-    let kill = async { Ok::<_, DriverError>(kills::run(&turn, victims, cluster, services).await?) };
+    let victims = run.kill_targets();
+    let schedule = KillSchedule::new(input.orders.len(), victims.len());
+    let place = async { Ok(shop.place_all(&input.orders, run.in_flight, &schedule).await?) };
+    let kill = async { Ok::<_, DriverError>(kills::run(&schedule, victims, cluster, services).await?) };
     let (workload, kills) = tokio::try_join!(place, kill)?;
     let placed_at = Instant::now();
     let settle = async { (shop.await_delivery(&workload).await, shop.await_messages().await) };
     let (delivered, undelivered_messages) = tokio::select! {
         settled = settle => settled,
-        error = services.unexpected_end() => return Err(error.into()),
+        error = services.unexpected_exit() => return Err(error.into()),
     };
     let settled = placed_at.elapsed();
     let mut caught_up = Ok(());
@@ -193,7 +200,7 @@ async fn work(
     }
     let unfinished = cluster.unfinished().await?;
     shop.close().await;
-    Ok(Seen {
+    Ok(RunObservations {
         workload,
         kills,
         delivered,
@@ -205,14 +212,14 @@ async fn work(
 }
 
 fn summarize(
-    run: &Run,
-    input: &Input,
+    run: &RunOptions,
+    input: &ShopInput,
     data: &Path,
-    seen: Seen,
-    audit: Audit,
+    observations: RunObservations,
+    audit: AuditTotals,
     mut problems: Vec<String>,
-) -> Summary {
-    let Seen {
+) -> RunSummary {
+    let RunObservations {
         workload,
         kills,
         delivered,
@@ -220,17 +227,17 @@ fn summarize(
         settled,
         caught_up,
         unfinished,
-    } = seen;
+    } = observations;
     let (orders, placed) = (input.orders.len(), workload.placed_count());
     if delivered != placed {
         problems.push(format!(
-            "{placed} placed orders, but {delivered} delivered to orders and inventory"
+            "{placed} orders were placed, but {delivered} were delivered to orders and inventory"
         ));
     }
     problems.extend(undelivered_messages);
     if unfinished > 0 {
         problems.push(format!(
-            "the coordinator has {unfinished} committed transaction(s) left to deliver"
+            "the coordinator has {unfinished} committed transaction(s) that are not fully delivered"
         ));
     }
     if let Err(error) = &caught_up {
@@ -239,25 +246,25 @@ fn summarize(
     let commits = workload.commits();
     let shown = kills.iter().enumerate().map(|(index, killed)| {
         let next = kills.get(index + 1).map(|next| next.killed_at);
-        Kill {
+        KillSummary {
             victim: killed.victim,
             process: killed.process.clone(),
             after_orders: killed.after_orders,
-            unconfirmed_messages: killed.unconfirmed_messages,
-            commits_stood_still_ms: longest_gap(&commits, Some(killed.killed_at), next).map(millis),
-            away_ms: millis(killed.away),
+            unacknowledged_messages: killed.unacknowledged_messages,
+            commit_stall_ms: longest_gap(&commits, Some(killed.killed_at), next).map(millis),
+            downtime_ms: millis(killed.downtime),
             new_leader: killed.failover.map(|failover| failover.new_leader),
             caught_up: killed.failover.map(|_| caught_up.is_ok()),
         }
     });
     let shown = shown.collect();
     let elapsed = workload.elapsed();
-    Summary {
-        adds_up: problems.is_empty(),
+    RunSummary {
+        consistent: problems.is_empty(),
         problems,
         orders,
         placed,
-        refused: orders - placed,
+        rejected: orders - placed,
         delivered,
         transactions: workload.transactions(),
         in_flight: run.in_flight,
@@ -273,8 +280,8 @@ fn summarize(
     }
 }
 
-fn introduce(process: &Process) {
-    synod_examples::say!(
+fn print_process(process: &Process) {
+    synod_examples::progress!(
         "{:<18} process {:<8} {}",
         process.name,
         process.id,

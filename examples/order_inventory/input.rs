@@ -1,5 +1,5 @@
-//! The two CSV files: orders (`order_id,customer,sku,quantity`) and stock (`sku,quantity`). A file with a line that
-//! cannot be used is refused before anything has run.
+//! Parses the two CSV input files: orders (`order_id,customer,sku,quantity`) and stock (`sku,quantity`). A
+//! file with an invalid line is rejected before anything starts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -8,11 +8,11 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use synod::BoxError;
 
-/// The files that ship with the example, so that it runs from any directory.
-const SHIPPED_ORDERS: &[u8] = include_bytes!("orders.csv");
-const SHIPPED_STOCK: &[u8] = include_bytes!("stock.csv");
+/// Bundled input files, embedded so that the example runs from any directory.
+const BUNDLED_ORDERS: &[u8] = include_bytes!("orders.csv");
+const BUNDLED_STOCK: &[u8] = include_bytes!("stock.csv");
 
-/// One order, as its line says it.
+/// One line of the orders file.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub(crate) struct Order {
     #[serde(rename = "order_id")]
@@ -22,46 +22,46 @@ pub(crate) struct Order {
     pub(crate) quantity: u32,
 }
 
-/// How many of each sku are in stock before the shop opens.
+/// Initial quantity of each SKU.
 pub(crate) type Stock = BTreeMap<String, u64>;
 
-/// Both files, read and checked.
+/// Parsed and validated contents of both input files.
 #[derive(Debug)]
-pub(crate) struct Input {
+pub(crate) struct ShopInput {
     pub(crate) orders: Vec<Order>,
     pub(crate) stock: Stock,
 }
 
-/// Reads both files; `None` takes the one that ships with the example.
-pub(crate) fn read(orders: Option<&Path>, stock: Option<&Path>) -> Result<Input, BoxError> {
-    let stocked: Vec<(String, u64)> = rows(stock, SHIPPED_STOCK)?;
+/// Reads and validates both files. `None` selects the bundled file.
+pub(crate) fn read(orders: Option<&Path>, stock: Option<&Path>) -> Result<ShopInput, BoxError> {
+    let stocked: Vec<(String, u64)> = rows(stock, BUNDLED_STOCK)?;
     let sku_count = stocked.len();
     let stock: Stock = stocked.into_iter().collect();
     if stock.len() < sku_count {
-        return Err("a sku is in stock in two lines: add them up".into());
+        return Err("the stock file lists a SKU twice; merge the lines".into());
     }
-    let orders: Vec<Order> = rows(orders, SHIPPED_ORDERS)?;
+    let orders: Vec<Order> = rows(orders, BUNDLED_ORDERS)?;
     let mut ids = BTreeSet::new();
     for Order {
         id, sku, quantity, ..
     } in &orders
     {
         if !ids.insert(id) {
-            return Err(format!("two orders have the id `{id}`").into());
+            return Err(format!("duplicate order id `{id}`").into());
         }
         if !stock.contains_key(sku) {
-            return Err(format!("order `{id}`: there is no sku `{sku}` in stock").into());
+            return Err(format!("order `{id}`: unknown SKU `{sku}`").into());
         }
         if *quantity == 0 {
-            return Err(format!("order `{id}` takes nothing").into());
+            return Err(format!("order `{id}`: quantity must be at least 1").into());
         }
     }
-    Ok(Input { orders, stock })
+    Ok(ShopInput { orders, stock })
 }
 
-fn rows<T: DeserializeOwned>(path: Option<&Path>, shipped: &[u8]) -> Result<Vec<T>, BoxError> {
-    let file = path.map_or_else(|| Ok(shipped.to_vec()), std::fs::read);
-    let name = path.unwrap_or(Path::new("the shipped file")).display();
+fn rows<T: DeserializeOwned>(path: Option<&Path>, bundled: &[u8]) -> Result<Vec<T>, BoxError> {
+    let file = path.map_or_else(|| Ok(bundled.to_vec()), std::fs::read);
+    let name = path.unwrap_or(Path::new("bundled file")).display();
     let file = file.map_err(|error| format!("{name}: {error}"))?;
     let mut reader = csv::ReaderBuilder::new().trim(csv::Trim::All).from_reader(&*file);
     let rows: Result<_, _> = reader.deserialize().collect();

@@ -1,63 +1,65 @@
-//! The kills: one victim after the other gets SIGKILL while orders are being placed, and is started again.
+//! Fault injection: kills and restarts the selected processes one at a time while orders are being placed.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
-use crate::cli::Victim;
+use crate::cli::KillTarget;
 use crate::services::Services;
 use synod_examples::cluster::{Cluster, ClusterError, endpoint};
 use synod_examples::process::ProcessError;
 use synod_proto::v1::outbox_admin_client::OutboxAdminClient;
 use synod_proto::v1::{OutboxEntry, OutboxListRequest};
 
-/// How long to wait for an unconfirmed message before the relay is killed. None comes if the last orders were refused.
+/// Maximum time to wait for an unacknowledged message before killing the relay. There may be none if the last
+/// orders were rejected.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The pause between two looks into the outbox. Short: a message is confirmed within milliseconds.
+/// Outbox polling interval. It is short because messages are acknowledged within milliseconds.
 const MESSAGE_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The most messages in one answer of the outbox, which deletes a message once both consumers have confirmed it.
-const MESSAGE_COUNT_MAX: u32 = 1000;
+/// Maximum number of messages to list. The outbox deletes a message once both consumers have acknowledged it.
+const MAX_MESSAGES: u32 = 1000;
 
-/// Lets kills wait for orders, and orders for kills, so that orders are being placed whenever a process is away.
+/// Synchronizes kills with the workload, so that orders are in flight whenever a process is down.
 #[derive(Debug)]
-pub(crate) struct Turn {
+pub(crate) struct KillSchedule {
     order_count: usize,
     kill_count: usize,
-    decided_count: watch::Sender<usize>,
+    completed_count: watch::Sender<usize>,
     killed_count: watch::Sender<usize>,
 }
 
-impl Turn {
+impl KillSchedule {
     pub(crate) fn new(order_count: usize, kill_count: usize) -> Self {
         Self {
             order_count,
             kill_count,
-            decided_count: watch::Sender::new(0),
+            completed_count: watch::Sender::new(0),
             killed_count: watch::Sender::new(0),
         }
     }
 
-    /// How many orders are placed or refused before the kill at `index`: the kills cut the orders into equal parts.
+    /// Returns the number of orders that must complete before kill `index`. The kills divide the orders into
+    /// equal intervals.
     fn due(&self, index: usize) -> usize {
         self.order_count - self.order_count * (self.kill_count - index) / (self.kill_count + 1)
     }
 
-    /// The first order that waits for the kill at `index`: half a part after [`due`](Self::due).
+    /// Returns the first order that waits for kill `index`: half an interval after [`due`](Self::due).
     fn gate(&self, index: usize) -> usize {
         let halves = 2 * (self.kill_count - index) - 1;
         self.order_count - self.order_count * halves / (2 * (self.kill_count + 1))
     }
 
-    /// Waits until the order at `index` may begin. Some orders wait for each kill, so that even in a short run some are
-    /// placed while the victim is away. In a long run hardly any order waits.
-    pub(crate) async fn of(&self, index: usize) {
+    /// Waits until order `index` may start. Some orders wait for each kill, so that even a short run places
+    /// orders while the process is down. In a long run, few orders wait.
+    pub(crate) async fn wait_for_order_start(&self, index: usize) {
         let awaited = (0..self.kill_count)
             .filter(|&kill| self.gate(kill) <= index)
             .count();
-        // The sender lives in `self`, so the wait cannot fail.
+        // `self` owns the sender, so the wait cannot fail.
         let _ = self
             .killed_count
             .subscribe()
@@ -65,140 +67,142 @@ impl Turn {
             .await;
     }
 
-    /// One more order is placed or refused.
-    pub(crate) fn decided(&self) {
-        self.decided_count.send_modify(|decided| *decided += 1);
+    /// Records that an order was placed or rejected.
+    pub(crate) fn record_completion(&self) {
+        self.completed_count.send_modify(|decided| *decided += 1);
     }
 
-    /// Waits until the kill at `index` is due, and one more order is placed or refused than the `before` at the end of
-    /// the last kill: otherwise the two pauses would look like one. Orders that wait for this kill do not delay it.
-    async fn due_after(&self, index: usize, before: usize) {
+    /// Waits until kill `index` is due and more than `before` orders have completed, where `before` is the
+    /// count at the end of the previous kill. Otherwise two stalls would be measured as one. Orders that wait
+    /// for this kill do not delay it.
+    async fn wait_until_due(&self, index: usize, before: usize) {
         let (due, gate) = (self.due(index), self.gate(index));
         let is_due = |&decided: &usize| decided >= due && (decided > before || decided >= gate);
-        let _ = self.decided_count.subscribe().wait_for(is_due).await;
+        let _ = self.completed_count.subscribe().wait_for(is_due).await;
     }
 
-    /// Waits until every order is placed or refused.
-    async fn over(&self) {
+    /// Waits until every order is placed or rejected.
+    async fn wait_for_all_orders(&self) {
         let is_over = |&decided: &usize| decided == self.order_count;
-        let _ = self.decided_count.subscribe().wait_for(is_over).await;
+        let _ = self.completed_count.subscribe().wait_for(is_over).await;
     }
 }
 
-/// A kill, and what followed.
+/// Record of one kill and the subsequent recovery.
 #[derive(Clone, Debug)]
-pub(crate) struct Killed {
-    pub(crate) victim: Victim,
-    /// The name of the process.
+pub(crate) struct KillRecord {
+    pub(crate) victim: KillTarget,
+    /// Name of the killed process.
     pub(crate) process: String,
     pub(crate) killed_at: Instant,
-    /// How many orders were placed or refused by then.
+    /// Number of orders completed at the time of the kill.
     pub(crate) after_orders: usize,
-    /// If the victim was the relay: how many messages it had not yet seen confirmed by both consumers.
-    pub(crate) unconfirmed_messages: Option<usize>,
-    /// From the kill until it listened again.
-    pub(crate) away: Duration,
+    /// For the relay, the number of messages not yet acknowledged by both consumers.
+    pub(crate) unacknowledged_messages: Option<usize>,
+    /// Time from the kill until the process was listening again.
+    pub(crate) downtime: Duration,
     pub(crate) failover: Option<Failover>,
 }
 
-/// The change of leaders after a leader's death.
+/// Leader change caused by killing the leader.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Failover {
     pub(crate) replica: u8,
     pub(crate) new_leader: u8,
 }
 
-/// A kill failed, or a process died that was not killed.
+/// Error returned when a kill or restart fails, or a process exits unexpectedly.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum KillError {
     #[error(transparent)]
     Cluster(#[from] ClusterError),
     #[error(transparent)]
     Process(#[from] ProcessError),
-    #[error("a database server: {0}")]
+    #[error("database server: {0}")]
     Database(#[from] std::io::Error),
 }
 
-/// Kills one victim after the other, until every order is placed or refused. Fails if a service dies by itself.
+/// Kills and restarts each target in turn, then waits for all orders to complete. Fails if a service exits
+/// unexpectedly.
 pub(crate) async fn run(
-    turn: &Turn,
-    victims: &[Victim],
+    schedule: &KillSchedule,
+    victims: &[KillTarget],
     cluster: &mut Cluster,
     services: &mut Services,
-) -> Result<Vec<Killed>, KillError> {
+) -> Result<Vec<KillRecord>, KillError> {
     let mut kills = Vec::new();
     let mut before = 0;
     for (index, &victim) in victims.iter().enumerate() {
         tokio::select! {
-            () = turn.due_after(index, before) => {}
-            error = services.unexpected_end() => return Err(error.into()),
+            () = schedule.wait_until_due(index, before) => {}
+            error = services.unexpected_exit() => return Err(error.into()),
         }
-        kills.push(kill(turn, victim, cluster, services).await?);
-        before = *turn.decided_count.borrow();
+        kills.push(kill(schedule, victim, cluster, services).await?);
+        before = *schedule.completed_count.borrow();
     }
     tokio::select! {
-        () = turn.over() => Ok(kills),
-        error = services.unexpected_end() => Err(error.into()),
+        () = schedule.wait_for_all_orders() => Ok(kills),
+        error = services.unexpected_exit() => Err(error.into()),
     }
 }
 
 async fn kill(
-    turn: &Turn,
-    victim: Victim,
+    schedule: &KillSchedule,
+    victim: KillTarget,
     cluster: &mut Cluster,
     services: &mut Services,
-) -> Result<Killed, KillError> {
-    // Called right after the signal. Lets the orders go on that wait for this kill.
+) -> Result<KillRecord, KillError> {
+    // Called right after the signal. Releases the orders that wait for this kill.
     let on_killed = |process: &str, what: &str| {
-        let after_orders = *turn.decided_count.borrow();
-        turn.killed_count.send_modify(|killed| *killed += 1);
-        synod_examples::say!("SIGKILL to {process}, {what}, after {after_orders} orders");
+        let after_orders = *schedule.completed_count.borrow();
+        schedule.killed_count.send_modify(|killed| *killed += 1);
+        synod_examples::progress!("sent SIGKILL to {process} ({what}) after {after_orders} orders");
         after_orders
     };
     let (process, killed_at, after_orders, failover);
-    let mut unconfirmed_messages = None;
+    let mut unacknowledged_messages = None;
     match victim {
-        Victim::Leader => {
+        KillTarget::Leader => {
             let (replica, at) = cluster.kill_leader().await?;
             (process, killed_at) = (format!("replica {replica}"), at);
             after_orders = on_killed(&process, "the leader");
             let (new_leader, _) = cluster.await_leader(Some(replica)).await?;
-            synod_examples::say!("replica {new_leader} leads");
+            synod_examples::progress!("replica {new_leader} is the new leader");
             cluster.restart(replica).await?;
             failover = Some(Failover { replica, new_leader });
         }
-        Victim::Inventory => {
+        KillTarget::Inventory => {
             (process, killed_at) = (services.inventory.name.clone(), Instant::now());
             services.inventory.send_kill()?;
             after_orders = on_killed(&process, "a participant");
             services.restart_inventory().await?;
             failover = None;
         }
-        Victim::Relay => {
+        KillTarget::Relay => {
             let unconfirmed = tokio::select! {
-                count = await_unconfirmed(services.orders.address) => count,
-                error = services.unexpected_end() => return Err(error.into()),
+                count = await_unacknowledged(services.orders.address) => count,
+                error = services.unexpected_exit() => return Err(error.into()),
             };
             (process, killed_at) = (services.orders.name.clone(), Instant::now());
             services.orders.send_kill()?;
-            let what = format!("in which the relay runs, with {unconfirmed} message(s) unconfirmed");
+            let what = format!("the outbox relay, {unconfirmed} message(s) unacknowledged");
             after_orders = on_killed(&process, &what);
-            unconfirmed_messages = Some(unconfirmed);
+            unacknowledged_messages = Some(unconfirmed);
             services.restart_orders().await?;
             failover = None;
         }
-        Victim::Billing => {
+        KillTarget::Billing => {
             (process, killed_at) = (services.billing.name.clone(), Instant::now());
             services.billing.send_kill()?;
-            after_orders = on_killed(&process, "a consumer of messages");
+            after_orders = on_killed(&process, "a message consumer");
             services.restart_billing().await?;
             failover = None;
         }
-        Victim::Postgres | Victim::Mariadb => {
-            let databases = services.databases().expect("`Run::check` has seen to it");
+        KillTarget::Postgres | KillTarget::Mariadb => {
+            let databases = services.databases().expect("validated by `Run::check`");
             let (name, what) = match victim {
-                Victim::Postgres => ("PostgreSQL", "which has orders' database"),
-                _ => ("MariaDB", "which has inventory's database"),
+                KillTarget::Postgres => ("PostgreSQL", "the orders database"),
+                _ => ("MariaDB", "the inventory database"),
             };
             (process, killed_at) = (name.to_owned(), Instant::now());
             databases.kill(victim).await?;
@@ -207,25 +211,25 @@ async fn kill(
             failover = None;
         }
     }
-    let away = killed_at.elapsed();
-    synod_examples::say!("{process} is started again");
-    Ok(Killed {
+    let downtime = killed_at.elapsed();
+    synod_examples::progress!("restarted {process}");
+    Ok(KillRecord {
         victim,
         process,
         killed_at,
         after_orders,
-        unconfirmed_messages,
-        away,
+        unacknowledged_messages,
+        downtime,
         failover,
     })
 }
 
-/// Waits until orders' outbox has messages that a consumer has not confirmed, so that the relay dies with work left.
-/// Returns how many; 0 if the time is up.
-async fn await_unconfirmed(orders: SocketAddr) -> usize {
+/// Waits until the outbox holds unacknowledged messages, so that the relay is killed with work pending.
+/// Returns their number, or 0 on timeout.
+async fn await_unacknowledged(orders: SocketAddr) -> usize {
     let mut outbox = OutboxAdminClient::new(endpoint(orders).connect_lazy());
     let request = OutboxListRequest {
-        count_max: MESSAGE_COUNT_MAX,
+        max_count: MAX_MESSAGES,
         ..OutboxListRequest::default()
     };
     let is_unconfirmed = |entry: &&OutboxEntry| entry.states.iter().any(|state| state.state == "pending");
@@ -245,42 +249,49 @@ async fn await_unconfirmed(orders: SocketAddr) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use super::Turn;
+    use super::KillSchedule;
     use std::time::Duration;
 
     async fn is_waiting(wait: impl Future<Output = ()>) -> bool {
         tokio::time::timeout(Duration::ZERO, wait).await.is_err()
     }
 
-    /// In short runs, too, at least one order is left for the time after the kill, and half of them never wait for it.
+    /// Even in a short run, at least one order remains for after the kill, and half of the orders never wait
+    /// for it.
     #[tokio::test]
-    async fn the_last_quarter_waits_for_the_only_kill() {
+    async fn last_quarter_of_orders_waits_for_a_single_kill() {
         for (order_count, free_count) in [(1, 1), (4, 3), (7, 6), (8, 6), (400, 300)] {
-            let turn = Turn::new(order_count, 1);
+            let schedule = KillSchedule::new(order_count, 1);
             for index in 0..order_count {
                 assert_eq!(
-                    is_waiting(turn.of(index)).await,
+                    is_waiting(schedule.wait_for_order_start(index)).await,
                     index >= free_count,
                     "order {index} of {order_count}"
                 );
             }
-            turn.killed_count.send_replace(1);
-            assert!(!is_waiting(turn.of(order_count - 1)).await);
+            schedule.killed_count.send_replace(1);
+            assert!(!is_waiting(schedule.wait_for_order_start(order_count - 1)).await);
         }
-        assert!(!is_waiting(Turn::new(4, 0).of(3)).await, "nobody is to be killed");
+        assert!(
+            !is_waiting(KillSchedule::new(4, 0).wait_for_order_start(3)).await,
+            "no kills are scheduled"
+        );
     }
 
     #[tokio::test]
-    async fn kills_and_orders_never_wait_for_each_other() {
+    async fn kills_and_orders_never_deadlock() {
         for kill_count in 1..=5 {
             for order_count in 1..=50 {
-                let turn = Turn::new(order_count, kill_count);
+                let schedule = KillSchedule::new(order_count, kill_count);
                 for kill in 0..kill_count {
-                    // All orders that do not wait for this kill are through, and the last kill has just ended.
-                    let decided = (0..order_count).filter(|&index| turn.gate(kill) > index).count();
-                    turn.decided_count.send_replace(decided);
+                    // All orders that do not wait for this kill have completed, and the previous kill has
+                    // just finished.
+                    let decided = (0..order_count)
+                        .filter(|&index| schedule.gate(kill) > index)
+                        .count();
+                    schedule.completed_count.send_replace(decided);
                     assert!(
-                        !is_waiting(turn.due_after(kill, decided)).await,
+                        !is_waiting(schedule.wait_until_due(kill, decided)).await,
                         "kill {kill} of {kill_count}, {order_count} orders"
                     );
                 }
@@ -289,15 +300,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_kill_waits_for_a_decision_after_the_last_one() {
-        let turn = Turn::new(400, 3);
-        turn.decided_count.send_replace(220);
-        assert!(is_waiting(turn.due_after(1, 220)).await);
-        turn.decided();
-        assert!(!is_waiting(turn.due_after(1, 220)).await);
+    async fn kill_waits_for_an_order_after_the_previous_kill() {
+        let schedule = KillSchedule::new(400, 3);
+        schedule.completed_count.send_replace(220);
+        assert!(is_waiting(schedule.wait_until_due(1, 220)).await);
+        schedule.record_completion();
+        assert!(!is_waiting(schedule.wait_until_due(1, 220)).await);
         assert!(
-            is_waiting(turn.due_after(2, 220)).await,
-            "after three quarters, not before"
+            is_waiting(schedule.wait_until_due(2, 220)).await,
+            "the third kill is not due before three quarters of the orders"
         );
     }
 }

@@ -1,71 +1,77 @@
-//! Shows the whole workflow, through three kills: an order which two services must place together is placed by both or by
-//! neither, and two more services hear of each placed order, once and in order:
+//! End-to-end example with fault injection. Each order commits atomically across two services, and two more
+//! services consume every placed order exactly once and in order, although three processes are killed:
 //!
 //! ```text
 //! cargo run --bin order_inventory
 //! ```
 //!
-//! Eight processes talk gRPC on loopback: three replicas of the coordinator, the services *orders*, *inventory*,
-//! *notifications* and *billing*, each with its own redb file, and this one, the **initiator**. For each line of a CSV
-//! file the initiator begins a global transaction, calls `Orders.Place` and `Inventory.Reserve` in it, and asks the
-//! coordinator to commit. If inventory has too few items, its error aborts the transaction, and the order's row
-//! vanishes with it.
+//! Eight processes communicate over gRPC on loopback: three coordinator replicas; the *orders*, *inventory*,
+//! *notifications* and *billing* services, each with its own redb file; and this process, the **initiator**.
+//! For each line of a CSV file, the initiator begins a global transaction, calls `Orders.Place` and
+//! `Inventory.Reserve` in it, and asks the coordinator to commit. If the stock is insufficient, the error
+//! from inventory aborts the transaction and the order row is rolled back.
 //!
-//! With the row, orders writes a message to its outbox. If the transaction aborts, the message vanishes too. If it
-//! commits, the relay in orders' process sends the message to notifications and to billing until both have confirmed
-//! it, in the order in which the customer's orders were placed. Each consumer's inbox lets it take effect once: as a
-//! numbered notification, and as an invoice with the customer's new balance.
+//! The orders service writes a message to its transactional outbox together with the row, so an abort rolls
+//! back both. After a commit, the relay in the orders process sends the message to notifications and billing
+//! until both acknowledge it, preserving the order of each customer's messages. Each consumer's inbox applies
+//! it exactly once: as a numbered notification, and as an invoice with the customer's new balance.
 //!
-//! Meanwhile three processes get SIGKILL: the leader, then inventory, a participant, then orders with the relay in it,
-//! while messages are on their way. Each is started again, on its port and with its files. If a call fails because its
-//! service is away, the transaction aborts, and the order is tried again with a new gtid. A branch that had voted asks
-//! for its outcome after the restart. A message whose confirmation was not seen is sent again, and its consumer
-//! recognises it. At the end the initiator reads the services' databases and checks them.
+//! Meanwhile, three processes receive SIGKILL: the leader, then inventory (a participant), then orders (which
+//! runs the relay) while messages are in flight. Each restarts on the same port with the same files. If a
+//! call fails because its service is down, the transaction aborts and the order is retried with a new gtid. A
+//! prepared branch inquires about its outcome after the restart. An unacknowledged message is resent, and the
+//! consumer deduplicates it. At the end, the initiator reads the services' databases and checks that they are
+//! consistent.
 //!
-//! With `--with-databases`, *orders* keeps its rows and messages in a PostgreSQL, and *inventory* its rows in a
-//! MariaDB. The example starts both from what is installed, and each gets a SIGKILL, too:
+//! With `--with-databases`, *orders* stores its rows and messages in PostgreSQL, and *inventory* stores its
+//! rows in MariaDB. The example starts both servers from the installed packages and kills each of them too:
 //!
 //! ```text
 //! cargo run --features databases --bin order_inventory -- --with-databases
 //! ```
 //!
-//! Where to look: [`services::orders`] and [`services::inventory`] are participants, and so are `databases/orders.rs`
-//! and `databases/inventory.rs`, with SQL; [`services::notifications`] and [`services::billing`] are consumers,
-//! [`workload`] is the initiator. The rest runs the example: [`input`] reads the CSV files, [`synod_examples`] and
-//! [`kills`] start and kill processes, [`audit`] checks the databases, [`measure`] and [`report`] make the figures, and
-//! [`driver`] calls all of them.
+//! [`services::orders`] and [`services::inventory`] are the participants; `databases/orders.rs` and
+//! `databases/inventory.rs` are their SQL versions. [`services::notifications`] and [`services::billing`] are
+//! the consumers, and [`workload`] is the initiator. The rest is scaffolding: [`input`] reads the CSV files,
+//! [`synod_examples`] and [`kills`] start and kill processes, [`audit`] checks the databases, [`measure`] and
+//! [`report`] compute and print the results, and [`driver`] ties them together.
 //!
-//! # What `--keep DIR` leaves
-//! `orders.redb`, `inventory.redb`, `notifications.redb` and `billing.redb`, the services' databases; `replica-1` to `replica-3`, the
-//! replicas' logs; and `traces`, a text file for each process, of which `SYNOD_TRACE` (for example `info,order_inventory=debug`, which
-//! has a line for each order) chooses the detail. PostgreSQL and MariaDB leave nothing if the example has started them.
+//! # Files left by `--keep DIR`
 //!
-//! # The summary for programs
-//! `--json` prints one object on stdout:
+//! - `orders.redb`, `inventory.redb`, `notifications.redb` and `billing.redb`: the services' databases.
+//! - `replica-1` to `replica-3`: the replicas' data directories.
+//! - `logs`: one log file per process. `SYNOD_LOG` sets the filter; for example, `info,order_inventory=debug`
+//!   logs a line per order.
+//!
+//! PostgreSQL and MariaDB servers started by the example leave no files.
+//!
+//! # JSON summary
+//!
+//! `--json` prints one object to stdout:
 //!
 //! | field | type | meaning |
 //! |---|---|---|
-//! | `adds_up` | bool | every check passed; the exit code is 0 exactly then |
-//! | `problems` | [string] | what does not add up |
-//! | `orders` | integer | orders that were tried |
+//! | `consistent` | bool | all checks passed; the exit code is 0 if and only if this is true |
+//! | `problems` | list of strings | the failed checks |
+//! | `orders` | integer | orders attempted |
 //! | `placed` | integer | orders whose global transaction committed |
-//! | `refused` | integer | orders that aborted because too few items were in stock |
-//! | `delivered` | integer | placed orders whose effects orders and inventory have confirmed |
-//! | `transactions` | integer | global transactions begun: `orders`, and one for each retry |
-//! | `in_flight` | integer | orders at the same time, at most |
-//! | `elapsed_ms` | number | from the first begin to the last outcome |
-//! | `orders_per_second` | number | `orders` over `elapsed_ms` |
-//! | `latency_ms` | object | `p50`, `p99`, `max`: from an order's first begin to its outcome, retries included |
-//! | `settled_ms` | number | from the last outcome until every effect and every message was confirmed |
+//! | `rejected` | integer | orders that aborted because of insufficient stock |
+//! | `delivered` | integer | placed orders whose commit both orders and inventory acknowledged |
+//! | `transactions` | integer | global transactions begun: `orders` plus one per retry |
+//! | `in_flight` | integer | maximum number of concurrent orders |
+//! | `elapsed_ms` | number | time from the first begin to the last outcome |
+//! | `orders_per_second` | number | `orders` divided by the elapsed time |
+//! | `latency_ms` | object | `p50`, `p99`, `max`: time from an order's first begin to its outcome, including retries |
+//! | `settled_ms` | number | time from the last outcome until all commits and messages were acknowledged |
 //! | `longest_gap_ms` | number or null | longest time between two consecutive commits; null with fewer than two |
-//! | `order_rows` | integer | rows in orders' database |
-//! | `stock_before`, `stock_after` | integer | items in the stock file, and in inventory's database at the end |
-//! | `items_ordered` | integer | sum of the quantities in orders' database |
-//! | `notifications`, `invoices` | integer | rows in notifications' and billing's databases |
-//! | `owed_cents` | integer | sum of the balances in billing's database |
-//! | `in_doubt` | integer | branches in orders' and inventory's databases that are prepared and do not know their outcome |
+//! | `order_rows` | integer | rows in the orders database |
+//! | `stock_before`, `stock_after` | integer | items in the stock file, and in the inventory database at the end |
+//! | `items_ordered` | integer | sum of the quantities in the orders database |
+//! | `notifications`, `invoices` | integer | rows in the notifications and billing databases |
+//! | `owed_cents` | integer | sum of the balances in the billing database |
+//! | `in_doubt` | integer | in-doubt branches in the orders and inventory databases |
 //! | `unfinished` | integer | committed transactions that the coordinator has not delivered to every branch |
-//! | `data` | string or null | the directory of `--keep` |
+//! | `data` | string or null | the `--keep` directory |
 
 use std::process::ExitCode;
 
@@ -87,27 +93,29 @@ mod report;
 mod services;
 mod workload;
 
-/// The cluster's name: only replicas of the same cluster talk to each other.
+/// Cluster name. Replicas only connect to peers with the same name.
 const CLUSTER: &str = "order-inventory";
 
 fn main() -> ExitCode {
-    let cli = cli::Cli::parse();
+    let cli = cli::OrderInventoryCli::parse();
     let result = match cli.role {
         None => return driver::main(&cli.run),
-        Some(cli::Role::Replica(args)) => replica::main(CLUSTER, &args),
-        Some(cli::Role::OrdersService(args)) => services::main(args, services::orders::run),
-        Some(cli::Role::InventoryService(args)) => services::main(args, services::inventory::run),
+        Some(cli::ChildRole::Replica(args)) => replica::main(CLUSTER, &args),
+        Some(cli::ChildRole::OrdersService(args)) => services::main(args, services::orders::run),
+        Some(cli::ChildRole::InventoryService(args)) => services::main(args, services::inventory::run),
         #[cfg(feature = "databases")]
-        Some(cli::Role::OrdersSqlService(args)) => services::main(args, databases::orders::run),
+        Some(cli::ChildRole::OrdersSqlService(args)) => services::main(args, databases::orders::run),
         #[cfg(feature = "databases")]
-        Some(cli::Role::InventorySqlService(args)) => services::main(args, databases::inventory::run),
-        Some(cli::Role::NotificationsService(args)) => services::main(args, services::notifications::run),
-        Some(cli::Role::BillingService(args)) => services::main(args, services::billing::run),
+        Some(cli::ChildRole::InventorySqlService(args)) => services::main(args, databases::inventory::run),
+        Some(cli::ChildRole::NotificationsService(args)) => {
+            services::main(args, services::notifications::run)
+        }
+        Some(cli::ChildRole::BillingService(args)) => services::main(args, services::billing::run),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            // The driver shows the end of this process's trace.
+            // The driver prints the tail of this process's log.
             tracing::error!("{error}");
             ExitCode::FAILURE
         }

@@ -1,34 +1,35 @@
-//! Figures from instants: latency percentiles, and the time during which nothing committed.
+//! Statistics computed from timestamps: latency percentiles and commit stalls.
 
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
-/// How long orders took from begin to outcome, retries included, in milliseconds.
+/// Order latency from begin to outcome, including retries, in milliseconds.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
-pub(crate) struct Latency {
+pub(crate) struct LatencyPercentiles {
     pub(crate) p50: f64,
     pub(crate) p99: f64,
     pub(crate) max: f64,
 }
 
-/// Percentiles by nearest rank; all zero for no order.
-pub(crate) fn latency(mut durations: Vec<Duration>) -> Latency {
+/// Returns nearest-rank percentiles, or zeros if `durations` is empty.
+pub(crate) fn latency(mut durations: Vec<Duration>) -> LatencyPercentiles {
     durations.sort_unstable();
     let rank = |percent: usize| {
         let rank = (durations.len() * percent).div_ceil(100).max(1);
         durations.get(rank - 1).copied().unwrap_or_default()
     };
-    Latency {
+    LatencyPercentiles {
         p50: millis(rank(50)),
         p99: millis(rank(99)),
         max: millis(rank(100)),
     }
 }
 
-/// The longest time between two consecutive commits, of the gaps that end after `since` and begin before `until`;
-/// `None` if no commit came before `since` or none after it. With the instants of a kill and of the next one, this is
-/// how long commits stood still: a reply that was on its way when the leader died does not cut the real gap short.
+/// Returns the longest gap between consecutive commits, among the gaps that end after `since` and begin
+/// before `until`. Returns `None` if there is no commit before `since` or none after it. Given the times of
+/// one kill and the next, this measures the commit stall, even if a response that was in flight during the
+/// kill arrives just after it.
 pub(crate) fn longest_gap(
     commits: &[Instant],
     since: Option<Instant>,
@@ -45,7 +46,7 @@ pub(crate) fn longest_gap(
         .max()
 }
 
-/// Orders per second, to a tenth; 0 for no time at all.
+/// Returns the rate per second, rounded to one decimal place, or 0 if no time elapsed.
 pub(crate) fn per_second(count: usize, elapsed: Duration) -> f64 {
     let count = u32::try_from(count).unwrap_or(u32::MAX);
     let seconds = elapsed.as_secs_f64();
@@ -56,14 +57,14 @@ pub(crate) fn per_second(count: usize, elapsed: Duration) -> f64 {
     }
 }
 
-/// Milliseconds, to a thousandth.
+/// Converts to milliseconds, rounded to three decimal places.
 pub(crate) fn millis(duration: Duration) -> f64 {
     (duration.as_secs_f64() * 1e6).round() / 1e3
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Latency, latency, longest_gap};
+    use super::{LatencyPercentiles, latency, longest_gap};
     use std::time::{Duration, Instant};
 
     #[test]
@@ -71,7 +72,7 @@ mod tests {
         let durations = (1..=200).rev().map(Duration::from_millis).collect();
         assert_eq!(
             latency(durations),
-            Latency {
+            LatencyPercentiles {
                 p50: 100.0,
                 p99: 198.0,
                 max: 200.0
@@ -79,20 +80,21 @@ mod tests {
         );
         assert_eq!(
             latency(vec![Duration::from_micros(1500)]),
-            Latency {
+            LatencyPercentiles {
                 p50: 1.5,
                 p99: 1.5,
                 max: 1.5
             }
         );
-        assert_eq!(latency(vec![]), Latency::default());
+        assert_eq!(latency(vec![]), LatencyPercentiles::default());
     }
 
     #[test]
-    fn the_gap_that_counts_ends_after_the_kill() {
+    fn stall_is_the_longest_gap_ending_after_the_kill() {
         let start = Instant::now();
         let at = |millis: u64| start + Duration::from_millis(millis);
-        // Out of order, as they arrive; a gap of 30 before the kill at 52, a stray reply at 53, then the election.
+        // In arrival order: a 30 ms gap before the kill at 52, an in-flight response at 53, then the
+        // election.
         let commits = [at(50), at(10), at(40), at(53), at(653), at(660)];
         assert_eq!(
             longest_gap(&commits, Some(at(52)), None),
@@ -105,7 +107,7 @@ mod tests {
         assert_eq!(
             longest_gap(&commits, Some(at(12)), Some(at(52))),
             Some(Duration::from_millis(30)),
-            "the longer one belongs to the next kill"
+            "the longer gap belongs to the next kill"
         );
         assert_eq!(
             longest_gap(&commits, Some(at(660)), None),

@@ -1,59 +1,58 @@
-//! What the user sees: the summary as a table or as JSON. Data goes to stdout; progress and complaints to stderr.
+//! Formats the summary as a table or as JSON. Results go to stdout; progress and errors go to stderr.
 
 use std::fmt;
 use std::path::PathBuf;
 
 use serde::Serialize;
 
-use crate::audit::Audit;
-use crate::cli::Victim;
-use crate::measure::Latency;
+use crate::audit::AuditTotals;
+use crate::cli::KillTarget;
+use crate::measure::LatencyPercentiles;
 
-/// Everything that the run found out. Its fields are the JSON of `--json`, documented in the module doc of `main.rs`
-/// and stable.
+/// Results of a run. The fields form the stable `--json` output, documented in `main.rs`.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub(crate) struct Summary {
-    pub(crate) adds_up: bool,
+pub(crate) struct RunSummary {
+    pub(crate) consistent: bool,
     pub(crate) problems: Vec<String>,
     pub(crate) orders: usize,
     pub(crate) placed: usize,
-    pub(crate) refused: usize,
+    pub(crate) rejected: usize,
     pub(crate) delivered: usize,
     pub(crate) transactions: u64,
     pub(crate) in_flight: u16,
     pub(crate) elapsed_ms: f64,
     pub(crate) orders_per_second: f64,
-    pub(crate) latency_ms: Latency,
+    pub(crate) latency_ms: LatencyPercentiles,
     pub(crate) settled_ms: f64,
     pub(crate) longest_gap_ms: Option<f64>,
-    pub(crate) kills: Vec<Kill>,
+    pub(crate) kills: Vec<KillSummary>,
     #[serde(flatten)]
-    pub(crate) audit: Audit,
+    pub(crate) audit: AuditTotals,
     pub(crate) unfinished: u64,
     pub(crate) data: Option<PathBuf>,
 }
 
-/// A kill, and how the run went on.
+/// Reported results of one kill.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub(crate) struct Kill {
-    pub(crate) victim: Victim,
+pub(crate) struct KillSummary {
+    pub(crate) victim: KillTarget,
     pub(crate) process: String,
     pub(crate) after_orders: usize,
-    pub(crate) unconfirmed_messages: Option<usize>,
-    pub(crate) commits_stood_still_ms: Option<f64>,
-    pub(crate) away_ms: f64,
+    pub(crate) unacknowledged_messages: Option<usize>,
+    pub(crate) commit_stall_ms: Option<f64>,
+    pub(crate) downtime_ms: f64,
     pub(crate) new_leader: Option<u8>,
     pub(crate) caught_up: Option<bool>,
 }
 
-impl Summary {
-    /// One JSON object, on several lines, in the order of the fields.
+impl RunSummary {
+    /// Serializes the summary as a pretty-printed JSON object, in field order.
     pub(crate) fn to_json(&self) -> serde_json::Result<String> {
         serde_json::to_string_pretty(self)
     }
 }
 
-impl fmt::Display for Summary {
+impl fmt::Display for RunSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
             audit, latency_ms, ..
@@ -68,91 +67,84 @@ impl fmt::Display for Summary {
             self.placed.to_string(),
             format!("{} delivered to orders and inventory", self.delivered),
         )?;
-        row("refused", self.refused.to_string(), "out of stock".into())?;
-        row(
-            "rows in orders' database",
-            audit.order_rows.to_string(),
-            String::new(),
-        )?;
+        row("rejected", self.rejected.to_string(), "out of stock".into())?;
+        row("order rows", audit.order_rows.to_string(), String::new())?;
         let change = format!("{} before, {} ordered", audit.stock_before, audit.items_ordered);
-        row("items left in inventory", audit.stock_after.to_string(), change)?;
-        let once = "each once, in order for each customer".to_owned();
+        row("items in stock", audit.stock_after.to_string(), change)?;
+        let once = "exactly once, ordered per customer".to_owned();
         row(
             "notifications",
             audit.notifications.to_string(),
-            if self.adds_up { once.clone() } else { String::new() },
+            if self.consistent {
+                once.clone()
+            } else {
+                String::new()
+            },
         )?;
         let owed = format!("{}.{:02} owed", audit.owed_cents / 100, audit.owed_cents % 100);
         row(
             "invoices",
             audit.invoices.to_string(),
-            if self.adds_up {
+            if self.consistent {
                 format!("{once}; {owed}")
             } else {
                 owed
             },
         )?;
-        row(
-            "branches left in doubt",
-            audit.in_doubt.to_string(),
-            String::new(),
-        )?;
+        row("in-doubt branches", audit.in_doubt.to_string(), String::new())?;
         for kill in &self.kills {
             let name = match kill.victim {
-                Victim::Leader => "leader killed",
-                Victim::Inventory => "participant killed",
-                Victim::Relay => "relay killed",
-                Victim::Billing => "consumer killed",
-                Victim::Postgres | Victim::Mariadb => "database killed",
+                KillTarget::Leader => "leader killed",
+                KillTarget::Inventory => "participant killed",
+                KillTarget::Relay => "relay killed",
+                KillTarget::Billing => "consumer killed",
+                KillTarget::Postgres | KillTarget::Mariadb => "database killed",
             };
             let mut note = format!(
-                "without a commit; SIGKILL to {} after {} orders, ",
+                "commit stall; SIGKILL to {} after {} orders, ",
                 kill.process, kill.after_orders
             );
-            if let Some(count) = kill.unconfirmed_messages {
-                note += &format!("{count} message(s) unconfirmed, ");
+            if let Some(count) = kill.unacknowledged_messages {
+                note += &format!("{count} message(s) unacknowledged, ");
             }
             match kill.new_leader {
                 Some(leader) => {
                     let caught_up = match kill.caught_up {
-                        Some(true) => "caught up",
-                        _ => "did NOT catch up",
+                        Some(true) => "old leader caught up",
+                        _ => "old leader did NOT catch up",
                     };
-                    note += &format!("then replica {leader} led; {caught_up}");
+                    note += &format!("failover to replica {leader}; {caught_up}");
                 }
-                None => note += &format!("back after {:.0} ms", kill.away_ms),
+                None => note += &format!("restarted in {:.0} ms", kill.downtime_ms),
             }
-            row(name, in_millis(kill.commits_stood_still_ms), note)?;
+            row(name, format_gap(kill.commit_stall_ms), note)?;
         }
         if self.kills.is_empty() {
-            let gap = in_millis(self.longest_gap_ms);
+            let gap = format_gap(self.longest_gap_ms);
             row("longest gap", gap, "between two commits".into())?;
         }
-        let share = format!("orders, {} at a time", self.in_flight);
-        row("speed", format!("{:.0} /s", self.orders_per_second), share)?;
-        let rest = format!(
-            "99 %: {:.1} ms, longest: {:.1} ms",
-            latency_ms.p99, latency_ms.max
-        );
-        row("an order took, median", format!("{:.1} ms", latency_ms.p50), rest)?;
+        let share = format!("orders, {} concurrent", self.in_flight);
+        row("throughput", format!("{:.0} /s", self.orders_per_second), share)?;
+        let rest = format!("p99 {:.1} ms, max {:.1} ms", latency_ms.p99, latency_ms.max);
+        row("median latency", format!("{:.1} ms", latency_ms.p50), rest)?;
         if let Some(data) = &self.data {
-            row("kept in", String::new(), data.display().to_string())?;
+            row("data directory", String::new(), data.display().to_string())?;
         }
         writeln!(f)?;
-        if self.adds_up {
+        if self.consistent {
             return f.write_str(
-                "Everything adds up: each order was placed once or not at all, no item got lost,\n\
-                 and every message took effect once and in order.",
+                "All checks passed: every order was atomic, stock was conserved,\nand every message \
+                 was applied exactly once and in order.",
             );
         }
-        write!(f, "This does NOT add up:")?;
+        write!(f, "Consistency checks FAILED:")?;
         self.problems
             .iter()
             .try_for_each(|problem| write!(f, "\n  - {problem}"))
     }
 }
 
-/// The text for a gap; `-` if there was none.
-fn in_millis(gap: Option<f64>) -> String {
+/// Formats a gap in milliseconds, or `-` if there was none.
+fn format_gap(gap: Option<f64>) -> String {
     gap.map_or_else(|| "-".to_owned(), |gap| format!("{gap:.0} ms"))
 }

@@ -1,4 +1,4 @@
-//! The initiator: one global transaction for each order.
+//! The initiator, which runs one global transaction per order.
 
 use std::cell::Cell;
 use std::net::SocketAddr;
@@ -9,9 +9,9 @@ use synod::{Committed, ConnectError, Participant, RetryError, RetryOptions};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::audit::{Verdict, row};
+use crate::audit::{OrderOutcome, row};
 use crate::input::{Order, Stock};
-use crate::kills::Turn;
+use crate::kills::KillSchedule;
 use crate::services::shop::inventory::inventory_client::InventoryClient;
 use crate::services::shop::inventory::{FillRequest, ReserveRequest, StockItem};
 use crate::services::shop::orders::PlaceRequest;
@@ -20,31 +20,32 @@ use synod_examples::cluster::endpoint;
 use synod_proto::v1::outbox_admin_client::OutboxAdminClient;
 use synod_proto::v1::{ConsumerStatus, OutboxStatusRequest};
 
-/// An attempt fails only by a lock conflict or an outage. So many attempts outlast an election or a service's restart.
-const ATTEMPT_COUNT_MAX: u32 = 200;
+/// Maximum number of attempts per order. Attempts fail only on lock conflicts and outages, and this many
+/// outlast an election or a service restart.
+const MAX_ATTEMPTS: u32 = 200;
 
-/// The pauses between two attempts, at most.
-const PAUSE: Duration = Duration::from_millis(10);
-const PAUSE_MAX: Duration = Duration::from_millis(250);
+/// Initial and maximum backoff between attempts.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(10);
+const MAX_BACKOFF: Duration = Duration::from_millis(250);
 
-/// How long all effects together may take to reach the services after the last commit.
+/// Maximum time to wait for all deliveries after the last commit.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How often the outbox is asked how far it is.
+/// Interval between outbox status requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// How many deliveries are asked for at the same time.
-const DELIVERY_COUNT: usize = 256;
+/// Number of deliveries awaited concurrently.
+const DELIVERY_CONCURRENCY: usize = 256;
 
-/// How many skus go into one message: far below gRPC's limit of 4 MiB for one.
-const FILL_COUNT: usize = 1000;
+/// Number of SKUs per `Fill` request, which keeps it well below gRPC's 4 MiB message limit.
+const FILL_BATCH_SIZE: usize = 1000;
 
-/// The workload could not be finished. A refused order is no error.
+/// Error that stops the workload. A rejected order is not an error.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WorkloadError {
     #[error(transparent)]
     Connect(#[from] ConnectError),
-    #[error("the inventory could not be filled: {0}")]
+    #[error("cannot load the initial stock: {0}")]
     Fill(#[from] Status),
     #[error("order {order}: {source}")]
     Order {
@@ -53,32 +54,32 @@ pub(crate) enum WorkloadError {
     },
 }
 
-/// The initiator, connected to the coordinator and to both services.
+/// The initiator, with connections to the coordinator and both participants.
 #[derive(Debug)]
-pub(crate) struct Shop {
+pub(crate) struct OrderInitiator {
     participant: Participant,
     orders: Channel,
     inventory: Channel,
 }
 
-/// How one order went.
+/// Result and timing of one order.
 #[derive(Debug)]
-struct Placing {
-    /// Its place in the input.
+struct OrderResult {
+    /// Position of the order in the input.
     index: usize,
-    /// `None` if it was refused.
+    /// `None` if the order was rejected.
     committed: Option<Committed>,
     began_at: Instant,
     recorded_at: Instant,
     transactions: u64,
 }
 
-/// How all orders went, in the order of the input.
+/// Results of all orders, in input order.
 #[derive(Debug)]
-pub(crate) struct Workload(Vec<Placing>);
+pub(crate) struct WorkloadResults(Vec<OrderResult>);
 
-impl Shop {
-    /// Connects to the coordinator and, at the first call, to the services.
+impl OrderInitiator {
+    /// Connects to the coordinator. The service connections are opened on first use.
     pub(crate) async fn open(
         coordinators: &[String],
         orders: SocketAddr,
@@ -95,7 +96,7 @@ impl Shop {
         })
     }
 
-    /// Puts the stock into inventory's database: a plain call, outside any global transaction.
+    /// Loads the initial stock into the inventory database, outside any global transaction.
     pub(crate) async fn fill(&self, stock: &Stock) -> Result<(), WorkloadError> {
         let items: Vec<_> = stock
             .iter()
@@ -104,7 +105,7 @@ impl Shop {
                 quantity,
             })
             .collect();
-        for items in items.chunks(FILL_COUNT) {
+        for items in items.chunks(FILL_BATCH_SIZE) {
             InventoryClient::new(self.inventory.clone())
                 .fill(FillRequest {
                     items: items.to_vec(),
@@ -114,17 +115,17 @@ impl Shop {
         Ok(())
     }
 
-    /// Places every order, `in_flight` of them at the same time.
+    /// Places all orders, up to `in_flight` concurrently.
     pub(crate) async fn place_all(
         &self,
         orders: &[Order],
         in_flight: u16,
-        turn: &Turn,
-    ) -> Result<Workload, WorkloadError> {
+        schedule: &KillSchedule,
+    ) -> Result<WorkloadResults, WorkloadError> {
         let placing = stream::iter(orders.iter().enumerate()).map(async |(index, order)| {
-            turn.of(index).await;
+            schedule.wait_for_order_start(index).await;
             let placing = self.place(index, order).await?;
-            turn.decided();
+            schedule.record_completion();
             Ok::<_, WorkloadError>(placing)
         });
         let mut placed: Vec<_> = placing
@@ -132,18 +133,18 @@ impl Shop {
             .try_collect()
             .await?;
         placed.sort_unstable_by_key(|placing| placing.index);
-        Ok(Workload(placed))
+        Ok(WorkloadResults(placed))
     }
 
-    /// Places one order in both services, or in neither.
-    async fn place(&self, index: usize, order: &Order) -> Result<Placing, WorkloadError> {
+    /// Places one order atomically in both services.
+    async fn place(&self, index: usize, order: &Order) -> Result<OrderResult, WorkloadError> {
         let began_at = Instant::now();
         let transactions = Cell::new(0);
         let options = RetryOptions::default()
-            .attempt_count_max(ATTEMPT_COUNT_MAX)
-            .pauses(PAUSE, PAUSE_MAX);
-        // Runs the closure in a global transaction and commits, and does both again after a conflict or an outage. An
-        // aborted attempt leaves nothing behind, and the order's id prevents a second row in any case.
+            .max_attempts(MAX_ATTEMPTS)
+            .backoff(INITIAL_BACKOFF, MAX_BACKOFF);
+        // Runs the closure in a global transaction and commits, retrying after a conflict or an outage. An
+        // aborted attempt has no effect, and the unique order id prevents a duplicate row in any case.
         let result = synod::retry(&self.participant, options, async |txn| {
             transactions.set(transactions.get() + 1);
             let mut orders = txn.client(&self.orders, OrdersClient::new);
@@ -169,8 +170,8 @@ impl Shop {
         };
         let recorded_at = Instant::now();
         let gtid = committed.as_ref().map(Committed::gtid);
-        tracing::debug!(order = order.id, sku = order.sku, ?gtid, took = ?recorded_at - began_at, "recorded");
-        Ok(Placing {
+        tracing::debug!(order = order.id, sku = order.sku, ?gtid, elapsed = ?recorded_at - began_at, "recorded");
+        Ok(OrderResult {
             index,
             committed,
             began_at,
@@ -179,21 +180,21 @@ impl Shop {
         })
     }
 
-    /// Waits until both services have confirmed the effects of each placed order, so that their databases show them. Returns
-    /// how many have.
-    pub(crate) async fn await_delivery(&self, workload: &Workload) -> usize {
+    /// Waits until both services have acknowledged the commit of each placed order, so that it is visible in
+    /// their databases. Returns the number of delivered orders.
+    pub(crate) async fn await_delivery(&self, workload: &WorkloadResults) -> usize {
         let deadline = Instant::now() + DELIVERY_TIMEOUT;
         let delivered = stream::iter(workload.0.iter().filter_map(|placing| placing.committed.as_ref()))
             .map(|committed| committed.delivered(deadline.saturating_duration_since(Instant::now())))
-            .buffer_unordered(DELIVERY_COUNT);
+            .buffer_unordered(DELIVERY_CONCURRENCY);
         delivered
             .filter(|delivered| std::future::ready(delivered.is_ok()))
             .count()
             .await
     }
 
-    /// Waits until both consumers have confirmed every message of orders' outbox. Returns what is missing, if the time is up
-    /// before, or if there is a dead letter, which would wait for ever.
+    /// Waits until both consumers have acknowledged every message in the outbox. Returns a description of the
+    /// undelivered messages on timeout, or as soon as there is a dead letter, which would never be delivered.
     pub(crate) async fn await_messages(&self) -> Vec<String> {
         let mut outbox = OutboxAdminClient::new(self.orders.clone());
         let deadline = Instant::now() + DELIVERY_TIMEOUT;
@@ -216,7 +217,7 @@ impl Shop {
                     }
                     missing
                 }
-                Err(status) => vec![format!("orders' outbox cannot be asked: {status}")],
+                Err(status) => vec![format!("cannot query the outbox of the orders service: {status}")],
             };
             if Instant::now() >= deadline {
                 return missing;
@@ -225,13 +226,13 @@ impl Shop {
         }
     }
 
-    /// Ends the session with the coordinator.
+    /// Closes the session with the coordinator.
     pub(crate) async fn close(self) {
         self.participant.shutdown().await;
     }
 }
 
-/// What a consumer has not confirmed.
+/// Describes the messages that a consumer has not acknowledged, if any.
 fn missing(consumer: &ConsumerStatus) -> Option<String> {
     let ConsumerStatus {
         consumer,
@@ -243,13 +244,13 @@ fn missing(consumer: &ConsumerStatus) -> Option<String> {
     if *dead_count > 0 {
         return Some(format!("{consumer} has {dead_count} dead letter(s)"));
     }
-    let why = if last_error.is_empty() {
+    let detail = if last_error.is_empty() {
         String::new()
     } else {
         format!(": {last_error}")
     };
     (*undelivered_count > 0)
-        .then(|| format!("{consumer} has not confirmed {undelivered_count} message(s){why}"))
+        .then(|| format!("{consumer} has not acknowledged {undelivered_count} message(s){detail}"))
 }
 
 fn is_out_of_stock(error: &(dyn std::error::Error + 'static)) -> bool {
@@ -265,15 +266,15 @@ fn failed(order: &Order, source: Box<dyn std::error::Error + Send + Sync>) -> Wo
     }
 }
 
-impl Workload {
-    pub(crate) fn verdicts(&self) -> Vec<Verdict> {
+impl WorkloadResults {
+    pub(crate) fn outcomes(&self) -> Vec<OrderOutcome> {
         self.0
             .iter()
             .map(|placing| {
                 if placing.committed.is_some() {
-                    Verdict::Placed
+                    OrderOutcome::Placed
                 } else {
-                    Verdict::Refused
+                    OrderOutcome::Rejected
                 }
             })
             .collect()
@@ -283,7 +284,7 @@ impl Workload {
         self.commits().len()
     }
 
-    /// When each commit was known.
+    /// Returns the time at which each commit was observed.
     pub(crate) fn commits(&self) -> Vec<Instant> {
         self.0
             .iter()
@@ -303,7 +304,7 @@ impl Workload {
         self.0.iter().map(|placing| placing.transactions).sum()
     }
 
-    /// From the first begin to the last outcome.
+    /// Returns the time from the first begin to the last outcome.
     pub(crate) fn elapsed(&self) -> Duration {
         let began_at = self.0.iter().map(|placing| placing.began_at).min();
         let recorded_at = self.0.iter().map(|placing| placing.recorded_at).max();

@@ -1,17 +1,20 @@
-//! Shows a job that exactly one of three workers does, whoever dies or stands still:
+//! Leader election with fencing: only one of three workers runs a job at a time, even if workers crash or
+//! pause:
 //!
 //! ```text
 //! cargo run --bin single_runner
 //! ```
 //!
-//! Seven processes run: three replicas of the coordinator, three workers, and this one, which keeps the journal. The
-//! workers stand for election. The elected worker adds lines to the journal, one global transaction each, which
-//! *requires* the lock of the election. The first elected worker is killed. The second is stopped in the middle of its
-//! work, and woken long after the third has taken over: it still believes that it is elected, and its commit is
-//! refused. So the tokens in the journal only rise, although the journal checks nothing.
+//! Seven processes run: three coordinator replicas, three workers, and this process, which hosts a journal.
+//! The workers campaign in an election. The lease holder appends lines to the journal, each in a global
+//! transaction that *requires* the election's lock. The first lease holder is killed. The second is paused in
+//! the middle of its work and resumed long after the third has taken over. It still believes that it holds
+//! the lease, but its commit is rejected. The fencing tokens in the journal therefore only increase, although
+//! the journal does not check them.
 //!
-//! Where to look: [`worker`]. `--json` prints one object on stdout: `adds_up`, `problems`, `lines`, `runners` (`worker`, `token`
-//! and `lines` of each, in the order of the journal), `taken_over_ms` (from each signal to the next runner's first line).
+//! See [`mod@worker`] for the application code. `--json` prints one object to stdout: `consistent`, `problems`,
+//! `lines`, `runners` (the `worker`, `token` and `lines` of each, in journal order) and `takeover_ms` (the
+//! time from each signal to the next runner's first line).
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -24,8 +27,8 @@ use synod::stores::redb::{RedbResource, RedbTransaction};
 use synod::{BoxError, Participant, Resource};
 use synod_examples::cluster::Cluster;
 use synod_examples::process::Process;
-use synod_examples::program::{self, Directory, Report};
 use synod_examples::replica;
+use synod_examples::runner::{self, ExampleReport, RunDirectory};
 use tokio::net::TcpListener;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
@@ -34,25 +37,26 @@ use tonic::{Request, Response, Status};
 mod worker;
 
 use proto::journal_server::{Journal, JournalServer};
-use proto::{AppendReply, AppendRequest};
+use proto::{AppendRequest, AppendResponse};
 
-/// Generated code of the journal's .proto file.
+/// Code generated from the journal's .proto file.
 #[allow(unreachable_pub, missing_docs, clippy::all)]
 mod proto {
     include!("../src/generated/journal.v1.rs");
 }
 
-/// Number to encoded [`Line`].
+/// Maps line number to an encoded [`JournalLine`].
 const LINES: &str = "lines";
 const LINE_COUNT: &str = "line count";
 
-/// How many lines each runner writes before something happens to it.
+/// Number of lines that a runner writes before it is killed or paused.
 const LINES_EACH: usize = 3;
 
-/// A lease that nobody keeps alive ends after [`worker::TTL`]; the rest is for a busy machine.
+/// Maximum time to wait for the next runner. An unrenewed lease expires after [`worker::TTL`]; the rest is
+/// margin for a loaded machine.
 const RUNNER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Has three workers, of which one is elected and runs. Kills the first that runs, and stops the second for a while.
+/// Runs three workers that elect one runner, then kills the first runner and temporarily pauses the second.
 #[derive(Debug, Parser)]
 #[command(
     name = "single_runner",
@@ -60,70 +64,72 @@ const RUNNER_TIMEOUT: Duration = Duration::from_secs(60);
     args_conflicts_with_subcommands = true,
     disable_help_subcommand = true
 )]
-struct Cli {
+struct SingleRunnerCli {
     #[command(flatten)]
-    run: Run,
+    run: SingleRunnerOptions,
     #[command(subcommand)]
-    role: Option<Role>,
+    role: Option<SingleRunnerRole>,
 }
 
 #[derive(Debug, Args)]
-struct Run {
-    /// Print the summary as JSON on stdout
+struct SingleRunnerOptions {
+    /// Print the summary to stdout as JSON
     #[arg(long)]
     json: bool,
-    /// Put the journal, logs and traces into DIR (new or empty) and leave them there [default: a temporary directory]
+    /// Keep the journal, replica data and log files in DIR, which must be new or empty [default: a temporary
+    /// directory]
     #[arg(long, value_name = "DIR")]
     keep: Option<PathBuf>,
 }
 
 #[derive(Debug, Subcommand)]
-enum Role {
-    /// A replica of the coordinator
+enum SingleRunnerRole {
+    /// Run a coordinator replica
     #[command(hide = true)]
     Replica(replica::ReplicaArgs),
-    /// One of the workers
+    /// Run a worker
     #[command(hide = true)]
     Worker(worker::WorkerArgs),
 }
 
-/// A line of the journal.
+/// One line of the journal.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct Line {
+struct JournalLine {
     worker: String,
     token: u64,
 }
 
-/// Lines that follow each other under one token.
+/// Consecutive journal lines written under one fencing token.
 #[derive(Debug, Serialize)]
-struct Runner {
+struct RunnerSpan {
     worker: String,
     token: u64,
     lines: usize,
 }
 
 #[derive(Debug, Serialize)]
-struct Summary {
-    adds_up: bool,
+struct SingleRunnerSummary {
+    consistent: bool,
     problems: Vec<String>,
     lines: usize,
-    runners: Vec<Runner>,
-    taken_over_ms: Vec<u64>,
+    runners: Vec<RunnerSpan>,
+    takeover_ms: Vec<u64>,
 }
 
-impl Report for Summary {
-    fn adds_up(&self) -> bool {
-        self.adds_up
+impl ExampleReport for SingleRunnerSummary {
+    fn is_consistent(&self) -> bool {
+        self.consistent
     }
 
-    fn figures(&self) -> String {
-        let runner = |one: &Runner| format!("token {}: {} lines by {}\n", one.token, one.lines, one.worker);
+    fn stats(&self) -> String {
+        let runner =
+            |one: &RunnerSpan| format!("token {}: {} lines by {}\n", one.token, one.lines, one.worker);
         let runners: String = self.runners.iter().map(runner).collect();
-        format!("{runners}taken over after {:?} ms", self.taken_over_ms)
+        format!("{runners}takeover times: {:?} ms", self.takeover_ms)
     }
 
     fn verdict(&self) -> &'static str {
-        "one worker ran at a time, and tokens only rose"
+        "one worker ran at a time, and fencing tokens only increased"
     }
 
     fn problems(&self) -> &[String] {
@@ -132,21 +138,18 @@ impl Report for Summary {
 }
 
 fn main() -> ExitCode {
-    let cli = Cli::parse();
-    program::exit(match cli.role {
-        Some(Role::Replica(args)) => program::of_process(replica::main("single-runner", &args)),
-        Some(Role::Worker(args)) => program::of_process(worker::main(&args)),
+    let cli = SingleRunnerCli::parse();
+    runner::exit(match cli.role {
+        Some(SingleRunnerRole::Replica(args)) => runner::child_result(replica::main("single-runner", &args)),
+        Some(SingleRunnerRole::Worker(args)) => runner::child_result(worker::main(&args)),
         None => drive(&cli.run),
     })
 }
 
-/// Whether everything adds up.
-fn drive(run: &Run) -> Result<bool, BoxError> {
-    let directory = Directory::choose("single-runner", run.keep.as_deref(), "journal.txt")?;
-    program::drive(
-        run.json,
-        run_one_after_the_other(&directory.data, &directory.traces),
-    )
+/// Runs the example. Returns whether all checks passed.
+fn drive(run: &SingleRunnerOptions) -> Result<bool, BoxError> {
+    let directory = RunDirectory::choose("single-runner", run.keep.as_deref(), "journal.txt")?;
+    runner::drive(run.json, run_takeovers(&directory.data, &directory.log_dir))
 }
 
 struct JournalService {
@@ -155,24 +158,24 @@ struct JournalService {
 
 #[tonic::async_trait]
 impl Journal for JournalService {
-    async fn append(&self, request: Request<AppendRequest>) -> Result<Response<AppendReply>, Status> {
+    async fn append(&self, request: Request<AppendRequest>) -> Result<Response<AppendResponse>, Status> {
         self.database
             .branch(request, async |mut tx, request| append(&mut tx, request).await)
             .await
     }
 }
 
-async fn append(tx: &mut RedbTransaction, request: AppendRequest) -> Result<AppendReply, BoxError> {
+async fn append(tx: &mut RedbTransaction, request: AppendRequest) -> Result<AppendResponse, BoxError> {
     let line = tx.get_u64_for_update(LINE_COUNT, "").await?.unwrap_or(0) + 1;
     let AppendRequest { worker, token } = request;
-    let bytes = serde_json::to_vec(&Line { worker, token })?;
+    let bytes = serde_json::to_vec(&JournalLine { worker, token })?;
     tx.put(LINES, line.to_be_bytes(), bytes).await?;
     tx.put_u64(LINE_COUNT, "", line).await?;
-    Ok(AppendReply { line })
+    Ok(AppendResponse { line })
 }
 
-async fn run_one_after_the_other(data: &Path, traces: &Path) -> Result<Summary, BoxError> {
-    let cluster = Cluster::start(data, traces).await?;
+async fn run_takeovers(data: &Path, log_dir: &Path) -> Result<SingleRunnerSummary, BoxError> {
+    let cluster = Cluster::start(data, log_dir).await?;
     let participant = Participant::builder()
         .coordinators(cluster.coordinators())
         .connect()
@@ -194,24 +197,24 @@ async fn run_one_after_the_other(data: &Path, traces: &Path) -> Result<Summary, 
     for number in 1..=3 {
         let name = format!("worker {number}");
         let args = worker::args(&name, address, &cluster.coordinators());
-        workers.push(Process::start(&name, args, traces).await?);
+        workers.push(Process::start(&name, args, log_dir).await?);
     }
 
-    let mut taken_over_ms = Vec::new();
+    let mut takeover_ms = Vec::new();
     let (first, _) = next_runner(&database, 0).await?;
     worker(&mut workers, &first)?.send_kill()?;
     let signal_at = Instant::now();
-    synod_examples::say!("SIGKILL to {first}, which ran");
+    synod_examples::progress!("sent SIGKILL to {first}, the lease holder");
     let (second, began_at) = next_runner(&database, 1).await?;
-    taken_over_ms.push(in_ms(began_at - signal_at));
+    takeover_ms.push(in_ms(began_at - signal_at));
     worker(&mut workers, &second)?.pause()?;
     let signal_at = Instant::now();
-    synod_examples::say!("SIGSTOP to {second}, which ran");
+    synod_examples::progress!("sent SIGSTOP to {second}, the lease holder");
     let (third, began_at) = next_runner(&database, 2).await?;
-    taken_over_ms.push(in_ms(began_at - signal_at));
+    takeover_ms.push(in_ms(began_at - signal_at));
     worker(&mut workers, &second)?.resume()?;
-    synod_examples::say!("{second} goes on, and does not know yet that {third} runs");
-    // By then the woken worker has finished its work, and has found out that it is no longer elected.
+    synod_examples::progress!("resumed {second}, which is unaware that {third} has taken over");
+    // Give the resumed worker time to finish its work and discover that it has lost the lease.
     tokio::time::sleep(worker::TTL).await;
 
     for one in workers.iter_mut().filter(|one| one.name != first) {
@@ -221,7 +224,7 @@ async fn run_one_after_the_other(data: &Path, traces: &Path) -> Result<Summary, 
     let lines = lines(&database)?;
     participant.shutdown().await;
     cluster.stop().await?;
-    Ok(summary(&lines, taken_over_ms))
+    Ok(summary(&lines, takeover_ms))
 }
 
 fn in_ms(time: Duration) -> u64 {
@@ -230,16 +233,17 @@ fn in_ms(time: Duration) -> u64 {
 
 fn worker<'a>(workers: &'a mut [Process], name: &str) -> Result<&'a mut Process, BoxError> {
     let found = workers.iter_mut().find(|worker| worker.name == name);
-    found.ok_or_else(|| format!("the journal names {name}, which was never started").into())
+    found.ok_or_else(|| format!("the journal contains unknown worker {name}").into())
 }
 
-fn lines(database: &Resource<RedbResource>) -> Result<Vec<Line>, BoxError> {
+fn lines(database: &Resource<RedbResource>) -> Result<Vec<JournalLine>, BoxError> {
     let rows = database.manager().snapshot()?.scan(LINES, "")?;
     let lines = rows.iter().map(|(_, line)| serde_json::from_slice(line));
     Ok(lines.collect::<Result<_, _>>()?)
 }
 
-/// Waits until the worker that runs after `after` others has written some lines. Returns its name, and when it began.
+/// Waits until the runner that follows `after` earlier runners has written enough lines. Returns its name and
+/// start time.
 async fn next_runner(database: &Resource<RedbResource>, after: usize) -> Result<(String, Instant), BoxError> {
     let begun = Instant::now();
     let mut began_at = None;
@@ -252,12 +256,12 @@ async fn next_runner(database: &Resource<RedbResource>, after: usize) -> Result<
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    Err(format!("nobody ran within {RUNNER_TIMEOUT:?}").into())
+    Err(format!("no worker took over within {RUNNER_TIMEOUT:?}").into())
 }
 
-fn runners(lines: &[Line]) -> Vec<Runner> {
+fn runners(lines: &[JournalLine]) -> Vec<RunnerSpan> {
     let runs = lines.chunk_by(|one, next| (one.token, &one.worker) == (next.token, &next.worker));
-    let runner = |run: &[Line]| Runner {
+    let runner = |run: &[JournalLine]| RunnerSpan {
         worker: run[0].worker.clone(),
         token: run[0].token,
         lines: run.len(),
@@ -265,12 +269,12 @@ fn runners(lines: &[Line]) -> Vec<Runner> {
     runs.map(runner).collect()
 }
 
-fn summary(lines: &[Line], taken_over_ms: Vec<u64>) -> Summary {
+fn summary(lines: &[JournalLine], takeover_ms: Vec<u64>) -> SingleRunnerSummary {
     let runners = runners(lines);
     let falls = runners.windows(2).filter(|two| two[1].token <= two[0].token);
-    let problem = |two: &[Runner]| {
+    let problem = |two: &[RunnerSpan]| {
         let [before, after] = two else {
-            unreachable!("windows of two")
+            unreachable!("windows have two elements")
         };
         format!(
             "{} wrote under token {} after {} had written under token {}",
@@ -278,11 +282,11 @@ fn summary(lines: &[Line], taken_over_ms: Vec<u64>) -> Summary {
         )
     };
     let problems: Vec<_> = falls.map(problem).collect();
-    Summary {
-        adds_up: problems.is_empty(),
+    SingleRunnerSummary {
+        consistent: problems.is_empty(),
         problems,
         lines: lines.len(),
         runners,
-        taken_over_ms,
+        takeover_ms,
     }
 }

@@ -1,4 +1,4 @@
-//! A worker: stands for election, and does the job for as long as it is elected.
+//! A worker: campaigns in the election and runs the job for as long as it holds the lease.
 
 use std::error::Error;
 use std::ffi::OsString;
@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use clap::Args;
-use synod::locks::Elected;
+use synod::locks::ElectionGuard;
 use synod::{BoxError, Participant, TransactionOptions};
 use synod_examples::cluster::endpoint;
 use synod_examples::process;
@@ -15,24 +15,24 @@ use tonic::transport::Channel;
 use crate::proto::AppendRequest;
 use crate::proto::journal_client::JournalClient;
 
-/// How long a dead worker's lease lasts. Another worker is elected then.
+/// Lease TTL. When a failed worker's lease expires, another worker is elected.
 pub(crate) const TTL: Duration = Duration::from_secs(2);
 
-/// How long one piece of the job takes.
+/// Duration of one unit of work.
 const WORK: Duration = Duration::from_millis(100);
 
-/// A dead worker's transaction is rolled back then. Longer than the driver stops a worker, so that the lock, and not
-/// this deadline, keeps the woken worker from writing.
+/// Transaction deadline, after which a failed worker's transaction is aborted. It exceeds the time for which
+/// the driver pauses a worker, so that the lock, not the deadline, fences the resumed worker.
 const DEADLINE: Duration = Duration::from_secs(8);
 
-/// How the driver starts a worker.
+/// Arguments of a worker process.
 #[derive(Debug, Args)]
 pub(crate) struct WorkerArgs {
     #[arg(long)]
     name: String,
     #[arg(long)]
     journal: SocketAddr,
-    /// The replicas' addresses, `http://host:port`
+    /// Coordinator replica addresses, as `http://host:port`
     #[arg(long, value_delimiter = ',', required = true)]
     coordinators: Vec<String>,
 }
@@ -51,22 +51,22 @@ pub(crate) fn args(name: &str, journal: SocketAddr, coordinators: &[String]) -> 
     args.map(OsString::from).to_vec()
 }
 
-/// In a worker's process: runs until the driver ends it, or kills it.
+/// Entry point of a worker process. Runs until the driver stops or kills it.
 pub(crate) fn main(args: &WorkerArgs) -> Result<(), Box<dyn Error>> {
-    process::start_trace(std::io::stderr);
-    let shutdown = process::until_driver_ends();
+    process::init_logging(std::io::stderr);
+    let shutdown = process::shutdown_token();
     tokio::runtime::Runtime::new()?.block_on(async {
         let participant = Participant::builder()
             .coordinators(&args.coordinators)
             .connect()
             .await?;
         let journal = endpoint(args.journal).connect_lazy();
-        // Nobody calls a worker.
+        // Workers serve no requests, so the address is a placeholder.
         process::announce(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)))?;
         let job = async {
             loop {
-                if let Err(error) = stand_and_run(&participant, &journal, &args.name).await {
-                    tracing::warn!(error, "stands again");
+                if let Err(error) = campaign_and_run(&participant, &journal, &args.name).await {
+                    tracing::warn!(error, "campaigning again");
                     tokio::time::sleep(WORK).await;
                 }
             }
@@ -77,29 +77,30 @@ pub(crate) fn main(args: &WorkerArgs) -> Result<(), Box<dyn Error>> {
     })
 }
 
-async fn stand_and_run(participant: &Participant, journal: &Channel, name: &str) -> Result<(), BoxError> {
-    // A lease that has ended takes its place in the election with it, so each attempt has a new lease.
+async fn campaign_and_run(participant: &Participant, journal: &Channel, name: &str) -> Result<(), BoxError> {
+    // An expired lease also withdraws its candidacy, so each attempt needs a new lease.
     let lease = participant.lease(TTL).await?;
     let elected = lease.campaign("runner", name.to_owned()).await?;
     tracing::info!(token = elected.token().0, "elected");
     while elected.is_held() {
         if let Err(error) = work(participant, journal, name, &elected).await {
-            tracing::warn!(error, "a piece of the job was not done");
+            tracing::warn!(error, "a unit of work failed");
         }
     }
     Err(elected.lost().await.into())
 }
 
-/// One piece of the job: a line in the journal, if this worker is still the elected one when it is committed.
+/// Performs one unit of work: appends a journal line, which commits only if this worker is still elected at
+/// commit time.
 async fn work(
     participant: &Participant,
     journal: &Channel,
     name: &str,
-    elected: &Elected,
+    elected: &ElectionGuard,
 ) -> Result<(), BoxError> {
     let txn = participant.begin_with(TransactionOptions::default().deadline(DEADLINE));
     txn.require(elected)?;
-    // The work itself. A worker that is stopped here still believes when it wakes up that it is elected.
+    // Simulated work. A worker that is paused here still believes that it is elected when it resumes.
     tokio::time::sleep(WORK).await;
     let line = AppendRequest {
         worker: name.to_owned(),

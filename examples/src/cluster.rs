@@ -1,68 +1,69 @@
-//! The coordinator: three replicas as processes. Each replica's `Status` call answers for that replica alone.
+//! A coordinator cluster of three replica processes. Each replica's `Status` RPC reports only that replica's
+//! state.
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use synod_proto::v1::StatusReply;
 use synod_proto::v1::StatusRequest;
+use synod_proto::v1::StatusResponse;
 use synod_proto::v1::coordinator_client::CoordinatorClient;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::process::{Process, ProcessError};
 
-/// The smallest number of replicas of which one can die.
+/// Smallest cluster size that tolerates the loss of one replica.
 const REPLICA_COUNT: u8 = 3;
 
-/// How long the replicas may take to find a leader, or one of them to catch up. An election takes well under a second;
-/// the rest is for a machine that is busy with something else.
+/// Maximum time to wait for an election or for a replica to catch up. An election takes well under a second;
+/// the rest is margin for a loaded machine.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long one `Status` call may take: a live replica answers within a millisecond.
+/// Timeout of one `Status` call. A live replica responds within a millisecond.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How often a replica is asked while something is awaited of it.
+/// Interval between status polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The coordinator cannot be used.
+/// Error returned by [`Cluster`] operations.
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterError {
-    /// A replica did not do what it should.
+    /// A replica process failed.
     #[error(transparent)]
     Process(#[from] ProcessError),
-    /// The replicas as a whole did not do what they should.
-    #[error("{waited_for} did not happen within {LEADER_TIMEOUT:?}\n{traces}")]
+    /// The cluster did not reach the expected state in time.
+    #[error("timed out after {LEADER_TIMEOUT:?} waiting for {waited_for}\n{log_tails}")]
     Timeout {
-        /// What should have happened.
+        /// Description of the expected state.
         waited_for: String,
-        /// The ends of their traces.
-        traces: String,
+        /// Tail of each replica's log output.
+        log_tails: String,
     },
 }
 
-/// The three replicas. Dropping them kills them.
+/// Handle to the three replica processes. Dropping it kills them.
 #[derive(Debug)]
 pub struct Cluster {
-    replicas: Vec<Replica>,
+    replicas: Vec<ReplicaHandle>,
     data: PathBuf,
-    traces: PathBuf,
+    log_dir: PathBuf,
 }
 
 #[derive(Debug)]
-struct Replica {
+struct ReplicaHandle {
     id: u8,
     process: Process,
     client: CoordinatorClient<Channel>,
 }
 
 impl Cluster {
-    /// Starts the replicas, each with a directory in `data`, and waits until one of them leads.
-    pub async fn start(data: &Path, traces: &Path) -> Result<Self, ClusterError> {
+    /// Starts the replicas, each with a data directory under `data`, and waits for a leader.
+    pub async fn start(data: &Path, log_dir: &Path) -> Result<Self, ClusterError> {
         let mut cluster = Self {
             replicas: Vec::new(),
             data: data.to_owned(),
-            traces: traces.to_owned(),
+            log_dir: log_dir.to_owned(),
         };
         for id in 1..=REPLICA_COUNT {
             let process = cluster
@@ -73,12 +74,12 @@ impl Cluster {
                     .connect_timeout(STATUS_TIMEOUT)
                     .connect_lazy(),
             );
-            cluster.replicas.push(Replica { id, process, client });
+            cluster.replicas.push(ReplicaHandle { id, process, client });
         }
-        // Only now are all addresses known.
+        // The peer list can only be sent once every replica has bound its port.
         let peers = cluster.peers();
         for replica in &mut cluster.replicas {
-            replica.process.tell(&peers).await?;
+            replica.process.send_line(&peers).await?;
         }
         cluster.await_leader(None).await?;
         Ok(cluster)
@@ -95,10 +96,10 @@ impl Cluster {
             "--data".into(),
             data.into(),
         ];
-        Process::start(&format!("replica {id}"), args, &self.traces).await
+        Process::start(&format!("replica {id}"), args, &self.log_dir).await
     }
 
-    /// Every replica's address, in one line that [`crate::replica`] reads.
+    /// Formats all replica addresses as the line that [`crate::replica`] parses.
     fn peers(&self) -> String {
         let peers: Vec<_> = self
             .replicas
@@ -108,12 +109,12 @@ impl Cluster {
         peers.join(",")
     }
 
-    /// The processes, for the user.
+    /// Returns the replica processes.
     pub fn processes(&self) -> impl Iterator<Item = &Process> {
         self.replicas.iter().map(|replica| &replica.process)
     }
 
-    /// The addresses that a participant is given.
+    /// Returns the replica addresses that participants connect to.
     pub fn coordinators(&self) -> Vec<String> {
         self.replicas
             .iter()
@@ -121,19 +122,19 @@ impl Cluster {
             .collect()
     }
 
-    /// The replica that leads and what it says of itself; `None` while there is none.
-    async fn leader(&self, except: Option<u8>) -> Option<(u8, StatusReply)> {
-        let asked = self
+    /// Returns the leader's id and status, or `None` if there is no leader.
+    async fn leader(&self, except: Option<u8>) -> Option<(u8, StatusResponse)> {
+        let requests = self
             .replicas
             .iter()
             .filter(|replica| Some(replica.id) != except)
             .map(async |replica| (replica.id, replica.status().await));
-        let answers = futures::future::join_all(asked).await;
-        let leaders = answers
+        let responses = futures::future::join_all(requests).await;
+        let leaders = responses
             .into_iter()
             .filter_map(|(id, status)| Some((id, status?)))
             .filter(|(_, status)| status.role == "leader");
-        // After an election the old leader may still believe that it leads: the later leader has the higher ballot.
+        // A deposed leader may still report itself as leader. The current one has the higher ballot.
         leaders.max_by_key(|(_, status)| {
             status
                 .ballot
@@ -142,13 +143,13 @@ impl Cluster {
         })
     }
 
-    /// Waits until a replica leads, other than `except`.
-    pub async fn await_leader(&self, except: Option<u8>) -> Result<(u8, StatusReply), ClusterError> {
-        self.poll("the election of a leader", async || self.leader(except).await)
+    /// Waits until a replica other than `except` is the leader.
+    pub async fn await_leader(&self, except: Option<u8>) -> Result<(u8, StatusResponse), ClusterError> {
+        self.poll("a leader to be elected", async || self.leader(except).await)
             .await
     }
 
-    /// Finds the leader and sends it SIGKILL. Returns its number and the instant of the signal.
+    /// Sends SIGKILL to the leader. Returns its id and the time of the signal.
     pub async fn kill_leader(&mut self) -> Result<(u8, Instant), ClusterError> {
         let (leader, _) = self.await_leader(None).await?;
         let killed_at = Instant::now();
@@ -156,23 +157,23 @@ impl Cluster {
         Ok((leader, killed_at))
     }
 
-    /// Starts a killed replica again, on the same address and with the same directory.
+    /// Restarts a killed replica with the same address and data directory.
     pub async fn restart(&mut self, id: u8) -> Result<(), ClusterError> {
-        self.replica(id).process.gone().await?;
+        self.replica(id).process.wait_for_exit().await?;
         let address = self.replica(id).process.address;
         let mut process = self.start_process(id, address).await?;
-        process.tell(&self.peers()).await?;
+        process.send_line(&self.peers()).await?;
         self.replica(id).process = process;
         Ok(())
     }
 
-    /// Waits until a replica has applied everything that the leader has applied by now.
+    /// Waits until a replica has applied all slots that the leader had applied at the time of the call.
     pub async fn await_caught_up(&self, id: u8) -> Result<(), ClusterError> {
         let (_, leader) = self.await_leader(None).await?;
         let Some(replica) = self.replicas.iter().find(|replica| replica.id == id) else {
             return Ok(());
         };
-        self.poll("the restarted replica's catching up", async || {
+        self.poll("the restarted replica to catch up", async || {
             replica
                 .status()
                 .await
@@ -182,10 +183,11 @@ impl Cluster {
         Ok(())
     }
 
-    /// How many committed transactions lack an acknowledgement in the log. Callers hear of an acknowledgement before
-    /// the log has it, so this waits a moment for the number to reach zero.
+    /// Returns the number of committed transactions with an acknowledgement missing from the replicated log.
+    /// Callers learn of an acknowledgement before it is logged, so this first waits for the count to reach
+    /// zero.
     pub async fn unfinished(&self) -> Result<u64, ClusterError> {
-        let settled = self.poll("the leader's last word on deliveries", async || {
+        let settled = self.poll("all deliveries to be acknowledged", async || {
             self.leader(None)
                 .await
                 .filter(|(_, status)| status.unfinished_count == 0)
@@ -196,7 +198,7 @@ impl Cluster {
         }
     }
 
-    /// Stops every replica gracefully.
+    /// Stops all replicas gracefully.
     pub async fn stop(mut self) -> Result<(), ClusterError> {
         for replica in &mut self.replicas {
             replica.process.stop().await?;
@@ -204,21 +206,21 @@ impl Cluster {
         Ok(())
     }
 
-    fn replica(&mut self, id: u8) -> &mut Replica {
+    fn replica(&mut self, id: u8) -> &mut ReplicaHandle {
         self.replicas
             .iter_mut()
             .find(|replica| replica.id == id)
-            .expect("an id that this cluster handed out")
+            .expect("the replica id belongs to this cluster")
     }
 
     async fn poll<T>(
         &self,
         waited_for: &str,
-        mut ask: impl AsyncFnMut() -> Option<T>,
+        mut probe: impl AsyncFnMut() -> Option<T>,
     ) -> Result<T, ClusterError> {
         let poll = async {
             loop {
-                if let Some(found) = ask().await {
+                if let Some(found) = probe().await {
                     return found;
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -228,25 +230,25 @@ impl Cluster {
             .await
             .map_err(|_| ClusterError::Timeout {
                 waited_for: waited_for.to_owned(),
-                traces: self
+                log_tails: self
                     .processes()
-                    .map(|process| process.error("is running, or was".into()).to_string())
+                    .map(|process| process.error("may still be running".into()).to_string())
                     .collect(),
             })
     }
 }
 
-impl Replica {
-    async fn status(&self) -> Option<StatusReply> {
+impl ReplicaHandle {
+    async fn status(&self) -> Option<StatusResponse> {
         let mut client = self.client.clone();
         let status = tokio::time::timeout(STATUS_TIMEOUT, client.status(StatusRequest {})).await;
         status.ok()?.ok().map(tonic::Response::into_inner)
     }
 }
 
-/// Where to reach a process.
+/// Returns a gRPC endpoint for a process's address.
 pub fn endpoint(address: SocketAddr) -> Endpoint {
     Endpoint::from_shared(format!("http://{address}"))
-        .expect("a socket address makes a valid URI")
+        .expect("a socket address forms a valid URI")
         .tcp_nodelay(true)
 }

@@ -1,15 +1,15 @@
-//! What the examples share: processes, a coordinator of three such processes that can be killed, and how a program
-//! begins and ends. Each example's documentation is in its own program.
+//! Shared scaffolding for the examples: child processes, a three-replica coordinator cluster with fault
+//! injection, and common startup and reporting code. Each example is documented in its own binary.
 
-/// Writes a line to stderr. Unlike `eprintln!`, it neither waits for a slow reader nor fails on a full disk.
+/// Writes a line to stderr. Unlike `eprintln!`, it does not block on a slow reader or panic on a full disk.
 #[macro_export]
-macro_rules! say {
+macro_rules! progress {
     ($($text:tt)*) => {
-        synod_coordinator::stderr::say(&format!($($text)*))
+        synod_coordinator::stderr::write_line(&format!($($text)*))
     };
 }
 
 pub mod cluster;
 pub mod process;
-pub mod program;
 pub mod replica;
+pub mod runner;

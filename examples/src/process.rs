@@ -1,8 +1,9 @@
-//! One process of the example, seen from the driver ([`Process`]) and from itself ([`announce`], [`told`], [`until_driver_ends`]).
+//! Child processes of an example: the driver's side ([`Process`]) and the child's side ([`announce`],
+//! [`read_driver_line`], [`shutdown_token`]).
 //!
-//! A process binds port 0, so that nobody else can take the port between choosing and binding, and writes its address
-//! to stdout. Its stdin is a pipe that the driver holds open: when the pipe closes, the process ends gracefully. The
-//! kernel closes it as well when the driver is killed, so no process outlives the driver.
+//! A child binds port 0, which avoids a race between choosing and binding a port, and writes its address to
+//! stdout. Its stdin is a pipe that the driver holds open, and the child shuts down gracefully when the pipe
+//! closes. The kernel also closes the pipe if the driver is killed, so no child outlives the driver.
 
 use std::ffi::OsString;
 use std::io::{BufRead as _, Write as _};
@@ -23,66 +24,70 @@ use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-/// How long a process may take from its start to its address. Generous: the machine may be busy building.
+/// Maximum time for a child to report its address. It is generous because the machine may be busy compiling.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a process may take to end gracefully; the driver waits a little longer than the process gives itself.
+/// Maximum time for a graceful shutdown. The driver waits slightly longer than the child's own limit.
 const STOP_TIMEOUT: Duration = Duration::from_secs(12);
 const OWN_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const _: () = assert!(OWN_STOP_TIMEOUT.as_secs() < STOP_TIMEOUT.as_secs());
 
-/// How long a restarted process waits for its old port.
+/// Maximum time that a restarted process waits for its previous port.
 const PORT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How many lines of a process's trace are shown when it failed.
-const TRACE_LINE_COUNT: usize = 12;
+/// Number of log lines shown for a failed process.
+const LOG_TAIL_LINES: usize = 12;
 
-/// A process did not do what it should. The text ends with the end of its trace.
+/// Error for a failed child process. The message ends with the tail of the process's log.
 #[derive(Debug, thiserror::Error)]
-#[error("{name} {what}\n{trace}")]
+#[error("{name} {what}\n{log_tail}")]
 pub struct ProcessError {
     name: String,
     what: String,
-    trace: String,
+    log_tail: String,
 }
 
-/// A running process. Dropping it kills it.
+/// Handle to a child process. Dropping it kills the process.
 #[derive(Debug)]
 pub struct Process {
-    /// What it is called in messages.
+    /// Name used in messages.
     pub name: String,
-    /// Where it listens.
+    /// Listen address.
     pub address: SocketAddr,
-    /// The operating system's id of the process.
+    /// Operating system process id.
     pub id: u32,
     child: Child,
     stdin: Option<ChildStdin>,
-    trace: PathBuf,
+    log_file: PathBuf,
     is_killed: bool,
 }
 
 impl Process {
-    /// Starts this executable with a hidden sub-command and waits for its address. Its stderr goes to a file in
-    /// `traces`.
-    pub async fn start(name: &str, args: Vec<OsString>, traces: &Path) -> Result<Self, ProcessError> {
-        Self::start_with(name, args, &[], traces).await
+    /// Spawns the current executable with a hidden subcommand and waits for its address. The child's stderr
+    /// goes to a file in `log_dir`.
+    pub async fn start(name: &str, args: Vec<OsString>, log_dir: &Path) -> Result<Self, ProcessError> {
+        Self::start_with(name, args, &[], log_dir).await
     }
 
-    /// Like [`start`](Self::start), with environment variables, which other users cannot see, unlike arguments.
+    /// Like [`start`](Self::start), but also sets environment variables, which, unlike arguments, are hidden
+    /// from other users.
     pub async fn start_with(
         name: &str,
         args: Vec<OsString>,
         environment: &[(&str, OsString)],
-        traces: &Path,
+        log_dir: &Path,
     ) -> Result<Self, ProcessError> {
-        let trace = traces.join(format!("{}.txt", name.replace(' ', "-")));
+        let log_file = log_dir.join(format!("{}.txt", name.replace(' ', "-")));
         let fail = |what: String| ProcessError {
             name: name.to_owned(),
             what,
-            trace: last_lines(&trace),
+            log_tail: last_lines(&log_file),
         };
         let spawn = || {
-            let stderr = std::fs::File::options().create(true).append(true).open(&trace)?;
+            let stderr = std::fs::File::options()
+                .create(true)
+                .append(true)
+                .open(&log_file)?;
             Command::new(std::env::current_exe()?)
                 .args(&args)
                 .envs(environment.iter().map(|(name, value)| (name, value)))
@@ -90,11 +95,12 @@ impl Process {
                 .stdout(Stdio::piped())
                 .stderr(stderr)
                 .kill_on_drop(true)
-                // In its own process group: Ctrl-C reaches only the driver, which then ends all processes in order.
+                // Use a separate process group, so that Ctrl-C reaches only the driver, which then stops its
+                // children.
                 .process_group(0)
                 .spawn()
         };
-        let mut child = spawn().map_err(|error| fail(format!("could not be started: {error}")))?;
+        let mut child = spawn().map_err(|error| fail(format!("failed to start: {error}")))?;
         let stdin = child.stdin.take();
         let stdout = child.stdout.take().ok_or_else(|| fail("has no stdout".into()))?;
         let mut line = String::new();
@@ -109,30 +115,35 @@ impl Process {
                     id,
                     child,
                     stdin,
-                    trace,
+                    log_file,
                     is_killed: false,
                 })
             }
-            (Err(_), _) => Err(fail(format!("said no address within {START_TIMEOUT:?}"))),
-            // End of file comes when the process ends, just before its status can be read.
+            (Err(_), _) => Err(fail(format!(
+                "did not report an address within {START_TIMEOUT:?}"
+            ))),
+            // EOF arrives as the process exits, slightly before its exit status is available.
             _ => match tokio::time::timeout(STOP_TIMEOUT, child.wait()).await {
-                Ok(Ok(status)) => Err(fail(format!("ended before it was ready: {}", ended(status)))),
-                _ => Err(fail(format!("said `{}` instead of its address", line.trim_end()))),
+                Ok(Ok(status)) => Err(fail(format!("exited before it was ready: {}", ended(status)))),
+                _ => Err(fail(format!(
+                    "printed `{}` instead of its address",
+                    line.trim_end()
+                ))),
             },
         }
     }
 
-    pub async fn tell(&mut self, line: &str) -> Result<(), ProcessError> {
+    pub async fn send_line(&mut self, line: &str) -> Result<(), ProcessError> {
         let Some(stdin) = self.stdin.as_mut() else {
-            return Err(self.error("was stopped already".into()));
+            return Err(self.error("is already stopped".into()));
         };
         match stdin.write_all(format!("{line}\n").as_bytes()).await {
             Ok(()) => Ok(()),
-            Err(error) => Err(self.error(format!("does not listen: {error}"))),
+            Err(error) => Err(self.error(format!("is not reading its stdin: {error}"))),
         }
     }
 
-    /// Sends SIGKILL: the process gets no chance to do anything.
+    /// Sends SIGKILL, which terminates the process without any cleanup.
     pub fn send_kill(&mut self) -> Result<(), ProcessError> {
         self.is_killed = true;
         self.child
@@ -140,12 +151,12 @@ impl Process {
             .map_err(|error| self.error(format!("could not be killed: {error}")))
     }
 
-    /// Stops the process where it stands, with SIGSTOP, as if its machine were suspended.
+    /// Pauses the process with SIGSTOP, as if its host were suspended.
     pub fn pause(&self) -> Result<(), ProcessError> {
         self.signal(Signal::STOP)
     }
 
-    /// Lets it go on. It cannot tell that it was stopped, except by a clock.
+    /// Resumes the process with SIGCONT. It can detect the pause only by reading a clock.
     pub fn resume(&self) -> Result<(), ProcessError> {
         self.signal(Signal::CONT)
     }
@@ -153,31 +164,32 @@ impl Process {
     fn signal(&self, signal: Signal) -> Result<(), ProcessError> {
         let process = i32::try_from(self.id).ok().and_then(Pid::from_raw);
         let sent = process.map_or(Err(Errno::SRCH), |process| kill_process(process, signal));
-        sent.map_err(|error| self.error(format!("got no signal: {error}")))
+        sent.map_err(|error| self.error(format!("could not be signaled: {error}")))
     }
 
-    /// Resolves when the process ends by itself, which is an error. Never resolves for a process that was killed.
-    pub async fn unexpected_end(&mut self) -> ProcessError {
+    /// Resolves with an error when the process exits on its own. Never resolves for a process that was
+    /// killed.
+    pub async fn unexpected_exit(&mut self) -> ProcessError {
         if self.is_killed {
             return std::future::pending().await;
         }
         let status = self.child.wait().await;
         self.error(format!(
-            "ended unexpectedly: {}",
+            "exited unexpectedly: {}",
             status.map_or_else(|error| error.to_string(), ended)
         ))
     }
 
-    /// Waits until a killed process is gone, so that its port is free.
-    pub async fn gone(&mut self) -> Result<(), ProcessError> {
+    /// Waits until a killed process has exited and released its port.
+    pub async fn wait_for_exit(&mut self) -> Result<(), ProcessError> {
         match tokio::time::timeout(STOP_TIMEOUT, self.child.wait()).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(error)) => Err(self.error(error.to_string())),
-            Err(_) => Err(self.error(format!("was killed, but lives after {STOP_TIMEOUT:?}"))),
+            Err(_) => Err(self.error(format!("is still running {STOP_TIMEOUT:?} after SIGKILL"))),
         }
     }
 
-    /// Closes the pipe, and waits until the process has ended gracefully. Any exit code but 0 is an error.
+    /// Closes the process's stdin and waits for a graceful shutdown. A non-zero exit code is an error.
     pub async fn stop(&mut self) -> Result<(), ProcessError> {
         self.stdin = None;
         match tokio::time::timeout(STOP_TIMEOUT, self.child.wait()).await {
@@ -188,12 +200,12 @@ impl Process {
         }
     }
 
-    /// What went wrong with this process, with the end of its trace.
+    /// Builds an error for this process that includes the tail of its log.
     pub fn error(&self, what: String) -> ProcessError {
         ProcessError {
             name: self.name.clone(),
             what,
-            trace: last_lines(&self.trace),
+            log_tail: last_lines(&self.log_file),
         }
     }
 }
@@ -206,15 +218,15 @@ fn ended(status: ExitStatus) -> String {
     }
 }
 
-fn last_lines(trace: &Path) -> String {
-    let text = std::fs::read(trace).unwrap_or_default();
+fn last_lines(log_file: &Path) -> String {
+    let text = std::fs::read(log_file).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
     let lines: Vec<_> = text.lines().collect();
-    let shown = &lines[lines.len().saturating_sub(TRACE_LINE_COUNT)..];
+    let shown = &lines[lines.len().saturating_sub(LOG_TAIL_LINES)..];
     let shown: String = shown.iter().map(|line| format!("  | {line}\n")).collect();
     format!(
-        "  its trace, {}, ends with:\n{}",
-        trace.display(),
+        "  last lines of {}:\n{}",
+        log_file.display(),
         if shown.is_empty() {
             "  | (nothing)\n"
         } else {
@@ -223,7 +235,8 @@ fn last_lines(trace: &Path) -> String {
     )
 }
 
-/// In the process: listens at the address, for tokio. After a kill, the kernel may free the old port a moment later.
+/// Binds a non-blocking listener in a child process. Retries while the address is in use, because the kernel
+/// may release a killed process's port with a delay.
 pub fn bind(address: SocketAddr) -> std::io::Result<TcpListener> {
     let begun_at = Instant::now();
     let listener = loop {
@@ -240,47 +253,47 @@ pub fn bind(address: SocketAddr) -> std::io::Result<TcpListener> {
     Ok(listener)
 }
 
-/// In the process: says the address to the driver.
+/// Reports the child's listen address to the driver.
 pub fn announce(address: SocketAddr) -> std::io::Result<()> {
     let mut stdout = std::io::stdout();
     writeln!(stdout, "{address}")?;
     stdout.flush()
 }
 
-/// In the process: waits for a line from the driver.
-pub fn told() -> std::io::Result<String> {
+/// Blocks the child until the driver sends a line, and returns that line.
+pub fn read_driver_line() -> std::io::Result<String> {
     let mut line = String::new();
     if std::io::stdin().lock().read_line(&mut line)? == 0 {
         return Err(std::io::Error::new(
             std::io::ErrorKind::UnexpectedEof,
-            "the driver is gone",
+            "the driver has exited",
         ));
     }
     Ok(line.trim_end().to_owned())
 }
 
-/// In the process: cancelled when the driver closes the pipe or dies. A process that does not stop in time after that
-/// exits with code 1, since a dead driver cannot kill it.
-pub fn until_driver_ends() -> CancellationToken {
+/// Returns a token that is cancelled when the driver closes the child's stdin or exits. If the child then
+/// fails to shut down in time, it exits with code 1, since the driver may no longer be there to kill it.
+pub fn shutdown_token() -> CancellationToken {
     let token = CancellationToken::new();
     let ended = token.clone();
     std::thread::spawn(move || {
-        // An error means that nobody holds the pipe, like the end of file.
+        // Treat a read error like EOF: the pipe has no writer.
         let _ = std::io::copy(&mut std::io::stdin().lock(), &mut std::io::sink());
         ended.cancel();
         std::thread::sleep(OWN_STOP_TIMEOUT);
-        crate::say!("not stopped within {OWN_STOP_TIMEOUT:?}: ending now");
+        crate::progress!("shutdown did not complete within {OWN_STOP_TIMEOUT:?}; exiting");
         synod_coordinator::stderr::finish();
         std::process::exit(1);
     });
     token
 }
 
-/// Starts the trace of this process. A service's trace goes to stderr, which the driver redirects to a file.
-/// `SYNOD_TRACE` filters it, as in `synod=debug,info`; `info` by default.
-pub fn start_trace(writer: impl for<'a> MakeWriter<'a> + Send + Sync + 'static) {
-    let asked = std::env::var("SYNOD_TRACE").ok();
-    let filter = asked.and_then(|filter| filter.parse().ok());
+/// Initializes logging for this process. A service logs to stderr, which the driver redirects to a file.
+/// `SYNOD_LOG` sets the filter, such as `synod=debug,info`; the default is `info`.
+pub fn init_logging(writer: impl for<'a> MakeWriter<'a> + Send + Sync + 'static) {
+    let from_env = std::env::var("SYNOD_LOG").ok();
+    let filter = from_env.and_then(|filter| filter.parse().ok());
     let filter: Targets = filter.unwrap_or_else(|| Targets::new().with_default(tracing::Level::INFO));
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(writer)

@@ -1,4 +1,4 @@
-//! Runs a replica of the coordinator in its own process, as `synod start` does, with settings from the driver.
+//! Runs a coordinator replica in a child process, like `synod start`, with settings supplied by the driver.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -6,40 +6,40 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::Args;
-use synod_coordinator::config::Settings;
+use synod_coordinator::config::ReplicaSettings;
 use synod_proto::ids::ReplicaId;
 
 use crate::process;
 
-/// How [`Cluster`](crate::cluster::Cluster) starts a replica: the arguments of a hidden sub-command `replica`, which every
-/// example has.
+/// Arguments of the hidden `replica` subcommand, which every example has and
+/// [`Cluster`](crate::cluster::Cluster) uses to start a replica.
 #[derive(Debug, Args)]
 pub struct ReplicaArgs {
-    /// Its number.
+    /// Replica id.
     #[arg(long)]
     pub replica: u8,
-    /// Its directory.
+    /// Data directory.
     #[arg(long)]
     pub data: PathBuf,
-    /// Where it listens; port 0 for any.
+    /// Listen address; port 0 selects a free port.
     #[arg(long)]
     pub listen: SocketAddr,
 }
 
-/// Runs until the driver ends it. Only replicas of a cluster of the same name talk to each other.
+/// Runs the replica until the driver stops it. Replicas only connect to peers with the same cluster name.
 pub fn main(cluster: &str, args: &ReplicaArgs) -> Result<(), Box<dyn Error>> {
-    process::start_trace(std::io::stderr);
+    process::init_logging(std::io::stderr);
     let listener = process::bind(args.listen)?;
     process::announce(listener.local_addr()?)?;
-    let peers = parse_peers(&process::told()?)?;
-    let settings = Settings::new(
+    let peers = parse_peers(&process::read_driver_line()?)?;
+    let settings = ReplicaSettings::new(
         cluster.parse()?,
         ReplicaId(args.replica),
         peers,
         args.data.clone(),
     );
-    let shutdown = process::until_driver_ends();
-    // One reactor thread for each replica, and a storage thread beside it.
+    let shutdown = process::shutdown_token();
+    // Each replica uses one reactor thread and one storage thread.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
@@ -50,7 +50,7 @@ pub fn main(cluster: &str, args: &ReplicaArgs) -> Result<(), Box<dyn Error>> {
     })
 }
 
-/// Reads `1=127.0.0.1:4001,2=127.0.0.1:4002,...`.
+/// Parses `1=127.0.0.1:4001,2=127.0.0.1:4002,...`.
 fn parse_peers(line: &str) -> Result<BTreeMap<ReplicaId, String>, Box<dyn Error>> {
     let peers = line.split(',').map(|peer| {
         let (id, address) = peer.split_once('=')?;
@@ -58,5 +58,5 @@ fn parse_peers(line: &str) -> Result<BTreeMap<ReplicaId, String>, Box<dyn Error>
     });
     peers
         .collect::<Option<_>>()
-        .ok_or_else(|| format!("`{line}` is no list of replicas").into())
+        .ok_or_else(|| format!("invalid replica list `{line}`").into())
 }

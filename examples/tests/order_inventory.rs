@@ -1,5 +1,5 @@
-//! `order_inventory` as a user runs it: the binary, its exit code, its two streams, and what it leaves behind. Every run has
-//! a deadline.
+//! End-to-end tests of the `order_inventory` binary: its exit code, stdout, stderr and the files it leaves.
+//! Every run has a timeout.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -7,13 +7,13 @@ use std::process::Output;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use synod_processes::program::{Program, Signal, send_signal};
+use synod_processes::process::{ChildProcess, Signal, send_signal};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::process::{ChildStderr, Command};
 
 use crate::support;
 
-/// For one run, on a machine that is busy building.
+/// Timeout for one run, with margin for a machine that is busy compiling.
 const RUN_TIMEOUT: Duration = Duration::from_secs(120);
 
 const STOCK: &str = "sku,quantity\nMUG,6\nCUP,100\n";
@@ -37,7 +37,7 @@ fn write(directory: &Path, name: &str, content: impl AsRef<[u8]>) -> String {
     path.display().to_string()
 }
 
-/// Forty orders for cups, of which there are enough, and ten for one mug each, of which there are six.
+/// Forty orders for cups, which are well stocked, and ten single-mug orders, with only six mugs in stock.
 fn forty_and_ten() -> String {
     let line = |index: usize| {
         format!(
@@ -52,8 +52,8 @@ fn forty_and_ten() -> String {
     HEADER.to_owned() + &(0..50).map(line).collect::<String>()
 }
 
-/// Removes the figures that differ from run to run, and checks that they are plausible.
-fn without_figures(mut summary: Value) -> Value {
+/// Removes the statistics that vary between runs, after checking that they are plausible.
+fn without_stats(mut summary: Value) -> Value {
     let object = summary.as_object_mut().unwrap();
     for field in ["elapsed_ms", "orders_per_second", "settled_ms", "longest_gap_ms"] {
         assert!(
@@ -80,10 +80,10 @@ fn without_figures(mut summary: Value) -> Value {
     summary
 }
 
-/// The whole example on a small file: the leader, a participant and the relay die, and everything adds up. All orders
-/// are of one customer, so that all messages have one order.
+/// Runs the whole example on a small input: the leader, a participant and the relay are killed, and all
+/// checks pass. All orders belong to one customer, so the messages are totally ordered.
 #[tokio::test]
-async fn leader_participant_and_relay_are_killed_and_nothing_is_lost_or_doubled() {
+async fn survives_leader_participant_and_relay_kills() {
     let directory = tempfile::tempdir().unwrap();
     let orders = write(directory.path(), "orders.csv", forty_and_ten());
     let stock = write(directory.path(), "stock.csv", STOCK);
@@ -118,12 +118,12 @@ async fn leader_participant_and_relay_are_killed_and_nothing_is_lost_or_doubled(
         .unwrap()
         .iter()
         .map(|kill| {
-            for field in ["commits_stood_still_ms", "away_ms"] {
+            for field in ["commit_stall_ms", "downtime_ms"] {
                 let millis = kill[field].as_f64().expect(field);
                 assert!((0.1..30_000.0).contains(&millis), "{field}: {kill}");
             }
-            // The relay is killed while messages are unconfirmed; other kills do not count messages.
-            let unconfirmed = kill["unconfirmed_messages"].as_u64();
+            // The relay is killed with unacknowledged messages. Other kills report no message count.
+            let unconfirmed = kill["unacknowledged_messages"].as_u64();
             assert_eq!(unconfirmed.is_some(), kill["victim"] == "relay", "{kill}");
             assert_ne!(unconfirmed, Some(0), "{kill}");
             kill["victim"].as_str().unwrap()
@@ -131,11 +131,11 @@ async fn leader_participant_and_relay_are_killed_and_nothing_is_lost_or_doubled(
         .collect();
     assert_eq!(victims, ["leader", "inventory", "relay"]);
     let expected = json!({
-        "adds_up": true, "problems": [], "orders": 50, "placed": 46, "refused": 4, "delivered": 46,
+        "consistent": true, "problems": [], "orders": 50, "placed": 46, "rejected": 4, "delivered": 46,
         "in_flight": 8, "order_rows": 46, "stock_before": 106, "stock_after": 60, "items_ordered": 46,
         "notifications": 46, "invoices": 46, "owed_cents": 46 * 450, "in_doubt": 0, "unfinished": 0, "data": keep,
     });
-    assert_eq!(without_figures(summary), expected);
+    assert_eq!(without_stats(summary), expected);
 
     let kept = |name: &str| Path::new(&keep).join(name).exists();
     for name in [
@@ -146,7 +146,7 @@ async fn leader_participant_and_relay_are_killed_and_nothing_is_lost_or_doubled(
         "replica-1",
         "replica-2",
         "replica-3",
-        "traces/initiator.txt",
+        "logs/initiator.txt",
     ] {
         assert!(kept(name), "{name} is kept");
     }
@@ -154,7 +154,7 @@ async fn leader_participant_and_relay_are_killed_and_nothing_is_lost_or_doubled(
     assert_eq!(
         again.status.code(),
         Some(2),
-        "a directory with data is not used again"
+        "a non-empty directory is not reused"
     );
     assert!(
         text(&again.stderr).ends_with("the directory must be new or empty\n"),
@@ -164,7 +164,7 @@ async fn leader_participant_and_relay_are_killed_and_nothing_is_lost_or_doubled(
 }
 
 #[tokio::test]
-async fn both_ends_of_the_messages_are_killed_and_each_takes_effect_once() {
+async fn messages_apply_exactly_once_across_relay_and_consumer_kills() {
     let directory = tempfile::tempdir().unwrap();
     let orders = write(directory.path(), "orders.csv", forty_and_ten());
     let stock = write(directory.path(), "stock.csv", STOCK);
@@ -189,7 +189,7 @@ async fn both_ends_of_the_messages_are_killed_and_each_takes_effect_once() {
         .map(|kill| kill["victim"].as_str().unwrap())
         .collect();
     assert_eq!(killed, victims);
-    assert_eq!(summary["adds_up"], true, "{summary}");
+    assert_eq!(summary["consistent"], true, "{summary}");
     assert_eq!(
         (&summary["invoices"], &summary["owed_cents"]),
         (&json!(46), &json!(46 * 450))
@@ -197,7 +197,7 @@ async fn both_ends_of_the_messages_are_killed_and_each_takes_effect_once() {
 }
 
 #[tokio::test]
-async fn a_full_disk_behind_stderr_ends_no_program() {
+async fn stderr_on_a_full_disk_does_not_fail_the_run() {
     let directory = tempfile::tempdir().unwrap();
     let orders = write(directory.path(), "orders.csv", format!("{HEADER}A,Ada,MUG,2\n"));
     let stock = write(directory.path(), "stock.csv", STOCK);
@@ -209,7 +209,7 @@ async fn a_full_disk_behind_stderr_ends_no_program() {
 }
 
 #[tokio::test]
-async fn without_a_kill_the_table_says_so() {
+async fn table_has_no_kill_rows_with_no_kill() {
     let directory = tempfile::tempdir().unwrap();
     let orders = write(
         directory.path(),
@@ -235,25 +235,25 @@ async fn without_a_kill_the_table_says_so() {
         .map(|(name, rest)| (name, rest.split_whitespace().collect::<Vec<_>>().join(" ")))
         .collect();
     assert_eq!(rows["orders"], "2");
-    assert_eq!(rows["notifications"], "1 each once, in order for each customer");
+    assert_eq!(rows["notifications"], "1 exactly once, ordered per customer");
     assert!(rows["invoices"].ends_with("; 9.00 owed"), "{table}");
     assert_eq!(rows["placed"], "1 1 delivered to orders and inventory");
-    assert_eq!(rows["refused"], "1 out of stock");
-    assert_eq!(rows["items left in inventory"], "104 106 before, 2 ordered");
+    assert_eq!(rows["rejected"], "1 out of stock");
+    assert_eq!(rows["items in stock"], "104 106 before, 2 ordered");
     assert!(!rows.contains_key("leader killed"), "{table}");
-    assert!(table.contains("Everything adds up: "), "{table}");
+    assert!(table.contains("All checks passed: "), "{table}");
 }
 
-/// Nothing is started, nothing is written, and stdout stays empty.
+/// No process is started, no file is written, and stdout stays empty.
 #[tokio::test]
-async fn bad_input_is_refused_before_anything_ran() {
+async fn invalid_input_is_rejected_before_startup() {
     let directory = tempfile::tempdir().unwrap();
     let stock = write(directory.path(), "stock.csv", STOCK);
     let keep = directory.path().join("kept");
     for (lines, expected) in [
-        ("A,Ada,MUG,1\nA,Ada,MUG,1\n", "two orders have the id `A`"),
-        ("B,Ada,PEN,1\n", "order `B`: there is no sku `PEN` in stock"),
-        ("B,Ada,MUG,0\n", "order `B` takes nothing"),
+        ("A,Ada,MUG,1\nA,Ada,MUG,1\n", "duplicate order id `A`"),
+        ("B,Ada,PEN,1\n", "order `B`: unknown SKU `PEN`"),
+        ("B,Ada,MUG,0\n", "order `B`: quantity must be at least 1"),
         ("A,Ada,MUG,1\nC,Ada\n", "line: 3"),
         ("A,Ada,MUG,-1\n", "line: 2"),
     ] {
@@ -272,7 +272,7 @@ async fn bad_input_is_refused_before_anything_ran() {
 }
 
 #[tokio::test]
-async fn a_bad_command_line_is_refused() {
+async fn a_bad_command_line_is_rejected() {
     for args in [
         &["--in-flight", "0"][..],
         &["--in-flight", "1025"],
@@ -308,19 +308,19 @@ async fn a_bad_command_line_is_refused() {
     );
 }
 
-/// The example on its way: its three replicas and four services have introduced themselves, and orders are being placed.
-struct Underway {
-    driver: Program,
+/// A running example whose three replicas and four services have started and which is placing orders.
+struct RunningExample {
+    driver: ChildProcess,
     stderr: BufReader<ChildStderr>,
-    /// Name and process id, in the order of their introduction.
+    /// Name and process id of each child, in the order printed.
     processes: Vec<(String, u32)>,
 }
 
-/// Starts the example with one order at a time, which leaves time to disturb it.
-async fn underway(temporary: &Path) -> Underway {
+/// Starts the example with one order at a time, which leaves time to inject a fault.
+async fn start_example(temporary: &Path) -> RunningExample {
     let mut command = command(&["--no-kill", "--in-flight", "1"]);
     command.env("TMPDIR", temporary);
-    let mut driver = Program::spawn("order_inventory", command);
+    let mut driver = ChildProcess::spawn("order_inventory", command);
     let mut stderr = driver.take_stderr();
     let mut processes = Vec::new();
     let mut line = String::new();
@@ -347,71 +347,71 @@ async fn underway(temporary: &Path) -> Underway {
             "billing"
         ]
     );
-    Underway {
+    RunningExample {
         driver,
         stderr,
         processes,
     }
 }
 
-impl Underway {
-    /// Waits until all processes have ended. Returns the driver's exit code and what it wrote to stderr.
-    async fn end(mut self) -> (Option<i32>, String) {
+impl RunningExample {
+    /// Waits for all processes to exit. Returns the driver's exit code and stderr output.
+    async fn wait(mut self) -> (Option<i32>, String) {
         let started = Instant::now();
         let status = self.driver.output(RUN_TIMEOUT).await.status;
         while let Some((name, _)) = self.processes.iter().find(|(_, id)| is_example(*id)) {
             assert!(started.elapsed() < RUN_TIMEOUT, "{name} outlived the driver");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        let mut said = String::new();
-        self.stderr.read_to_string(&mut said).await.unwrap();
-        (status.code(), said)
+        let mut stderr_text = String::new();
+        self.stderr.read_to_string(&mut stderr_text).await.unwrap();
+        (status.code(), stderr_text)
     }
 }
 
-/// Whether a process of the example has this id. Another program may have the id by now, and a process that has ended
-/// but was not waited for has no command line. Without /proc this finds none.
+/// Returns whether `id` is a live process of the example. The id may have been reused, and a zombie has an
+/// empty command line. Always false without /proc.
 fn is_example(id: u32) -> bool {
     std::fs::read(format!("/proc/{id}/cmdline")).is_ok_and(|line| text(&line).contains("order_inventory"))
 }
 
-/// SIGKILL gives the initiator no chance to stop the other processes: they see their pipes close, and end.
+/// SIGKILL prevents the initiator from stopping its children. They exit when their stdin pipes close.
 #[tokio::test]
 async fn no_process_outlives_a_killed_initiator() {
     let temporary = tempfile::tempdir().unwrap();
-    let underway = underway(temporary.path()).await;
-    underway.driver.signal(Signal::KILL);
-    assert_eq!(underway.end().await.0, None, "ended by the signal");
+    let example = start_example(temporary.path()).await;
+    example.driver.signal(Signal::KILL);
+    assert_eq!(example.wait().await.0, None, "terminated by the signal");
 }
 
 #[tokio::test]
 async fn an_interrupted_run_cleans_up() {
     for signal in [Signal::INT, Signal::TERM] {
         let temporary = tempfile::tempdir().unwrap();
-        let underway = underway(temporary.path()).await;
-        underway.driver.signal(signal);
-        let (code, said) = underway.end().await;
+        let example = start_example(temporary.path()).await;
+        example.driver.signal(signal);
+        let (code, stderr_text) = example.wait().await;
         assert_eq!(
-            (code, said.as_str()),
+            (code, stderr_text.as_str()),
             (Some(130), "error: interrupted\n"),
             "{signal:?}"
         );
         let left = std::fs::read_dir(temporary.path())
-            .expect("the directory")
+            .expect("read the directory")
             .count();
         assert_eq!(left, 0, "no temporary files are left");
     }
 }
 
 #[tokio::test]
-async fn a_service_that_dies_fails_the_run_and_shows_its_trace() {
+async fn service_crash_fails_the_run_and_shows_its_log() {
     let temporary = tempfile::tempdir().unwrap();
-    let underway = underway(temporary.path()).await;
-    send_signal(underway.processes[4].1, Signal::KILL);
-    let (code, said) = underway.end().await;
-    assert_eq!(code, Some(1), "{said}");
+    let example = start_example(temporary.path()).await;
+    send_signal(example.processes[4].1, Signal::KILL);
+    let (code, stderr_text) = example.wait().await;
+    assert_eq!(code, Some(1), "{stderr_text}");
     assert!(
-        said.starts_with("error: inventory ended unexpectedly: signal 9\n  its trace, "),
-        "{said}"
+        stderr_text.starts_with("error: inventory exited unexpectedly: signal 9\n  last lines of "),
+        "{stderr_text}"
     );
 }

@@ -1,4 +1,4 @@
-//! `order_inventory` over a PostgreSQL and a MariaDB, as a user runs it. Every run has a deadline.
+//! End-to-end tests of `order_inventory` on PostgreSQL and MariaDB. Every run has a timeout.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,12 +8,12 @@ use synod_conformance::PrivateServer;
 
 use crate::support;
 
-/// For one run, on a machine that is busy building.
+/// Timeout for one run, with margin for a machine that is busy compiling.
 const RUN_TIMEOUT: Duration = Duration::from_secs(120);
 
-const PROGRAM: &str = env!("CARGO_BIN_EXE_order_inventory");
+const BINARY: &str = env!("CARGO_BIN_EXE_order_inventory");
 
-/// Sixty orders of three customers, ten of them for one mug each, of which there are six.
+/// Sixty orders from three customers. Ten are for one mug each, with only six mugs in stock.
 fn input(directory: &Path) -> [String; 4] {
     let line = |index: usize| {
         let sku = if index.is_multiple_of(6) { "MUG" } else { "CUP" };
@@ -33,12 +33,12 @@ fn input(directory: &Path) -> [String; 4] {
     ]
 }
 
-/// The run was a success, and these got SIGKILL.
-fn assert_adds_up((code, summary): (Option<i32>, Value), killed: &[&str]) {
+/// Asserts that the run succeeded and that exactly the processes in `killed` were killed.
+fn assert_consistent((code, summary): (Option<i32>, Value), killed: &[&str]) {
     assert_eq!((code, &summary["problems"]), (Some(0), &json!([])), "{summary}");
     let counts = [
         "placed",
-        "refused",
+        "rejected",
         "order_rows",
         "stock_after",
         "notifications",
@@ -55,19 +55,19 @@ fn assert_adds_up((code, summary): (Option<i32>, Value), killed: &[&str]) {
 }
 
 #[tokio::test]
-async fn the_databases_are_killed_too_and_nothing_is_lost_or_doubled() {
+async fn survives_database_server_kills() {
     let directory = tempfile::tempdir().unwrap();
     let input = input(directory.path());
     let mut args = vec!["--with-databases", "--in-flight", "8"];
     args.extend(input.iter().map(String::as_str));
-    assert_adds_up(
-        support::summary(PROGRAM, &args, RUN_TIMEOUT).await,
+    assert_consistent(
+        support::summary(BINARY, &args, RUN_TIMEOUT).await,
         &["leader", "inventory", "relay", "postgres", "mariadb"],
     );
 }
 
 #[tokio::test]
-async fn databases_of_the_users_own_must_be_empty() {
+async fn external_databases_must_be_empty() {
     let (postgres, mariadb) = (PrivateServer::postgres(), PrivateServer::mariadb());
     let (postgres, mariadb) = (postgres.unwrap(), mariadb.unwrap());
     let orders = postgres.create_database("shop").unwrap();
@@ -78,18 +78,18 @@ async fn databases_of_the_users_own_must_be_empty() {
     args.extend(input.iter().map(String::as_str));
     let mut named = args.clone();
     named.extend(["--orders-db", &*orders]);
-    assert_adds_up(
-        support::summary(PROGRAM, &named, RUN_TIMEOUT).await,
+    assert_consistent(
+        support::summary(BINARY, &named, RUN_TIMEOUT).await,
         &["inventory"],
     );
 
-    let mut again = support::command(PROGRAM, &args);
+    let mut again = support::command(BINARY, &args);
     again.env("ORDERS_DB", &orders);
     let again = support::finish(again, RUN_TIMEOUT).await;
-    let refusal = String::from_utf8_lossy(&again.stderr).into_owned();
-    assert_eq!(again.status.code(), Some(2), "{refusal}");
+    let rejection = String::from_utf8_lossy(&again.stderr).into_owned();
+    assert_eq!(again.status.code(), Some(2), "{rejection}");
     assert!(
-        refusal.contains("--orders-db: the database must be new or empty"),
-        "{refusal}"
+        rejection.contains("--orders-db: the database must be new or empty"),
+        "{rejection}"
     );
 }

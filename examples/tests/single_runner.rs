@@ -1,15 +1,16 @@
-//! `single_runner` as a user runs it.
+//! End-to-end test of the `single_runner` binary.
 
 use std::time::Duration;
 
 use crate::support;
 
-/// For one run, on a machine that is busy building.
+/// Timeout for one run, with margin for a machine that is busy compiling.
 const RUN_TIMEOUT: Duration = Duration::from_secs(240);
 
-/// I1, I2: a runner that was killed, and one that stood still past its time, are followed by others, and tokens only rise.
+/// I1, I2: another worker takes over from a killed runner and from one paused beyond its lease, and fencing
+/// tokens only increase.
 #[tokio::test]
-async fn one_worker_runs_whoever_dies_or_stands_still() {
+async fn one_worker_runs_despite_crashes_and_pauses() {
     let (code, summary) = support::summary(env!("CARGO_BIN_EXE_single_runner"), &[], RUN_TIMEOUT).await;
     assert_eq!(
         (code, &summary["problems"]),

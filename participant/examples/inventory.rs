@@ -1,4 +1,4 @@
-//! The service *inventory* of `participant/README.md`, which says how to run it.
+//! The inventory service from `participant/README.md`, which describes how to run it.
 #![allow(unreachable_pub, reason = "the generated code is a program's own here")]
 
 use shop::inventory_server::{Inventory, InventoryServer};

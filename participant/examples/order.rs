@@ -1,4 +1,4 @@
-//! The service that begins a transaction, of `participant/README.md`, which says how to run it.
+//! The initiator from `participant/README.md`, which describes how to run it.
 #![allow(unreachable_pub, reason = "the generated code is a program's own here")]
 
 use shop::{ReserveRequest, inventory_client::InventoryClient};
@@ -27,7 +27,7 @@ async fn main() -> Result<(), BoxError> {
         let reserved = txn.client(&inventory, InventoryClient::new).reserve(request).await?;
         Ok(reserved.into_inner().left)
     });
-    // Committed for ever when this returns; both databases show it when the next line does.
+    // The commit is final when this returns; it is visible in both databases when the next line returns.
     let (left, committed) = ordering.await?;
     committed.delivered(Duration::from_secs(5)).await?;
 

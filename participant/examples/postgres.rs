@@ -1,4 +1,4 @@
-//! What the library's front page shows for PostgreSQL: it needs a coordinator, and two databases with the tables that it changes.
+//! The PostgreSQL example from `participant/README.md`. It needs a coordinator and two databases with the tables that it modifies.
 
 use std::time::Duration;
 use synod::{BoxError, Participant, RetryOptions, stores::postgres::PostgresResource};

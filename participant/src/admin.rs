@@ -1,58 +1,58 @@
-//! What the operators' services of [outbox](crate::outbox) and [inbox](crate::inbox) have in common.
+//! Helpers shared by the admin services of the [outbox](crate::outbox) and the [inbox](crate::inbox).
 
-use synod_proto::limits::{LIST_COUNT_DEFAULT, LIST_COUNT_MAX, TEXT_BYTES_MAX, TOPIC_BYTES_MAX};
+use synod_proto::limits::{DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE, MAX_TEXT_BYTES, MAX_TOPIC_BYTES};
 use synod_proto::v1;
 use tonic::Status;
 
-/// Checks the author and the reason that are recorded with an operator's action. The error says what is wrong.
-pub(crate) fn check_words(author: &str, reason: &str) -> Result<(), String> {
+/// Validates the author and reason that are written to the audit log with an operator's action.
+pub(crate) fn check_audit_info(author: &str, reason: &str) -> Result<(), String> {
     for (what, text) in [("author", author), ("reason", reason)] {
-        if text.trim().is_empty() || text.len() > TEXT_BYTES_MAX {
+        if text.trim().is_empty() || text.len() > MAX_TEXT_BYTES {
             return Err(format!(
-                "the {what} has 1 to {TEXT_BYTES_MAX} bytes: it is kept with the action"
+                "the {what} must be 1 to {MAX_TEXT_BYTES} bytes long; it is written to the audit log"
             ));
         }
     }
     Ok(())
 }
 
-/// Refuses a name that is too long for any consumer or topic.
-#[allow(clippy::result_large_err, reason = "gRPC's own error type")]
+/// Rejects a consumer or topic name that exceeds the length limit.
+#[allow(clippy::result_large_err, reason = "`Status` is tonic's error type")]
 pub(crate) fn check_name(what: &str, name: &str) -> Result<(), Status> {
-    if name.len() > TOPIC_BYTES_MAX {
+    if name.len() > MAX_TOPIC_BYTES {
         return Err(Status::invalid_argument(format!(
-            "the name of a {what} has at most {TOPIC_BYTES_MAX} bytes, and this one has {}",
+            "a {what} name must be at most {MAX_TOPIC_BYTES} bytes long, but this one has {}",
             name.len()
         )));
     }
     Ok(())
 }
 
-/// The most rows of a page. `count_max` is the number that the client asked for, or 0 if it named none.
-pub(crate) fn page(count_max: u32) -> usize {
-    let count = if count_max == 0 {
-        LIST_COUNT_DEFAULT
+/// Returns the page size for a request. `max_count` is the client's limit, or 0 for the default.
+pub(crate) fn page_size(max_count: u32) -> usize {
+    let count = if max_count == 0 {
+        DEFAULT_PAGE_SIZE
     } else {
-        count_max
+        max_count
     };
-    count.min(LIST_COUNT_MAX) as usize
+    count.min(MAX_PAGE_SIZE) as usize
 }
 
-/// A page of operators' records, of which `count_max` were asked for.
-pub(crate) fn records(records: Vec<(u64, String)>, count_max: usize) -> v1::RecordsReply {
+/// Builds a page of audit records for a request whose limit was `max_count`.
+pub(crate) fn records(records: Vec<(u64, String)>, max_count: usize) -> v1::ListAuditRecordsResponse {
     let last = records.last().map(|(number, _)| *number);
-    v1::RecordsReply {
-        next_before: last.filter(|_| records.len() == count_max),
-        records: records.into_iter().map(record).collect(),
+    v1::ListAuditRecordsResponse {
+        next_before: last.filter(|_| records.len() == max_count),
+        records: records.into_iter().map(parse_audit_record).collect(),
     }
 }
 
-/// A stored record begins with its time.
-fn record((number, text): (u64, String)) -> v1::OperatorRecord {
+/// Parses a stored audit record, which starts with its timestamp.
+fn parse_audit_record((number, text): (u64, String)) -> v1::AuditRecord {
     let timed = text.split_once(" ms: ");
     let timed = timed.and_then(|(at, rest)| Some((at.parse().ok()?, rest.to_owned())));
     let (recorded_at_unix_ms, text) = timed.unwrap_or((0, text));
-    v1::OperatorRecord {
+    v1::AuditRecord {
         number,
         recorded_at_unix_ms,
         text,

@@ -1,101 +1,119 @@
-// The programs in this README need a `build.rs`, so they are no documentation tests. `tests/documentation.rs` compares
-// them with `examples/`.
+// The README's examples need a `build.rs`, so they cannot be doctests. `tests/documentation.rs` compares them
+// with `examples/`.
 #![cfg_attr(not(doctest), doc = include_str!("../README.md"))]
 //!
-//! # What else there is
-//! [`recipes`] answers "how do I …": start and end a service, retry, take a request that may come twice, call a service several
-//! times in one transaction, consume messages, test. Each item says what it guarantees and what its errors ask for. In the
-//! repository, `coordinator/README.md` tells how to run the coordinator, and `tests/README.md` what Synod rests on, with the test
-//! of each guarantee.
+//! # Further reading
+//! [`recipes`] has how-to guides: starting and stopping a service, retries, idempotent requests, calling a
+//! service several times in one transaction, consuming messages, and testing. Each item documents its
+//! guarantees and how to handle its errors. In the repository, `coordinator/README.md` describes how to run
+//! the coordinator, and `tests/README.md` lists Synod's assumptions and the test of each guarantee.
 //!
-//! # What a call under a transaction does
-//! *At the service* the closure of [`Resource::branch`] works in a transaction of the database. If it returns `Ok`, the
-//! change is written to the disk and can no longer fail; its rows stay locked until the outcome is known, also over a
-//! restart. If it returns `Err` or panics, if the caller goes away, or if the deadline passes, the change is rolled
-//! back. A call without a transaction is refused, and does nothing.
+//! # Transactional calls
+//! *On the server*, the closure passed to [`Resource::branch`] runs in a local database transaction. If it
+//! returns `Ok`, the local transaction is prepared: it is durable and guaranteed to be able to commit. Its
+//! rows stay locked until the outcome is known, even across a restart. It is rolled back if the closure
+//! returns `Err` or panics, the caller disconnects, or the deadline expires. A call without a transaction
+//! context is rejected and has no effect.
 //!
-//! *At the caller* a call that failed, or was not answered, keeps the transaction from committing. So a service that
-//! must refuse the change returns an error. Dropping the [`Transaction`] without a commit rolls everything back. Calls
-//! through a client of the plain channel are not part of the transaction.
+//! *On the client*, a call that fails or gets no response prevents the transaction from committing, so a
+//! service vetoes a transaction by returning an error. Dropping the [`Transaction`] without committing aborts
+//! it. Calls made on the plain channel are not part of the transaction.
 //!
-//! A service calls others under the same transaction through [`BranchTransaction::client`]. A method with several databases, or with
-//! none, uses [`Joined`].
+//! A service makes nested calls in the same transaction with [`BranchTransaction::client`]. A method that
+//! uses several databases, or none, uses [`IncomingCall`].
 //!
-//! # Errors, and what to do
-//! | error | what it means | what to do |
+//! # Error handling
+//! | error | meaning | action |
 //! |---|---|---|
-//! | [`CommitError::Aborted`] | final: nothing took effect | begin a new one, if [`is_retryable`](CommitError::is_retryable) |
-//! | [`CommitError::RollbackOnly`], or a call or branch that failed | nothing takes effect | as above; or [discard](Transaction::discard) that call by name before the commit |
-//! | [`CommitError::Unavailable`], [`CommitError::Overloaded`] | the request was not handed over, and nothing takes effect | wait a little, begin a new one |
-//! | [`CommitError::InDoubt`] | committed or aborted, and the answer was lost | [`InDoubt::resolve`]; never run the work again before |
-//! | [`CommitError::Unknown`] | committed or aborted, and this process can no longer learn which | look at the databases |
-//! | [`CommitError::Invalid`], [`CommitError::Mismatch`] | a bug, or a wrong clock | mend it |
-//! | [`DeliveryError::Pending`] | committed, and some service is away | go on; it will take effect there |
-//! | [`BranchError`] | rolled back, with the closure's own error in the chain of sources | look at [`BranchFailure`] |
-//! | [`resource::ResourceError`] | the database refused | what its [`remedy`](resource::ResourceError::remedy) says |
-//! | [`ConnectError`], [`AttachError`] | the process cannot take part | what it says |
+//! | [`CommitError::Aborted`] | the transaction is aborted and has no effect | retry in a new transaction if [`is_retryable`](CommitError::is_retryable) |
+//! | [`CommitError::RollbackOnly`], or a failed call or branch | the transaction has no effect | as above, or [discard](Transaction::discard) the call before committing |
+//! | [`CommitError::Unavailable`], [`CommitError::Overloaded`] | the commit request was not accepted; the transaction has no effect | back off, then retry in a new transaction |
+//! | [`CommitError::InDoubt`] | the response was lost; the transaction may have committed | call [`InDoubt::resolve`] before running the work again |
+//! | [`CommitError::Unknown`] | the transaction may have committed, and this process can no longer find out | inspect the databases |
+//! | [`CommitError::Invalid`], [`CommitError::Mismatch`] | a bug or a wrong clock | fix the cause |
+//! | [`DeliveryError::Pending`] | committed, but a service is unavailable | continue; the remaining branches will commit |
+//! | [`BranchError`] | the branch was rolled back; the closure's error is in the source chain | inspect the [`BranchFailure`] |
+//! | [`resource::ResourceError`] | the database returned an error | follow its [`retry_advice`](resource::ResourceError::retry_advice) |
+//! | [`ConnectError`], [`AttachError`] | the process cannot participate | see the error message |
 //!
-//! [`retry`] runs the whole transaction again if that may help. Over gRPC a failure is a status. `ABORTED` and
-//! `UNAVAILABLE`: a new transaction may succeed. `FAILED_PRECONDITION`: a new one would fail, too. Either a service
-//! refused with an error that is no gRPC status, or the program or its deployment has a mistake. `DEADLINE_EXCEEDED`:
-//! the transaction's deadline passed. The library also sends `INTERNAL` after a bug such as a panic, `CANCELLED` if the
-//! caller has gone, and `INVALID_ARGUMENT` if the caller runs another version of it. Any other code comes from the
-//! service itself, or from gRPC.
+//! [`retry`] reruns the whole transaction after a retryable error. Over gRPC, failures are reported with
+//! these status codes:
 //!
-//! # See what it does
-//! The library reports through the crate `tracing`. The program sees the reports once it has installed a subscriber. With
-//! `tracing-subscriber = "0.3"` among the dependencies, this is the first line of `main`:
+//! - `ABORTED`, `UNAVAILABLE`: a new transaction may succeed.
+//! - `FAILED_PRECONDITION`: a new transaction would also fail. Either a service returned an error that is not
+//!   a gRPC status, or the application or its deployment is faulty.
+//! - `DEADLINE_EXCEEDED`: the transaction's deadline expired.
+//! - `INTERNAL`: a bug, such as a panic.
+//! - `CANCELLED`: the caller disconnected.
+//! - `INVALID_ARGUMENT`: the caller runs a different version of the library.
+//!
+//! Any other code comes from the service itself or from gRPC.
+//!
+//! # Logging
+//! The library logs through the `tracing` crate, so the application must install a subscriber. With
+//! `tracing-subscriber = "0.3"` as a dependency, start `main` with:
 //! ```
 //! tracing_subscriber::fmt::init();
 //! ```
-//! Warnings are worth an alarm: they name databases that cannot be reached or written, and messages that are not delivered.
+//! Alert on warnings: they report databases that are unreachable or cannot be written, and messages that are
+//! not being delivered.
 //!
-//! That subscriber waits for the reader of its output, and the library's tasks wait with it. In production give it a writer
-//! that drops lines instead, such as `non_blocking` of the crate `tracing-appender`.
+//! This subscriber blocks the library's tasks when its output is read slowly. In production, use a writer
+//! that drops lines instead, such as `non_blocking` from the `tracing-appender` crate.
 //!
 //! # Messages
-//! A change that must happen for certain, but not at the same moment, can be a message. An [`outbox`] writes the
-//! message together with the business row, and sends it until it is confirmed. An [`inbox`] applies it once, in the
-//! order of its key. A message can be [delayed](outbox::Message::delay). If its consumer fails again and again, it
-//! becomes a [dead letter](outbox::DeadLetter) and waits for an operator. Messages need no coordinator.
+//! Use a message for a change that must happen eventually but not necessarily at the same time as the
+//! transaction. The transactional [`outbox`] writes the message together with the business data and resends
+//! it until it is acknowledged. The [`inbox`] applies it exactly once, in order per key. A message can be
+//! [delayed](outbox::Message::delay). If its consumer fails repeatedly, it becomes a [dead
+//! letter](outbox::DeadLetter) and waits for an operator. Messaging does not need a coordinator.
 //!
 //! # Locks
-//! A job that must run once, a leader among several processes, a small configuration that all of them see: [`locks`].
+//! [`locks`] provides distributed locks, leader election and a small key-value store for shared
+//! configuration.
 //!
-//! # Other databases
-//! [`stores::redb`] is embedded. PostgreSQL and MariaDB are there with the features `postgres` and `mysql`, as `stores::postgres` and
-//! `stores::mariadb`. Others take part through [`resource::ResourceManager`]: the trait's documentation is the contract, with a complete
-//! example, and the package `synod-conformance` tests a store against it, with crashes between every two steps.
+//! # Supported databases
+//! [`stores::redb`] is embedded. The `postgres` and `mysql` features enable `stores::postgres` for PostgreSQL
+//! and `stores::mariadb` for MariaDB. To support another database, implement [`resource::ResourceManager`].
+//! The trait's documentation specifies the contract and has a complete example, and the `synod-conformance`
+//! crate tests an implementation against it, with a crash between every two steps.
 //!
-//! # What is guaranteed
-//! - **All or nothing.** A commit names exactly the changes that were prepared, and each of them takes effect.
-//! - **One outcome.** It is on the disks of most replicas before anybody hears it, and everybody is told the same.
-//! - **Once.** A request that is repeated on its way may run twice; one of the two takes effect.
-//! - **Nothing is lost.** What was prepared is on the disk of its own database, keeps its locks and waits for the outcome; any process
-//!   that opens the database finishes it.
-//! - **Honest answers.** A commit that was handed over is *committed*, *aborted*, or [`InDoubt`], which [resolves](InDoubt::resolve).
+//! # Guarantees
+//! - **Atomicity.** The commit record names exactly the prepared branches that belong to the transaction, and
+//!   all of them commit.
+//! - **Agreement.** The outcome is durable on a majority of replicas before it is reported, and all
+//!   participants observe the same outcome.
+//! - **At-most-once effects.** A request that is duplicated in transit may execute twice, but only one
+//!   execution commits.
+//! - **Durability.** A prepared branch is durable in its own database and keeps its locks until the outcome
+//!   is known. Any process that attaches the database can complete it.
+//! - **Explicit uncertainty.** Once a commit request has been sent, and unless it is rejected, the result is
+//!   *committed*, *aborted*, or [`InDoubt`], which can be [resolved](InDoubt::resolve).
 //!
-//! # What is not there
-//! - Isolation across databases: a reader of two databases may for a moment see one change without the other.
-//!   [`Committed::delivered`] waits until all are visible. What a rule of the business rests on must be [read for
-//!   update](stores::redb).
-//! - Two calls of one transaction on the same rows: the second one is refused. Let them
-//!   [share a branch](recipes#several-calls-on-one-open-branch).
-//! - Streaming calls under a transaction: a client-streaming method does not compile, a streamed reply is cut off.
-//! - Messages other than protobuf, and more than 64 branches in one transaction.
-//! - Consumers of messages other than an [`inbox`]: the library speaks to no broker.
+//! # Limitations
+//! - There is no isolation across databases: a reader of two databases may briefly see one change without the
+//!   other. [`Committed::delivered`] waits until all changes are visible. Data that a business invariant
+//!   depends on must be [read for update](stores::redb).
+//! - Two branches of one transaction cannot lock the same rows; the second call is rejected. Use a [shared
+//!   branch](recipes#several-calls-on-one-shared-branch).
+//! - Streaming calls cannot be transactional: a client-streaming method does not compile, and a streamed
+//!   response is terminated.
+//! - Only protobuf messages are supported, and a transaction has at most 64 branches.
+//! - Messages can only be delivered to an [`inbox`]; there is no broker integration.
 //!
-//! # Words
-//! A *branch* is one service's part of a transaction ([`BranchId`]); a *gtid* names the whole ([`Gtid`]). A
-//! *participant* is a process that takes part; the *initiator* is the one that begins the transaction. A *store* is the
-//! library's side of a database ([`resource::ResourceManager`]). A step from 1 to 7 is one of those in the picture on
-//! the repository's first page. A transaction's *deadline*, 30 s by default and at most 5 minutes, bounds its branches'
-//! work, and not the wait for its outcome. Times are milliseconds since 1970 ([`UnixMillis`]).
+//! # Terminology
+//! A *branch* ([`BranchId`]) is one service's part of a global transaction, which is identified by a *gtid*
+//! ([`Gtid`]). A *participant* is a process that takes part in transactions; the *initiator* is the
+//! participant that begins one. A *resource manager* ([`resource::ResourceManager`]), or *store*, is the
+//! library's adapter for a database. Steps 1 to 7 of a transaction are begin, branch work, prepare, decision,
+//! delivery, outbox relay and inbox. A transaction's *deadline*, 30 s by default and at most 5 minutes,
+//! limits the work of its branches but not the wait for its outcome. Timestamps are milliseconds since the
+//! Unix epoch ([`UnixMillis`]).
 
-// Ids such as T11 in tests: see `tests/FAILURE_MODES.md`.
+// Rule ids such as T11 in tests refer to `tests/FAILURE_MODES.md`.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
-// `println!` waits for a slow reader, and panics if the reader has gone.
+// `println!` blocks on a slow reader and panics on a closed pipe.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 // The modules form layers, listed here from the lowest to the highest. A module imports only from lower layers, which
@@ -138,11 +156,11 @@ pub use error::{
     AbortError, AttachError, BoxError, BranchError, BranchFailure, ConnectError, DeliveryError, OutcomeError,
     UnknownCall,
 };
-pub use grpc::{BoundChannel, Joined, TransactionLayer, call_id};
+pub use grpc::{BoundChannel, IncomingCall, TransactionLayer, call_id};
 pub use session::{Participant, ParticipantBuilder};
 pub use synod_proto::database::{Database, DatabaseName};
 pub use synod_proto::ids::{
-    BranchId, CallId, ExecutionId, Gtid, Lineage, MessageId, Position, ResourceId, Sequence, UnixMillis,
+    BranchId, CallId, ClusterId, ExecutionId, Gtid, MessageId, Position, ResourceId, Sequence, UnixMillis,
 };
 pub use synod_proto::session::{AbortCause, AbortKind, BranchStatus, DeliveryStatus, TransactionStatus};
 pub use transaction::{

@@ -1,18 +1,18 @@
 //! Extracts the message of a caught panic.
 
-use synod_proto::text::clip_text;
+use synod_proto::text::truncate_text;
 
-pub(crate) fn panic_text(error: tokio::task::JoinError) -> String {
+pub(crate) fn panic_message(error: tokio::task::JoinError) -> String {
     let panic = error.try_into_panic();
-    panic.map_or_else(|_| "the runtime shut down".to_owned(), payload_text)
+    panic.map_or_else(|_| "the runtime shut down".to_owned(), payload_message)
 }
 
-/// The text of a panic.
-pub(crate) fn payload_text(payload: Box<dyn std::any::Any + Send>) -> String {
+/// Extracts the message from a panic payload.
+pub(crate) fn payload_message(payload: Box<dyn std::any::Any + Send>) -> String {
     match payload.downcast::<String>() {
-        Ok(text) => clip_text(*text),
+        Ok(text) => truncate_text(*text),
         Err(payload) => payload
             .downcast_ref::<&str>()
-            .map_or_else(|| "without a text".to_owned(), |text| (*text).to_owned()),
+            .map_or_else(|| "no panic message".to_owned(), |text| (*text).to_owned()),
     }
 }

@@ -1,4 +1,5 @@
-//! Recipes: how to do what comes up when services take part in global transactions. Every piece of code here is compiled
+//! Recipes: how to do what comes up when services take part in global transactions. Every piece of code here
+//! is compiled
 //! with the library's tests.
 //!
 //! | to | see |
@@ -7,7 +8,7 @@
 //! | run a transaction again after a conflict or an outage | [Retry](#retry) |
 //! | take a request of a client that may send it twice | [A request that may come twice](#a-request-that-may-come-twice) |
 //! | go on without a call that failed | [A call that may fail](#a-call-that-may-fail) |
-//! | call one service several times in a transaction | [Several calls on one open branch](#several-calls-on-one-open-branch) |
+//! | call one service several times in a transaction | [Several calls on one shared branch](#several-calls-on-one-shared-branch) |
 //! | do what takes longer than half a minute | [Long transactions](#long-transactions) |
 //! | consume messages, each once | [Idempotent consumers](#idempotent-consumers) |
 //! | begin a transaction when a message comes | [A message that begins a transaction](#a-message-that-begins-a-transaction) |
@@ -17,9 +18,12 @@
 //! | test a service | [Testing](#testing) |
 //!
 //! # A service from start to end
-//! Start the parts in this order: store, participant, attachment, outbox, relay, inbox, server. End them in the
-//! opposite order. Close the inbox as soon as the server is told to end: the server waits for its streams, and a
-//! relay's stream ends only with the relay or the inbox. Attaching a store takes up the branches that an earlier
+//! Start the parts in this order: store, participant, attachment, outbox, relay, inbox, server. End them in
+//! the
+//! opposite order. Close the inbox as soon as the server is told to end: the server waits for its streams,
+//! and a
+//! relay's stream ends only with the relay or the inbox. Attaching a store takes up the branches that an
+//! earlier
 //! process left in doubt, and opening the outbox takes up its unconfirmed messages.
 //! ```no_run
 //! use std::time::Duration;
@@ -30,7 +34,7 @@
 //!
 //! # async fn run() -> Result<(), BoxError> {
 //! let store = RedbResource::open("orders.redb")?;
-//! // The coordinator may start later: until then transactions are refused, and everything else is served.
+//! // The coordinator may start later: until then transactions are rejected, and everything else is served.
 //! let participant = Participant::builder()
 //!     .coordinators(["http://10.0.0.1:7401", "http://10.0.0.2:7401", "http://10.0.0.3:7401"])
 //!     .connect_lazy()?;
@@ -70,7 +74,7 @@
 //! hand](#what-to-watch).
 //!
 //! # Retry
-//! [`retry`](crate::retry) runs the work in a new transaction after a lock conflict or an outage, and never after a refusal of
+//! [`retry`](crate::retry) runs the work in a new transaction after a lock conflict or an outage, and never after a rejection of
 //! the business. It returns what the closure returned, with the commit.
 //! ```no_run
 //! # mod shop { include!("doctest/shop.rs"); }
@@ -110,7 +114,7 @@
 //! Let the client name its request (an order id), and let the row of that name decide: two transactions never both insert.
 //! ```
 //! # mod coordinator { include!("doctest/coordinator.rs"); }
-//! use synod::stores::redb::{Inserted, RedbResource};
+//! use synod::stores::redb::{InsertResult, RedbResource};
 //! use synod::{BoxError, Participant, Resource};
 //!
 //! /// Answers whether it was placed now, or before.
@@ -118,11 +122,11 @@
 //!     participant: &Participant,
 //!     orders: &Resource<RedbResource>,
 //!     order: String,
-//! ) -> Result<Inserted, BoxError> {
+//! ) -> Result<InsertResult, BoxError> {
 //!     let txn = participant.begin();
 //!     // Waits for an earlier attempt that has not taken effect yet, since that one holds the row's lock.
 //!     let placed = txn.branch(orders, async move |mut tx| Ok(tx.insert("orders", order, "2 bolts").await?)).await?;
-//!     if placed == Inserted::Before {
+//!     if placed == InsertResult::AlreadyExists {
 //!         txn.abort("it was placed before").await?;
 //!         return Ok(placed);
 //!     }
@@ -133,8 +137,8 @@
 //! # async fn twice(coordinators: Vec<String>, directory: std::path::PathBuf) -> Result<(), BoxError> {
 //! #     let participant = Participant::builder().coordinators(coordinators).connect().await?;
 //! #     let orders = participant.attach(RedbResource::open(directory.join("orders.redb"))?).await?;
-//! #     assert_eq!(place_once(&participant, &orders, "order-1".to_owned()).await?, Inserted::Now);
-//! #     assert_eq!(place_once(&participant, &orders, "order-1".to_owned()).await?, Inserted::Before);
+//! #     assert_eq!(place_once(&participant, &orders, "order-1".to_owned()).await?, InsertResult::Inserted);
+//! #     assert_eq!(place_once(&participant, &orders, "order-1".to_owned()).await?, InsertResult::AlreadyExists);
 //! #     participant.shutdown().await;
 //! #     Ok(())
 //! # }
@@ -162,13 +166,16 @@
 //!     }
 //! }
 //! ```
-//! A failed local branch is named by [`BranchError::call`](crate::BranchError::call). A single call of an open branch
+//! A failed local branch is named by [`BranchError::call`](crate::BranchError::call). A single call of a
+//! shared branch
 //! cannot be discarded, since all calls of the branch share one local transaction.
 //!
-//! # Several calls on one open branch
-//! Two calls of one transaction to the same rows are two branches, of which the second is refused. If the work needs
-//! such calls, for example one for each line of an order, leave the branch open: use
-//! [`open_branch`](crate::Resource::open_branch) in the method instead of [`branch`](crate::Resource::branch). Nothing
+//! # Several calls on one shared branch
+//! Two calls of one transaction to the same rows are two branches, of which the second is rejected. If the
+//! work needs
+//! such calls, for example one for each line of an order, use a shared branch: use
+//! [`shared_branch`](crate::Resource::shared_branch) in the method instead of
+//! [`branch`](crate::Resource::branch). Nothing
 //! else changes. A later call sees what the earlier ones wrote.
 //! ```no_run
 //! # mod shop { include!("doctest/shop.rs"); }
@@ -178,7 +185,7 @@
 //! # async fn order(participant: &Participant, inventory: &Channel) -> Result<(), BoxError> {
 //! let txn = participant.begin();
 //! for quantity in [2, 3, 5] {
-//!     // Served by `open_branch`: one local transaction, prepared by the commit below.
+//!     // Served by `shared_branch`: one local transaction, prepared by the commit below.
 //!     let request = ReserveRequest { sku: "bolt".to_owned(), quantity };
 //!     txn.client(inventory, InventoryClient::new).reserve(request).await?;
 //! }
@@ -205,14 +212,19 @@
 //!     RetryOptions::default().transaction(TransactionOptions::default().deadline(Duration::from_secs(120)))
 //! }
 //! ```
-//! An [open branch](crate::Resource::open_branch) also ends when it waits ten seconds for its next call, or for the commit: raise
-//! [`open_idle_timeout`](crate::ParticipantBuilder::open_idle_timeout) in the services that have one.
+//! A [shared branch](crate::Resource::shared_branch) also ends when it waits ten seconds for its next call, or
+//! for the commit: raise
+//! [`shared_branch_idle_timeout`](crate::ParticipantBuilder::shared_branch_idle_timeout) in the services that have one.
 //!
-//! The deadline bounds each branch's work and vote. It also is how long others may wait for rows if the initiator dies.
+//! The deadline bounds each branch's work and vote. It also is how long others may wait for rows if the
+//! initiator dies.
 //!
-//! Work that waits for people or for other companies does not fit into one transaction. Keep a row that says how far
-//! the work has come. Each step is a transaction of its own, local or global, and publishes the message that asks for
-//! the next step. A delayed message is the reminder. Every step happens once, and in each row's order. To undo a step,
+//! Work that waits for people or for other companies does not fit into one transaction. Keep a row that says
+//! how far
+//! the work has come. Each step is a transaction of its own, local or global, and publishes the message that
+//! asks for
+//! the next step. A delayed message is the reminder. Every step happens once, and in each row's order. To
+//! undo a step,
 //! write another step that does so.
 //! ```no_run
 //! use std::time::Duration;
@@ -222,11 +234,11 @@
 //!
 //! /// The service *payments*: `outbox` is one of the same store.
 //! fn payments(store: &RedbResource, outbox: Outbox<RedbResource>) -> Result<Inbox, InboxError> {
-//!     let asking = outbox.clone();
+//!     let first_outbox = outbox.clone();
 //!     Inbox::builder(store)
 //!         .name("payments")
 //!         .handle("orders.reserved", move |order, mut tx| {
-//!             let outbox = asking.clone();
+//!             let outbox = first_outbox.clone();
 //!             async move {
 //!                 tx.put("payments", &order.key, "awaited").await?;
 //!                 let day = Duration::from_secs(24 * 60 * 60);
@@ -281,7 +293,7 @@
 //! ```
 //! # mod coordinator { include!("doctest/coordinator.rs"); }
 //! use synod::inbox::{Inbox, InboxError};
-//! use synod::stores::redb::{Inserted, RedbResource};
+//! use synod::stores::redb::{InsertResult, RedbResource};
 //! use synod::{BranchTransaction, Participant, Resource, RetryOptions};
 //!
 //! /// `shipments` is the inbox's own store, attached, and `stock` another one; a call to another service would do as well.
@@ -302,7 +314,7 @@
 //!                     let shipped = txn.branch(&shipments, async move |mut tx: BranchTransaction<RedbResource>| {
 //!                         Ok(tx.insert("shipments", id, order).await?)
 //!                     });
-//!                     if shipped.await? == Inserted::Now {
+//!                     if shipped.await? == InsertResult::Inserted {
 //!                         let taking = txn.branch(&stock, async |mut tx| {
 //!                             let bolts = tx.get_u64_for_update("stock", "bolt").await?.unwrap_or(0);
 //!                             let left = bolts.checked_sub(2).ok_or("out of stock")?;
@@ -354,32 +366,47 @@
 //! # }
 //! # coordinator::run(ship);
 //! ```
-//! If the handler fails, also with an outcome in doubt, the message is delivered again. The next attempt finds the row if the transaction
-//! committed, waits for its lock while the outcome is unknown, and does the work if it aborted. Attempts are counted,
+//! If the handler fails, also with an outcome in doubt, the message is delivered again. The next attempt
+//! finds the row if the transaction
+//! committed, waits for its lock while the outcome is unknown, and does the work if it aborted. Attempts are
+//! counted,
 //! so a coordinator that is away for ten minutes makes dead letters here: give the consumer a higher
-//! [`attempt_count_max`](crate::outbox::Consumer::attempt_count_max).
+//! [`max_attempts`](crate::outbox::Consumer::max_attempts).
 //!
 //! # Dead letters
-//! A message whose handler fails, panics or times out comes again, after waits that double from 100 ms to a minute.
-//! After twenty attempts, five to eleven minutes after the first one, it is a dead letter: it waits for a person. An
-//! attempt that ended with the consumer's process counts as well. A message does not become a dead letter while its
-//! consumer is away, has no handler for the topic, or has no room. Nor does it when the consumer's database could not
-//! do the work just then: because of a lock that a branch in doubt holds, a conflict, or a store that is closed. Such
-//! messages stay pending, with the failed attempts that they had and the reason (`synod outbox list`), however long it
-//! lasts; to get rid of a topic's messages, add a handler that does nothing. Return the store's error with `?`: it is
+//! A message whose handler fails, panics or times out comes again, after waits that double from 100 ms to a
+//! minute.
+//! After twenty attempts, five to eleven minutes after the first one, it is a dead letter: it waits for a
+//! person. An
+//! attempt that ended with the consumer's process counts as well. A message does not become a dead letter
+//! while its
+//! consumer is away, has no handler for the topic, or has no room. Nor does it when the consumer's database
+//! could not
+//! do the work just then: because of a lock that a branch in doubt holds, a conflict, or a store that is
+//! closed. Such
+//! messages stay pending, with the failed attempts that they had and the reason (`synod outbox list`),
+//! however long it
+//! lasts; to get rid of a topic's messages, add a handler that does nothing. Return the store's error with
+//! `?`: it is
 //! recognised by its type, not by its text.
 //!
-//! Meanwhile the other keys go on. The bounds: while 16,384 keys of one topic wait, no more keys of that topic are
-//! sent, and [`status`](crate::outbox::Queues::status) says so as the consumer's last error. When 64 handlers hang on
-//! one topic of a sender, the rest of that topic from this sender waits. Other topics wait when hanging handlers take
-//! all 256 places (64 in each of four topics of one sender, or 128 in each of two topics with several senders), or when
+//! Meanwhile the other keys go on. The bounds: while 16,384 keys of one topic wait, no more keys of that
+//! topic are
+//! sent, and [`status`](crate::outbox::OutboxHandle::status) says so as the consumer's last error. When 64 handlers
+//! hang on
+//! one topic of a sender, the rest of that topic from this sender waits. Other topics wait when hanging
+//! handlers take
+//! all 256 places (64 in each of four topics of one sender, or 128 in each of two topics with several
+//! senders), or when
 //! two topics fill a relay's stream.
 //!
 //! 1. *Look*: `synod outbox dead --service HOST:PORT` lists id, consumer, key and the last reason.
 //!    `synod outbox show ID --service HOST:PORT` has the message itself.
-//! 2. *Mend the consumer*, if it was its fault, and `synod outbox requeue ID --service HOST:PORT --author NAME --reason TEXT`:
+//! 2. *Fix the consumer*, if it was its fault, and `synod outbox requeue ID --service HOST:PORT --author NAME
+//!    --reason TEXT`:
 //!    the message is sent as if it had never been tried, and its key goes on behind it.
-//! 3. If the message itself is wrong, `synod outbox discard ID …`: it is never sent again, and its key goes on without it.
+//! 3. If the message itself is wrong, `synod outbox discard ID …`: it is never sent again, and its key goes
+//!    on without it.
 //!    Author and reason are kept.
 //!
 //! The same from within the service, for a page of its own:
@@ -399,7 +426,7 @@
 //!         }
 //!     }
 //!     // As `synod outbox requeue --all --consumer billing` does; with a topic, only that one's.
-//!     outbox.requeue_all("billing", None, author, "billing was mended").await
+//!     outbox.requeue_all("billing", None, author, "billing was fixed").await
 //! }
 //! ```
 //! Meanwhile the later messages of its key wait, so that order is kept; all other keys go on. Where order matters less than
@@ -410,7 +437,7 @@
 //! fn statistics() -> Consumer {
 //!     Consumer::new("statistics", "http://10.0.1.7:9100")
 //!         .topic("orders.placed")
-//!         .attempt_count_max(5)
+//!         .max_attempts(5)
 //!         .on_dead_letter(DeadLetterPolicy::Skip)
 //! }
 //! ```
@@ -418,12 +445,12 @@
 //! # Consumers that change
 //! *Topics.* Add and remove a consumer's topics where the outbox is opened. A message goes to the consumers that take
 //! its topic when it becomes visible. So keep the handler of a removed topic until none of its messages is left. `synod
-//! outbox unsubscribe CONSUMER --topic NAME --service HOST:PORT` tells how many are left, and drops them with `--yes
+//! outbox unsubscribe CONSUMER --topic NAME --service HOST:PORT` tells operator many are left, and drops them with `--yes
 //! --author NAME --reason TEXT`.
 //!
 //! *A consumer that is retired.* Remove the consumer where the outbox is opened, and then run `synod outbox unsubscribe
 //! CONSUMER` without `--topic`: until then all messages of its topics are kept for it. The same from within the
-//! service: [`unsubscribe`](crate::outbox::Queues::unsubscribe).
+//! service: [`unsubscribe`](crate::outbox::OutboxHandle::unsubscribe).
 //!
 //! *A consumer's database that was restored from a backup.* The relay says so in `last_error` and sends nothing, since
 //! messages that the database had acknowledged would not come again.
@@ -445,7 +472,7 @@
 //! | `synod txn list --in-doubt` | commits that a database has not acknowledged, and branches that wait for an outcome | start the service that owns the database |
 //! | `hazard_count` in `synod status` | a database lost or settled a branch behind Synod's back | compare the databases by hand, then `synod txn resolve GTID --settle …` |
 //! | [`RedbResource::lock_counts`](crate::stores::redb::RedbResource::lock_counts): waiting | hot rows, or branches in doubt | shorter transactions; look at the ages above |
-//! | [`status`](crate::outbox::Queues::status): `last_error`, `dead_count`, `stored_count` | a consumer gets nothing, and why | `synod outbox status` shows the same; see its text; [dead letters](#dead-letters) |
+//! | [`status`](crate::outbox::OutboxHandle::status): `last_error`, `dead_count`, `stored_count` | a consumer gets nothing, and why | `synod outbox status` shows the same; see its text; [dead letters](#dead-letters) |
 //! | [`Inbox::counts`](crate::inbox::Inbox::counts) | handlers are slower than what comes | faster handlers, more keys |
 //!
 //! # Testing

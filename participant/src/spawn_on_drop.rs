@@ -1,4 +1,4 @@
-//! Work that goes on when its caller goes away.
+//! Cancellation safety: dropping the wrapped future moves it to a background task, where it completes.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -7,29 +7,31 @@ use std::task::{Context, Poll};
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 
-/// A future that continues in a task of its own when it is dropped after its first poll. It gets no task before that, because switching tasks
-/// would cost more than most of this work.
+/// A future that continues in a spawned task if it is dropped after its first poll. Until then it runs
+/// inline, because a task switch would cost more than most of the wrapped work.
 ///
-/// Like any future it makes no progress while nobody polls it. So do not keep it unpolled while it holds locks.
-pub(crate) struct ToItsEnd<T: Send + 'static> {
+/// Like any future, it makes progress only while it is polled. Do not leave it unpolled while it holds locks.
+pub(crate) struct SpawnOnDrop<T: Send + 'static> {
     work: Option<BoxFuture<'static, T>>,
-    has_begun: bool,
+    was_polled: bool,
 }
 
-/// Nothing is done before the first poll.
-pub(crate) fn to_its_end<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> ToItsEnd<T> {
-    ToItsEnd {
+/// Wraps `work` in a [`SpawnOnDrop`]. Nothing runs before the first poll.
+pub(crate) fn spawn_on_drop<T: Send + 'static>(
+    work: impl Future<Output = T> + Send + 'static,
+) -> SpawnOnDrop<T> {
+    SpawnOnDrop {
         work: Some(Box::pin(work)),
-        has_begun: false,
+        was_polled: false,
     }
 }
 
-impl<T: Send + 'static> Future for ToItsEnd<T> {
+impl<T: Send + 'static> Future for SpawnOnDrop<T> {
     type Output = T;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
-        self.has_begun = true;
-        let work = self.work.as_mut().expect("polled until it is ready");
+        self.was_polled = true;
+        let work = self.work.as_mut().expect("not polled after completion");
         let polled = work.as_mut().poll(cx);
         if polled.is_ready() {
             self.work = None;
@@ -38,11 +40,11 @@ impl<T: Send + 'static> Future for ToItsEnd<T> {
     }
 }
 
-impl<T: Send + 'static> Drop for ToItsEnd<T> {
+impl<T: Send + 'static> Drop for SpawnOnDrop<T> {
     fn drop(&mut self) {
-        // Work that has panicked cannot go on.
+        // A future that has panicked cannot be resumed.
         if let Some(work) = self.work.take()
-            && self.has_begun
+            && self.was_polled
             && !std::thread::panicking()
             && let Ok(runtime) = Handle::try_current()
         {
@@ -53,7 +55,7 @@ impl<T: Send + 'static> Drop for ToItsEnd<T> {
 
 #[cfg(test)]
 mod tests {
-    use super::to_its_end;
+    use super::spawn_on_drop;
     use std::time::Duration;
     use tokio::sync::oneshot;
     use tokio::time::timeout;
@@ -63,25 +65,28 @@ mod tests {
 
     /// C13.
     #[tokio::test]
-    async fn work_that_has_begun_goes_on_without_its_caller() {
-        let (go_on, waits) = oneshot::channel::<()>();
+    async fn polled_future_continues_after_drop() {
+        let (resume, waits) = oneshot::channel::<()>();
         let (done, is_done) = oneshot::channel();
-        let work = to_its_end(async move {
+        let work = spawn_on_drop(async move {
             let _ = waits.await;
             let _ = done.send(());
         });
         assert!(timeout(SOON, work).await.is_err());
-        go_on.send(()).expect("the work waits");
-        timeout(LATE, is_done).await.expect("goes on").expect("ends");
+        resume.send(()).expect("the work is waiting");
+        timeout(LATE, is_done)
+            .await
+            .expect("the work continues")
+            .expect("ends");
     }
 
     #[tokio::test]
-    async fn work_that_nobody_asked_for_is_not_begun() {
+    async fn unpolled_future_is_never_started() {
         let (done, is_done) = oneshot::channel();
-        drop(to_its_end(async move { done.send(()) }));
+        drop(spawn_on_drop(async move { done.send(()) }));
         timeout(LATE, is_done)
             .await
             .expect("dropped")
-            .expect_err("not begun");
+            .expect_err("not started");
     }
 }

@@ -1,4 +1,4 @@
-//! Business calls under a global transaction: what travels with them, and what a server refuses.
+//! Tests of RPCs in a global transaction: context and vote propagation, and the calls that a server rejects.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -7,31 +7,37 @@ use std::time::Duration;
 use crate::support::coordinator::{TestCoordinator, now};
 use crate::support::shop::{Item, ShopClient, handler, item};
 use crate::support::store::MemoryStore;
-use crate::support::{Service, adding, call, commit, eventually, numbers, rollback_only, said, serve_bare};
-use synod::{AbortKind, BoxError, CallId, Gtid, Lineage, TransactionOptions, UnixMillis};
-use synod_participant_core::arrival::CallContext;
+use crate::support::{
+    TestService, adding, call, code_and_message, commit, eventually, numbers, rollback_only, serve_bare,
+};
+use synod::{AbortKind, BoxError, CallId, ClusterId, Gtid, TransactionOptions, UnixMillis};
+use synod_participant_core::call_context::CallContext;
 use tonic::metadata::BinaryMetadataValue;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status};
 
-/// A transactional method does not silently work outside: nothing runs without a context.
+/// A transactional method rejects a call without a transaction context instead of silently running outside a
+/// transaction.
 #[tokio::test]
-async fn a_call_without_context_is_refused() {
+async fn a_call_without_context_is_rejected() {
     let coordinator = TestCoordinator::start().await;
-    let service = Service::start(&coordinator).await;
+    let service = TestService::start(&coordinator).await;
     let channel = service.serve(adding(&service)).await;
-    let refused = ShopClient::new(channel).call(item("bolt", 1)).await;
-    let told = "this method must be called inside a global transaction: make the client with `txn.client(&channel, ..)`";
-    assert_eq!(said(&refused.unwrap_err()), (Code::FailedPrecondition, told));
+    let rejected = ShopClient::new(channel).call(item("bolt", 1)).await;
+    let expected = "this method must be called inside a global transaction; create the client with `txn.client(&channel, ..)`";
+    assert_eq!(
+        code_and_message(&rejected.unwrap_err()),
+        (Code::FailedPrecondition, expected)
+    );
     service.assert_untouched();
 }
 
-/// A server without the layer could return no vote, so its transactional methods refuse; a plain method's
-/// reply carries none.
+/// A server without the layer cannot return votes, so its transactional methods reject calls. A plain
+/// method's response carries no vote.
 #[tokio::test]
-async fn a_reply_without_votes_keeps_the_transaction_from_committing() {
+async fn response_without_votes_prevents_commit() {
     let coordinator = TestCoordinator::start().await;
-    let service = Service::start(&coordinator).await;
+    let service = TestService::start(&coordinator).await;
     let txn = service.participant.begin();
     let bare = serve_bare(adding(&service)).await;
     let status = call(&txn, &bare, "bolt", 1).await.expect_err("no layer");
@@ -50,16 +56,16 @@ async fn a_reply_without_votes_keeps_the_transaction_from_committing() {
     );
 }
 
-/// T14, T11 and A20 at the server's edge: what must not run is refused before the method is reached, each
-/// with its own error.
+/// T14, T11, A20: the server rejects each kind of invalid context with a distinct error before the method
+/// runs.
 #[tokio::test]
-async fn bad_contexts_are_refused() {
+async fn bad_contexts_are_rejected() {
     let coordinator = TestCoordinator::start().await;
-    let service = Service::start(&coordinator).await;
+    let service = TestService::start(&coordinator).await;
     let channel = service.serve(adding(&service)).await;
     let now = now();
     let context =
-        |lineage, began_at, deadline| context_bytes(lineage, Gtid::new(began_at, [0; 10]), deadline);
+        |cluster_id, began_at, deadline| context_bytes(cluster_id, Gtid::new(began_at, [0; 10]), deadline);
     let good = context(1, now, now.plus(5_000));
     let (foreign, early) = (
         context(9, now, now.plus(5_000)),
@@ -71,19 +77,23 @@ async fn bad_contexts_are_refused() {
     );
     let (longer, of_version_2) = ([&good[..], &[0]].concat(), [&[2], &good[1..]].concat());
     for (bytes, code, text) in [
-        (foreign, Code::FailedPrecondition, "runs under coordinator"),
-        (early, Code::FailedPrecondition, "ms in this service's future"),
+        (foreign, Code::FailedPrecondition, "belongs to coordinator"),
+        (
+            early,
+            Code::FailedPrecondition,
+            "ms ahead of this service's clock",
+        ),
         (long, Code::InvalidArgument, "ms after its begin"),
         (late, Code::DeadlineExceeded, "has passed"),
-        (good.slice(..20), Code::InvalidArgument, "is damaged"),
-        (longer.into(), Code::InvalidArgument, "is damaged"),
+        (good.slice(..20), Code::InvalidArgument, "corrupt value"),
+        (longer.into(), Code::InvalidArgument, "corrupt value"),
         (
             of_version_2.into(),
             Code::InvalidArgument,
-            "run one version of Synod",
+            "run the same version of Synod",
         ),
     ] {
-        let status = refused(&channel, &bytes).await;
+        let status = rejected(&channel, &bytes).await;
         assert!(
             status.code() == code && status.message().contains(text),
             "{text}: {status}"
@@ -92,17 +102,17 @@ async fn bad_contexts_are_refused() {
     service.assert_untouched();
 }
 
-async fn refused(channel: &Channel, context: &[u8]) -> Status {
+async fn rejected(channel: &Channel, context: &[u8]) -> Status {
     let mut request = Request::new(item("bolt", 1));
     let context = BinaryMetadataValue::from_bytes(context);
     request.metadata_mut().insert_bin("synod-context-bin", context);
     let called = ShopClient::new(channel.clone()).call(request).await;
-    called.expect_err("the context is refused")
+    called.expect_err("the context is rejected")
 }
 
-fn context_bytes(lineage: u8, gtid: Gtid, deadline: UnixMillis) -> bytes::Bytes {
+fn context_bytes(cluster_id: u8, gtid: Gtid, deadline: UnixMillis) -> bytes::Bytes {
     let context = CallContext {
-        lineage: Lineage([lineage; 16]),
+        cluster_id: ClusterId([cluster_id; 16]),
         gtid,
         call: CallId(7),
         deadline,
@@ -113,7 +123,7 @@ fn context_bytes(lineage: u8, gtid: Gtid, deadline: UnixMillis) -> bytes::Bytes 
 #[tokio::test]
 async fn a_panic_is_a_vote_to_abort() {
     let coordinator = TestCoordinator::start().await;
-    let service = Service::start(&coordinator).await;
+    let service = TestService::start(&coordinator).await;
     let resource = service.resource.clone();
     let panicking = handler(move |request| {
         let resource = resource.clone();
@@ -130,9 +140,11 @@ async fn a_panic_is_a_vote_to_abort() {
     for _ in 0..2 {
         let txn = service.participant.begin();
         let gtid = txn.gtid();
-        let status = call(&txn, &channel, "bolt", 1).await.expect_err("it panics");
-        let told = "the branch panicked and was rolled back: out of cheese";
-        assert_eq!(said(&status), (Code::Internal, told));
+        let status = call(&txn, &channel, "bolt", 1)
+            .await
+            .expect_err("the handler panics");
+        let expected = "the branch panicked and was rolled back: out of cheese";
+        assert_eq!(code_and_message(&status), (Code::Internal, expected));
         rollback_only(txn).await;
         eventually("the abort is proposed", || {
             !coordinator.abort_causes(gtid).is_empty()
@@ -143,11 +155,11 @@ async fn a_panic_is_a_vote_to_abort() {
     service.assert_untouched();
 }
 
-/// T14: the deadline ends a call that nobody answers, and the branch behind it is rolled back.
+/// T14: a call that gets no response fails at the deadline, and its branch is rolled back.
 #[tokio::test]
-async fn a_call_ends_at_the_deadline() {
+async fn call_fails_at_the_deadline() {
     let coordinator = TestCoordinator::start().await;
-    let service = Service::start(&coordinator).await;
+    let service = TestService::start(&coordinator).await;
     let resource = service.resource.clone();
     let stuck = handler(move |request| {
         let resource = resource.clone();
@@ -172,29 +184,29 @@ async fn a_call_ends_at_the_deadline() {
     );
 }
 
-/// C3, *late work*: a request that arrives after its transaction was aborted does not run.
+/// C3, *late work*: a request that arrives after its transaction has aborted does not run.
 #[tokio::test]
-async fn late_work_is_refused() {
+async fn c3_late_work_is_rejected() {
     let coordinator = TestCoordinator::start().await;
-    let (initiator, service) = Service::two(&coordinator).await;
+    let (initiator, service) = TestService::two(&coordinator).await;
     let channel = service.serve(adding(&service)).await;
     let txn = initiator.participant.begin();
     let gtid = txn.gtid();
     call(&txn, &channel, "bolt", 1).await.unwrap();
-    txn.abort("not needed").await.expect("the log says aborted");
+    txn.abort("not needed").await.expect("the outcome is aborted");
     service.settled().await;
     let context = context_bytes(1, gtid, gtid.began_at().plus(30_000));
-    let status = refused(&channel, &context).await;
-    let told = format!("{gtid} has its outcome already: this is late work");
-    assert_eq!(said(&status), (Code::FailedPrecondition, &*told));
+    let status = rejected(&channel, &context).await;
+    let expected = format!("{gtid} is already decided; the call arrived too late");
+    assert_eq!(code_and_message(&status), (Code::FailedPrecondition, &*expected));
     assert_eq!(service.store.prepare_count(), 1);
 }
 
-/// Streaming calls cannot take part, and say so, at both ends.
+/// Streaming calls cannot join a transaction, and both ends report this.
 #[tokio::test]
-async fn a_streamed_reply_is_refused() {
+async fn streaming_response_is_rejected() {
     let coordinator = TestCoordinator::start().await;
-    let service = Service::start(&coordinator).await;
+    let service = TestService::start(&coordinator).await;
     let channel = service.serve(adding(&service)).await;
     let txn = service.participant.begin();
     let mut client = txn.client(&channel, ShopClient::new);
@@ -202,7 +214,7 @@ async fn a_streamed_reply_is_refused() {
     let status = loop {
         match replies.message().await {
             Ok(Some(_)) => {}
-            Ok(None) => panic!("both messages came through"),
+            Ok(None) => panic!("both messages were received"),
             Err(status) => break status,
         }
     };
@@ -213,11 +225,11 @@ async fn a_streamed_reply_is_refused() {
     assert_eq!(service.store.numbers(), numbers(&[]));
 }
 
-/// After the hand-over no call can become part of the transaction any more (B3).
+/// B3: no call can join a transaction once its commit request has been sent.
 #[tokio::test]
-async fn a_call_after_the_commit_is_refused() {
+async fn b3_a_call_after_the_commit_is_rejected() {
     let coordinator = TestCoordinator::start().await;
-    let service = Service::start(&coordinator).await;
+    let service = TestService::start(&coordinator).await;
     let calls = Arc::new(AtomicU32::new(0));
     let counting = {
         let (calls, adding) = (calls.clone(), adding(&service));
@@ -232,31 +244,36 @@ async fn a_call_after_the_commit_is_refused() {
     let mut client = txn.client(&channel, ShopClient::new);
     client.call(item("bolt", 1)).await.unwrap();
     commit(txn).await;
-    let status = client.call(item("bolt", 1)).await.expect_err("too late");
-    let told = format!(
-        "{gtid} takes no more work: the transaction was already committed or aborted: begin a new one"
+    let status = client
+        .call(item("bolt", 1))
+        .await
+        .expect_err("the transaction has committed");
+    let expected = format!(
+        "{gtid} accepts no more work: the transaction was already committed or aborted; begin a new one"
     );
-    assert_eq!(said(&status), (Code::FailedPrecondition, &*told));
+    assert_eq!(code_and_message(&status), (Code::FailedPrecondition, &*expected));
     assert_eq!(
         (calls.load(Ordering::Relaxed), service.store.numbers()),
         (1, numbers(&[("bolt", 1)]))
     );
 }
 
-/// After a call to a service that cannot be reached, the transaction cannot commit, and a new one may.
+/// A call to an unreachable service makes the transaction rollback-only, with a retryable error.
 #[tokio::test]
-async fn an_unreachable_service_keeps_the_transaction_from_committing() {
+async fn unreachable_service_prevents_commit() {
     let coordinator = TestCoordinator::start().await;
-    let service = Service::start(&coordinator).await;
+    let service = TestService::start(&coordinator).await;
     let nowhere = Endpoint::from_static("http://127.0.0.1:9").connect_lazy();
     let txn = service.participant.begin();
-    let status = call(&txn, &nowhere, "bolt", 1).await.expect_err("nobody listens");
-    let told = "no service answers at 127.0.0.1:9: Connection refused (os error 111)";
-    assert_eq!(said(&status), (Code::Unavailable, told));
+    let status = call(&txn, &nowhere, "bolt", 1)
+        .await
+        .expect_err("no server is listening");
+    let expected = "cannot connect to the service at 127.0.0.1:9: Connection refused (os error 111)";
+    assert_eq!(code_and_message(&status), (Code::Unavailable, expected));
     assert!(synod::call_id(status.metadata()).is_some());
     let error = rollback_only(txn).await;
     assert!(
-        error.is_retryable() && error.to_string().ends_with(told),
+        error.is_retryable() && error.to_string().ends_with(expected),
         "{error}"
     );
 }

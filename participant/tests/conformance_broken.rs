@@ -1,30 +1,33 @@
-//! The conformance kit finds twenty resource managers that are broken on purpose: each by the check for its fault, and
-//! by no unrelated check.
+//! Runs the conformance kit on twenty deliberately broken resource managers. Each fault must fail the check
+//! that targets it, and no unrelated check.
 
-use crate::redb_support::broken::{Fault, OnLyingDisk};
-use synod_conformance::{Check, Rule};
+use crate::redb_support::broken::{FaultyStoreHarness, StoreFault};
+use synod_conformance::{Check, ContractRule};
 
-/// What the check that is about the fault says, and every other check that fails with it, in their order.
-struct Found {
+/// Expected failure of the check that targets a fault, and the other checks that fail with it.
+struct ExpectedFailure {
     check: Check,
-    rule: Rule,
-    /// A part of the failure's step.
+    rule: ContractRule,
+    /// Substring of the failing step.
     step: &'static str,
-    /// A part of what was found.
+    /// Substring of the observed result.
     found: &'static str,
     also: &'static [Check],
-    /// Checks that may fail, too, depending on where the store's pages lie.
+    /// Checks that may also fail, depending on the store's page layout.
     perhaps: &'static [Check],
 }
 
-async fn is_found(fault: Fault, expected: Found) {
-    let report = synod_conformance::run(&OnLyingDisk(fault)).await;
+async fn assert_detected(fault: StoreFault, expected: ExpectedFailure) {
+    let report = synod_conformance::run(&FaultyStoreHarness(fault)).await;
     let own = report.failed().find(|(check, _)| *check == expected.check);
-    let (_, failure) = own.unwrap_or_else(|| panic!("{fault:?} was not found\n{report}"));
-    let is_its_own = failure.rule == expected.rule
+    let (_, failure) = own.unwrap_or_else(|| panic!("{fault:?} was not detected\n{report}"));
+    let matches_expected = failure.rule == expected.rule
         && failure.step.contains(expected.step)
         && failure.found.contains(expected.found);
-    assert!(is_its_own, "{fault:?} was found for another reason\n{report}");
+    assert!(
+        matches_expected,
+        "{fault:?} was detected for the wrong reason\n{report}"
+    );
     let failed: Vec<_> = report.failed().map(|(check, _)| check).collect();
     let mut all = expected.also.to_vec();
     all.push(expected.check);
@@ -32,7 +35,7 @@ async fn is_found(fault: Fault, expected: Found) {
     all.sort();
     assert_eq!(
         failed, all,
-        "{fault:?} fails other checks than it should\n{report}"
+        "{fault:?} fails an unexpected set of checks\n{report}"
     );
 }
 
@@ -40,7 +43,7 @@ macro_rules! found {
     ($name:ident, $fault:ident, $check:ident, $rule:expr, $step:literal, $found:literal, [$($also:ident),*] $(, perhaps [$($perhaps:ident),*])?) => {
         #[tokio::test]
         async fn $name() {
-            let found = Found {
+            let found = ExpectedFailure {
                 check: Check::$check,
                 rule: $rule,
                 step: $step,
@@ -48,7 +51,7 @@ macro_rules! found {
                 also: &[$(Check::$also),*],
                 perhaps: &[$($(Check::$perhaps),*)?],
             };
-            is_found(Fault::$fault, found).await;
+            assert_detected(StoreFault::$fault, found).await;
         }
     };
 }
@@ -57,14 +60,14 @@ found!(
     a_vote_before_it_is_durable,
     VotesBeforeItIsDurable,
     CrashAtEveryStep,
-    Rule::Must(4),
-    "now after Prepare",
+    ContractRule::Must(4),
+    "currently after Prepare",
     "Unknown",
     [
         AnExecutionRunsOnce,
-        NothingIsSettledByItself,
+        NoHeuristicDecisions,
         LocksSurviveACrash,
-        OddAndLargeInput
+        UnusualAndLargeInput
     ],
     perhaps[ManyBranches]
 );
@@ -73,61 +76,61 @@ found!(
     a_commit_before_it_is_durable,
     CommitsBeforeItIsDurable,
     CrashAtEveryStep,
-    Rule::Must(8),
-    "now after Finish",
+    ContractRule::Must(8),
+    "currently after Finish",
     "Prepared",
     [
         AnExecutionRunsOnce,
         InDoubtListsEveryBranch,
         ProofIsKeptUntilForgotten,
-        OddAndLargeInput
+        UnusualAndLargeInput
     ],
     perhaps[ManyBranches]
 );
 
 found!(
-    repeated_commits_that_add_up,
+    non_idempotent_commits,
     RepeatedCommitsAddUp,
     OutcomesAreIdempotent,
-    Rule::Must(9),
-    "the second time",
-    "2 time(s)",
-    [DroppedCallsRunToTheirEnd, CrashAtEveryStep]
+    ContractRule::Must(9),
+    "second attempt",
+    "2 committed update(s)",
+    [CallsAreCancelSafe, CrashAtEveryStep]
 );
 
 found!(
-    an_empty_abort_that_leaves_nothing,
+    empty_abort_without_marker,
     EmptyAbortsLeaveNothing,
-    LateWorkIsRefused,
-    Rule::Must(7),
+    LateWorkIsRejected,
+    ContractRule::Must(7),
     "work after an empty abort",
     "Durable",
-    [DroppedCallsRunToTheirEnd]
+    [CallsAreCancelSafe]
 );
 
 found!(
     unknown_that_is_acknowledged,
     UnknownIsAcknowledged,
-    UnknownIsNoAcknowledgement,
-    Rule::Must(9),
-    "never was here",
+    CommitWithoutProofIsUnknown,
+    ContractRule::Must(9),
+    "never existed",
     "AlreadyApplied",
     [DroppedWorkLeavesNothing, OutcomesAreIdempotent, CrashAtEveryStep]
 );
 
 found!(
-    a_list_of_this_process_only,
+    process_local_in_doubt_list,
     ListsOnlyItsOwn,
     InDoubtListsEveryBranch,
-    Rule::Must(12),
+    ContractRule::Must(12),
     "after a crash",
     "[]",
     [
         AnExecutionRunsOnce,
-        NothingIsSettledByItself,
+        NoHeuristicDecisions,
         CrashAtEveryStep,
-        ForgetLeavesWhatIsPrepared,
-        OddAndLargeInput,
+        ForgetKeepsPreparedBranches,
+        UnusualAndLargeInput,
         ManyBranches
     ]
 );
@@ -136,7 +139,7 @@ found!(
     a_list_without_deadlines,
     ListsNoDeadlines,
     InDoubtListsEveryBranch,
-    Rule::Must(12),
+    ContractRule::Must(12),
     "contexts of in_doubt",
     "UnixMillis(0)",
     []
@@ -146,38 +149,38 @@ found!(
     dirty_reads,
     ReadsAreDirty,
     WorkIsInvisibleUntilCommit,
-    Rule::Must(1),
+    ContractRule::Must(1),
     "after the vote",
-    "1 time(s)",
-    [RivalsWaitOrAreRefused, NothingIsSettledByItself, CrashAtEveryStep]
+    "1 committed update(s)",
+    [ConflictsWaitOrAreRejected, NoHeuristicDecisions, CrashAtEveryStep]
 );
 
 found!(
-    forget_that_ends_what_is_prepared,
+    forget_that_aborts_prepared_branches,
     ForgetEndsWhatIsPrepared,
-    ForgetLeavesWhatIsPrepared,
-    Rule::Must(5),
-    "forget above prepared branches",
+    ForgetKeepsPreparedBranches,
+    ContractRule::Must(5),
+    "forget with prepared branches below the watermark",
     "BranchId",
     []
 );
 
 found!(
-    an_identity_made_at_open,
+    identity_generated_at_open,
     IdentityIsMadeAtOpen,
-    IdentityIsKept,
-    Rule::Must(13),
+    IdentityIsDurable,
+    ContractRule::Must(13),
     "after a crash",
     "ResourceId",
-    [OneLineageForEver]
+    [BindingIsPermanent]
 );
 
 found!(
     readers_that_write_and_vote_read_only,
     ReadersThatWriteAreReadOnly,
-    ReadOnlyVotesAreHonest,
-    Rule::Must(6),
-    "LooksThenWrites",
+    ReadOnlyVotesAreAccurate,
+    ContractRule::Must(6),
+    "ReadsThenWrites",
     "ReadOnly",
     []
 );
@@ -185,18 +188,18 @@ found!(
 found!(
     locks_that_vote_read_only,
     LocksAreReadOnly,
-    ReadOnlyVotesAreHonest,
-    Rule::Must(6),
+    ReadOnlyVotesAreAccurate,
+    ContractRule::Must(6),
     "Locks",
     "ReadOnly",
     []
 );
 
 found!(
-    a_branch_settled_at_its_deadline,
+    heuristic_abort_at_the_deadline,
     SettlesAtTheDeadline,
-    NothingIsSettledByItself,
-    Rule::Must(5),
+    NoHeuristicDecisions,
+    ContractRule::Must(5),
     "past its deadline",
     "[]",
     []
@@ -206,17 +209,17 @@ found!(
     proof_in_memory,
     ProofIsInMemory,
     ProofIsKeptUntilForgotten,
-    Rule::Must(11),
-    "nothing was forgotten yet",
+    ContractRule::Must(11),
+    "before any forget",
     "Unknown",
-    [AnExecutionRunsOnce, DroppedCallsRunToTheirEnd, CrashAtEveryStep]
+    [AnExecutionRunsOnce, CallsAreCancelSafe, CrashAtEveryStep]
 );
 
 found!(
     dropped_commits_that_stay_busy,
     DroppedCommitsStayBusy,
-    DroppedCallsRunToTheirEnd,
-    Rule::Must(14),
+    CallsAreCancelSafe,
+    ContractRule::Must(14),
     "a Commit that was dropped",
     "is busy",
     []
@@ -226,17 +229,17 @@ found!(
     unknown_while_preparing,
     UnknownWhilePreparing,
     CommitWaitsForItsPrepare,
-    Rule::Must(10),
-    "commit while prepare runs",
+    ContractRule::Must(10),
+    "commit during prepare",
     "Unknown",
     []
 );
 
 found!(
-    work_of_any_lineage,
-    TakesAnyLineage,
-    ForeignAndPassedWorkIsRefused,
-    Rule::Must(2),
+    work_of_any_cluster_id,
+    TakesAnyClusterId,
+    ForeignAndExpiredWorkIsRejected,
+    ContractRule::Must(2),
     "begin for another coordinator",
     "a local transaction",
     []
@@ -245,30 +248,30 @@ found!(
 found!(
     a_vote_past_the_deadline,
     PreparesPastTheDeadline,
-    ForeignAndPassedWorkIsRefused,
-    Rule::Must(2),
-    "prepare with a deadline that has passed",
-    "it succeeds",
+    ForeignAndExpiredWorkIsRejected,
+    ContractRule::Must(2),
+    "prepare after the deadline",
+    "success",
     []
 );
 
-// Traps D1.
+// Failure mode D1.
 found!(
     a_vote_with_nothing_prepared,
     VotesWithNothingPrepared,
-    VotesAfterAnErrorAreWhole,
-    Rule::Must(4),
-    "prepare after a failed step of the work: in_doubt",
+    PrepareAfterAnErrorIsAtomic,
+    ContractRule::Must(4),
+    "prepare after a failed statement: in_doubt",
     "[]",
     []
 );
 
 found!(
-    a_proof_of_what_is_prepared,
+    prepared_branch_reported_as_committed,
     ProvesWhatIsPrepared,
     ProvesOnlyCommits,
-    Rule::Must(15),
-    "a prepared branch",
+    ContractRule::Must(15),
+    "aborted, prepared and nonexistent branches",
     "",
     []
 );

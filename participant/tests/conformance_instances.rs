@@ -1,75 +1,78 @@
-//! The conformance kit on stores that several processes have open at once, as with a database server. Four of them keep
-//! the contract. Two break it as some servers do, and three as clients do that rely on their own memory.
+//! Runs the conformance kit on stores that several processes share, as with a database server. Four satisfy
+//! the contract. Two violate it as some servers do, and three as clients that rely on process-local state do.
 
 use crate::redb_support::conformance::{self as kit, CLAIMS};
-use crate::server_support::{Remembered, Remembering};
+use crate::server_support::{CachedState, CachingClientHarness};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use synod::resource::{
-    BranchContext, BranchState, Effect, Identity, InDoubtBranch, Prepared, ResourceError, ResourceManager,
-    Watermark,
+    BranchContext, BranchState, FinishResult, InDoubtBranch, PrepareResult, ResourceError, ResourceIdentity,
+    ResourceManager, Watermark,
 };
 use synod::stores::redb::{RedbOptions, RedbResource, RedbTransaction};
-use synod::{BoxError, BranchId, Lineage};
-use synod_conformance::{Check, Claims, Harness, Instances, MemoryDisk, PowerLoss, Rule};
+use synod::{BoxError, BranchId, ClusterId};
+use synod_conformance::{Check, Claims, ContractRule, Harness, InstanceSupport, MemoryDisk, PowerLoss};
 
-/// What a server does with a branch while the connection that prepared it lives.
+/// Server behavior for a prepared branch while the connection that prepared it is still open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum WhileAttached {
-    /// Any connection can finish the branch, as with PostgreSQL.
+enum AttachedBranchBehavior {
+    /// Any connection can finish the branch, as in PostgreSQL.
     Finishes,
-    /// It answers that nobody else can finish the branch yet.
+    /// Other connections get a busy error.
     IsBusy,
-    /// It says that there is no such branch, as MariaDB does (T8).
-    SaysUnknown,
-    /// It lists the branch on no other connection.
+    /// Other connections get an unknown-branch result, as in MariaDB (T8).
+    ReturnsUnknown,
+    /// Other connections do not see the branch in the in-doubt list.
     ListsNothing,
 }
 
-/// One database on a server that many processes are connected to.
+/// A simulated database server that many processes connect to.
 #[derive(Default)]
-struct Server {
+struct FakeDatabaseServer {
     disk: MemoryDisk,
-    /// Open while the server runs.
+    /// The open store, while the server is running.
     store: Mutex<Option<RedbResource>>,
-    sessions: Arc<Mutex<Sessions>>,
+    sessions: Arc<Mutex<BranchOwners>>,
 }
 
-/// Which connection has prepared each branch.
-type Sessions = BTreeMap<BranchId, Weak<()>>;
+/// Maps each branch to the connection that prepared it.
+type BranchOwners = BTreeMap<BranchId, Weak<()>>;
 
-struct Session {
-    while_attached: WhileAttached,
+struct FakeConnection {
+    while_attached: AttachedBranchBehavior,
     store: RedbResource,
-    sessions: Arc<Mutex<Sessions>>,
+    sessions: Arc<Mutex<BranchOwners>>,
     own: Arc<()>,
 }
 
-impl Session {
-    fn sessions(&self) -> MutexGuard<'_, Sessions> {
+impl FakeConnection {
+    fn sessions(&self) -> MutexGuard<'_, BranchOwners> {
         self.sessions.lock().unwrap()
     }
 
-    /// Whether another connection has prepared the branch, and still lives.
+    /// Returns whether the branch was prepared by another connection that is still open.
     fn is_held_elsewhere(&self, branch: &BranchId) -> bool {
         let holder = self.sessions().get(branch).and_then(Weak::upgrade);
         holder.is_some_and(|holder| !Arc::ptr_eq(&holder, &self.own))
     }
 
-    /// What this server says of a branch that is held elsewhere; `None` where that makes no difference.
-    fn answer(&self, branch: &BranchId) -> Option<Result<Effect, ResourceError>> {
+    /// Returns the server's result for a branch held by another connection, or `None` if the operation
+    /// proceeds normally.
+    fn override_result(&self, branch: &BranchId) -> Option<Result<FinishResult, ResourceError>> {
         if !self.is_held_elsewhere(branch) {
             return None;
         }
         match self.while_attached {
-            WhileAttached::IsBusy => Some(Err(ResourceError::Busy { branch: *branch })),
-            WhileAttached::SaysUnknown => Some(Ok(Effect::Unknown("no such branch".into()))),
-            WhileAttached::Finishes | WhileAttached::ListsNothing => None,
+            AttachedBranchBehavior::IsBusy => Some(Err(ResourceError::Busy { branch: *branch })),
+            AttachedBranchBehavior::ReturnsUnknown => {
+                Some(Ok(FinishResult::Unknown("no such branch".into())))
+            }
+            AttachedBranchBehavior::Finishes | AttachedBranchBehavior::ListsNothing => None,
         }
     }
 }
 
-impl ResourceManager for Session {
+impl ResourceManager for FakeConnection {
     type Transaction = Box<RedbTransaction>;
 
     async fn begin(&self, context: &BranchContext) -> Result<Box<RedbTransaction>, ResourceError> {
@@ -80,22 +83,22 @@ impl ResourceManager for Session {
         &self,
         context: &BranchContext,
         tx: Box<RedbTransaction>,
-    ) -> Result<Prepared, ResourceError> {
+    ) -> Result<PrepareResult, ResourceError> {
         let prepared = self.store.prepare(context, tx).await?;
         self.sessions().insert(context.branch, Arc::downgrade(&self.own));
         Ok(prepared)
     }
 
-    async fn commit(&self, branch: &BranchId, proof: u64) -> Result<Effect, ResourceError> {
-        match self.answer(branch) {
-            Some(answer) => answer,
+    async fn commit(&self, branch: &BranchId, proof: u64) -> Result<FinishResult, ResourceError> {
+        match self.override_result(branch) {
+            Some(override_result) => override_result,
             None => self.store.commit(branch, proof).await,
         }
     }
 
-    async fn abort(&self, branch: &BranchId) -> Result<Effect, ResourceError> {
-        match self.answer(branch) {
-            Some(answer) => answer,
+    async fn abort(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {
+        match self.override_result(branch) {
+            Some(override_result) => override_result,
             None => self.store.abort(branch).await,
         }
     }
@@ -106,13 +109,13 @@ impl ResourceManager for Session {
 
     async fn in_doubt(&self) -> Result<Vec<InDoubtBranch>, ResourceError> {
         let mut listed = self.store.in_doubt().await?;
-        if self.while_attached == WhileAttached::ListsNothing {
+        if self.while_attached == AttachedBranchBehavior::ListsNothing {
             listed.retain(|one| !self.is_held_elsewhere(&one.context.branch));
         }
         Ok(listed)
     }
 
-    async fn identity(&self, bind: Option<Lineage>) -> Result<Identity, ResourceError> {
+    async fn identity(&self, bind: Option<ClusterId>) -> Result<ResourceIdentity, ResourceError> {
         self.store.identity(bind).await
     }
 
@@ -121,24 +124,24 @@ impl ResourceManager for Session {
     }
 }
 
-struct OnServer(WhileAttached);
+struct ServerHarness(AttachedBranchBehavior);
 
-impl Harness for OnServer {
-    type Store = Session;
-    type Database = Server;
+impl Harness for ServerHarness {
+    type Store = FakeConnection;
+    type Database = FakeDatabaseServer;
 
     fn claims(&self) -> Claims {
         Claims {
-            instances: Instances::Many,
+            instances: InstanceSupport::Many,
             ..CLAIMS
         }
     }
 
-    async fn create(&self, _check: &str) -> Result<Server, BoxError> {
-        Ok(Server::default())
+    async fn create(&self, _check: &str) -> Result<FakeDatabaseServer, BoxError> {
+        Ok(FakeDatabaseServer::default())
     }
 
-    async fn open(&self, server: &Server) -> Result<Session, ResourceError> {
+    async fn open(&self, server: &FakeDatabaseServer) -> Result<FakeConnection, ResourceError> {
         let mut running = server.store.lock().unwrap();
         let store = match &*running {
             Some(store) => store.clone(),
@@ -148,7 +151,7 @@ impl Harness for OnServer {
             }
         };
         *running = Some(store.clone());
-        Ok(Session {
+        Ok(FakeConnection {
             while_attached: self.0,
             store,
             sessions: server.sessions.clone(),
@@ -156,7 +159,7 @@ impl Harness for OnServer {
         })
     }
 
-    async fn crash(&self, server: &Server) -> Result<(), BoxError> {
+    async fn crash(&self, server: &FakeDatabaseServer) -> Result<(), BoxError> {
         server.disk.lose_power(PowerLoss::Lost);
         *server.store.lock().unwrap() = None;
         Ok(())
@@ -166,8 +169,8 @@ impl Harness for OnServer {
         kit::work(tx, item).await
     }
 
-    async fn look(&self, tx: &mut RedbTransaction, item: &str) -> Result<u64, ResourceError> {
-        kit::look(tx, item).await
+    async fn read(&self, tx: &mut RedbTransaction, item: &str) -> Result<u64, ResourceError> {
+        kit::read_item(tx, item).await
     }
 
     async fn lock(&self, tx: &mut RedbTransaction, item: &str) -> Result<Option<u64>, ResourceError> {
@@ -178,90 +181,110 @@ impl Harness for OnServer {
         kit::fail(tx).await
     }
 
-    async fn effect(&self, session: &Session, item: &str) -> Result<u64, BoxError> {
+    async fn effect(&self, session: &FakeConnection, item: &str) -> Result<u64, BoxError> {
         kit::effect(&session.store, item)
     }
 }
 
 #[tokio::test]
-async fn a_server_that_lets_anybody_finish_passes() {
-    synod_conformance::run(&OnServer(WhileAttached::Finishes))
+async fn server_that_lets_any_connection_finish_passes() {
+    synod_conformance::run(&ServerHarness(AttachedBranchBehavior::Finishes))
         .await
         .assert_passed();
 }
 
 #[tokio::test]
 async fn a_server_that_is_busy_while_the_preparing_session_is_attached_passes() {
-    synod_conformance::run(&OnServer(WhileAttached::IsBusy))
+    synod_conformance::run(&ServerHarness(AttachedBranchBehavior::IsBusy))
         .await
         .assert_passed();
 }
 
 #[tokio::test]
-async fn processes_that_ask_the_database_pass() {
-    synod_conformance::run(&Remembering(Remembered::Nothing))
+async fn processes_without_local_state_pass() {
+    synod_conformance::run(&CachingClientHarness(CachedState::Nothing))
         .await
         .assert_passed();
 }
 
 #[tokio::test]
-async fn a_server_that_keeps_no_rows_about_outcomes_passes() {
-    synod_conformance::run(&Remembering(Remembered::NoOutcomes))
+async fn server_without_outcome_rows_passes() {
+    synod_conformance::run(&CachingClientHarness(CachedState::NoOutcomes))
         .await
         .assert_passed();
 }
 
-/// Expects that only this check fails, and for this reason.
-async fn is_found<H: Harness>(harness: H, check: Check, rule: Rule, step: &str, found: &str) {
+/// Asserts that only `check` fails, and for the given reason.
+async fn assert_detected<H: Harness>(harness: H, check: Check, rule: ContractRule, step: &str, found: &str) {
     let report = synod_conformance::run(&harness).await;
     let failed: Vec<_> = report.failed().collect();
     let [(only, failure)] = failed[..] else {
-        panic!("it fails other checks than it should\n{report}");
+        panic!("an unexpected set of checks failed\n{report}");
     };
     assert_eq!(only, check, "\n{report}");
-    let is_its_own = failure.rule == rule && failure.step.contains(step) && failure.found.contains(found);
-    assert!(is_its_own, "it was found for another reason\n{report}");
+    let matches_expected =
+        failure.rule == rule && failure.step.contains(step) && failure.found.contains(found);
+    assert!(
+        matches_expected,
+        "the fault was detected for the wrong reason\n{report}"
+    );
 }
 
 #[tokio::test]
-async fn unknown_while_the_preparing_session_is_attached_is_found() {
+async fn unknown_while_preparing_connection_is_open_is_detected() {
     let (server, check) = (
-        OnServer(WhileAttached::SaysUnknown),
+        ServerHarness(AttachedBranchBehavior::ReturnsUnknown),
         Check::AnotherInstanceFinishes,
     );
-    let step = "beside the one that prepared";
-    is_found(server, check, Rule::Must(9), step, "Unknown").await;
+    let step = "while the preparing instance is running";
+    assert_detected(server, check, ContractRule::Must(9), step, "Unknown").await;
 }
 
 #[tokio::test]
-async fn a_branch_that_only_its_own_session_lists_is_found() {
+async fn branch_listed_only_on_its_own_connection_is_detected() {
     let (server, check) = (
-        OnServer(WhileAttached::ListsNothing),
+        ServerHarness(AttachedBranchBehavior::ListsNothing),
         Check::AnotherInstanceFinishes,
     );
-    let step = "beside the one that prepared";
-    is_found(server, check, Rule::Must(12), step, "[]").await;
+    let step = "while the preparing instance is running";
+    assert_detected(server, check, ContractRule::Must(12), step, "[]").await;
 }
 
 #[tokio::test]
-async fn locks_in_a_processs_memory_are_found() {
-    let (processes, check) = (Remembering(Remembered::Locks), Check::InstancesHeedEachOther);
-    let step = "work on an item that another instance works on";
-    is_found(processes, check, Rule::Must(4), step, "in effect 1 time(s)").await;
+async fn process_local_locks_are_detected() {
+    let (processes, check) = (
+        CachingClientHarness(CachedState::Locks),
+        Check::InstancesAreConsistent,
+    );
+    let step = "update an item that another instance is updating";
+    assert_detected(
+        processes,
+        check,
+        ContractRule::Must(4),
+        step,
+        "1 committed update(s)",
+    )
+    .await;
 }
 
-/// Traps C9.
+/// Failure mode C9.
 #[tokio::test]
-async fn aborts_in_a_processs_memory_are_found() {
-    let (processes, check) = (Remembering(Remembered::Aborts), Check::InstancesHeedEachOther);
+async fn process_local_aborts_are_detected() {
+    let (processes, check) = (
+        CachingClientHarness(CachedState::Aborts),
+        Check::InstancesAreConsistent,
+    );
     let step = "prepare after another instance has aborted the branch";
-    is_found(processes, check, Rule::Must(7), step, "Durable").await;
+    assert_detected(processes, check, ContractRule::Must(7), step, "Durable").await;
 }
 
 /// T13.
 #[tokio::test]
-async fn a_watermark_in_a_processs_memory_is_found() {
-    let (processes, check) = (Remembering(Remembered::Watermark), Check::InstancesHeedEachOther);
-    let step = "prepare of what began below the watermark that another instance was told";
-    is_found(processes, check, Rule::Must(2), step, "it succeeds").await;
+async fn process_local_watermark_is_detected() {
+    let (processes, check) = (
+        CachingClientHarness(CachedState::Watermark),
+        Check::InstancesAreConsistent,
+    );
+    let step = "prepare a branch that began below the watermark set by another instance";
+    assert_detected(processes, check, ContractRule::Must(2), step, "success").await;
 }

@@ -1,5 +1,5 @@
-//! The programs in the documentation are the examples of this package, and the examples use the code that the `.proto`
-//! file in the documentation generates.
+//! Checks that the code in the READMEs matches the compiled examples, and that the examples use the code
+//! generated from the documented `.proto` file.
 
 const FRONT_PAGE: &str = include_str!("../README.md");
 
@@ -9,9 +9,9 @@ fn blocks<'page>(page: &'page str, language: &str) -> Vec<&'page str> {
     rest.map(|text| text.split("\n```").next().unwrap()).collect()
 }
 
-/// An example as the documentation shows it: without the lines for the whole file, and with generated code as users
-/// include it.
-fn program(example: &str) -> String {
+/// Returns an example as the documentation shows it: without its file header, and with generated code
+/// included as users would include it.
+fn as_documented(example: &str) -> String {
     let lines = example.lines().skip_while(|line| !line.is_empty()).skip(1);
     let shown = lines.collect::<Vec<_>>().join("\n");
     shown.replace(
@@ -21,21 +21,24 @@ fn program(example: &str) -> String {
 }
 
 #[test]
-fn the_programs_shown_are_the_examples() {
+fn readme_code_matches_the_examples() {
     let [_, inventory, order, postgres] = blocks(FRONT_PAGE, "rust")[..] else {
-        panic!("`build.rs` and three programs are shown")
+        panic!("expected `build.rs` and three examples")
     };
-    assert_eq!(inventory, program(include_str!("../examples/inventory.rs")));
-    assert_eq!(order, program(include_str!("../examples/order.rs")));
-    assert_eq!(postgres, program(include_str!("../examples/postgres.rs")));
+    assert_eq!(inventory, as_documented(include_str!("../examples/inventory.rs")));
+    assert_eq!(order, as_documented(include_str!("../examples/order.rs")));
+    assert_eq!(postgres, as_documented(include_str!("../examples/postgres.rs")));
     let [first] = blocks(include_str!("../../README.md"), "rust")[..] else {
-        panic!("one program is shown")
+        panic!("expected exactly one example")
     };
-    assert_eq!(first, program(include_str!("../../examples/first/main.rs")));
+    assert_eq!(
+        first,
+        as_documented(include_str!("../../examples/quickstart/main.rs"))
+    );
 }
 
 #[test]
-fn the_programs_call_what_the_proto_file_makes() {
+fn generated_code_matches_the_documented_proto() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("shop.proto");
     std::fs::write(&path, format!("{}\n", blocks(FRONT_PAGE, "proto")[0])).unwrap();
@@ -45,6 +48,6 @@ fn the_programs_call_what_the_proto_file_makes() {
     let made = std::fs::read_to_string(directory.path().join("shop.rs")).unwrap();
     assert!(
         made == include_str!("../src/doctest/shop.rs"),
-        "participant/src/doctest/shop.rs is to be:\n{made}"
+        "participant/src/doctest/shop.rs is out of date; expected:\n{made}"
     );
 }

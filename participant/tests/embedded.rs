@@ -1,11 +1,11 @@
-//! Global transactions over the embedded store: the same library as in `transactions.rs`, on real redb files.
+//! Tests of global transactions on the embedded store. Like `transactions.rs`, but with real redb files.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::support::coordinator::TestCoordinator;
-use crate::support::{DELIVERY, commit, eventually, rollback_only};
+use crate::support::{DELIVERY_TIMEOUT, commit, eventually, rollback_only};
 use synod::resource::ResourceError;
 use synod::stores::redb::{RedbFile, RedbOptions, RedbResource};
 use synod::{BoxError, BranchFailure, Participant, Resource, RetryOptions, Transaction};
@@ -47,8 +47,7 @@ fn balance(resource: &Resource<RedbResource>, key: &str) -> Option<u64> {
     Some(u64::from_be_bytes(bytes.as_ref().try_into().unwrap()))
 }
 
-/// begin, two branches in two files, commit, delivered: and both files hold the result after the process has closed
-/// them.
+/// A transaction with branches in two files commits, and both files hold the result after they are closed.
 #[tokio::test]
 async fn two_files_commit_together() {
     let folder = tempfile::tempdir().unwrap();
@@ -62,7 +61,7 @@ async fn two_files_commit_together() {
     assert_eq!(
         (balance(&a, "x"), balance(&b, "x")),
         (None, None),
-        "nothing shows before the commit"
+        "writes are invisible before the commit"
     );
     commit(txn).await;
     assert_eq!((balance(&a, "x"), balance(&b, "x")), (Some(70), Some(130)));
@@ -80,10 +79,10 @@ async fn two_files_commit_together() {
     }
 }
 
-/// T8, C9: the process that prepared a branch is gone, and the transaction has its outcome. The next process that opens
-/// the file asks for the outcome and finishes the branch.
+/// T8, C9: the process that prepared a branch has exited, and the transaction is decided. The next process to
+/// open the file inquires about the outcome and finishes the branch.
 #[tokio::test]
-async fn a_restarted_service_finishes_what_it_finds() {
+async fn c9_restarted_service_recovers_in_doubt_branches() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("accounts.redb");
     let coordinator = TestCoordinator::start().await;
@@ -91,13 +90,13 @@ async fn a_restarted_service_finishes_what_it_finds() {
     let service = connect(&coordinator).await;
     let a = open(&service, &path).await;
 
-    // The service has prepared the branch, and there is no outcome yet. Then the service's session ends.
+    // The service prepares the branch and closes its session before an outcome is decided.
     let txn = service.begin();
     add(&txn, &a, "x", -30).await.unwrap();
     let gtid = txn.gtid();
     service.shutdown().await;
     a.manager().close().await.unwrap();
-    // The initiator is gone with its process. The coordinator records a commit that names the branch.
+    // The initiator has exited with its process. The coordinator records a commit that names the branch.
     assert_eq!(coordinator.proposals_for(gtid), []);
     let found = RedbFile::open(&path)
         .and_then(|file| file.snapshot()?.in_doubt())
@@ -113,19 +112,19 @@ async fn a_restarted_service_finishes_what_it_finds() {
     drop(txn);
 }
 
-/// A lost update is impossible: rivals on one row are ordered by its lock, and a deadlock ends in a victim that is retried.
+/// No lost updates: row locks serialize concurrent transactions, and deadlock victims are retried.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rivals_conserve_the_sum() {
+async fn concurrent_transfers_conserve_the_sum() {
     let folder = tempfile::tempdir().unwrap();
     let coordinator = TestCoordinator::start().await;
     let participant = connect(&coordinator).await;
     let a = open(&participant, &folder.path().join("a.redb")).await;
-    let rivals = (0..16).map(|n| {
+    let tasks = (0..16).map(|n| {
         let (participant, a) = (participant.clone(), a.clone());
         tokio::spawn(async move {
-            // Half of them lock the two rows in the other order.
+            // Half of the transactions lock the two rows in reverse order.
             let (first, second) = if n % 2 == 0 { ("x", "y") } else { ("y", "x") };
-            let options = RetryOptions::default().attempt_count_max(100);
+            let options = RetryOptions::default().max_attempts(100);
             let moved = synod::retry(&participant, options, async |txn: Arc<Transaction>| {
                 let moved = txn.branch(&a, async move |mut tx| {
                     for (key, amount) in [(first, 1), (second, -1)] {
@@ -137,18 +136,19 @@ async fn rivals_conserve_the_sum() {
                 });
                 Ok(moved.await?)
             });
-            let ((), committed) = moved.await.expect("commits in the end");
-            committed.delivered(DELIVERY).await.unwrap();
+            let ((), committed) = moved.await.expect("eventually commits");
+            committed.delivered(DELIVERY_TIMEOUT).await.unwrap();
         })
     });
-    for rival in rivals.collect::<Vec<_>>() {
-        rival.await.unwrap();
+    for task in tasks.collect::<Vec<_>>() {
+        task.await.unwrap();
     }
     assert_eq!((balance(&a, "x"), balance(&a, "y")), (Some(100), Some(100)));
     assert_eq!(a.manager().lock_counts(), (0, 0));
 }
 
-/// C15: a second branch of the same transaction on a locked row is told so at once; it does not wait for itself.
+/// C15: a branch that needs a row locked by another branch of the same transaction fails immediately instead
+/// of deadlocking.
 #[tokio::test]
 async fn a_transaction_does_not_wait_for_itself() {
     let folder = tempfile::tempdir().unwrap();
@@ -167,17 +167,20 @@ async fn a_transaction_does_not_wait_for_itself() {
         panic!("{conflict}")
     };
     assert!(
-        matches!(source.downcast_ref(), Some(ResourceError::OwnBranch { .. })),
+        matches!(
+            source.downcast_ref(),
+            Some(ResourceError::LockedBySiblingBranch { .. })
+        ),
         "{source}"
     );
     assert!(
         !rollback_only(txn).await.is_retryable(),
-        "a retry would meet it again"
+        "a retry would hit the same conflict"
     );
-    eventually("its locks are free again", || a.manager().lock_counts() == (0, 0)).await;
+    eventually("the locks are released", || a.manager().lock_counts() == (0, 0)).await;
 }
 
-/// A dropped transaction lets its locks go, so that the next one need not wait for the deadline.
+/// Dropping a transaction releases its locks, so the next transaction does not wait for the deadline.
 #[tokio::test]
 async fn a_dropped_transaction_frees_its_locks() {
     let folder = tempfile::tempdir().unwrap();

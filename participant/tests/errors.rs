@@ -1,4 +1,4 @@
-//! Errors as beginners see them: returned from `main`, which prints their `Debug`.
+//! Tests of errors as new users see them: returned from `main`, which prints their `Debug` output.
 
 use crate::outbox_support::memory;
 use synod::inbox::InboxError;
@@ -10,37 +10,37 @@ use synod::{
 };
 use tonic::Status;
 
-/// Traffic to an address that asks for TLS must not go out in plain text.
+/// An `https` address must never fall back to plaintext.
 #[tokio::test]
-async fn addresses_that_ask_for_tls_are_refused() {
+async fn https_addresses_are_rejected() {
     let connecting = Participant::builder().coordinators(["https://synod-1.example:7401"]);
-    let refused = connecting.connect().await.expect_err("no TLS");
+    let rejected = connecting.connect().await.expect_err("TLS is unsupported");
     assert!(
-        matches!(refused, ConnectError::Invalid { .. }) && refused.to_string().contains("TLS"),
-        "{refused}"
+        matches!(rejected, ConnectError::Invalid { .. }) && rejected.to_string().contains("TLS"),
+        "{rejected}"
     );
 
     let store = memory();
     let consumer = Consumer::new("mail", "https://mail.example:9100").topic("orders");
-    let refused = Outbox::builder(&store)
+    let rejected = Outbox::builder(&store)
         .consumer(consumer)
         .open()
         .await
-        .expect_err("no TLS");
+        .expect_err("TLS is unsupported");
     assert!(
-        matches!(refused, OutboxError::Invalid { .. }) && refused.to_string().contains("TLS"),
-        "{refused}"
+        matches!(rejected, OutboxError::Invalid { .. }) && rejected.to_string().contains("TLS"),
+        "{rejected}"
     );
 }
 
 #[test]
-fn errors_that_end_main_read_as_sentences() {
+fn errors_returned_from_main_are_readable() {
     let gtid = Gtid::new(UnixMillis(0), [0; 10]);
     let missing = || ResourceError::Open {
         what: "orders.redb".to_owned(),
         source: "no such directory".into(),
     };
-    let refusal = || Status::out_of_range("ada has only 5 cents");
+    let rejection = || Status::out_of_range("ada has only 5 cents");
     let errors: [(BoxError, &str); 11] = [
         (missing().into(), "cannot open orders.redb: no such directory"),
         (
@@ -49,30 +49,30 @@ fn errors_that_end_main_read_as_sentences() {
         ),
         (
             CommitError::Unavailable("no replica leads".into()).into(),
-            "the coordinator did not take the commit: no replica leads",
+            "the coordinator did not accept the commit request: no replica leads",
         ),
         (
             CommitError::Mismatch { gtid }.into(),
-            "00000000-0000-7000-8000-000000000000 is committed with other branches than this transaction's",
+            "00000000-0000-7000-8000-000000000000 is committed with a different set of branches",
         ),
         (
-            BranchFailure::Rejected(refusal().into()).into(),
+            BranchFailure::Rejected(rejection().into()).into(),
             "the branch was rolled back: ada has only 5 cents",
         ),
         (
             RetryError::Work {
                 attempt_count: 1,
-                source: refusal().into(),
+                source: rejection().into(),
             }
             .into(),
             "attempt 1 failed: ada has only 5 cents",
         ),
         (
             UnknownCall(CallId(7)).into(),
-            "no call 7 was made under this transaction",
+            "no call 7 was made in this transaction",
         ),
         (
-            "none".parse::<Gtid>().expect_err("no id").into(),
+            "none".parse::<Gtid>().expect_err("invalid gtid").into(),
             "`none` is not a gtid (UUID version 7)",
         ),
         (

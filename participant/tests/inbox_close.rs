@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use crate::outbox_support::{
-    TOPIC, append, appending, consumer, effects, emptied, eventually, memory, open, publish, run, stored,
+    TOPIC, append, appending_inbox, consumer, effects, eventually, memory, open, publish, run, stored,
+    wait_until_empty,
 };
 use synod::inbox::{Inbox, InboxError};
 use synod::outbox::Message;
@@ -17,51 +18,55 @@ use tokio::task::JoinHandle;
 use tokio_stream::wrappers::TcpListenerStream;
 
 /// A consumer's server as a service runs it, until it is told to end.
-struct Service {
+struct ConsumerServer {
     address: SocketAddr,
-    end: oneshot::Sender<()>,
+    shutdown: oneshot::Sender<()>,
     served: JoinHandle<()>,
 }
 
-impl Service {
+impl ConsumerServer {
     async fn start(inbox: &Inbox, address: SocketAddr) -> Self {
         let listener = TcpListener::bind(address).await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (end, told) = oneshot::channel();
+        let (shutdown, stop_signal) = oneshot::channel();
         let inbox = inbox.clone();
         let served = tokio::spawn(async move {
             tonic::transport::Server::builder()
                 .add_service(inbox.server())
                 .serve_with_incoming_shutdown(TcpListenerStream::new(listener), async {
-                    let _ = told.await;
+                    let _ = stop_signal.await;
                     inbox.close();
                 })
                 .await
                 .unwrap();
         });
-        Self { address, end, served }
+        Self {
+            address,
+            shutdown,
+            served,
+        }
     }
 
     /// Has the server end in good order.
-    async fn end(self) {
-        self.end.send(()).unwrap();
+    async fn shutdown(self) {
+        self.shutdown.send(()).unwrap();
         self.served.await.unwrap();
     }
 }
 
-fn anywhere() -> SocketAddr {
+fn any_port() -> SocketAddr {
     "127.0.0.1:0".parse().unwrap()
 }
 
 /// H6, J2: a consumer ends again and again, under load and with its sender connected all the time: each message takes effect once, in
 /// its key's order.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_consumer_under_load_ends_while_its_sender_stays_connected() {
+async fn consumer_shuts_down_under_load_with_sender_connected() {
     const ROUND_COUNT: usize = 50;
     const KEY_COUNT: usize = 8;
     const END_COUNT: usize = 4;
     let (orders, billing) = (memory(), memory());
-    let mut service = Service::start(&appending(&billing), anywhere()).await;
+    let mut service = ConsumerServer::start(&appending_inbox(&billing), any_port()).await;
     let address = service.address;
     let outbox = open(&orders, [consumer("billing", format!("http://{address}"))]).await;
     let _relay = run(outbox.relay());
@@ -85,39 +90,39 @@ async fn a_consumer_under_load_ends_while_its_sender_stays_connected() {
     for end in 1..=END_COUNT {
         let flown = end * ROUND_COUNT * KEY_COUNT / (END_COUNT + 1);
         eventually("messages flow", async || count() >= flown).await;
-        service.end().await;
-        service = Service::start(&appending(&billing), address).await;
+        service.shutdown().await;
+        service = ConsumerServer::start(&appending_inbox(&billing), address).await;
     }
     publishing.await.unwrap();
-    emptied(&outbox).await;
+    wait_until_empty(&outbox).await;
     let rounds: Vec<_> = (0..ROUND_COUNT).map(|round| round.to_string()).collect();
     for key in 0..KEY_COUNT {
         assert_eq!(effects(&billing, &key.to_string()), rounds.join(" "), "key {key}");
     }
-    service.end().await;
+    service.shutdown().await;
 }
 
 /// Handlers that run come to their end, and their answers are sent, so that their messages do not come again. Messages
 /// that wait are left to the next process. A stream that never sent a hello delays nothing.
 #[tokio::test]
-async fn what_was_begun_is_answered_before_the_end() {
+async fn running_handlers_respond_before_shutdown() {
     let (orders, billing) = (memory(), memory());
-    let (begun, go_on) = (Arc::new(AtomicU32::new(0)), Arc::new(Semaphore::new(0)));
+    let (begun, proceed) = (Arc::new(AtomicU32::new(0)), Arc::new(Semaphore::new(0)));
     let inbox = Inbox::builder(&billing)
         .handle(TOPIC, {
-            let (begun, go_on) = (begun.clone(), go_on.clone());
+            let (begun, proceed) = (begun.clone(), proceed.clone());
             move |delivery, mut tx| {
-                let (begun, go_on) = (begun.clone(), go_on.clone());
+                let (begun, proceed) = (begun.clone(), proceed.clone());
                 async move {
                     begun.fetch_add(1, Ordering::SeqCst);
-                    go_on.acquire().await?.forget();
+                    proceed.acquire().await?.forget();
                     append(&mut tx, &delivery.key, &delivery.body).await
                 }
             }
         })
         .build()
         .unwrap();
-    let service = Service::start(&inbox, anywhere()).await;
+    let service = ConsumerServer::start(&inbox, any_port()).await;
     let url = format!("http://{}", service.address);
     let outbox = open(&orders, [consumer("billing", url.clone())]).await;
     let _relay = run(outbox.relay());
@@ -127,11 +132,11 @@ async fn what_was_begun_is_answered_before_the_end() {
     let mut client = MessagesClient::connect(url).await.unwrap();
     let silent = tokio::spawn(async move { client.deliver(tokio_stream::pending()).await });
 
-    let ending = tokio::spawn(service.end());
-    let refused = silent.await.unwrap().expect_err("it has said nothing");
-    assert_eq!(refused.code(), tonic::Code::Unavailable, "{refused}");
+    let ending = tokio::spawn(service.shutdown());
+    let rejected = silent.await.unwrap().expect_err("it has said nothing");
+    assert_eq!(rejected.code(), tonic::Code::Unavailable, "{rejected}");
     assert!(!ending.is_finished(), "the server waits for the handler");
-    go_on.add_permits(2);
+    proceed.add_permits(2);
     ending.await.unwrap();
     // Nobody serves any more: the answer came before.
     eventually("only the second one is left", async || {
@@ -187,7 +192,7 @@ async fn h9_a_handler_that_blocks_its_thread_fails_at_its_timeout() {
         })
         .build()
         .unwrap();
-    let service = Service::start(&inbox, anywhere()).await;
+    let service = ConsumerServer::start(&inbox, any_port()).await;
     let url = format!("http://{}", service.address);
     let outbox = open(&orders, [consumer("billing", url)]).await;
     let _relay = run(outbox.relay());
@@ -212,8 +217,8 @@ async fn h9_a_handler_that_blocks_its_thread_fails_at_its_timeout() {
     .await;
     drop(blocking);
     eventually("the next attempt", async || effects(&billing, "a") == "1").await;
-    emptied(&outbox).await;
-    service.end().await;
+    wait_until_empty(&outbox).await;
+    service.shutdown().await;
     is_over.store(true, Ordering::SeqCst);
     others.join().expect("it does not panic");
 }
@@ -223,7 +228,7 @@ async fn h9_a_handler_that_blocks_its_thread_fails_at_its_timeout() {
 #[tokio::test]
 async fn a_store_has_one_inbox_at_a_time() {
     let billing = memory();
-    let inbox = appending(&billing);
+    let inbox = appending_inbox(&billing);
     let server = inbox.server();
     for _ in 0..2 {
         let second = Inbox::builder(&billing).build();

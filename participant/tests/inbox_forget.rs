@@ -2,26 +2,27 @@
 
 use std::sync::Arc;
 
-use crate::outbox_support::line::{Line, delivery};
+use crate::outbox_support::manual_relay::{ManualRelay, delivery};
 use crate::outbox_support::{
-    TOPIC, appending, consumer, effects, eventually, memory, open, publish, run, says, serve, stored,
+    TOPIC, appending_inbox, consumer, effects, eventually, memory, open, publish, run, serve, stored,
+    wait_for_error,
 };
 use crate::redb_support::{formatted, lose_power_if_failed, on_disk, options};
 use synod::inbox::{Inbox, InboxError};
 use synod::{Position, ResourceId};
 use synod_conformance::MemoryDisk;
 use synod_proto::v1;
-use synod_proto::v1::delivery_answer::Answer;
+use synod_proto::v1::delivery_response::Result as WireResult;
 use synod_proto::v1::relay_frame;
 use tokio::sync::Semaphore;
 
-const GONE: ResourceId = ResourceId([1; 16]);
+const RETIRED: ResourceId = ResourceId([1; 16]);
 
 /// Source, watermark, count of rows, highest position, and whether it is connected.
-type Origin = (ResourceId, u64, u64, u64, bool);
+type SenderRow = (ResourceId, u64, u64, u64, bool);
 
-async fn origins(inbox: &Inbox) -> Vec<Origin> {
-    let origins = inbox.origins(None, 100).await.unwrap();
+async fn origins(inbox: &Inbox) -> Vec<SenderRow> {
+    let origins = inbox.senders(None, 100).await.unwrap();
     let shown = origins.into_iter().map(|origin| {
         assert_eq!(origin.consumer, "billing");
         let Position(watermark) = origin.watermark;
@@ -47,63 +48,71 @@ async fn disconnected(inbox: &Inbox, source: ResourceId) {
 
 async fn forget(inbox: &Inbox) -> Result<u64, InboxError> {
     inbox
-        .forget(GONE, "billing", "ada", "its service was retired")
+        .forget(RETIRED, "billing", "ada", "its service was retired")
         .await
 }
 
 /// H8, J7: an outbox that is not connected can be forgotten with all its rows, and other outboxes keep theirs. If it
 /// comes back, messages whose confirmation it did not get are applied again, as the documentation says.
 #[tokio::test]
-async fn h8_an_outbox_that_is_gone_is_forgotten_by_name() {
+async fn h8_operator_can_forget_a_retired_outbox() {
     let billing = memory();
-    let inbox = appending(&billing);
+    let inbox = appending_inbox(&billing);
     let server = serve(&inbox).await;
-    let mut other = Line::open_from(2, server.url()).await;
+    let mut other = ManualRelay::open_from(2, server.url()).await;
     assert!(matches!(
-        other.answer(delivery(7, 7, 1)).await,
-        Answer::Applied(_)
+        other.deliver_one(delivery(7, 7, 1)).await,
+        WireResult::Applied(_)
     ));
-    let mut line = Line::open(server.url()).await;
+    let mut relay_stream = ManualRelay::open(server.url()).await;
     for number in [1, 2] {
-        let answer = line.answer(delivery(number.into(), number, number.into())).await;
-        assert!(matches!(answer, Answer::Applied(_)));
+        let result = relay_stream
+            .deliver_one(delivery(number.into(), number, number.into()))
+            .await;
+        assert!(matches!(result, WireResult::Applied(_)));
     }
     let kept = (ResourceId([2; 16]), 0, 1, 7, true);
-    assert_eq!(origins(&inbox).await, [(GONE, 0, 2, 2, true), kept]);
-    let behind = inbox.origins(Some((GONE, "billing")), 1).await.unwrap();
+    assert_eq!(origins(&inbox).await, [(RETIRED, 0, 2, 2, true), kept]);
+    let behind = inbox.senders(Some((RETIRED, "billing")), 1).await.unwrap();
     assert_eq!(behind[0].source, kept.0);
     assert!(matches!(forget(&inbox).await, Err(InboxError::Connected { .. })));
-    drop(line);
-    disconnected(&inbox, GONE).await;
-    let nameless = inbox.forget(GONE, "billing", "ada", " ").await;
+    drop(relay_stream);
+    disconnected(&inbox, RETIRED).await;
+    let nameless = inbox.forget(RETIRED, "billing", "ada", " ").await;
     assert!(matches!(nameless, Err(InboxError::Invalid { .. })));
-    let elsewhere = inbox.forget(GONE, "shipping", "ada", "gone").await;
-    assert!(matches!(elsewhere, Err(InboxError::UnknownOrigin { .. })));
+    let elsewhere = inbox.forget(RETIRED, "shipping", "ada", "gone").await;
+    assert!(matches!(elsewhere, Err(InboxError::UnknownSender { .. })));
 
     assert_eq!(forget(&inbox).await.unwrap(), 2);
     assert_eq!(origins(&inbox).await, [kept]);
     assert!(matches!(
         forget(&inbox).await,
-        Err(InboxError::UnknownOrigin { .. })
+        Err(InboxError::UnknownSender { .. })
     ));
-    let records = inbox.records(10).await.unwrap();
-    let word = format!(
-        "ada forgot 2 messages (positions 1 to 2) that had come from outbox {GONE} for consumer billing: its service was retired"
+    let records = inbox.audit_log(10).await.unwrap();
+    let expected = format!(
+        "ada forgot 2 messages (positions 1 to 2) that had come from outbox {RETIRED} for consumer billing: its service was retired"
     );
-    assert!(records.len() == 1 && records[0].ends_with(&word), "{records:?}");
+    assert!(
+        records.len() == 1 && records[0].ends_with(&expected),
+        "{records:?}"
+    );
 
-    let mut line = Line::open(server.url()).await;
-    assert!(matches!(line.answer(delivery(1, 1, 1)).await, Answer::Applied(_)));
+    let mut relay_stream = ManualRelay::open(server.url()).await;
+    assert!(matches!(
+        relay_stream.deliver_one(delivery(1, 1, 1)).await,
+        WireResult::Applied(_)
+    ));
     assert_eq!(effects(&billing, "a"), "7 1 2 1");
     assert!(matches!(
-        other.answer(delivery(7, 7, 2)).await,
-        Answer::Duplicate(_)
+        other.deliver_one(delivery(7, 7, 2)).await,
+        WireResult::Duplicate(_)
     ));
 }
 
 /// H8: a handler that still runs when its stream is closed writes its row: until then its outbox is not forgotten.
 #[tokio::test]
-async fn h8_an_outbox_whose_message_is_being_handled_is_not_forgotten() {
+async fn h8_outbox_with_a_running_handler_cannot_be_forgotten() {
     let billing = memory();
     let (entered, released) = (Arc::new(Semaphore::new(0)), Arc::new(Semaphore::new(0)));
     let inbox = Inbox::builder(&billing)
@@ -122,12 +131,13 @@ async fn h8_an_outbox_whose_message_is_being_handled_is_not_forgotten() {
         .build()
         .unwrap();
     let server = serve(&inbox).await;
-    let line = Line::open(server.url()).await;
+    let relay_stream = ManualRelay::open(server.url()).await;
     let deliveries = vec![delivery(1, 1, 1)];
-    line.say(relay_frame::Frame::Batch(v1::DeliveryBatch { deliveries }))
+    relay_stream
+        .send(relay_frame::Frame::Batch(v1::DeliveryBatch { deliveries }))
         .await;
     entered.acquire().await.unwrap().forget();
-    drop(line);
+    drop(relay_stream);
     eventually("only the handler holds it up", async || {
         matches!(forget(&inbox).await, Err(InboxError::Busy { .. }))
     })
@@ -140,9 +150,9 @@ async fn h8_an_outbox_whose_message_is_being_handled_is_not_forgotten() {
 /// T11: a real outbox that comes back notices that the inbox no longer knows what it had confirmed, and waits for an
 /// operator.
 #[tokio::test]
-async fn t11_an_outbox_that_comes_back_waits_until_its_consumer_is_readmitted() {
+async fn t11_returning_outbox_waits_for_readmission() {
     let (orders, billing) = (memory(), memory());
-    let inbox = appending(&billing);
+    let inbox = appending_inbox(&billing);
     let server = serve(&inbox).await;
     let outbox = open(&orders, [consumer("billing", server.url())]).await;
     let source = outbox.source();
@@ -161,7 +171,7 @@ async fn t11_an_outbox_that_comes_back_waits_until_its_consumer_is_readmitted() 
 
     let _relay = run(outbox.relay());
     publish(&outbox, &orders, "a", "2").await;
-    says(&outbox, "readmit").await;
+    wait_for_error(&outbox, "readmit").await;
     assert_eq!(effects(&billing, "a"), "1");
     outbox
         .readmit("billing", "ada", "it was forgotten there")
@@ -187,9 +197,9 @@ async fn h8_power_loss_while_an_outbox_is_forgotten() {
             .build()
             .unwrap();
         let server = serve(&inbox).await;
-        let mut line = Line::open(server.url()).await;
-        line.deliver(COUNT).await;
-        drop(line);
+        let mut relay_stream = ManualRelay::open(server.url()).await;
+        relay_stream.deliver(COUNT).await;
+        drop(relay_stream);
         server.kill();
         billing.close().await.unwrap();
     }
@@ -206,7 +216,7 @@ async fn h8_power_loss_while_an_outbox_is_forgotten() {
         let billing = open_store(&disk);
         let inbox = Inbox::builder(&billing).build().unwrap();
         let left = origins(&inbox).await;
-        let records = inbox.records(10).await.unwrap().len();
+        let records = inbox.audit_log(10).await.unwrap().len();
         billing.close().await.unwrap();
         let Some((_, _, count, highest, false)) = left.first().copied() else {
             assert_eq!((left, records), (Vec::new(), 2));

@@ -1,10 +1,10 @@
-//! All tests of this package that need no more than its public interface, as one program: each further program would
+//! Integration tests of this package's public API. They form one binary, because each additional binary would
 //! compile and link the shared code again.
 
-mod away;
 mod calls;
 mod conformance_broken;
 mod conformance_instances;
+mod coordinator_unavailable;
 mod documentation;
 mod embedded;
 mod errors;
@@ -14,15 +14,14 @@ mod inbox_failures;
 mod inbox_forget;
 mod layers;
 mod nested;
-mod open_branches;
+mod outbox_admin;
+mod outbox_blocked_keys;
 mod outbox_consumers;
 mod outbox_crash;
 mod outbox_delivery;
 mod outbox_failures;
-mod outbox_held;
 mod outbox_identity;
 mod outbox_in_doubt;
-mod outbox_operators;
 mod outbox_reopened;
 mod outbox_streams;
 mod outbox_support;
@@ -33,8 +32,9 @@ mod redb_in_doubt;
 mod redb_isolation;
 mod redb_store;
 mod redb_support;
-mod refusals;
+mod rejections;
 mod retry;
 mod server_support;
+mod shared_branches;
 mod support;
 mod transactions;

@@ -1,15 +1,15 @@
-//! Nested calls, and methods with several branches: the votes that travel with a reply.
+//! Tests of vote propagation for nested calls and for methods with several branches.
 
 use crate::support::coordinator::TestCoordinator;
 use crate::support::shop::{Handler, Item, ShopClient, handler, item};
-use crate::support::{Service, adding, call, commit, numbers, rollback_only, said};
-use synod::Joined;
+use crate::support::{TestService, adding, call, code_and_message, commit, numbers, rollback_only};
+use synod::IncomingCall;
 use synod::resource::ResourceError;
 use tonic::transport::Channel;
 use tonic::{Code, Response};
 
-/// A method that works in a branch of its own, and calls the next service from there.
-pub(crate) fn forwarding(service: &Service, next: &Channel, swallows_failure: bool) -> Handler {
+/// Returns a handler that runs a branch and calls the next service from within it.
+pub(crate) fn forwarding(service: &TestService, next: &Channel, swallows_failure: bool) -> Handler {
     let (resource, next) = (service.resource.clone(), next.clone());
     handler(move |request| {
         let (resource, next) = (resource.clone(), next.clone());
@@ -28,12 +28,12 @@ pub(crate) fn forwarding(service: &Service, next: &Channel, swallows_failure: bo
     })
 }
 
-/// T3: nested votes go up with the reply, and the initiator's commit names all of them.
+/// T3: nested votes propagate with the response, and the initiator's commit names all of them.
 #[tokio::test]
-async fn nested_votes_go_up() {
+async fn t3_nested_votes_propagate_to_the_initiator() {
     let coordinator = TestCoordinator::start().await;
-    let initiator = Service::start(&coordinator).await;
-    let (front, back) = Service::two(&coordinator).await;
+    let initiator = TestService::start(&coordinator).await;
+    let (front, back) = TestService::two(&coordinator).await;
     let back_channel = back.serve(adding(&back)).await;
     let front_channel = front.serve(forwarding(&front, &back_channel, false)).await;
     let txn = initiator.participant.begin();
@@ -46,12 +46,12 @@ async fn nested_votes_go_up() {
     assert_eq!(coordinator.proposals_for(gtid)[..].len(), 1);
 }
 
-/// T4: a nested failure keeps the root from committing, even where the method in between swallowed it.
+/// T4: a nested failure prevents the commit, even if the intermediate method swallows the error.
 #[tokio::test]
-async fn a_nested_failure_keeps_the_root_from_committing() {
+async fn nested_failure_prevents_commit() {
     let coordinator = TestCoordinator::start().await;
-    let initiator = Service::start(&coordinator).await;
-    let (front, back) = Service::two(&coordinator).await;
+    let initiator = TestService::start(&coordinator).await;
+    let (front, back) = TestService::two(&coordinator).await;
     let back_channel = back.serve(adding(&back)).await;
     let front_channel = front.serve(forwarding(&front, &back_channel, true)).await;
     let txn = initiator.participant.begin();
@@ -62,12 +62,12 @@ async fn a_nested_failure_keeps_the_root_from_committing() {
     assert_eq!((front.store.prepared(), back.store.prepared()), (vec![], vec![]));
 }
 
-/// A conflict two services down is still a conflict for the initiator's retry.
+/// A conflict two services downstream is still retryable for the initiator.
 #[tokio::test]
 async fn a_nested_conflict_stays_retryable() {
     let coordinator = TestCoordinator::start().await;
-    let initiator = Service::start(&coordinator).await;
-    let (front, back) = Service::two(&coordinator).await;
+    let initiator = TestService::start(&coordinator).await;
+    let (front, back) = TestService::two(&coordinator).await;
     let back_channel = back.serve(adding(&back)).await;
     let front_channel = front.serve(forwarding(&front, &back_channel, false)).await;
     back.store.fail_next_prepare(ResourceError::Deadlock {
@@ -80,22 +80,22 @@ async fn a_nested_conflict_stays_retryable() {
     assert!(rollback_only(txn).await.is_retryable());
 }
 
-/// A method with branches on two databases: the reply carries both votes, each with its own id.
+/// A method with branches on two databases returns both votes, each with its own branch id.
 #[tokio::test]
-async fn a_joined_method_with_two_databases() {
+async fn method_with_two_databases_returns_both_votes() {
     let coordinator = TestCoordinator::start().await;
-    let (a, b) = Service::two(&coordinator).await;
+    let (a, b) = TestService::two(&coordinator).await;
     let both = {
         let (a, b) = (a.resource.clone(), b.resource.clone());
         handler(move |request| {
             let (a, b) = (a.clone(), b.clone());
             async move {
-                let joined = Joined::of(&request)?;
+                let incoming = IncomingCall::of(&request)?;
                 let Item { name, amount } = request.into_inner();
                 let (for_a, for_b) = (name.clone(), name.clone());
                 let (left, right) = tokio::try_join!(
-                    joined.branch(&a, async move |mut tx| Ok(tx.add(&for_a, amount))),
-                    joined.branch(&b, async move |mut tx| Ok(tx.add(&for_b, amount))),
+                    incoming.branch(&a, async move |mut tx| Ok(tx.add(&for_a, amount))),
+                    incoming.branch(&b, async move |mut tx| Ok(tx.add(&for_b, amount))),
                 )?;
                 Ok(Response::new(item(&name, left + right)))
             }
@@ -112,11 +112,12 @@ async fn a_joined_method_with_two_databases() {
     );
 }
 
-/// A failed branch that the method discards by name keeps nothing from committing; everything else of the reply stays.
+/// A failed call that the method explicitly discards does not prevent the commit, and the response's other
+/// votes are kept.
 #[tokio::test]
-async fn a_joined_method_discards_a_nested_call() {
+async fn method_can_discard_a_nested_call() {
     let coordinator = TestCoordinator::start().await;
-    let (front, back) = Service::two(&coordinator).await;
+    let (front, back) = TestService::two(&coordinator).await;
     let back_channel = back.serve(adding(&back)).await;
     let trying = {
         let (resource, next) = (front.resource.clone(), back_channel.clone());
@@ -146,18 +147,19 @@ async fn a_joined_method_discards_a_nested_call() {
     );
 }
 
-/// A reply cannot hand up more branches than a transaction may name; the caller is told, and cannot commit.
+/// A response cannot carry more branches than a transaction may have. The caller gets an error and cannot
+/// commit.
 #[tokio::test]
-async fn a_reply_with_too_many_branches_is_refused() {
+async fn response_with_too_many_branches_is_rejected() {
     let coordinator = TestCoordinator::start().await;
-    let service = Service::start(&coordinator).await;
+    let service = TestService::start(&coordinator).await;
     let resource = service.resource.clone();
     let many = handler(move |request| {
         let resource = resource.clone();
         async move {
-            let joined = Joined::of(&request)?;
+            let incoming = IncomingCall::of(&request)?;
             for n in 0..65 {
-                joined
+                incoming
                     .branch(&resource, async move |mut tx| Ok(tx.add(&n.to_string(), 1)))
                     .await?;
             }
@@ -166,9 +168,11 @@ async fn a_reply_with_too_many_branches_is_refused() {
     });
     let channel = service.serve(many).await;
     let txn = service.participant.begin();
-    let status = call(&txn, &channel, "bolt", 1).await.expect_err("too many");
-    let told = "65 branches under one call; at most 64 may commit together";
-    assert_eq!(said(&status), (Code::FailedPrecondition, told));
+    let status = call(&txn, &channel, "bolt", 1)
+        .await
+        .expect_err("too many branches");
+    let expected = "65 branches under one call; at most 64 may commit together";
+    assert_eq!(code_and_message(&status), (Code::FailedPrecondition, expected));
     rollback_only(txn).await;
     assert_eq!(service.store.numbers(), numbers(&[]));
 }

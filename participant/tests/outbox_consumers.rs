@@ -5,10 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::outbox_support::{
-    NOWHERE, OTHER, Serving, TOPIC, append, effects, eventually, is_poison, memory, mendable, open, publish,
-    publish_all, publish_message, row_count, run, serve,
+    OTHER, TOPIC, TestServer, UNREACHABLE, append, effects, eventually, is_poison, memory, open,
+    poisonable_inbox, publish, publish_all, publish_message, row_count, run, serve,
 };
-use crate::redb_support::{NOW, bound, branch, clocked, context, formatted, in_memory, on_disk, options};
+use crate::redb_support::{
+    NOW, bound, branch, context, formatted, in_memory, on_disk, options, with_manual_clock,
+};
 use synod::inbox::Inbox;
 use synod::outbox::{Consumer, Message, Outbox, OutboxError, OutboxStatus, PublishError};
 use synod::resource::ResourceManager;
@@ -18,11 +20,11 @@ use synod_conformance::PowerLoss;
 
 /// Appends every message of both topics, but for the body `poison`.
 fn appending_both(store: &RedbResource) -> Inbox {
-    mendable(store, &Arc::default(), is_poison)
+    poisonable_inbox(store, &Arc::default(), is_poison)
 }
 
-fn taking(name: &str, server: &Serving, topics: &[&str]) -> Consumer {
-    let consumer = Consumer::new(name, server.url()).attempt_count_max(1);
+fn subscriber(name: &str, server: &TestServer, topics: &[&str]) -> Consumer {
+    let consumer = Consumer::new(name, server.url()).max_attempts(1);
     topics
         .iter()
         .fold(consumer, |consumer, topic| consumer.topic(*topic))
@@ -48,17 +50,20 @@ async fn drop_consumer(outbox: &Outbox<RedbResource>, consumer: &str) -> u64 {
 
 fn with_clock() -> (RedbResource, Arc<AtomicU64>) {
     let clock = Arc::new(AtomicU64::new(NOW.0));
-    (in_memory(clocked(RedbOptions::default(), &clock)), clock)
+    (
+        in_memory(with_manual_clock(RedbOptions::default(), &clock)),
+        clock,
+    )
 }
 
 /// H6: a topic is taken away from its only consumer. The consumer still gets what was published before: visible and
 /// scheduled messages, and those of a branch in doubt.
 #[tokio::test]
-async fn h6_a_topic_that_is_taken_away_is_delivered_as_far_as_it_was_published() {
+async fn h6_removed_topic_still_delivers_published_messages() {
     let ((orders, clock), billing) = (with_clock(), memory());
     let orders = bound(orders).await;
     let server = serve(&appending_both(&billing)).await;
-    let outbox = open(&orders, [taking("billing", &server, &[TOPIC, OTHER])]).await;
+    let outbox = open(&orders, [subscriber("billing", &server, &[TOPIC, OTHER])]).await;
     publish_to(&outbox, &orders, TOPIC, "visible", "1").await;
     let later = UnixMillis(clock.load(Ordering::SeqCst) + 60_000);
     publish_message(
@@ -74,12 +79,12 @@ async fn h6_a_topic_that_is_taken_away_is_delivered_as_far_as_it_was_published()
     orders.prepare(&doubtful, tx).await.unwrap();
     drop(outbox);
 
-    let outbox = open(&orders, [taking("billing", &server, &[OTHER])]).await;
+    let outbox = open(&orders, [subscriber("billing", &server, &[OTHER])]).await;
     let mut tx = orders.begin_local().unwrap();
-    let refused = outbox.publish(&mut tx, Message::new(TOPIC, "new", "1")).await;
+    let rejected = outbox.publish(&mut tx, Message::new(TOPIC, "new", "1")).await;
     assert!(
-        matches!(refused, Err(PublishError::NoRoute { .. })),
-        "{refused:?}"
+        matches!(rejected, Err(PublishError::NoRoute { .. })),
+        "{rejected:?}"
     );
     drop(tx);
     publish_to(&outbox, &orders, OTHER, "other", "1").await;
@@ -105,20 +110,20 @@ async fn h6_a_topic_that_is_taken_away_is_delivered_as_far_as_it_was_published()
 /// A topic moves from one consumer to another. Messages that were visible before go to the first one, later messages to
 /// the second one, and none to both.
 #[tokio::test]
-async fn a_topic_that_goes_over_to_another_consumer_is_split_where_it_went_over() {
+async fn reassigned_topic_is_split_at_the_reassignment() {
     let ((orders, clock), first, second) = (with_clock(), memory(), memory());
     let servers = [
         serve(&appending_both(&first)).await,
         serve(&appending_both(&second)).await,
     ];
-    let outbox = open(&orders, [taking("first", &servers[0], &[TOPIC, OTHER])]).await;
+    let outbox = open(&orders, [subscriber("first", &servers[0], &[TOPIC, OTHER])]).await;
     publish_to(&outbox, &orders, TOPIC, "a", "1").await;
     let later = UnixMillis(clock.load(Ordering::SeqCst) + 60_000);
     publish_message(&outbox, &orders, Message::new(TOPIC, "a", "3").deliver_at(later)).await;
     drop(outbox);
     let consumers = [
-        taking("first", &servers[0], &[OTHER]),
-        taking("second", &servers[1], &[TOPIC]),
+        subscriber("first", &servers[0], &[OTHER]),
+        subscriber("second", &servers[1], &[TOPIC]),
     ];
     let outbox = open(&orders, consumers).await;
     publish_to(&outbox, &orders, TOPIC, "a", "2").await;
@@ -141,16 +146,16 @@ async fn a_topic_that_goes_over_to_another_consumer_is_split_where_it_went_over(
 /// A consumer gets an added topic's messages that become visible from then on, also if its watermark is behind. If a
 /// topic is taken away and named again with no message in between, nothing is missing.
 #[tokio::test]
-async fn a_topic_that_is_added_begins_with_what_becomes_visible_then() {
+async fn added_topic_starts_with_newly_visible_messages() {
     let (orders, billing, mail) = (memory(), memory(), memory());
     let servers = [
         serve(&appending_both(&billing)).await,
         serve(&appending_both(&mail)).await,
     ];
-    let mail_takes = |topics: &[&str]| taking("mail", &servers[1], topics);
+    let mail_takes = |topics: &[&str]| subscriber("mail", &servers[1], topics);
     let outbox = open(
         &orders,
-        [taking("billing", &servers[0], &[OTHER]), mail_takes(&[TOPIC])],
+        [subscriber("billing", &servers[0], &[OTHER]), mail_takes(&[TOPIC])],
     )
     .await;
     publish_to(&outbox, &orders, OTHER, "billing", "1").await;
@@ -159,7 +164,7 @@ async fn a_topic_that_is_added_begins_with_what_becomes_visible_then() {
     let both = [OTHER, TOPIC];
     let outbox = open(
         &orders,
-        [taking("billing", &servers[0], &both), mail_takes(&[TOPIC])],
+        [subscriber("billing", &servers[0], &both), mail_takes(&[TOPIC])],
     )
     .await;
     publish_to(&outbox, &orders, TOPIC, "a", "1").await;
@@ -167,13 +172,13 @@ async fn a_topic_that_is_added_begins_with_what_becomes_visible_then() {
     drop(
         open(
             &orders,
-            [taking("billing", &servers[0], &[OTHER]), mail_takes(&[TOPIC])],
+            [subscriber("billing", &servers[0], &[OTHER]), mail_takes(&[TOPIC])],
         )
         .await,
     );
     let outbox = open(
         &orders,
-        [taking("billing", &servers[0], &both), mail_takes(&[TOPIC])],
+        [subscriber("billing", &servers[0], &both), mail_takes(&[TOPIC])],
     )
     .await;
     publish_to(&outbox, &orders, TOPIC, "a", "2").await;
@@ -190,7 +195,7 @@ async fn a_topic_that_is_added_begins_with_what_becomes_visible_then() {
 /// What is left of a topic that was taken away can be dropped by name: dead letters and the messages behind them,
 /// pending ones, and those that a relay has read already. All other messages stay.
 #[tokio::test]
-async fn a_retired_topic_is_dropped_by_name_and_nothing_else() {
+async fn unsubscribing_a_retired_topic_drops_only_its_messages() {
     let (orders, billing, mail) = (memory(), memory(), memory());
     let server = serve(&appending_both(&billing)).await;
     // It has no handler for one of the topics: those messages wait.
@@ -198,10 +203,10 @@ async fn a_retired_topic_is_dropped_by_name_and_nothing_else() {
         append(&mut tx, &delivery.key, &delivery.body).await
     });
     let other = serve(&other.build().unwrap()).await;
-    let mail_takes = || taking("mail", &other, &[TOPIC, OTHER]);
+    let mail_takes = || subscriber("mail", &other, &[TOPIC, OTHER]);
     let outbox = open(
         &orders,
-        [taking("billing", &server, &[TOPIC, OTHER]), mail_takes()],
+        [subscriber("billing", &server, &[TOPIC, OTHER]), mail_takes()],
     )
     .await;
     let relay = run(outbox.relay());
@@ -222,8 +227,8 @@ async fn a_retired_topic_is_dropped_by_name_and_nothing_else() {
     relay.kill().await;
     drop(outbox);
     let consumers = [
-        taking("billing", &server, &[OTHER]),
-        taking("mail", &other, &[OTHER]),
+        subscriber("billing", &server, &[OTHER]),
+        subscriber("mail", &other, &[OTHER]),
     ];
     let outbox = open(&orders, consumers).await;
     let _relay = run(outbox.relay());
@@ -239,13 +244,13 @@ async fn a_retired_topic_is_dropped_by_name_and_nothing_else() {
         "{nameless:?}"
     );
     assert_eq!(drop_topic(&outbox, "billing", TOPIC).await, 2);
-    let records = outbox.records(10).await.unwrap();
+    let records = outbox.audit_log(10).await.unwrap();
     assert_eq!(records.len(), 1, "{records:?}");
-    let told =
+    let confirmed =
         "ops unsubscribed topic orders.placed and dropped 2 messages (positions 1 to 2) for consumer billing";
-    assert!(records[0].contains(told), "{records:?}");
+    assert!(records[0].contains(confirmed), "{records:?}");
     // The third message is delivered to both consumers and deleted. No watermark waits for the messages that `mail`
-    // refuses.
+    // rejects it.
     eventually("mail's two are still there", async || {
         let seen = status(&outbox).await;
         (seen.stored_count, seen.consumers[0].dead_count) == (2, 0)
@@ -273,12 +278,12 @@ async fn a_retired_topic_is_dropped_by_name_and_nothing_else() {
 /// A consumer that was unsubscribed and comes back under its name: its inbox takes it, nothing takes effect twice, and it begins with
 /// what is published then.
 #[tokio::test]
-async fn a_consumer_that_comes_back_gets_nothing_twice() {
+async fn resubscribed_consumer_gets_no_duplicates() {
     let (orders, billing) = (memory(), memory());
     let server = serve(&appending_both(&billing)).await;
-    let away = || Consumer::new("away", NOWHERE).topic(TOPIC);
-    let billing_takes = || taking("billing", &server, &[TOPIC]);
-    let outbox = open(&orders, [billing_takes(), away()]).await;
+    let offline = || Consumer::new("away", UNREACHABLE).topic(TOPIC);
+    let billing_takes = || subscriber("billing", &server, &[TOPIC]);
+    let outbox = open(&orders, [billing_takes(), offline()]).await;
     let relay = run(outbox.relay());
     publish(&outbox, &orders, "a", "1").await;
     publish(&outbox, &orders, "a", "2").await;
@@ -291,7 +296,7 @@ async fn a_consumer_that_comes_back_gets_nothing_twice() {
     relay.kill().await;
     publish(&outbox, &orders, "a", "3").await;
     drop(outbox);
-    let outbox = open(&orders, [away()]).await;
+    let outbox = open(&orders, [offline()]).await;
     let left = outbox.undelivered_count("billing", None).await;
     assert_eq!(left.unwrap(), 1);
     assert_eq!(drop_consumer(&outbox, "billing").await, 1);
@@ -308,7 +313,7 @@ async fn a_consumer_that_comes_back_gets_nothing_twice() {
     publish(&outbox, &orders, "a", "4").await;
     assert_eq!(status(&outbox).await.stored_count, 4);
     drop(outbox);
-    let outbox = open(&orders, [billing_takes(), away()]).await;
+    let outbox = open(&orders, [billing_takes(), offline()]).await;
     let _relay = run(outbox.relay());
     publish(&outbox, &orders, "a", "5").await;
     eventually("it goes on", async || effects(&billing, "a") == "1 2 5").await;
@@ -316,13 +321,13 @@ async fn a_consumer_that_comes_back_gets_nothing_twice() {
 
 /// H16: a consumer that is away keeps the messages of its own topics, and nobody else's; unsubscribed, it keeps none.
 #[tokio::test]
-async fn h16_a_consumer_that_is_away_keeps_its_own_messages_and_no_others() {
+async fn h16_unavailable_consumer_retains_only_its_own_messages() {
     let (orders, billing) = (memory(), memory());
     let server = serve(&appending_both(&billing)).await;
-    let consumers = || [taking("billing", &server, &[TOPIC, OTHER])];
-    let away = Consumer::new("away", NOWHERE).topic(OTHER);
+    let consumers = || [subscriber("billing", &server, &[TOPIC, OTHER])];
+    let offline = Consumer::new("away", UNREACHABLE).topic(OTHER);
     let [takes] = consumers();
-    let outbox = open(&orders, [takes, away]).await;
+    let outbox = open(&orders, [takes, offline]).await;
     let relay = run(outbox.relay());
     for number in 1..=5 {
         publish_to(&outbox, &orders, TOPIC, "a", &number.to_string()).await;
@@ -349,14 +354,14 @@ async fn h16_a_consumer_that_is_away_keeps_its_own_messages_and_no_others() {
 /// H6: a message that becomes visible after its topic's last consumer was unsubscribed is dropped, and a record says
 /// so.
 #[tokio::test]
-async fn h6_a_message_without_any_consumer_is_dropped_with_a_record() {
+async fn h6_message_without_consumers_is_dropped_and_audited() {
     let (orders, clock) = with_clock();
     let later = UnixMillis(clock.load(Ordering::SeqCst) + 60_000);
-    let outbox = open(&orders, [Consumer::new("gone", NOWHERE).topic(TOPIC)]).await;
+    let outbox = open(&orders, [Consumer::new("gone", UNREACHABLE).topic(TOPIC)]).await;
     let late = Message::new(TOPIC, "a", "1").deliver_at(later);
     let id = publish_message(&outbox, &orders, late).await;
     drop(outbox);
-    let outbox = open(&orders, [Consumer::new("stays", NOWHERE).topic(OTHER)]).await;
+    let outbox = open(&orders, [Consumer::new("stays", UNREACHABLE).topic(OTHER)]).await;
     assert_eq!(drop_consumer(&outbox, "gone").await, 0);
     clock.fetch_add(120_000, Ordering::SeqCst);
     publish_to(&outbox, &orders, OTHER, "b", "1").await;
@@ -365,19 +370,23 @@ async fn h6_a_message_without_any_consumer_is_dropped_with_a_record() {
         (seen.stored_count, seen.scheduled_count) == (1, 0)
     })
     .await;
-    let records = outbox.records(1).await.unwrap();
-    let told =
+    let records = outbox.audit_log(1).await.unwrap();
+    let confirmed =
         format!("message {id} became visible and was dropped: no consumer takes the topic {TOPIC} any more");
-    assert!(records[0].ends_with(&told), "{records:?}");
+    assert!(records[0].ends_with(&confirmed), "{records:?}");
     assert_eq!(row_count(&orders, "synod:outbox_key"), 1);
 }
 
 /// More messages than one local transaction drops: an unsubscription goes on until nothing is left.
 #[tokio::test]
-async fn a_consumer_with_many_messages_is_unsubscribed_in_parts() {
+async fn large_backlog_is_unsubscribed_in_batches() {
     let orders = memory();
-    let keeps = || Consumer::new("keeps", NOWHERE).topic(OTHER);
-    let outbox = open(&orders, [keeps(), Consumer::new("goes", NOWHERE).topic(TOPIC)]).await;
+    let keeps = || Consumer::new("keeps", UNREACHABLE).topic(OTHER);
+    let outbox = open(
+        &orders,
+        [keeps(), Consumer::new("goes", UNREACHABLE).topic(TOPIC)],
+    )
+    .await;
     let many = (0..5000).map(|number| Message::new(TOPIC, format!("{}", number % 7), "x"));
     publish_all(&outbox, &orders, many.chain([Message::new(OTHER, "a", "x")])).await;
     drop(outbox);
@@ -385,7 +394,7 @@ async fn a_consumer_with_many_messages_is_unsubscribed_in_parts() {
     let left = outbox.undelivered_count("goes", None).await;
     assert_eq!(left.unwrap(), 5000);
     assert_eq!(drop_consumer(&outbox, "goes").await, 5000);
-    let records = outbox.records(10).await.unwrap();
+    let records = outbox.audit_log(10).await.unwrap();
     assert_eq!(records.len(), 2, "one for each part: {records:?}");
     let seen = status(&outbox).await;
     assert_eq!((seen.stored_count, seen.consumers.len()), (1, 1));
@@ -405,7 +414,7 @@ async fn try_open(
 
 /// The last change whose success the caller was told.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Told {
+enum LastConfirmedChange {
     Nothing,
     Published,
     Dropped,
@@ -413,22 +422,22 @@ enum Told {
 }
 
 /// A topic is taken away, dropped by name, and its other consumer is unsubscribed.
-async fn change(store: &RedbResource, told: &mut Told) -> Result<(), BoxError> {
-    let away = |name: &str| Consumer::new(name, NOWHERE);
-    let both = away("first").topic(TOPIC).topic(OTHER);
-    let outbox = try_open(store, [both, away("second").topic(TOPIC)]).await?;
+async fn change(store: &RedbResource, confirmed: &mut LastConfirmedChange) -> Result<(), BoxError> {
+    let offline = |name: &str| Consumer::new(name, UNREACHABLE);
+    let both = offline("first").topic(TOPIC).topic(OTHER);
+    let outbox = try_open(store, [both, offline("second").topic(TOPIC)]).await?;
     let mut tx = store.begin_local()?;
     for (topic, body) in [(TOPIC, "1"), (TOPIC, "2"), (OTHER, "3")] {
         outbox.publish(&mut tx, Message::new(topic, "a", body)).await?;
     }
     tx.commit().await?;
-    *told = Told::Published;
+    *confirmed = LastConfirmedChange::Published;
     drop(outbox);
-    let outbox = try_open(store, [away("first").topic(OTHER)]).await?;
+    let outbox = try_open(store, [offline("first").topic(OTHER)]).await?;
     outbox.unsubscribe("first", Some(TOPIC), "ops", "moved").await?;
-    *told = Told::Dropped;
+    *confirmed = LastConfirmedChange::Dropped;
     outbox.unsubscribe("second", None, "ops", "moved").await?;
-    *told = Told::Unsubscribed;
+    *confirmed = LastConfirmedChange::Unsubscribed;
     Ok(())
 }
 
@@ -440,37 +449,37 @@ async fn power_loss_at_every_operation_while_consumers_change() {
         let disk = formatted();
         let before = disk.operation_count();
         let store = on_disk(&disk, options()).unwrap();
-        change(&store, &mut Told::Nothing).await.unwrap();
+        change(&store, &mut LastConfirmedChange::Nothing).await.unwrap();
         drop(store);
         disk.operation_count() - before
     };
     assert!(count > 20, "{count}");
     for operation in 1..=count {
         for power_loss in [PowerLoss::Lost, PowerLoss::Kept, PowerLoss::Torn(operation)] {
-            changing(operation, power_loss).await;
+            crash_during_change(operation, power_loss).await;
         }
     }
 }
 
-async fn changing(operation: u64, power_loss: PowerLoss) {
+async fn crash_during_change(operation: u64, power_loss: PowerLoss) {
     let disk = formatted();
     disk.fail_from(disk.operation_count() + operation);
-    let mut told = Told::Nothing;
+    let mut confirmed = LastConfirmedChange::Nothing;
     if let Ok(store) = on_disk(&disk, options()) {
-        let _ = change(&store, &mut told).await;
+        let _ = change(&store, &mut confirmed).await;
     }
     disk.lose_power(power_loss);
     let store = on_disk(&disk, options()).unwrap();
-    let outbox = open(&store, [Consumer::new("first", NOWHERE).topic(OTHER)]).await;
+    let outbox = open(&store, [Consumer::new("first", UNREACHABLE).topic(OTHER)]).await;
     let listed = outbox.list(None, Position(0), 10).await.unwrap();
     let topics: Vec<_> = listed.iter().map(|entry| entry.message.topic.as_str()).collect();
-    let context = format!("operation {operation}, {power_loss:?}, told {told:?}: {topics:?}");
-    let expected: &[&[&str]] = match told {
-        Told::Nothing => &[&[], &[TOPIC, TOPIC, OTHER]],
-        Told::Published => &[&[TOPIC, TOPIC, OTHER]],
+    let context = format!("operation {operation}, {power_loss:?}, told {confirmed:?}: {topics:?}");
+    let expected: &[&[&str]] = match confirmed {
+        LastConfirmedChange::Nothing => &[&[], &[TOPIC, TOPIC, OTHER]],
+        LastConfirmedChange::Published => &[&[TOPIC, TOPIC, OTHER]],
         // The second consumer's messages are there unless its unsubscription had begun.
-        Told::Dropped => &[&[TOPIC, TOPIC, OTHER], &[OTHER]],
-        Told::Unsubscribed => &[&[OTHER]],
+        LastConfirmedChange::Dropped => &[&[TOPIC, TOPIC, OTHER], &[OTHER]],
+        LastConfirmedChange::Unsubscribed => &[&[OTHER]],
     };
     assert!(expected.contains(&&topics[..]), "{context}");
     drop_topic(&outbox, "first", TOPIC).await;

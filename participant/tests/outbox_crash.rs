@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use crate::outbox_support::{TOPIC, appending, consumer, effects, link, open, run, serve};
+use crate::outbox_support::{TOPIC, appending_inbox, consumer, effects, open, run, serve, start_pipeline};
 use crate::redb_support::{
-    LINEAGE, at_every_operation, branch, context, formatted, lose_power_if_failed, on_disk, options,
+    CLUSTER_ID, at_every_operation, branch, context, formatted, lose_power_if_failed, on_disk, options,
 };
 use synod::outbox::{Message, Outbox};
-use synod::resource::{Effect, ResourceError, ResourceManager};
+use synod::resource::{FinishResult, ResourceError, ResourceManager};
 use synod::stores::redb::RedbResource;
 use synod::{BoxError, Position};
 use synod_conformance::{MemoryDisk as Disk, PowerLoss};
@@ -19,7 +19,7 @@ fn open_store(disk: &Disk) -> Result<RedbResource, ResourceError> {
 
 /// The last step whose success the caller was told.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Told {
+enum LastConfirmedPublish {
     Nothing,
     First,
     Prepared,
@@ -38,24 +38,28 @@ async fn publish(outbox: &Outbox<RedbResource>, store: &RedbResource, body: &str
 }
 
 /// One message in a local transaction, one in a branch, one more.
-async fn script(store: &RedbResource, url: &str, told: &mut Told) -> Result<(), BoxError> {
-    store.identity(Some(LINEAGE)).await?;
+async fn script(
+    store: &RedbResource,
+    url: &str,
+    confirmed: &mut LastConfirmedPublish,
+) -> Result<(), BoxError> {
+    store.identity(Some(CLUSTER_ID)).await?;
     let outbox = Outbox::builder(store)
         .consumer(consumer("billing", url.to_owned()))
         .open()
         .await?;
     publish(&outbox, store, "1").await?;
-    *told = Told::First;
+    *confirmed = LastConfirmedPublish::First;
     let second = context(branch(1));
     let mut tx = store.begin(&second).await?;
     tx.put("orders", "2", "2").await?;
     outbox.publish(&mut tx, Message::new(TOPIC, "a", "2")).await?;
     store.prepare(&second, tx).await?;
-    *told = Told::Prepared;
+    *confirmed = LastConfirmedPublish::Prepared;
     store.commit(&second.branch, 0).await?;
-    *told = Told::Committed;
+    *confirmed = LastConfirmedPublish::Committed;
     publish(&outbox, store, "3").await?;
-    *told = Told::Third;
+    *confirmed = LastConfirmedPublish::Third;
     Ok(())
 }
 
@@ -68,45 +72,47 @@ async fn power_loss_at_every_operation_while_publishing() {
         let disk = formatted();
         let before = disk.operation_count();
         let store = open_store(&disk).unwrap();
-        script(&store, url, &mut Told::Nothing).await.unwrap();
+        script(&store, url, &mut LastConfirmedPublish::Nothing)
+            .await
+            .unwrap();
         drop(store);
         disk.operation_count() - before
     };
     assert!(count > 40, "{count}");
     for operation in 1..=count {
         for power_loss in [PowerLoss::Lost, PowerLoss::Kept, PowerLoss::Torn(operation)] {
-            publishing(url, operation, power_loss).await;
+            crash_while_publishing(url, operation, power_loss).await;
         }
     }
 }
 
-async fn publishing(url: &str, operation: u64, power_loss: PowerLoss) {
+async fn crash_while_publishing(url: &str, operation: u64, power_loss: PowerLoss) {
     let disk = formatted();
     disk.fail_from(disk.operation_count() + operation);
-    let mut told = Told::Nothing;
+    let mut confirmed = LastConfirmedPublish::Nothing;
     if let Ok(store) = open_store(&disk) {
-        let _ = script(&store, url, &mut told).await;
+        let _ = script(&store, url, &mut confirmed).await;
     }
     disk.lose_power(power_loss);
     let store = open_store(&disk).unwrap();
     for in_doubt in store.in_doubt().await.unwrap() {
         assert_eq!(
             store.commit(&in_doubt.context.branch, 0).await.unwrap(),
-            Effect::Applied
+            FinishResult::Applied
         );
     }
     let outbox = open(&store, [consumer("billing", url.to_owned())]).await;
     let listed = outbox.list(None, Position(0), 100).await.unwrap();
     let rows = store.snapshot().unwrap().scan("orders", "").unwrap();
-    let context = format!("operation {operation}, {power_loss:?}, told {told:?}: {listed:?}");
+    let context = format!("operation {operation}, {power_loss:?}, told {confirmed:?}: {listed:?}");
     assert_eq!(listed.len(), rows.len(), "{context}");
-    let expected_count_min = match told {
-        Told::Nothing => 0,
-        Told::First => 1,
-        Told::Prepared | Told::Committed => 2,
-        Told::Third => 3,
+    let min_expected = match confirmed {
+        LastConfirmedPublish::Nothing => 0,
+        LastConfirmedPublish::First => 1,
+        LastConfirmedPublish::Prepared | LastConfirmedPublish::Committed => 2,
+        LastConfirmedPublish::Third => 3,
     };
-    assert!(listed.len() >= expected_count_min, "{context}");
+    assert!(listed.len() >= min_expected, "{context}");
     assert!(
         listed
             .windows(2)
@@ -123,19 +129,25 @@ async fn publishing(url: &str, operation: u64, power_loss: PowerLoss) {
 /// and in order, and nothing is left of it.
 #[tokio::test]
 async fn power_loss_at_every_operation_while_delivering() {
-    at_every_operation(10, async |operation| delivery(false, operation).await).await;
-    at_every_operation(10, async |operation| delivery(true, operation).await).await;
+    at_every_operation(10, async |operation| {
+        crash_while_delivering(false, operation).await
+    })
+    .await;
+    at_every_operation(10, async |operation| {
+        crash_while_delivering(true, operation).await
+    })
+    .await;
 }
 
 /// Returns whether the disk reached this operation.
-async fn delivery(is_consumer: bool, operation: u64) -> bool {
+async fn crash_while_delivering(is_consumer: bool, operation: u64) -> bool {
     let disks = [formatted(), formatted()];
     let disk = &disks[usize::from(is_consumer)];
     let expected = ["1", "2", "3"];
     {
         let orders = open_store(&disks[0]).unwrap();
         let billing = open_store(&disks[1]).unwrap();
-        let server = serve(&appending(&billing)).await;
+        let server = serve(&appending_inbox(&billing)).await;
         let outbox = open(&orders, [consumer("billing", server.url())]).await;
         for body in expected {
             publish(&outbox, &orders, body).await.unwrap();
@@ -164,7 +176,7 @@ async fn delivery(is_consumer: bool, operation: u64) -> bool {
     let has_failed = lose_power_if_failed(disk, operation);
     let orders = open_store(&disks[0]).unwrap();
     let billing = open_store(&disks[1]).unwrap();
-    let (_server, outbox, _relay) = link(&orders, &appending(&billing), 20).await;
+    let (_server, outbox, _relay) = start_pipeline(&orders, &appending_inbox(&billing), 20).await;
     loop {
         let status = outbox.status().await.unwrap();
         if status.stored_count == 0 && effects(&billing, "a") == "1 2 3" {

@@ -5,10 +5,11 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::outbox_support::{
-    OTHER, TOPIC, append, appending, consumer, effects, emptied, eventually, last_error, link, memory,
-    mendable, next_inbox, open, publish, publish_message, row_count, run, says, serve, serve_at, stored,
+    OTHER, TOPIC, append, appending_inbox, consumer, effects, eventually, last_error, memory, next_inbox,
+    open, poisonable_inbox, publish, publish_message, row_count, run, serve, serve_at, start_pipeline,
+    stored, wait_for_error, wait_until_empty,
 };
-use crate::redb_support::{clocked, in_memory, options};
+use crate::redb_support::{in_memory, options, with_manual_clock};
 use synod::UnixMillis;
 use synod::inbox::Inbox;
 use synod::outbox::{Consumer, DeadLetterPolicy, Message, Outbox, OutboxError, PublishError};
@@ -25,9 +26,9 @@ fn numbers(from: u32, count: u32) -> String {
 /// publish -> relay -> inbox -> effect. Nothing of a confirmed message is left in the outbox, and nothing in the inbox
 /// once the relay has told it so (H8, H11, H16).
 #[tokio::test]
-async fn a_published_message_takes_effect_once_and_in_order() {
+async fn h11_published_messages_apply_exactly_once_in_order() {
     let (orders, billing) = (memory(), memory());
-    let (_server, outbox, _relay) = link(&orders, &appending(&billing), 20).await;
+    let (_server, outbox, _relay) = start_pipeline(&orders, &appending_inbox(&billing), 20).await;
     for number in 1..=20 {
         publish(&outbox, &orders, "a", &number.to_string()).await;
         publish(&outbox, &orders, "b", &(100 + number).to_string()).await;
@@ -36,7 +37,7 @@ async fn a_published_message_takes_effect_once_and_in_order() {
         effects(&billing, "a") == numbers(1, 20) && effects(&billing, "b") == numbers(101, 20)
     })
     .await;
-    emptied(&outbox).await;
+    wait_until_empty(&outbox).await;
     eventually("the inbox is empty", async || {
         row_count(&billing, "synod:inbox") == 0
     })
@@ -50,7 +51,7 @@ async fn a_published_message_takes_effect_once_and_in_order() {
 }
 
 #[tokio::test]
-async fn what_is_rolled_back_is_not_published() {
+async fn rolled_back_messages_are_not_published() {
     let orders = memory();
     let outbox = open(&orders, [consumer("billing", "http://127.0.0.1:1".to_owned())]).await;
     let mut tx = orders.begin_local().unwrap();
@@ -75,9 +76,9 @@ async fn what_is_rolled_back_is_not_published() {
     assert_eq!(positions, [1, 2, 3]);
 }
 
-/// H6: what would go nowhere, or is too large, is refused where it is published, and the local transaction is as it was.
+/// H6: what would go nowhere, or is too large, is rejected where it is published, and the local transaction is as it was.
 #[tokio::test]
-async fn h6_a_message_without_a_consumer_is_an_error_of_its_publisher() {
+async fn h6_publishing_without_a_consumer_fails() {
     let orders = memory();
     let outbox = open(&orders, [consumer("billing", "http://127.0.0.1:1".to_owned())]).await;
     let mut tx = orders.begin_local().unwrap();
@@ -90,8 +91,8 @@ async fn h6_a_message_without_a_consumer_is_an_error_of_its_publisher() {
         .publish(&mut tx, Message::new(TOPIC, "a", vec![0; 600 << 10]))
         .await;
     assert!(matches!(large, Err(PublishError::TooLarge { .. })), "{large:?}");
-    let stranger = memory();
-    let mut other = stranger.begin_local().unwrap();
+    let other_store = memory();
+    let mut other = other_store.begin_local().unwrap();
     let foreign = outbox.publish(&mut other, Message::new(TOPIC, "a", "x")).await;
     assert!(
         matches!(foreign, Err(PublishError::Invalid { .. })),
@@ -109,9 +110,9 @@ async fn h6_a_message_without_a_consumer_is_an_error_of_its_publisher() {
 #[tokio::test]
 async fn every_consumer_gets_every_message_of_its_topics() {
     let (orders, billing, notifications) = (memory(), memory(), memory());
-    let first = serve(&appending(&billing)).await;
+    let first = serve(&appending_inbox(&billing)).await;
     // Its address is known, and nobody is there yet.
-    let second = serve(&appending(&notifications)).await.kill();
+    let second = serve(&appending_inbox(&notifications)).await.kill();
     let outbox = open(
         &orders,
         [
@@ -142,17 +143,17 @@ async fn every_consumer_gets_every_message_of_its_topics() {
     };
     assert_eq!(errors("billing"), "");
     assert_ne!(errors("notifications"), "");
-    let _second = serve_at(&appending(&notifications), second).await;
+    let _second = serve_at(&appending_inbox(&notifications), second).await;
     eventually("notifications has all", async || {
         effects(&notifications, "a") == numbers(1, 30)
     })
     .await;
-    emptied(&outbox).await;
+    wait_until_empty(&outbox).await;
 }
 
 /// H7: the relay is killed before it records a delivery: the message comes again, but does not take effect again.
 #[tokio::test]
-async fn h7_a_relay_killed_between_delivery_and_record_repeats_nothing() {
+async fn h7_redelivery_after_a_relay_kill_is_deduplicated() {
     let (orders, billing) = (memory(), memory());
     let deliveries = Arc::new(AtomicU32::new(0));
     let gate = Arc::new(Semaphore::new(0));
@@ -170,7 +171,7 @@ async fn h7_a_relay_killed_between_delivery_and_record_repeats_nothing() {
         })
         .build()
         .unwrap();
-    let (_server, outbox, relay) = link(&orders, &inbox, 20).await;
+    let (_server, outbox, relay) = start_pipeline(&orders, &inbox, 20).await;
     publish(&outbox, &orders, "a", "1").await;
     publish(&outbox, &orders, "a", "2").await;
     eventually("the first one is being handled", async || {
@@ -184,7 +185,7 @@ async fn h7_a_relay_killed_between_delivery_and_record_repeats_nothing() {
     assert_eq!(stored(&outbox).await.0, 2);
     let _relay = run(outbox.relay());
     eventually("both, once each", async || effects(&billing, "a") == "1 2").await;
-    emptied(&outbox).await;
+    wait_until_empty(&outbox).await;
     assert_eq!(
         deliveries.load(Ordering::SeqCst),
         2,
@@ -194,7 +195,7 @@ async fn h7_a_relay_killed_between_delivery_and_record_repeats_nothing() {
 
 /// G5, and no lost messages: an error, a panic, a timeout and a missing handler are all retries; what the failed handler wrote is gone.
 #[tokio::test]
-async fn an_error_a_panic_and_a_timeout_are_retries() {
+async fn errors_panics_and_timeouts_are_retried() {
     let (orders, billing) = (memory(), memory());
     let inbox = Inbox::builder(&billing)
         .handler_timeout(Duration::from_millis(200))
@@ -214,7 +215,7 @@ async fn an_error_a_panic_and_a_timeout_are_retries() {
         })
         .build()
         .unwrap();
-    let (_server, outbox, _relay) = link(&orders, &inbox, 100).await;
+    let (_server, outbox, _relay) = start_pipeline(&orders, &inbox, 100).await;
     publish(&outbox, &orders, "a", "1").await;
     publish(&outbox, &orders, "a", "2").await;
     eventually("both, once each", async || effects(&billing, "a") == "1 2").await;
@@ -231,13 +232,13 @@ async fn g5_a_topic_without_a_handler_waits_for_one() {
     let inbox = Inbox::builder(&billing).handle(OTHER, another);
     let server = serve(&inbox.build().unwrap()).await;
     let takes = consumer("billing", server.url()).topic(OTHER);
-    let outbox = open(&orders, [takes.attempt_count_max(1)]).await;
+    let outbox = open(&orders, [takes.max_attempts(1)]).await;
     let _relay = run(outbox.relay());
     publish(&outbox, &orders, "a", "1").await;
     for body in ["1", "2", "3"] {
         publish_message(&outbox, &orders, Message::new(OTHER, "b", body)).await;
     }
-    says(&outbox, "no handler for the topic").await;
+    wait_for_error(&outbox, "no handler for the topic").await;
     eventually("nothing else is kept", async || {
         let is_forgotten = row_count(&billing, "synod:inbox") == 0;
         effects(&billing, "b") == "1 2 3" && stored(&outbox).await == (1, 0, 0) && is_forgotten
@@ -248,7 +249,7 @@ async fn g5_a_topic_without_a_handler_waits_for_one() {
     let inbox = next_inbox(|| builder().handle(TOPIC, another));
     let _server = serve_at(&inbox, address).await;
     eventually("its effect", async || effects(&billing, "a") == "1").await;
-    emptied(&outbox).await;
+    wait_until_empty(&outbox).await;
     eventually("nothing is missing", async || {
         last_error(&outbox).await.is_empty()
     })
@@ -258,12 +259,12 @@ async fn g5_a_topic_without_a_handler_waits_for_one() {
 /// H9, B19: a poisoned message becomes a dead letter with its reason and holds back its own key only; if it is
 /// requeued, it comes in its place; if it is discarded, the key goes on without it. Both are recorded.
 #[tokio::test]
-async fn h9_a_poisoned_message_holds_its_own_key_until_an_operator_decides() {
+async fn h9_poison_message_blocks_its_key_until_an_operator_acts() {
     for is_requeued in [true, false] {
         let (orders, billing) = (memory(), memory());
         let is_allowed = Arc::new(AtomicBool::new(false));
-        let inbox = mendable(&billing, &is_allowed, |delivery| delivery.body == "2");
-        let (server, outbox, relay) = link(&orders, &inbox, 3).await;
+        let inbox = poisonable_inbox(&billing, &is_allowed, |delivery| delivery.body == "2");
+        let (server, outbox, relay) = start_pipeline(&orders, &inbox, 3).await;
         let mut poison = None;
         for number in 1..=20 {
             let id = publish(&outbox, &orders, "a", &number.to_string()).await;
@@ -289,7 +290,7 @@ async fn h9_a_poisoned_message_holds_its_own_key_until_an_operator_decides() {
         // It outlives the relay, and the outbox.
         relay.kill().await;
         drop(outbox);
-        let outbox = open(&orders, [consumer("billing", server.url()).attempt_count_max(3)]).await;
+        let outbox = open(&orders, [consumer("billing", server.url()).max_attempts(3)]).await;
         let _relay = run(outbox.relay());
         assert!(
             outbox.requeue(poison, None, "ops", " ").await.is_err(),
@@ -299,7 +300,7 @@ async fn h9_a_poisoned_message_holds_its_own_key_until_an_operator_decides() {
         for letter in letters {
             let id = letter.message.id;
             let settled = if is_requeued {
-                outbox.requeue(id, None, "ops", "the parser is mended").await
+                outbox.requeue(id, None, "ops", "the parser is fixed").await
             } else {
                 outbox
                     .discard(id, Some("billing"), "ops", "nobody needs it")
@@ -318,8 +319,8 @@ async fn h9_a_poisoned_message_holds_its_own_key_until_an_operator_decides() {
             effects(&billing, "a") == expected && effects(&billing, "b") == expected
         })
         .await;
-        emptied(&outbox).await;
-        let records = outbox.records(10).await.unwrap();
+        wait_until_empty(&outbox).await;
+        let records = outbox.audit_log(10).await.unwrap();
         assert_eq!(records.len(), 2);
         assert!(records.iter().all(|record| record.contains("ops")), "{records:?}");
     }
@@ -331,10 +332,10 @@ async fn h9_a_poisoned_message_holds_its_own_key_until_an_operator_decides() {
 async fn a_skipped_dead_letter_can_be_requeued_long_after() {
     let (orders, billing) = (memory(), memory());
     let is_allowed = Arc::new(AtomicBool::new(false));
-    let inbox = mendable(&billing, &is_allowed, |delivery| delivery.body == "2");
+    let inbox = poisonable_inbox(&billing, &is_allowed, |delivery| delivery.body == "2");
     let server = serve(&inbox).await;
     let consumer = consumer("billing", server.url())
-        .attempt_count_max(2)
+        .max_attempts(2)
         .on_dead_letter(DeadLetterPolicy::Skip);
     let outbox = open(&orders, [consumer]).await;
     let _relay = run(outbox.relay());
@@ -351,17 +352,17 @@ async fn a_skipped_dead_letter_can_be_requeued_long_after() {
     })
     .await;
     is_allowed.store(true, Ordering::SeqCst);
-    outbox.requeue(poison, None, "ops", "mended").await.unwrap();
+    outbox.requeue(poison, None, "ops", "repaired").await.unwrap();
     eventually("all", async || effects(&billing, "a") == "1 3 2").await;
-    emptied(&outbox).await;
+    wait_until_empty(&outbox).await;
 }
 
 /// H14: a message with a time of its own goes out when the database's clock says so, and its key does not wait for it.
 #[tokio::test]
 async fn h14_a_scheduled_message_waits_for_the_databases_clock() {
     let clock = Arc::new(AtomicU64::new(1_000));
-    let (orders, billing) = (in_memory(clocked(options(), &clock)), memory());
-    let (_server, outbox, _relay) = link(&orders, &appending(&billing), 20).await;
+    let (orders, billing) = (in_memory(with_manual_clock(options(), &clock)), memory());
+    let (_server, outbox, _relay) = start_pipeline(&orders, &appending_inbox(&billing), 20).await;
     let at = |body: &'static str, at| Message::new(TOPIC, "a", body).deliver_at(UnixMillis(at));
     publish_message(&outbox, &orders, at("third", 3_000)).await;
     publish_message(
@@ -377,12 +378,12 @@ async fn h14_a_scheduled_message_waits_for_the_databases_clock() {
     eventually("what is due", async || effects(&billing, "a") == "first second").await;
     clock.store(60_000, Ordering::SeqCst);
     eventually("all", async || effects(&billing, "a") == "first second third").await;
-    emptied(&outbox).await;
+    wait_until_empty(&outbox).await;
 }
 
 /// A handler publishes in its own local transaction, so no message of a chain is lost or doubled.
 #[tokio::test]
-async fn a_handler_may_publish_itself() {
+async fn handler_can_publish_in_its_own_transaction() {
     let (orders, billing, mail) = (memory(), memory(), memory());
     let last = serve(
         &Inbox::builder(&mail)

@@ -1,27 +1,27 @@
 //! Who may deliver to whom, and what an operator's service answers.
 
 use crate::outbox_support::{
-    TOPIC, appending, consumer, effects, emptied, eventually, link, memory, open, publish, publish_message,
-    row_count, run, says, serve, serve_at, stored,
+    TOPIC, appending_inbox, consumer, effects, eventually, memory, open, publish, publish_message, row_count,
+    run, serve, serve_at, start_pipeline, stored, wait_for_error, wait_until_empty,
 };
-use crate::redb_support::{LINEAGE, bound};
+use crate::redb_support::{CLUSTER_ID, bound};
 use synod::inbox::Inbox;
 use synod::outbox::Outbox;
 use synod::resource::ResourceManager;
 use synod::stores::redb::RedbResource;
-use synod::{Lineage, Position};
+use synod::{ClusterId, Position};
 use synod_proto::v1;
 use synod_proto::v1::messages_client::MessagesClient;
 use synod_proto::v1::outbox_admin_client::OutboxAdminClient;
 
 /// T11: a staging copy of a service does not take the messages of production.
 #[tokio::test]
-async fn t11_an_outbox_of_another_coordinator_is_refused() {
+async fn t11_an_outbox_of_another_coordinator_is_rejected() {
     let (orders, billing) = (bound(memory()).await, memory());
-    billing.identity(Some(Lineage([9; 16]))).await.unwrap();
-    let (_server, outbox, _relay) = link(&orders, &appending(&billing), 20).await;
+    billing.identity(Some(ClusterId([9; 16]))).await.unwrap();
+    let (_server, outbox, _relay) = start_pipeline(&orders, &appending_inbox(&billing), 20).await;
     publish(&outbox, &orders, "a", "1").await;
-    says(&outbox, &LINEAGE.to_string()).await;
+    wait_for_error(&outbox, &CLUSTER_ID.to_string()).await;
     assert_eq!(
         (effects(&billing, "a"), stored(&outbox).await.0),
         (String::new(), 1)
@@ -31,18 +31,18 @@ async fn t11_an_outbox_of_another_coordinator_is_refused() {
 /// T11: another database that answers at a consumer's address, or one that lost what it confirmed, is not taken for it until an
 /// operator says so.
 #[tokio::test]
-async fn a_consumer_with_another_database_is_left_alone_until_it_is_readmitted() {
+async fn replaced_consumer_database_gets_nothing_until_readmitted() {
     let (orders, billing, other) = (memory(), memory(), memory());
-    let (server, outbox, _relay) = link(&orders, &appending(&billing), 20).await;
+    let (server, outbox, _relay) = start_pipeline(&orders, &appending_inbox(&billing), 20).await;
     publish(&outbox, &orders, "a", "1").await;
     // Waits for the confirmation, not only for the effect: an unconfirmed message would rightly go to the next
     // database, too.
-    emptied(&outbox).await;
+    wait_until_empty(&outbox).await;
     assert_eq!(effects(&billing, "a"), "1");
     let address = server.kill();
-    let _server = serve_at(&appending(&other), address).await;
+    let _server = serve_at(&appending_inbox(&other), address).await;
     publish(&outbox, &orders, "a", "2").await;
-    says(&outbox, "readmit").await;
+    wait_for_error(&outbox, "readmit").await;
     assert_eq!(effects(&other, "a"), "");
     outbox
         .readmit("billing", "ops", "replaced by an empty one")
@@ -57,14 +57,14 @@ async fn a_consumer_with_another_database_is_left_alone_until_it_is_readmitted()
 /// T11: an outbox that was restored from a backup would give the same positions again. Its consumer notices that, and
 /// the outbox sends nothing.
 #[tokio::test]
-async fn an_outbox_that_lost_its_memory_sends_nothing() {
+async fn restored_outbox_sends_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let (path, backup) = (
         folder.path().join("orders.redb"),
         folder.path().join("backup.redb"),
     );
     let billing = memory();
-    let server = serve(&appending(&billing)).await;
+    let server = serve(&appending_inbox(&billing)).await;
     {
         let orders = RedbResource::open(&path).unwrap();
         drop(open(&orders, [consumer("billing", server.url())]).await);
@@ -86,20 +86,20 @@ async fn an_outbox_that_lost_its_memory_sends_nothing() {
     let outbox = open(&orders, [consumer("billing", server.url())]).await;
     let _relay = run(outbox.relay());
     publish(&outbox, &orders, "a", "another first").await;
-    says(&outbox, "has lost data").await;
+    wait_for_error(&outbox, "has lost data").await;
     assert_eq!(effects(&billing, "a"), "1");
 }
 
 /// A frame that is no hello, too long, or of an unknown kind ends its own stream with a reason, and no other stream.
 #[tokio::test]
-async fn malformed_frames_are_refused() {
+async fn malformed_frames_are_rejected() {
     let billing = memory();
     let server = serve(&Inbox::builder(&billing).build().unwrap()).await;
     let mut client = MessagesClient::connect(server.url()).await.unwrap();
     let hello = |consumer: String| v1::RelayFrame {
         frame: Some(v1::relay_frame::Frame::Hello(v1::RelayHello {
             source: vec![1; 16].into(),
-            lineage: None,
+            cluster_id: None,
             consumer,
         })),
     };
@@ -122,12 +122,12 @@ async fn malformed_frames_are_refused() {
         vec![hello("c".to_owned()), batch("t".repeat(200))],
     ] {
         let shown = format!("{frames:?}");
-        let refused = match client.deliver(tokio_stream::iter(frames)).await {
+        let rejected = match client.deliver(tokio_stream::iter(frames)).await {
             Err(status) => status,
             Ok(response) => {
-                let mut answers = response.into_inner();
+                let mut frames = response.into_inner();
                 loop {
-                    match answers.message().await {
+                    match frames.message().await {
                         Ok(Some(_)) => {}
                         Ok(None) => panic!("{shown} was taken"),
                         Err(status) => break status,
@@ -135,7 +135,11 @@ async fn malformed_frames_are_refused() {
                 }
             }
         };
-        assert_eq!(refused.code(), tonic::Code::InvalidArgument, "{shown}: {refused}");
+        assert_eq!(
+            rejected.code(),
+            tonic::Code::InvalidArgument,
+            "{shown}: {rejected}"
+        );
     }
 }
 
@@ -151,9 +155,9 @@ async fn admin_client(outbox: &Outbox<RedbResource>) -> OutboxAdminClient<tonic:
         .unwrap()
 }
 
-/// Every request refuses a name that is too long for a consumer or a topic.
+/// Every request rejects a name that is too long for a consumer or a topic.
 #[tokio::test]
-async fn operators_names_have_a_limit() {
+async fn admin_requests_reject_overlong_names() {
     let orders = memory();
     let outbox = open(&orders, [consumer("billing", "http://127.0.0.1:1".to_owned())]).await;
     let mut client = admin_client(&outbox).await;
@@ -175,9 +179,9 @@ async fn operators_names_have_a_limit() {
         consumer: long(),
         ..v1::OutboxListRequest::default()
     };
-    let dead = v1::OutboxDeadRequest {
+    let dead = v1::ListDeadLettersRequest {
         consumer: long(),
-        ..v1::OutboxDeadRequest::default()
+        ..v1::ListDeadLettersRequest::default()
     };
     let readmit = v1::OutboxReadmitRequest {
         consumer: long(),
@@ -192,9 +196,9 @@ async fn operators_names_have_a_limit() {
     };
     let count = |consumer: String, topic: String| v1::OutboxUndeliveredCountRequest { consumer, topic };
     let billing = || "billing".to_owned();
-    let told = [
+    let results = [
         client.list(list).await.map(|_| ()),
-        client.dead(dead).await.map(|_| ()),
+        client.list_dead_letters(dead).await.map(|_| ()),
         client.requeue(settle.clone()).await.map(|_| ()),
         client.discard(settle).await.map(|_| ()),
         client
@@ -215,37 +219,37 @@ async fn operators_names_have_a_limit() {
             .await
             .map(|_| ()),
         client
-            .undelivered_count(count(long(), String::new()))
+            .count_undelivered(count(long(), String::new()))
             .await
             .map(|_| ()),
         client
-            .undelivered_count(count(billing(), long()))
+            .count_undelivered(count(billing(), long()))
             .await
             .map(|_| ()),
     ];
-    for (number, told) in told.into_iter().enumerate() {
-        let refused = told.expect_err("is too long");
+    for (number, results) in results.into_iter().enumerate() {
+        let rejected = results.expect_err("is too long");
         assert_eq!(
-            refused.code(),
+            rejected.code(),
             tonic::Code::InvalidArgument,
-            "{number}: {refused}"
+            "{number}: {rejected}"
         );
         assert!(
-            refused.message().contains("has at most 128 bytes"),
-            "{number}: {refused}"
+            rejected.message().contains("must be at most 128 bytes"),
+            "{number}: {rejected}"
         );
     }
 }
 
 /// The operator's service: status, list, dead letters, requeue and discard, with what was done and by whom.
 #[tokio::test]
-async fn operators_see_and_settle_dead_letters() {
+async fn admin_api_lists_requeues_and_discards_dead_letters() {
     let (orders, billing) = (memory(), memory());
     let failing = Inbox::builder(&billing)
         .handle(TOPIC, async |_, _tx| Err("never".into()))
         .build()
         .unwrap();
-    let (_server, outbox, _relay) = link(&orders, &failing, 2).await;
+    let (_server, outbox, _relay) = start_pipeline(&orders, &failing, 2).await;
     let mut client = admin_client(&outbox).await;
     let ids = [
         publish(&outbox, &orders, "a", "1").await,
@@ -260,11 +264,11 @@ async fn operators_see_and_settle_dead_letters() {
     assert_eq!((status.stored_count, status.consumers[0].dead_count), (2, 2));
     assert_eq!(&status.source[..], outbox.source().0);
     let dead = client
-        .dead(v1::OutboxDeadRequest::default())
+        .list_dead_letters(v1::ListDeadLettersRequest::default())
         .await
         .unwrap()
         .into_inner()
-        .letters;
+        .dead_letters;
     let shown: Vec<_> = dead
         .iter()
         .map(|letter| {
@@ -299,7 +303,7 @@ async fn operators_see_and_settle_dead_letters() {
     .await;
     let page = client
         .list(v1::OutboxListRequest {
-            count_max: 1,
+            max_count: 1,
             ..v1::OutboxListRequest::default()
         })
         .await
@@ -309,7 +313,7 @@ async fn operators_see_and_settle_dead_letters() {
         (page.entries[0].states[0].state.as_str(), page.next_after),
         ("dead", Some(2))
     );
-    let records = outbox.records(10).await.unwrap();
+    let records = outbox.audit_log(10).await.unwrap();
     assert!(
         records[0].contains("requeued") && records[1].contains("a test order"),
         "{records:?}"
@@ -317,8 +321,8 @@ async fn operators_see_and_settle_dead_letters() {
     let mut pages = Vec::new();
     let mut before = None;
     loop {
-        let request = v1::RecordsRequest { before, count_max: 1 };
-        let mut page = client.records(request).await.unwrap().into_inner();
+        let request = v1::ListAuditRecordsRequest { before, max_count: 1 };
+        let mut page = client.list_audit_records(request).await.unwrap().into_inner();
         before = page.next_before;
         pages.extend(page.records.pop());
         assert_eq!(page.records, [], "one at a time");
@@ -327,7 +331,7 @@ async fn operators_see_and_settle_dead_letters() {
         }
     }
     let whole = pages.iter().map(|record| {
-        let v1::OperatorRecord {
+        let v1::AuditRecord {
             recorded_at_unix_ms,
             text,
             ..
@@ -337,7 +341,10 @@ async fn operators_see_and_settle_dead_letters() {
     assert_eq!(whole.collect::<Vec<_>>(), records);
     let numbers: Vec<_> = pages.iter().map(|record| record.number).collect();
     assert_eq!(numbers, [2, 1]);
-    let all = client.records(v1::RecordsRequest::default()).await.unwrap();
+    let all = client
+        .list_audit_records(v1::ListAuditRecordsRequest::default())
+        .await
+        .unwrap();
     assert_eq!(all.into_inner().records, pages);
     assert_eq!(outbox.list(None, Position(2), 10).await.unwrap(), []);
 }
@@ -346,14 +353,14 @@ async fn operators_see_and_settle_dead_letters() {
 /// backup are missing there and will not come again, so nothing is sent until an operator readmits the consumer. Then
 /// its keys go on.
 #[tokio::test]
-async fn a_consumer_put_back_under_the_same_watermark_is_noticed() {
+async fn consumer_restored_under_the_same_watermark_is_detected() {
     let folder = tempfile::tempdir().unwrap();
     let [path, backup] = ["billing.redb", "backup.redb"].map(|name| folder.path().join(name));
     let orders = memory();
     // A message that is not taken holds the watermark where it is.
     let stuck = |url: String| consumer("billing", url).topic("no handler");
     let billing = RedbResource::open(&path).unwrap();
-    let server = serve(&appending(&billing)).await;
+    let server = serve(&appending_inbox(&billing)).await;
     let outbox = open(&orders, [stuck(server.url())]).await;
     let relay = run(outbox.relay());
     let message = synod::outbox::Message::new("no handler", "z", "");
@@ -365,7 +372,7 @@ async fn a_consumer_put_back_under_the_same_watermark_is_noticed() {
     std::fs::copy(&path, &backup).unwrap();
 
     let billing = RedbResource::open(&path).unwrap();
-    let server = serve_at(&appending(&billing), address).await;
+    let server = serve_at(&appending_inbox(&billing), address).await;
     publish(&outbox, &orders, "a", "2").await;
     eventually("its answer is written", async || {
         let seen = outbox.status().await.unwrap();
@@ -376,9 +383,9 @@ async fn a_consumer_put_back_under_the_same_watermark_is_noticed() {
     drop(billing);
 
     let billing = RedbResource::open(&backup).unwrap();
-    let _server = serve_at(&appending(&billing), address).await;
+    let _server = serve_at(&appending_inbox(&billing), address).await;
     publish(&outbox, &orders, "a", "3").await;
-    says(&outbox, "has lost messages: it acknowledged position 3").await;
+    wait_for_error(&outbox, "has lost messages: it acknowledged position 3").await;
     assert_eq!(effects(&billing, "a"), "1");
     let nameless = outbox.readmit("billing", "", "restored").await;
     assert!(nameless.is_err());
@@ -387,13 +394,13 @@ async fn a_consumer_put_back_under_the_same_watermark_is_noticed() {
         .await
         .unwrap();
     eventually("what is left", async || effects(&billing, "a") == "1 3").await;
-    assert!(outbox.records(1).await.unwrap()[0].contains("ops readmitted consumer billing"));
+    assert!(outbox.audit_log(1).await.unwrap()[0].contains("ops readmitted consumer billing"));
     relay.kill().await;
 }
 
 /// An `open` that is given up half way leaves the outbox closed, and no task behind.
 #[tokio::test]
-async fn an_open_that_is_given_up_can_be_repeated() {
+async fn cancelled_open_can_be_retried() {
     let orders = memory();
     for count in 0..20 {
         let builder = synod::outbox::Outbox::builder(&orders);

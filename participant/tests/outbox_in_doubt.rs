@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::outbox_support::{
-    TOPIC, appending, consumer, effects, emptied, eventually, link, memory, open, publish, run, serve,
+    TOPIC, appending_inbox, consumer, effects, eventually, memory, open, publish, run, serve, start_pipeline,
+    wait_until_empty,
 };
 use crate::redb_support::{bound, branch, context};
 use synod::outbox::{Message, PublishError};
-use synod::resource::{Effect, Prepared, ResourceError, ResourceManager};
+use synod::resource::{FinishResult, PrepareResult, ResourceError, ResourceManager};
 use synod::stores::redb::RedbOptions;
 use synod_proto::environment::Connector;
 use tokio::net::TcpStream;
@@ -18,7 +19,7 @@ use tokio::sync::Semaphore;
 /// H1, H2, H3, H4: what a branch published appears when it commits, behind everything that became visible meanwhile; in between its
 /// keys' publishers wait, and all other keys go on. Also over a restart of the process.
 #[tokio::test]
-async fn h2_a_branch_in_doubt_holds_back_only_the_keys_that_it_wrote() {
+async fn h2_h3_in_doubt_branch_blocks_only_its_own_keys() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("orders.redb");
     let options = || {
@@ -26,13 +27,13 @@ async fn h2_a_branch_in_doubt_holds_back_only_the_keys_that_it_wrote() {
         options.lock_timeout(std::time::Duration::from_millis(20))
     };
     let billing = memory();
-    let server = serve(&appending(&billing)).await;
+    let server = serve(&appending_inbox(&billing)).await;
     let orders = bound(options().open(&path).unwrap()).await;
     let outbox = open(&orders, [consumer("billing", server.url())]).await;
     let relay = run(outbox.relay());
     publish(&outbox, &orders, "a", "1").await;
-    let doubtful = context(branch(1));
-    let mut tx = orders.begin(&doubtful).await.unwrap();
+    let in_doubt_context = context(branch(1));
+    let mut tx = orders.begin(&in_doubt_context).await.unwrap();
     for (key, body) in [("a", "2"), ("b", "1")] {
         outbox
             .publish(&mut tx, Message::new(TOPIC, key, body))
@@ -40,8 +41,8 @@ async fn h2_a_branch_in_doubt_holds_back_only_the_keys_that_it_wrote() {
             .unwrap();
     }
     assert_eq!(
-        orders.prepare(&doubtful, tx).await.unwrap(),
-        Prepared::Durable { proof: 0 }
+        orders.prepare(&in_doubt_context, tx).await.unwrap(),
+        PrepareResult::Durable { proof: 0 }
     );
     relay.kill().await;
     drop(outbox);
@@ -59,19 +60,19 @@ async fn h2_a_branch_in_doubt_holds_back_only_the_keys_that_it_wrote() {
     })
     .await;
     let mut tx = orders.begin_local().unwrap();
-    let refused = outbox
+    let rejected = outbox
         .publish(&mut tx, Message::new(TOPIC, "a", "too early"))
         .await;
-    let Err(PublishError::Resource(ResourceError::LockTimeout { .. })) = refused else {
-        panic!("{refused:?}")
+    let Err(PublishError::Resource(ResourceError::LockTimeout { .. })) = rejected else {
+        panic!("{rejected:?}")
     };
     assert_eq!(
         (effects(&billing, "a"), effects(&billing, "b")),
         ("1".into(), String::new())
     );
-    emptied(&outbox).await;
+    wait_until_empty(&outbox).await;
 
-    assert_eq!(orders.commit(&branch(1), 0).await.unwrap(), Effect::Applied);
+    assert_eq!(orders.commit(&branch(1), 0).await.unwrap(), FinishResult::Applied);
     publish(&outbox, &orders, "a", "3").await;
     eventually("its messages come in their order", async || {
         effects(&billing, "a") == "1 2 3" && effects(&billing, "b") == "1"
@@ -80,16 +81,16 @@ async fn h2_a_branch_in_doubt_holds_back_only_the_keys_that_it_wrote() {
     // F5: a repeated commit publishes nothing again.
     assert_eq!(
         orders.commit(&branch(1), 0).await.unwrap(),
-        Effect::AlreadyApplied
+        FinishResult::AlreadyApplied
     );
-    emptied(&outbox).await;
+    wait_until_empty(&outbox).await;
     assert_eq!(effects(&billing, "a"), "1 2 3");
 }
 
 #[tokio::test]
 async fn an_aborted_branch_publishes_nothing_and_frees_its_keys() {
     let (orders, billing) = (bound(memory()).await, memory());
-    let (_server, outbox, _relay) = link(&orders, &appending(&billing), 20).await;
+    let (_server, outbox, _relay) = start_pipeline(&orders, &appending_inbox(&billing), 20).await;
     let aborted = context(branch(1));
     let mut tx = orders.begin(&aborted).await.unwrap();
     outbox
@@ -97,7 +98,7 @@ async fn an_aborted_branch_publishes_nothing_and_frees_its_keys() {
         .await
         .unwrap();
     orders.prepare(&aborted, tx).await.unwrap();
-    assert_eq!(orders.abort(&branch(1)).await.unwrap(), Effect::Applied);
+    assert_eq!(orders.abort(&branch(1)).await.unwrap(), FinishResult::Applied);
     publish(&outbox, &orders, "a", "1").await;
     eventually("only what was committed", async || effects(&billing, "a") == "1").await;
 }
@@ -110,7 +111,7 @@ async fn h5_many_writers_and_two_relays_keep_each_keys_order() {
     const MESSAGE_COUNT: usize = 20;
     const _: () = assert!(MESSAGE_COUNT < WRITER_COUNT, "there is always enough to wait for");
     let (orders, billing) = (memory(), memory());
-    let server = serve(&appending(&billing)).await;
+    let server = serve(&appending_inbox(&billing)).await;
     let connections = Arc::new(AtomicUsize::new(0));
     let connector = Connector::new({
         let (connections, address) = (connections.clone(), server.address);
@@ -121,7 +122,7 @@ async fn h5_many_writers_and_two_relays_keep_each_keys_order() {
     });
     let outbox = open(&orders, [consumer("billing", server.url()).connector(connector)]).await;
     let steady = run(outbox.relay());
-    // Each life of the second relay has as many new messages as there are writers.
+    // Each run of the second relay has as many new messages as there are writers.
     let turns = Arc::new(Semaphore::new(0));
     let writers: Vec<_> = (0..WRITER_COUNT)
         .map(|writer| {
@@ -147,7 +148,7 @@ async fn h5_many_writers_and_two_relays_keep_each_keys_order() {
         let keys = (0..10).map(|key| effects(&billing, &format!("k{key}")));
         keys.map(|list| list.split_whitespace().count()).sum::<usize>()
     };
-    for life in 0..MESSAGE_COUNT {
+    for run_index in 0..MESSAGE_COUNT {
         let before = connections.load(Ordering::SeqCst);
         let second = run(outbox.relay());
         eventually("it connects", async || {
@@ -155,7 +156,7 @@ async fn h5_many_writers_and_two_relays_keep_each_keys_order() {
         })
         .await;
         // Killed a little later each time.
-        let flown = effect_count() + life;
+        let flown = effect_count() + run_index;
         turns.add_permits(WRITER_COUNT);
         eventually("messages flow", async || effect_count() >= flown).await;
         second.kill().await;
@@ -185,6 +186,6 @@ async fn h5_many_writers_and_two_relays_keep_each_keys_order() {
             .all(|(key, numbers)| effects(&billing, key) == *numbers)
     })
     .await;
-    emptied(&outbox).await;
+    wait_until_empty(&outbox).await;
     drop(steady);
 }

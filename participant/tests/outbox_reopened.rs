@@ -6,28 +6,30 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::outbox_support;
-use crate::outbox_support::trace::Trace;
-use crate::outbox_support::{TOPIC, appending, effects, eventually, link, memory, mendable, open_parts};
-use crate::redb_support::{
-    LINEAGE, NOW, at_every_operation, branch, clocked, context, formatted, on_disk, options,
+use crate::outbox_support::log_capture::LogCapture;
+use crate::outbox_support::{
+    TOPIC, appending_inbox, effects, eventually, memory, open_parts, poisonable_inbox, start_pipeline,
 };
-use synod::outbox::store::Find;
+use crate::redb_support::{
+    CLUSTER_ID, NOW, at_every_operation, branch, context, formatted, on_disk, options, with_manual_clock,
+};
+use synod::outbox::store::QueueFilter;
 use synod::outbox::{Message, Outbox};
 use synod::resource::ResourceManager;
 use synod::stores::redb::RedbResource;
 use synod::{BoxError, MessageId, Position, UnixMillis};
 use synod_conformance::{MemoryDisk, PowerLoss};
 use synod_participant_core::Timestamp;
-use synod_participant_core::relay::{RelayOptions, RelayStream, UNANSWERED_COUNT_MAX};
-use synod_proto::message::Answer;
+use synod_participant_core::relay::{MAX_UNACKED_ATTEMPTS, RelayOptions, RelayStream};
+use synod_proto::message::DeliveryResult;
 
 fn open_store(disk: &MemoryDisk, clock: &Arc<AtomicU64>) -> RedbResource {
     let options = options().lock_timeout(Duration::from_millis(50));
-    on_disk(disk, clocked(options, clock)).unwrap()
+    on_disk(disk, with_manual_clock(options, clock)).unwrap()
 }
 
 async fn reopen(disk: &MemoryDisk, store: &RedbResource) {
-    disk.mend();
+    disk.repair();
     store.reopen().await.unwrap();
 }
 
@@ -55,16 +57,16 @@ async fn publish(outbox: &Outbox<RedbResource>, store: &RedbResource) -> Result<
 /// F4, H6: the last sync of a commit may fail although the commit is in the file. A repeated commit of the branch then
 /// finds the marker, and does not tell the outbox of the message.
 #[tokio::test]
-async fn f4_what_a_failed_commit_has_published_is_delivered_after_the_store_is_reopened() {
-    at_every_operation(40, publishing).await;
+async fn f4_messages_of_a_failed_commit_are_delivered_after_reopen() {
+    at_every_operation(40, fail_while_publishing).await;
 }
 
 /// H6: a store that fails is asked again only after a pause, although a message waits for its position.
 #[tokio::test]
-async fn h6_a_store_that_fails_is_not_asked_without_a_pause() {
+async fn h6_failing_store_is_retried_with_backoff() {
     let (disk, clock) = (formatted(), Arc::new(AtomicU64::new(NOW.0)));
     let (orders, billing) = (open_store(&disk, &clock), memory());
-    let (_server, outbox, _relay) = link(&orders, &appending(&billing), 20).await;
+    let (_server, outbox, _relay) = start_pipeline(&orders, &appending_inbox(&billing), 20).await;
     let [now, later] = ["1", "2"].map(|body| Message::new(TOPIC, "a", body));
     for message in [later.deliver_at(UnixMillis(NOW.0 + 1)), now] {
         let mut tx = orders.begin_local().unwrap();
@@ -72,20 +74,20 @@ async fn h6_a_store_that_fails_is_not_asked_without_a_pause() {
         tx.commit().await.unwrap();
     }
     // Both are to get their positions now, and nothing has run since.
-    let (trace, _guard) = Trace::start();
+    let (logs, _guard) = LogCapture::start();
     clock.store(NOW.0 + 10, Ordering::SeqCst);
     disk.fail_from(disk.operation_count() + 1);
     tokio::time::sleep(Duration::from_millis(500)).await;
-    let count = trace.lines_with("cannot be given their positions").len();
+    let count = logs.lines_with("cannot be given their positions").len();
     assert!((1..=4).contains(&count), "{count} attempts in half a second");
 }
 
 /// Returns whether the disk reached this operation.
-async fn publishing(operation: u64) -> bool {
+async fn fail_while_publishing(operation: u64) -> bool {
     let (disk, clock) = (formatted(), Arc::new(AtomicU64::new(NOW.0)));
     let (orders, billing) = (open_store(&disk, &clock), memory());
-    orders.identity(Some(LINEAGE)).await.unwrap();
-    let (_server, outbox, _relay) = link(&orders, &appending(&billing), 20).await;
+    orders.identity(Some(CLUSTER_ID)).await.unwrap();
+    let (_server, outbox, _relay) = start_pipeline(&orders, &appending_inbox(&billing), 20).await;
     disk.fail_from(disk.operation_count() + operation);
     let _ = publish(&outbox, &orders).await;
     clock.store(NOW.0 + 10, Ordering::SeqCst);
@@ -112,37 +114,40 @@ async fn publishing(operation: u64) -> bool {
 /// F4, J7: an operator's action was written, but the operator was told that it failed. It cannot be repeated, since
 /// there is no dead letter any more. The key goes on all the same.
 #[tokio::test]
-async fn f4_an_operators_word_that_was_kept_though_it_failed_frees_its_key() {
+async fn f4_persisted_admin_action_unblocks_its_key_despite_an_error() {
     for is_requeued in [true, false] {
-        at_every_operation(4, async |operation| operating(is_requeued, operation).await).await;
+        at_every_operation(4, async |operation| {
+            fail_during_admin_action(is_requeued, operation).await
+        })
+        .await;
     }
 }
 
 async fn operate(outbox: &Outbox<RedbResource>, id: MessageId, is_requeued: bool) -> bool {
     let operated = match is_requeued {
-        true => outbox.requeue(id, None, "ops", "mended").await,
+        true => outbox.requeue(id, None, "ops", "repaired").await,
         false => outbox.discard(id, None, "ops", "no need").await,
     };
     operated.is_ok()
 }
 
-async fn operating(is_requeued: bool, operation: u64) -> bool {
+async fn fail_during_admin_action(is_requeued: bool, operation: u64) -> bool {
     let (disk, clock) = (formatted(), Arc::new(AtomicU64::new(NOW.0)));
     let (orders, billing) = (open_store(&disk, &clock), memory());
-    let is_mended = Arc::new(AtomicBool::new(false));
-    let inbox = mendable(&billing, &is_mended, |delivery| delivery.body == "1");
-    let (_server, outbox, _relay) = link(&orders, &inbox, 1).await;
+    let is_repaired = Arc::new(AtomicBool::new(false));
+    let inbox = poisonable_inbox(&billing, &is_repaired, |delivery| delivery.body == "1");
+    let (_server, outbox, _relay) = start_pipeline(&orders, &inbox, 1).await;
     let id = outbox_support::publish(&outbox, &orders, "a", "1").await;
     outbox_support::publish(&outbox, &orders, "a", "2").await;
     let dead_count = async || outbox.status().await.unwrap().consumers[0].dead_count;
     eventually("it is dead", async || dead_count().await == 1).await;
-    is_mended.store(true, Ordering::SeqCst);
+    is_repaired.store(true, Ordering::SeqCst);
     disk.fail_from(disk.operation_count() + operation);
-    let was_told = operate(&outbox, id, is_requeued).await;
+    let succeeded = operate(&outbox, id, is_requeued).await;
     let has_failed = disk.has_failed();
     reopen(&disk, &orders).await;
     if dead_count().await == 1 {
-        assert!(!was_told, "operation {operation}: it was said to be done");
+        assert!(!succeeded, "operation {operation}: it was said to be done");
         assert!(operate(&outbox, id, is_requeued).await, "operation {operation}");
     }
     let expected = if is_requeued { "1 2" } else { "2" };
@@ -152,10 +157,10 @@ async fn operating(is_requeued: bool, operation: u64) -> bool {
 }
 
 /// H9: if a service consumes its own messages, a message may kill the process that sends it, and no answer comes. It
-/// becomes a dead letter all the same, also if each life of the process begins with the answer *busy*, which is no
+/// becomes a dead letter all the same, also if each run of the process begins with the answer *busy*, which is no
 /// attempt.
 #[tokio::test]
-async fn h9_a_message_that_kills_its_own_sender_becomes_a_dead_letter() {
+async fn h9_message_that_crashes_its_sender_is_dead_lettered() {
     let (disk, clock) = (formatted(), Arc::new(AtomicU64::new(NOW.0)));
     let store = open_store(&disk, &clock);
     let outbox = open_parts(&store).await;
@@ -165,27 +170,27 @@ async fn h9_a_message_that_kills_its_own_sender_becomes_a_dead_letter() {
     published.unwrap();
     tx.commit().await.unwrap();
     disk.lose_power(PowerLoss::Lost);
-    for life in 1..=UNANSWERED_COUNT_MAX {
-        assert_eq!(live(&disk, &clock).await, [], "life {life}");
+    for run_index in 1..=MAX_UNACKED_ATTEMPTS {
+        assert_eq!(run_until_crash(&disk, &clock).await, [], "life {run_index}");
     }
-    assert_eq!(live(&disk, &clock).await, [Position(1)]);
+    assert_eq!(run_until_crash(&disk, &clock).await, [Position(1)]);
 }
 
-/// One life of the process: the message is refused, is sent again, and ends the process. Returns the dead letters.
-async fn live(disk: &MemoryDisk, clock: &Arc<AtomicU64>) -> Vec<Position> {
+/// One run of the process: the message is rejected, is sent again, and ends the process. Returns the dead letters.
+async fn run_until_crash(disk: &MemoryDisk, clock: &Arc<AtomicU64>) -> Vec<Position> {
     let store = open_store(disk, clock);
     let outbox = open_parts(&store).await;
     let begun = outbox.relay("billing", RelayOptions::default(), 7).await;
     let (queue, mut writer, mut relay) = begun.unwrap();
-    while let Some(asked) = relay.poll_read() {
-        relay.on_rows(&queue.find(&asked).await.unwrap());
+    while let Some(read) = relay.poll_read() {
+        relay.on_rows(&queue.find(&read).await.unwrap());
     }
     let (mut now, stream) = (Timestamp(0), RelayStream(1));
     relay.on_stream_opened(now, stream);
-    for answer in [Some(Answer::busy("the row is locked")), None] {
-        while let Some(settlement) = relay.poll_settlement() {
+    for result in [Some(DeliveryResult::busy("the row is locked")), None] {
+        while let Some(settlement) = relay.poll_acks() {
             let written = writer.settle(&settlement).await;
-            relay.on_settled(now, &settlement, written.unwrap());
+            relay.on_acks_written(now, &settlement, written.unwrap());
         }
         now = now.plus_duration(Duration::from_secs(3600));
         relay.on_timeout(now);
@@ -194,15 +199,15 @@ async fn live(disk: &MemoryDisk, clock: &Arc<AtomicU64>) -> Vec<Position> {
         };
         let sent = queue.frames(vec![send.clone()]).await;
         assert_eq!(sent.unwrap().frames.concat().len(), 1);
-        if let Some(answer) = answer {
-            let answered = relay.on_answer(now, stream, send.position, send.fence, answer);
-            answered.expect("in flight");
+        if let Some(result) = result {
+            let handled = relay.on_response(now, stream, send.position, send.send_id, result);
+            handled.expect("in flight");
         }
     }
-    let find = Find {
+    let find = QueueFilter {
         is_dead: true,
-        count_max: 10,
-        ..Find::default()
+        max_count: 10,
+        ..QueueFilter::default()
     };
     let dead = outbox.tables().find("billing", &find).await.unwrap();
     disk.lose_power(PowerLoss::Lost);

@@ -5,32 +5,32 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::outbox_support::scripted::{Script, Scripted};
+use crate::outbox_support::scripted::{InboxScript, ScriptedInbox};
 use crate::outbox_support::{
-    TOPIC, appending, consumer, effects, emptied, eventually, last_error, memory, open, publish,
-    publish_message, run, says, serve, serve_at, stored,
+    TOPIC, appending_inbox, consumer, effects, eventually, last_error, memory, open, publish,
+    publish_message, run, serve, serve_at, stored, wait_for_error, wait_until_empty,
 };
 use crate::redb_support::on_disk;
 use synod::Position;
 use synod::outbox::{Consumer, Message, Outbox};
 use synod::stores::redb::{RedbOptions, RedbResource};
 use synod_conformance::MemoryDisk;
-use synod_proto::v1::Nothing;
-use synod_proto::v1::delivery_answer::Answer;
+use synod_proto::v1::EmptyResult;
+use synod_proto::v1::delivery_response::Result as WireResult;
 
-const NOTHING: Nothing = Nothing {};
+const NOTHING: EmptyResult = EmptyResult {};
 
 /// T11: an inbox that does not know an acknowledged message has lost it. The next message of the key becomes a dead
 /// letter that says so, and the key goes on when an operator has readmitted the database.
 #[tokio::test]
 async fn t11_a_gap_is_a_dead_letter_until_the_consumer_is_readmitted() {
     let orders = memory();
-    let forgetful = Scripted::new(Script::Answer(|delivery| match delivery.previous {
-        Some(previous) => Answer::Gap(previous),
-        None => Answer::Applied(NOTHING),
+    let forgetful = ScriptedInbox::new(InboxScript::Respond(|delivery| match delivery.previous {
+        Some(previous) => WireResult::Gap(previous),
+        None => WireResult::Applied(NOTHING),
     }));
     let server = forgetful.serve().await;
-    let outbox = open(&orders, [consumer("billing", server.url()).attempt_count_max(2)]).await;
+    let outbox = open(&orders, [consumer("billing", server.url()).max_attempts(2)]).await;
     let mut tx = orders.begin_local().unwrap();
     let mut ids = Vec::new();
     for body in ["1", "2"] {
@@ -54,7 +54,7 @@ async fn t11_a_gap_is_a_dead_letter_until_the_consumer_is_readmitted() {
         .await
         .unwrap();
     outbox.requeue(ids[1], None, "ops", "readmitted").await.unwrap();
-    emptied(&outbox).await;
+    wait_until_empty(&outbox).await;
     let bodies: Vec<_> = forgetful
         .delivered()
         .into_iter()
@@ -65,12 +65,12 @@ async fn t11_a_gap_is_a_dead_letter_until_the_consumer_is_readmitted() {
 
 /// An outbox that was restored from a backup. Its first message is stuck, so that its watermark stands still. A second
 /// message was applied after the backup was made.
-async fn put_back(folder: &Path, billing: &RedbResource) -> (RedbResource, Consumer) {
+async fn restored_outbox(folder: &Path, billing: &RedbResource) -> (RedbResource, Consumer) {
     let [path, backup] = ["orders.redb", "backup.redb"].map(|name| folder.join(name));
-    let server = serve(&appending(billing)).await;
+    let server = serve(&appending_inbox(billing)).await;
     let stuck = consumer("billing", server.url())
         .topic("no handler")
-        .attempt_count_max(2);
+        .max_attempts(2);
     {
         let orders = RedbResource::open(&path).unwrap();
         let outbox = open(&orders, [stuck.clone()]).await;
@@ -87,19 +87,19 @@ async fn put_back(folder: &Path, billing: &RedbResource) -> (RedbResource, Consu
     relay.kill().await;
     // Another process of the consumer: it remembers no sendings.
     let address = server.kill();
-    std::mem::forget(serve_at(&appending(billing), address).await);
+    std::mem::forget(serve_at(&appending_inbox(billing), address).await);
     (RedbResource::open(&backup).unwrap(), stuck)
 }
 
 /// T11: an outbox that was restored from a backup while its watermark stood still would give positions again that its
 /// consumer has applied. It sends nothing, and says why.
 #[tokio::test]
-async fn t11_an_outbox_put_back_under_the_same_watermark_is_noticed() {
+async fn t11_outbox_restored_under_the_same_watermark_is_detected() {
     let (folder, billing) = (tempfile::tempdir().unwrap(), memory());
-    let (orders, stuck) = put_back(folder.path(), &billing).await;
+    let (orders, stuck) = restored_outbox(folder.path(), &billing).await;
     let outbox = open(&orders, [stuck]).await;
     let _relay = run(outbox.relay());
-    says(
+    wait_for_error(
         &outbox,
         "`billing` has applied position 2, and the next one to be given here is 2",
     )
@@ -108,12 +108,12 @@ async fn t11_an_outbox_put_back_under_the_same_watermark_is_noticed() {
     assert_eq!(effects(&billing, "a"), "1");
 }
 
-/// T11: if such an outbox has given positions again before it meets its consumer, each of these messages is refused,
+/// T11: if such an outbox has given positions again before it meets its consumer, each of these messages is rejected,
 /// and none is taken for the earlier one.
 #[tokio::test]
-async fn t11_a_place_that_was_given_twice_is_a_dead_letter() {
+async fn t11_reused_position_is_dead_lettered() {
     let (folder, billing) = (tempfile::tempdir().unwrap(), memory());
-    let (orders, stuck) = put_back(folder.path(), &billing).await;
+    let (orders, stuck) = restored_outbox(folder.path(), &billing).await;
     let outbox = open(&orders, [stuck]).await;
     let second = publish(&outbox, &orders, "a", "another first").await;
     publish(&outbox, &orders, "b", "2").await;
@@ -132,7 +132,7 @@ async fn t11_a_place_that_was_given_twice_is_a_dead_letter() {
 }
 
 /// Publishes more than fits into the stream's window.
-async fn publish_much(outbox: &Outbox<RedbResource>, orders: &RedbResource) {
+async fn fill_stream_window(outbox: &Outbox<RedbResource>, orders: &RedbResource) {
     for key in 0..10 {
         let message = Message::new(TOPIC, [key], vec![key; 300 << 10]);
         publish_message(outbox, orders, message).await;
@@ -141,19 +141,19 @@ async fn publish_much(outbox: &Outbox<RedbResource>, orders: &RedbResource) {
 
 /// A consumer that neither reads nor answers is given up in time, also when its stream takes nothing more.
 #[tokio::test]
-async fn a_deaf_consumer_is_given_up() {
+async fn unresponsive_consumer_times_out() {
     let orders = memory();
-    let deaf = Scripted::new(Script::Deaf);
-    let server = deaf.serve().await;
-    let patience = Duration::from_millis(300);
+    let unresponsive = ScriptedInbox::new(InboxScript::Unresponsive);
+    let server = unresponsive.serve().await;
+    let timeout = Duration::from_millis(300);
     let outbox = open(
         &orders,
-        [consumer("billing", server.url()).answer_timeout(patience)],
+        [consumer("billing", server.url()).response_timeout(timeout)],
     )
     .await;
-    publish_much(&outbox, &orders).await;
+    fill_stream_window(&outbox, &orders).await;
     let _relay = run(outbox.relay());
-    eventually("another stream", async || deaf.stream_count() > 1).await;
+    eventually("another stream", async || unresponsive.stream_count() > 1).await;
 }
 
 fn on(disk: &MemoryDisk) -> RedbResource {
@@ -172,17 +172,17 @@ async fn write_rows(store: &RedbResource) {
 /// H12: while messages wait for the transport, they hold no snapshot of the store, so the space of overwritten rows is
 /// free again.
 #[tokio::test]
-async fn h12_nothing_is_held_while_messages_wait_for_the_transport() {
+async fn h12_no_snapshot_is_held_under_backpressure() {
     let disk = MemoryDisk::default();
     let orders = on(&disk);
-    let deaf = Scripted::new(Script::Deaf);
-    let server = deaf.serve().await;
+    let unresponsive = ScriptedInbox::new(InboxScript::Unresponsive);
+    let server = unresponsive.serve().await;
     let outbox = open(&orders, [consumer("billing", server.url())]).await;
-    publish_much(&outbox, &orders).await;
+    fill_stream_window(&outbox, &orders).await;
     write_rows(&orders).await;
     let before = disk.byte_count();
     let _relay = run(outbox.relay());
-    eventually("a stream", async || deaf.stream_count() == 1).await;
+    eventually("a stream", async || unresponsive.stream_count() == 1).await;
     for _ in 0..3 {
         write_rows(&orders).await;
     }
@@ -195,9 +195,9 @@ async fn h12_nothing_is_held_while_messages_wait_for_the_transport() {
 
 /// B19: a consumer whose streams end after the welcome is not asked again and again without a pause.
 #[tokio::test]
-async fn b19_streams_that_end_at_once_are_opened_ever_more_slowly() {
+async fn b19_streams_that_close_immediately_reconnect_with_backoff() {
     let orders = memory();
-    let hasty = Scripted::new(Script::End);
+    let hasty = ScriptedInbox::new(InboxScript::Close);
     let server = hasty.serve().await;
     let outbox = open(&orders, [consumer("billing", server.url())]).await;
     publish(&outbox, &orders, "a", "1").await;
@@ -216,10 +216,10 @@ async fn b19_streams_that_end_at_once_are_opened_ever_more_slowly() {
 /// nothing.
 #[tokio::test]
 #[allow(clippy::await_holding_lock, reason = "it is the disk that waits")]
-async fn t11_a_consumer_has_one_database_from_the_first_moment() {
+async fn t11_concurrent_relays_bind_a_consumer_to_one_database() {
     let disk = MemoryDisk::default();
     let orders = on(&disk);
-    let both = Scripted::welcoming_together(Script::Answer(|_| Answer::Applied(NOTHING)), 2);
+    let both = ScriptedInbox::welcoming_together(InboxScript::Respond(|_| WireResult::Applied(NOTHING)), 2);
     let server = both.serve().await;
     let outbox = open(&orders, [consumer("billing", server.url())]).await;
     // More than one stream takes at once.
@@ -240,21 +240,21 @@ async fn t11_a_consumer_has_one_database_from_the_first_moment() {
     })
     .await;
     drop(held);
-    emptied(&outbox).await;
+    wait_until_empty(&outbox).await;
     assert_eq!(streams().len(), 1, "{:?}", streams());
 }
 
 /// T11: a consumer is not accused of having lost what it acknowledged to one relay while its welcome to the other was on its way.
 #[tokio::test]
-async fn t11_a_welcome_is_not_behind_what_came_after_it() {
+async fn t11_delayed_welcome_is_not_mistaken_for_data_loss() {
     let orders = memory();
-    let billing = Scripted::holding_the_second(Script::Answer(|_| Answer::Applied(NOTHING)));
+    let billing = ScriptedInbox::holding_the_second(InboxScript::Respond(|_| WireResult::Applied(NOTHING)));
     let server = billing.serve().await;
     let outbox = open(&orders, [consumer("billing", server.url())]).await;
     let _relays = [run(outbox.relay()), run(outbox.relay())];
     eventually("both streams", async || billing.stream_count() == 2).await;
     publish(&outbox, &orders, "a", "1").await;
-    emptied(&outbox).await;
+    wait_until_empty(&outbox).await;
     billing.welcome().await;
     // Each sends in its turn.
     eventually("the second stream delivers", async || {
@@ -268,11 +268,11 @@ async fn t11_a_welcome_is_not_behind_what_came_after_it() {
 /// T11: answers of a consumer's earlier database do not count for the readmitted one.
 #[tokio::test]
 #[allow(clippy::await_holding_lock, reason = "it is the disk that waits")]
-async fn t11_answers_that_wait_to_be_written_are_not_the_readmitted_databases() {
+async fn t11_pending_acks_do_not_count_for_a_readmitted_database() {
     let disk = MemoryDisk::default();
     let orders = on(&disk);
     // This inbox says in each welcome that its database is empty.
-    let empty = Scripted::new(Script::Answer(|_| Answer::Applied(NOTHING)));
+    let empty = ScriptedInbox::new(InboxScript::Respond(|_| WireResult::Applied(NOTHING)));
     let server = empty.serve().await;
     let outbox = open(&orders, [consumer("billing", server.url())]).await;
     for body in ["1", "2", "3"] {
@@ -291,16 +291,16 @@ async fn t11_answers_that_wait_to_be_written_are_not_the_readmitted_databases() 
     drop(held);
     readmitting.await.unwrap();
     publish(&outbox, &orders, "a", "4").await;
-    emptied(&outbox).await;
+    wait_until_empty(&outbox).await;
 }
 
 /// T11: a database that was asked for its id before the consumer was readmitted, and answers afterwards, is not the
 /// readmitted one.
 #[tokio::test]
-async fn t11_a_database_that_was_asked_before_is_not_the_readmitted_one() {
+async fn t11_handshake_begun_before_readmission_is_discarded() {
     let orders = memory();
     // Each stream waits for this test before it is welcomed.
-    let late = Scripted::welcoming_together(Script::Answer(|_| Answer::Applied(NOTHING)), 2);
+    let late = ScriptedInbox::welcoming_together(InboxScript::Respond(|_| WireResult::Applied(NOTHING)), 2);
     let server = late.serve().await;
     let outbox = open(&orders, [consumer("billing", server.url())]).await;
     publish(&outbox, &orders, "a", "1").await;
@@ -314,15 +314,15 @@ async fn t11_a_database_that_was_asked_before_is_not_the_readmitted_one() {
     .await;
     assert!(late.delivered().is_empty());
     late.welcome().await;
-    emptied(&outbox).await;
+    wait_until_empty(&outbox).await;
     let streams: Vec<_> = late.delivered().into_iter().map(|(stream, _)| stream).collect();
     assert_eq!(streams, [1]);
 }
 
 #[tokio::test]
-async fn an_outbox_without_a_relay_says_so() {
+async fn status_reports_a_missing_relay() {
     let (orders, billing) = (memory(), memory());
-    let server = serve(&appending(&billing)).await;
+    let server = serve(&appending_inbox(&billing)).await;
     let outbox = open(&orders, [consumer("billing", server.url())]).await;
     assert_eq!(last_error(&outbox).await, "no relay is connected");
     let relay = run(outbox.relay());
@@ -337,15 +337,15 @@ async fn an_outbox_without_a_relay_says_so() {
 /// J7: an operator's call is dropped after its action was written. The relay follows the action all the same.
 #[tokio::test]
 #[allow(clippy::await_holding_lock, reason = "it is the disk that waits")]
-async fn j7_an_operators_word_counts_although_its_caller_is_gone() {
+async fn j7_admin_action_applies_after_its_caller_disconnects() {
     let disk = MemoryDisk::default();
     let orders = on(&disk);
-    let failing = Scripted::new(Script::Answer(|delivery| match &delivery.body[..] {
-        b"poison" if delivery.attempt == 1 => Answer::Failed("once".to_owned()),
-        _ => Answer::Applied(NOTHING),
+    let failing = ScriptedInbox::new(InboxScript::Respond(|delivery| match &delivery.body[..] {
+        b"poison" if delivery.attempt == 1 => WireResult::Failed("once".to_owned()),
+        _ => WireResult::Applied(NOTHING),
     }));
     let server = failing.serve().await;
-    let outbox = open(&orders, [consumer("billing", server.url()).attempt_count_max(1)]).await;
+    let outbox = open(&orders, [consumer("billing", server.url()).max_attempts(1)]).await;
     let _relay = run(outbox.relay());
     let id = publish(&outbox, &orders, "a", "poison").await;
     publish(&outbox, &orders, "a", "behind").await;
@@ -364,18 +364,19 @@ async fn j7_an_operators_word_counts_although_its_caller_is_gone() {
         }
         drop(held);
     }
-    emptied(&outbox).await;
+    wait_until_empty(&outbox).await;
     let behind = failing.delivered().pop().unwrap().1;
     assert_eq!(behind.body, "behind");
 }
 
-/// H17: an outbox whose fences begin anew, since it was put back, says why nothing goes out.
+/// H17: an outbox that was restored from a backup, so that its send ids start over, reports why nothing is
+/// delivered.
 #[tokio::test]
-async fn h17_a_message_that_stays_behind_later_sendings_says_so() {
+async fn h17_stale_send_is_reported() {
     let orders = memory();
-    let ahead = Scripted::new(Script::Answer(|_| Answer::Stale(NOTHING)));
+    let ahead = ScriptedInbox::new(InboxScript::Respond(|_| WireResult::Stale(NOTHING)));
     let server = ahead.serve().await;
-    let outbox = open(&orders, [consumer("billing", server.url()).attempt_count_max(1)]).await;
+    let outbox = open(&orders, [consumer("billing", server.url()).max_attempts(1)]).await;
     let _relay = run(outbox.relay());
     publish(&outbox, &orders, "a", "1").await;
     eventually("it says why", async || {

@@ -1,20 +1,20 @@
-//! A database that goes on with another coordinator than the one that it met first.
+//! Tests of rebinding a database to a different coordinator.
 
 use std::time::Duration;
 
-use crate::redb_support::{LINEAGE, branch, context, prepare_put, row, store};
-use crate::support::DELIVERY;
+use crate::redb_support::{CLUSTER_ID, branch, context, prepare_put, row, store};
+use crate::support::DELIVERY_TIMEOUT;
 use crate::support::coordinator::TestCoordinator;
 use synod::resource::{BranchState, Outcome, ResourceError, ResourceManager, Watermark};
 use synod::stores::Rebind;
 use synod::stores::redb::RedbResource;
-use synod::{BoxError, Lineage, Participant, UnixMillis};
+use synod::{BoxError, ClusterId, Participant, UnixMillis};
 
-const NEXT: Lineage = Lineage([8; 16]);
+const NEXT: ClusterId = ClusterId([8; 16]);
 
 fn rebind(settled: impl IntoIterator<Item = (synod::BranchId, Outcome)>) -> Rebind {
     Rebind {
-        from: LINEAGE,
+        from: CLUSTER_ID,
         to: NEXT,
         settled: settled.into_iter().collect(),
         author: "ann".to_owned(),
@@ -22,7 +22,7 @@ fn rebind(settled: impl IntoIterator<Item = (synod::BranchId, Outcome)>) -> Rebi
     }
 }
 
-/// The file, once the service that had it open is gone.
+/// Opens the file, waiting until the service that had it open has released it.
 async fn open(file: &std::path::Path) -> RedbResource {
     loop {
         match RedbResource::open(file) {
@@ -32,7 +32,7 @@ async fn open(file: &std::path::Path) -> RedbResource {
     }
 }
 
-/// One order, placed by a service that is connected to this coordinator.
+/// Places one order through a service connected to `coordinator`.
 async fn place(coordinator: &TestCoordinator, file: &std::path::Path, order: &str) -> Result<(), BoxError> {
     let connecting = Participant::builder().coordinators([coordinator.address()]);
     let participant = connecting.connect().await?;
@@ -43,25 +43,25 @@ async fn place(coordinator: &TestCoordinator, file: &std::path::Path, order: &st
         Ok(tx.put("orders", order, "placed").await?)
     })
     .await?;
-    txn.commit().await?.delivered(DELIVERY).await?;
+    txn.commit().await?.delivered(DELIVERY_TIMEOUT).await?;
     participant.shutdown().await;
     Ok(())
 }
 
-/// The way from one coordinator to the next, as the error tells it.
+/// Moves a database from one coordinator to another by following the instructions in the error message.
 #[tokio::test]
-async fn a_database_goes_on_with_another_coordinator_by_name() {
+async fn database_can_be_rebound_to_another_coordinator() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("orders.redb");
-    let first = TestCoordinator::start_as(LINEAGE).await;
+    let first = TestCoordinator::start_as(CLUSTER_ID).await;
     let next = TestCoordinator::start_as(NEXT).await;
     place(&first, &file, "1").await.unwrap();
 
-    let refused = place(&next, &file, "2")
+    let rejected = place(&next, &file, "2")
         .await
-        .expect_err("it belongs to the first one");
-    let shown = format!("{refused:?}");
-    let command = format!("`synod-rebind DATABASE --from {LINEAGE} --to {NEXT} ");
+        .expect_err("the database is bound to the first coordinator");
+    let shown = format!("{rejected:?}");
+    let command = format!("`synod-rebind DATABASE --from {CLUSTER_ID} --to {NEXT} ");
     assert!(
         shown.starts_with("the database ") && shown.contains(&command),
         "{shown}"
@@ -71,14 +71,14 @@ async fn a_database_goes_on_with_another_coordinator_by_name() {
     place(&next, &file, "2").await.unwrap();
     place(&first, &file, "3")
         .await
-        .expect_err("it belongs to the next one");
+        .expect_err("the database is bound to the second coordinator");
     let orders = open(&file).await.snapshot().unwrap().scan("orders", "").unwrap();
     assert_eq!(orders.len(), 2);
 }
 
-/// The new coordinator will never know the outcomes of the old one's transactions.
+/// The new coordinator can never learn the outcomes of the old coordinator's transactions.
 #[tokio::test]
-async fn a_database_with_branches_in_doubt_stays_until_each_is_settled_by_name() {
+async fn rebind_requires_an_outcome_for_each_in_doubt_branch() {
     let store = store().await;
     let watermark = Watermark {
         up_to: UnixMillis(500),
@@ -90,48 +90,60 @@ async fn a_database_with_branches_in_doubt_stays_until_each_is_settled_by_name()
     let (commit, abort) = ((branch(1), Outcome::Committed), (branch(2), Outcome::Aborted));
     let unknown = (branch(3), Outcome::Aborted);
 
-    for (settled, says) in [
-        (vec![], "waits for outcomes"),
-        (vec![commit], "waits for outcomes"),
-        (vec![commit, abort, unknown], "no branch"),
+    for (settled, expected) in [
+        (vec![], "has in-doubt branches"),
+        (vec![commit], "has in-doubt branches"),
+        (vec![commit, abort, unknown], "no in-doubt branch"),
     ] {
-        let refused = store.rebind(rebind(settled)).await.expect_err(says);
-        assert!(refused.to_string().contains(says), "{refused}");
+        let rejected = store.rebind(rebind(settled)).await.expect_err(expected);
+        assert!(rejected.to_string().contains(expected), "{rejected}");
         assert!(
-            refused
+            rejected
                 .to_string()
-                .contains(&branch(if says == "no branch" { 3 } else { 2 }).to_string())
+                .contains(&branch(if expected == "no in-doubt branch" { 3 } else { 2 }).to_string())
         );
     }
     let elsewhere = Rebind {
         from: NEXT,
         ..rebind([commit, abort])
     };
-    let refused = store
+    let rejected = store
         .rebind(elsewhere)
         .await
-        .expect_err("it belongs to another one");
+        .expect_err("the database is bound to another coordinator");
     assert!(
-        matches!(refused, ResourceError::ForeignLineage { found: LINEAGE, .. }),
-        "{refused}"
+        matches!(
+            rejected,
+            ResourceError::ForeignClusterId {
+                found: CLUSTER_ID,
+                ..
+            }
+        ),
+        "{rejected}"
     );
-    let unsigned = Rebind {
+    let without_author = Rebind {
         author: " ".to_owned(),
         ..rebind([commit, abort])
     };
-    store.rebind(unsigned).await.expect_err("nobody's word");
+    store
+        .rebind(without_author)
+        .await
+        .expect_err("the author is blank");
     assert_eq!(store.in_doubt().await.unwrap().len(), 2, "nothing has changed");
-    assert_eq!(store.identity(None).await.unwrap().lineage, Some(LINEAGE));
+    assert_eq!(store.identity(None).await.unwrap().cluster_id, Some(CLUSTER_ID));
 
-    // Work of the old coordinator that is under way is not prepared any more.
+    // In-progress work for the old coordinator can no longer be prepared.
     let late = context(branch(4));
     let mut tx = store.begin(&late).await.unwrap();
     tx.put("t", "4", "x").await.unwrap();
     store.rebind(rebind([commit, abort])).await.unwrap();
-    let refused = store.prepare(&late, tx).await.expect_err("the old one's");
+    let rejected = store
+        .prepare(&late, tx)
+        .await
+        .expect_err("the branch belongs to the old coordinator");
     assert!(
-        matches!(refused, ResourceError::ForeignLineage { found: NEXT, .. }),
-        "{refused}"
+        matches!(rejected, ResourceError::ForeignClusterId { found: NEXT, .. }),
+        "{rejected}"
     );
 
     let states = [
@@ -147,67 +159,78 @@ async fn a_database_with_branches_in_doubt_stays_until_each_is_settled_by_name()
     assert_eq!(
         store.snapshot().unwrap().watermark().unwrap(),
         UnixMillis(0),
-        "that was the old one's clock"
+        "the watermark came from the old coordinator's clock"
     );
     let bound = store.identity(Some(NEXT)).await.unwrap();
-    assert_eq!(bound.lineage, Some(NEXT));
+    assert_eq!(bound.cluster_id, Some(NEXT));
 }
 
-/// The operator's command: its exit code, and what it says.
+/// Runs `synod-rebind` and returns its exit code and output.
 async fn synod_rebind(database: &str, options: &[&str]) -> (Option<i32>, String) {
     let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_synod-rebind"));
     command
         .arg(database)
-        .args(["--from", &LINEAGE.to_string(), "--to", &NEXT.to_string()])
+        .args(["--from", &CLUSTER_ID.to_string(), "--to", &NEXT.to_string()])
         .args(["--author", "ann", "--reason", "a new cluster"])
         .args(options);
     let output = command.output().await.unwrap();
-    let said = [output.stdout, output.stderr].concat();
-    (output.status.code(), String::from_utf8(said).unwrap())
+    let printed = [output.stdout, output.stderr].concat();
+    (output.status.code(), String::from_utf8(printed).unwrap())
 }
 
-/// The operator's command, on a file with a branch that waits for the old coordinator.
+/// Runs `synod-rebind` on a file with a branch that is in doubt under the old coordinator.
 #[tokio::test]
-async fn the_command_binds_a_file_once_nothing_in_it_waits() {
+async fn rebind_command_succeeds_once_no_branch_is_in_doubt() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("orders.redb");
     let run = async |options: &[&str]| synod_rebind(file.to_str().unwrap(), options).await;
     let (code, _) = run(&[]).await;
-    assert_eq!((code, file.exists()), (Some(1), false), "it makes no file");
+    assert_eq!(
+        (code, file.exists()),
+        (Some(1), false),
+        "the command does not create the file"
+    );
 
     let store = open(&file).await;
-    store.identity(Some(LINEAGE)).await.unwrap();
+    store.identity(Some(CLUSTER_ID)).await.unwrap();
     prepare_put(&store, branch(1), "t", "1", "x").await;
-    let (code, said) = run(&[]).await;
-    assert!(code == Some(1) && said.contains("is open already"), "{said}");
+    let (code, printed) = run(&[]).await;
+    assert!(
+        code == Some(1) && printed.contains("is already open"),
+        "{printed}"
+    );
     drop(store);
     drop(open(&file).await);
 
     let name = branch(1).to_string();
-    let (code, said) = run(&[]).await;
-    assert!(code == Some(1) && said.contains(&name), "{said}");
-    let (code, said) = run(&["--commit"]).await;
-    assert!(code == Some(2) && said.contains("usage"), "{said}");
-    let (code, said) = run(&["--commit", &name]).await;
-    assert!(code == Some(0) && said.contains(&NEXT.to_string()), "{said}");
+    let (code, printed) = run(&[]).await;
+    assert!(code == Some(1) && printed.contains(&name), "{printed}");
+    let (code, printed) = run(&["--commit"]).await;
+    assert!(code == Some(2) && printed.contains("usage"), "{printed}");
+    let (code, printed) = run(&["--commit", &name]).await;
+    assert!(
+        code == Some(0) && printed.contains(&NEXT.to_string()),
+        "{printed}"
+    );
     assert_eq!(row(&open(&file).await, "t", "1"), Some("x".into()));
 }
 
-/// The number of the old coordinator's restores says nothing about the new one.
+/// The old coordinator's restore count does not apply to the new coordinator.
 #[tokio::test]
-async fn a_database_forgets_the_restores_of_its_old_coordinator() {
+async fn rebind_resets_the_restore_count() {
     let store = store().await;
-    assert_eq!(store.note_restore(2).await.unwrap(), 2);
+    assert_eq!(store.record_restore_count(2).await.unwrap(), 2);
     store.rebind(rebind([])).await.unwrap();
-    assert_eq!(store.note_restore(0).await.unwrap(), 0);
+    assert_eq!(store.record_restore_count(0).await.unwrap(), 0);
 }
 
-/// The same for database servers, where another process could go on and prepare branches of the old coordinator.
+/// The same tests on database servers, where another process could still prepare branches for the old
+/// coordinator.
 #[cfg(all(feature = "postgres", feature = "mysql"))]
 mod servers {
     use super::*;
     use sqlx::{Connection as _, Executor as _, MySqlConnection, PgConnection};
-    use synod::resource::{BranchContext, Prepared};
+    use synod::resource::{BranchContext, PrepareResult};
     use synod::stores::mariadb::{MariaDbResource, MariaDbTransaction};
     use synod::stores::postgres::{PostgresResource, PostgresTransaction};
     use synod_conformance::PrivateServer;
@@ -216,50 +239,53 @@ mod servers {
     const PLACE: &str = "INSERT INTO orders VALUES (1)";
     const COUNT: &str = "SELECT count(*) FROM orders";
 
-    /// `place` places an order in a branch, and answers how many there are then.
-    async fn goes_on<S: ResourceManager>(
+    /// `place` inserts an order in a branch and returns the resulting order count.
+    async fn check_rebind<S: ResourceManager>(
         url: &str,
         open: impl AsyncFn() -> S,
         place: impl AsyncFn(&mut S::Transaction) -> i64,
     ) {
-        let (code, said) = synod_rebind(url, &[]).await;
+        let (code, printed) = synod_rebind(url, &[]).await;
         assert!(
-            code == Some(1) && said.contains("synod_resource"),
-            "it makes no tables: {said}"
+            code == Some(1) && printed.contains("synod_resource"),
+            "the command does not create tables: {printed}"
         );
         let store = open().await;
-        store.identity(Some(LINEAGE)).await.unwrap();
+        store.identity(Some(CLUSTER_ID)).await.unwrap();
         let first = context(branch(1));
         let mut tx = store.begin(&first).await.unwrap();
         assert_eq!(place(&mut tx).await, 1);
         let vote = store.prepare(&first, tx).await.unwrap();
-        assert!(matches!(vote, Prepared::Durable { .. }), "{vote:?}");
+        assert!(matches!(vote, PrepareResult::Durable { .. }), "{vote:?}");
 
-        let (code, said) = synod_rebind(url, &[]).await;
-        assert!(code == Some(1) && said.contains("end every process"), "{said}");
+        let (code, printed) = synod_rebind(url, &[]).await;
+        assert!(
+            code == Some(1) && printed.contains("stop all processes"),
+            "{printed}"
+        );
         drop(store);
         let name = branch(1).to_string();
-        let (code, said) = synod_rebind(url, &[]).await;
-        assert!(code == Some(1) && said.contains(&name), "{said}");
-        let (code, said) = synod_rebind(url, &["--commit", &name]).await;
-        assert_eq!(code, Some(0), "{said}");
+        let (code, printed) = synod_rebind(url, &[]).await;
+        assert!(code == Some(1) && printed.contains(&name), "{printed}");
+        let (code, printed) = synod_rebind(url, &["--commit", &name]).await;
+        assert_eq!(code, Some(0), "{printed}");
 
         let store = open().await;
         let next = BranchContext {
-            lineage: NEXT,
+            cluster_id: NEXT,
             ..context(branch(2))
         };
         let mut tx = store.begin(&next).await.unwrap();
-        assert_eq!(place(&mut tx).await, 2, "the first one is committed");
+        assert_eq!(place(&mut tx).await, 2, "the first order is committed");
         store
             .begin(&first)
             .await
             .map(drop)
-            .expect_err("the old coordinator's");
+            .expect_err("the branch belongs to the old coordinator");
     }
 
     #[tokio::test]
-    async fn a_postgres_goes_on_with_another_coordinator_by_name() {
+    async fn postgres_can_be_rebound() {
         let server = PrivateServer::postgres().unwrap();
         let url = server.create_database("shop").unwrap();
         let mut admin = PgConnection::connect(&url).await.unwrap();
@@ -269,11 +295,11 @@ mod servers {
             tx.execute(PLACE).await.unwrap();
             sqlx::query_scalar(COUNT).fetch_one(&mut **tx).await.unwrap()
         };
-        goes_on(&url, async || PostgresResource::open(&url).await.unwrap(), place).await;
+        check_rebind(&url, async || PostgresResource::open(&url).await.unwrap(), place).await;
     }
 
     #[tokio::test]
-    async fn a_mariadb_goes_on_with_another_coordinator_by_name() {
+    async fn mariadb_can_be_rebound() {
         let server = PrivateServer::mariadb().unwrap();
         let url = server.create_database("shop").unwrap();
         let mut admin = MySqlConnection::connect(&url).await.unwrap();
@@ -283,6 +309,6 @@ mod servers {
             tx.execute(PLACE).await.unwrap();
             sqlx::query_scalar(COUNT).fetch_one(&mut **tx).await.unwrap()
         };
-        goes_on(&url, async || MariaDbResource::open(&url).await.unwrap(), place).await;
+        check_rebind(&url, async || MariaDbResource::open(&url).await.unwrap(), place).await;
     }
 }

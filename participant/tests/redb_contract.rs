@@ -1,7 +1,8 @@
-//! The conformance kit on this repository's stores: redb in a file, plain, without quick repair and without a thread of
-//! its own, redb on a disk that loses power, and the store that the documentation of `ResourceManager` shows.
+//! Runs the conformance kit on this repository's stores: redb in a file (default options, without quick
+//! repair, and without its own thread), redb on a disk that loses power, and the example store from the
+//! `ResourceManager` documentation.
 
-/// The documentation's own example, byte for byte.
+/// The example from the documentation, unmodified.
 #[allow(
     missing_docs,
     unreachable_pub,
@@ -12,27 +13,27 @@
 #[path = "../src/doctest/file_store.rs"]
 mod example;
 
-use crate::redb_support::conformance::{InFile, OnDisk};
+use crate::redb_support::conformance::{RedbDiskHarness, RedbFileHarness};
 use crate::redb_support::{NOW, branch, prepare_put, store};
 use example::{FileStore, FileTransaction};
 use synod::resource::{ResourceError, ResourceManager, Watermark};
 use synod::stores::redb::RedbOptions;
 use synod::{BoxError, UnixMillis};
-use synod_conformance::{Check, Claims, Harness, ImageDirectory, Instances};
+use synod_conformance::{Check, Claims, Harness, ImageDirectory, InstanceSupport};
 
-struct File;
+struct FileStoreHarness;
 
-impl Harness for File {
+impl Harness for FileStoreHarness {
     type Store = FileStore;
     type Database = ImageDirectory;
 
     fn claims(&self) -> Claims {
         Claims {
             items_are_independent: false,
-            reads_repeat: true,
-            looking_is_read_only: false,
+            repeatable_reads: true,
+            plain_reads_vote_read_only: false,
             remembers_outcomes: true,
-            instances: Instances::One,
+            instances: InstanceSupport::One,
         }
     }
 
@@ -49,15 +50,15 @@ impl Harness for File {
     }
 
     async fn work(&self, tx: &mut FileTransaction, item: &str) -> Result<(), ResourceError> {
-        let count = self.look(tx, item).await?;
+        let count = self.read(tx, item).await?;
         tx.put(item, Some(&(count + 1).to_string()))
     }
 
-    async fn look(&self, tx: &mut FileTransaction, item: &str) -> Result<u64, ResourceError> {
+    async fn read(&self, tx: &mut FileTransaction, item: &str) -> Result<u64, ResourceError> {
         Ok(tx.get(item).map_or(0, |count| count.parse().unwrap()))
     }
 
-    /// The store goes on after it, so that what was written before is still to be there.
+    /// The transaction stays usable after this error, so its earlier writes must be preserved.
     async fn fail(&self, tx: &mut FileTransaction) -> Option<Result<(), ResourceError>> {
         Some(tx.put("", None))
     }
@@ -81,8 +82,8 @@ macro_rules! contract_tests {
                 let variants: [fn(RedbOptions) -> RedbOptions; 3] =
                     [|plain| plain, |plain| plain.quick_repair(false), RedbOptions::inline];
                 for adapt in variants {
-                    let check = Check::named(stringify!($test)).unwrap();
-                    synod_conformance::run_check(&InFile { adapt }, check).await.assert_passed();
+                    let check = Check::from_name(stringify!($test)).unwrap();
+                    synod_conformance::run_check(&RedbFileHarness { adapt }, check).await.assert_passed();
                 }
             })*
         }
@@ -91,8 +92,8 @@ macro_rules! contract_tests {
             use super::*;
             $(#[tokio::test]
             async fn $test() {
-                let check = Check::named(stringify!($test)).unwrap();
-                synod_conformance::run_check(&OnDisk::default(), check).await.assert_passed();
+                let check = Check::from_name(stringify!($test)).unwrap();
+                synod_conformance::run_check(&RedbDiskHarness::default(), check).await.assert_passed();
             })*
         }
 
@@ -100,50 +101,50 @@ macro_rules! contract_tests {
             use super::*;
             $(#[tokio::test]
             async fn $test() {
-                let check = Check::named(stringify!($test)).unwrap();
-                synod_conformance::run_check(&File, check).await.assert_passed();
+                let check = Check::from_name(stringify!($test)).unwrap();
+                synod_conformance::run_check(&FileStoreHarness, check).await.assert_passed();
             })*
         }
     };
 }
 
 contract_tests!(
-    identity_is_kept,
-    one_lineage_for_ever,
+    identity_is_durable,
+    binding_is_permanent,
     work_is_invisible_until_commit,
     dropped_work_leaves_nothing,
-    foreign_and_passed_work_is_refused,
-    waiting_ends,
-    rivals_wait_or_are_refused,
+    foreign_and_expired_work_is_rejected,
+    lock_waits_time_out,
+    conflicts_wait_or_are_rejected,
     different_items_do_not_wait,
     no_update_is_lost,
-    reads_repeat,
-    read_only_votes_are_honest,
-    votes_after_an_error_are_whole,
-    late_work_is_refused,
+    reads_are_repeatable,
+    read_only_votes_are_accurate,
+    prepare_after_an_error_is_atomic,
+    late_work_is_rejected,
     an_execution_runs_once,
     in_doubt_lists_every_branch,
-    nothing_is_settled_by_itself,
+    no_heuristic_decisions,
     outcomes_are_idempotent,
-    unknown_is_no_acknowledgement,
+    commit_without_proof_is_unknown,
     commit_waits_for_its_prepare,
-    outcomes_wait_for_no_work,
-    dropped_calls_run_to_their_end,
+    outcomes_are_not_blocked_by_work,
+    calls_are_cancel_safe,
     crash_at_every_step,
     crash_within_every_step,
     locks_survive_a_crash,
     another_instance_finishes,
-    instances_heed_each_other,
+    instances_are_consistent,
     proof_is_kept_until_forgotten,
-    work_below_the_watermark_is_refused,
-    forget_leaves_what_is_prepared,
+    work_below_the_watermark_is_rejected,
+    forget_keeps_prepared_branches,
     proves_only_commits,
-    restores_are_kept,
-    odd_and_large_input,
+    restore_count_is_durable,
+    unusual_and_large_input,
     many_branches,
 );
 
-/// T13: the number that `forget` returns, of which the contract leaves much to the store.
+/// T13: checks the count that `forget` returns, which the contract largely leaves to the store.
 #[tokio::test]
 async fn forget_counts_the_proofs_that_it_deletes() {
     let store = store().await;

@@ -1,24 +1,26 @@
-//! The redb store on a disk that fails or loses power at every single operation, one after the other.
+//! Crash tests of the redb store: the disk fails or loses power at each operation in turn.
 
 use std::time::Duration;
 
 use crate::outbox_support::row_count;
 use crate::redb_support;
 use crate::redb_support::{
-    LINEAGE, bound, branch, context, formatted, load, on_disk, prepare_put, row, until_waiting,
+    CLUSTER_ID, bound, branch, context, formatted, load, on_disk, prepare_put, row, until_waiting,
 };
-use synod::resource::{BranchState, Effect, Prepared, Remedy, ResourceError, ResourceManager};
-use synod::stores::redb::{RedbOptions, RedbResource, VALUE_BYTES_MAX};
+use synod::resource::{
+    BranchState, FinishResult, PrepareResult, ResourceError, ResourceManager, RetryAdvice,
+};
+use synod::stores::redb::{MAX_VALUE_BYTES, RedbOptions, RedbResource};
 use synod_conformance::{MemoryDisk as Disk, PowerLoss};
 
-/// With a short lock timeout: a lock that is held in these tests stays held.
+/// Returns options with a short lock timeout, because waiting for a lock never succeeds in these tests.
 fn options() -> RedbOptions {
     redb_support::options().lock_timeout(Duration::from_millis(1))
 }
 
-/// The last step whose success the caller was told before the disk failed.
+/// Last step that was confirmed to the caller before the disk failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Told {
+enum LastConfirmedStep {
     Nothing,
     Loaded,
     FirstPrepared,
@@ -27,35 +29,39 @@ enum Told {
     SecondAborted,
 }
 
-/// Stock of 10. The first branch takes 3 and commits, the second takes 2 and is aborted; each writes two tables.
-async fn script(store: &RedbResource, told: &mut Told) -> Result<(), ResourceError> {
-    store.identity(Some(LINEAGE)).await?;
+/// Starts with a stock of 10. The first branch takes 3 and commits; the second takes 2 and aborts. Each
+/// writes two tables.
+async fn script(store: &RedbResource, confirmed: &mut LastConfirmedStep) -> Result<(), ResourceError> {
+    store.identity(Some(CLUSTER_ID)).await?;
     let mut tx = store.begin_local()?;
     tx.put("stock", "bolt", "10").await?;
     tx.commit().await?;
-    *told = Told::Loaded;
+    *confirmed = LastConfirmedStep::Loaded;
     let first = context(branch(1));
     let mut tx = store.begin(&first).await?;
     tx.put("stock", "bolt", "7").await?;
     tx.put("orders", "o1", "3 bolts").await?;
-    assert_eq!(store.prepare(&first, tx).await?, Prepared::Durable { proof: 0 });
-    *told = Told::FirstPrepared;
-    assert_eq!(store.commit(&first.branch, 0).await?, Effect::Applied);
-    *told = Told::FirstCommitted;
+    assert_eq!(
+        store.prepare(&first, tx).await?,
+        PrepareResult::Durable { proof: 0 }
+    );
+    *confirmed = LastConfirmedStep::FirstPrepared;
+    assert_eq!(store.commit(&first.branch, 0).await?, FinishResult::Applied);
+    *confirmed = LastConfirmedStep::FirstCommitted;
     let second = context(branch(2));
     let mut tx = store.begin(&second).await?;
     tx.put("stock", "bolt", "5").await?;
     tx.delete("orders", "o1").await?;
     tx.put("orders", "o2", "2 bolts").await?;
     store.prepare(&second, tx).await?;
-    *told = Told::SecondPrepared;
-    assert_eq!(store.abort(&second.branch).await?, Effect::Applied);
-    *told = Told::SecondAborted;
+    *confirmed = LastConfirmedStep::SecondPrepared;
+    assert_eq!(store.abort(&second.branch).await?, FinishResult::Applied);
+    *confirmed = LastConfirmedStep::SecondAborted;
     Ok(())
 }
 
-/// What must hold after everything was read back from the disk.
-async fn check_and_finish(store: &RedbResource, told: Told) {
+/// Checks the invariants after recovery from disk, then finishes the remaining branches.
+async fn check_and_finish(store: &RedbResource, confirmed: LastConfirmedStep) {
     let (first, second) = (branch(1), branch(2));
     let orders = |store: &RedbResource| {
         (
@@ -65,10 +71,10 @@ async fn check_and_finish(store: &RedbResource, told: Told) {
         )
     };
     let expected = |stock: &str, o1: Option<&str>| (Some(stock.to_owned()), o1.map(str::to_owned), None);
-    if told < Told::Loaded {
-        // Each change is there as a whole or not at all, so the script can be run.
-        let mut told = Told::Nothing;
-        script(store, &mut told).await.unwrap();
+    if confirmed < LastConfirmedStep::Loaded {
+        // Each change is atomic, so the script can be run from the start.
+        let mut confirmed = LastConfirmedStep::Nothing;
+        script(store, &mut confirmed).await.unwrap();
         assert_eq!(orders(store), expected("7", Some("3 bolts")));
         return;
     }
@@ -82,41 +88,52 @@ async fn check_and_finish(store: &RedbResource, told: Told) {
     match store.status(&first).await.unwrap() {
         BranchState::Unknown => {
             assert!(
-                told < Told::FirstPrepared,
-                "C1: a vote was given and the branch is gone"
+                confirmed < LastConfirmedStep::FirstPrepared,
+                "C1: the branch voted but was lost"
             );
             assert_eq!((prepared, orders(store)), (vec![], expected("10", None)));
             assert!(
-                matches!(store.commit(&first, 0).await.unwrap(), Effect::Unknown { .. }),
+                matches!(
+                    store.commit(&first, 0).await.unwrap(),
+                    FinishResult::Unknown { .. }
+                ),
                 "C5"
             );
             return;
         }
         BranchState::Prepared => {
-            assert!(told < Told::FirstCommitted, "T8: an acknowledged commit is gone");
+            assert!(
+                confirmed < LastConfirmedStep::FirstCommitted,
+                "T8: an acknowledged commit was lost"
+            );
             assert_eq!((prepared, orders(store)), (vec![first], expected("10", None)));
-            // Its locks are held: the row cannot be had before the outcome.
+            // The branch still holds its locks, so the row is unavailable until the outcome.
             let mut tx = store.begin_local().unwrap();
-            let refused = tx.get_for_update("stock", "bolt").await.unwrap_err();
-            assert!(matches!(refused, ResourceError::LockTimeout { .. }), "{refused}");
+            let rejected = tx.get_for_update("stock", "bolt").await.unwrap_err();
+            assert!(
+                matches!(rejected, ResourceError::LockTimeout { .. }),
+                "{rejected}"
+            );
             drop(tx);
-            assert_eq!(store.commit(&first, 0).await.unwrap(), Effect::Applied);
+            assert_eq!(store.commit(&first, 0).await.unwrap(), FinishResult::Applied);
         }
         BranchState::Committed => {
             assert_eq!(
                 store.commit(&first, 0).await.unwrap(),
-                Effect::AlreadyApplied,
+                FinishResult::AlreadyApplied,
                 "F5"
             );
             match store.status(&second).await.unwrap() {
-                BranchState::Unknown => assert!(told < Told::SecondPrepared && prepared.is_empty()),
+                BranchState::Unknown => {
+                    assert!(confirmed < LastConfirmedStep::SecondPrepared && prepared.is_empty());
+                }
                 BranchState::Prepared => {
-                    assert!(told < Told::SecondAborted);
+                    assert!(confirmed < LastConfirmedStep::SecondAborted);
                     assert_eq!(prepared, [second]);
-                    assert_eq!(store.abort(&second).await.unwrap(), Effect::Applied);
+                    assert_eq!(store.abort(&second).await.unwrap(), FinishResult::Applied);
                 }
                 BranchState::Aborted => {
-                    assert_eq!(store.abort(&second).await.unwrap(), Effect::AlreadyApplied);
+                    assert_eq!(store.abort(&second).await.unwrap(), FinishResult::AlreadyApplied);
                 }
                 other => panic!("{other:?}"),
             }
@@ -128,27 +145,24 @@ async fn check_and_finish(store: &RedbResource, told: Told) {
     load(store, "stock", "bolt", "6").await;
 }
 
-/// The number of the disk's operations in the whole script, from the opening to the closing.
+/// Returns the number of disk operations in the whole script, from open to close.
 async fn operation_count(options: RedbOptions) -> u64 {
     let disk = formatted();
     let before = disk.operation_count();
     let store = on_disk(&disk, options).unwrap();
-    script(&store, &mut Told::Nothing).await.unwrap();
+    script(&store, &mut LastConfirmedStep::Nothing).await.unwrap();
     drop(store);
     disk.operation_count() - before
 }
 
-/// Traps B12, B17, C1, C4, F2, F3, F5, and T8, L8, at every operation of the disk: power is lost, and of the
-/// unsynced writes none, all, some, or some sectors remain.
+/// Failure modes B12, B17, C1, C4, F2, F3, F5; rules T8, L8. Power is lost at each disk operation in turn,
+/// and none, all, a subset, or only some sectors of the unsynced writes survive.
 #[tokio::test]
-async fn power_loss_at_every_operation_of_the_disk() {
+async fn b12_b17_c1_c4_f2_f3_f5_power_loss_at_every_operation_of_the_disk() {
     for quick_repair in [true, false] {
         let options = || options().quick_repair(quick_repair);
         let operations = operation_count(options()).await;
-        assert!(
-            operations > 40,
-            "the script is shorter than it should be: {operations}"
-        );
+        assert!(operations > 40, "the script has too few operations: {operations}");
         for operation in 1..=operations {
             for power_loss in [
                 PowerLoss::Lost,
@@ -158,28 +172,31 @@ async fn power_loss_at_every_operation_of_the_disk() {
             ] {
                 let disk = formatted();
                 disk.fail_from(disk.operation_count() + operation);
-                let mut told = Told::Nothing;
+                let mut confirmed = LastConfirmedStep::Nothing;
                 if let Ok(store) = on_disk(&disk, options()) {
-                    // The last operations are those of closing.
-                    if let Err(error) = script(&store, &mut told).await {
-                        assert_eq!(error.remedy(), Remedy::Reopen, "{error}");
+                    // The script can succeed, because the last operations belong to closing the store.
+                    if let Err(error) = script(&store, &mut confirmed).await {
+                        assert_eq!(error.retry_advice(), RetryAdvice::Reopen, "{error}");
                     }
                 }
-                assert!(disk.has_failed() || told == Told::SecondAborted);
+                assert!(disk.has_failed() || confirmed == LastConfirmedStep::SecondAborted);
                 disk.lose_power(power_loss);
                 let store = on_disk(&disk, options()).unwrap_or_else(|error| {
-                    panic!("power loss at operation {operation}, {power_loss:?}, told {told:?}: {error:?}")
+                    panic!(
+                        "power loss at operation {operation}, {power_loss:?}, last confirmed {confirmed:?}: \
+                         {error:?}"
+                    )
                 });
-                check_and_finish(&store, told).await;
+                check_and_finish(&store, confirmed).await;
             }
         }
     }
 }
 
-/// Traps F4, C12: after a failed write the store says so to every call, also of other tasks, until it has read
-/// everything back.
+/// Failure modes F4, C12: after a failed write, every call from any task returns an error until the store has
+/// been reopened from disk.
 #[tokio::test]
-async fn f4_a_failed_write_closes_the_store_until_it_is_reopened() {
+async fn c12_f4_failed_write_disables_the_store_until_reopen() {
     let operations = operation_count(options()).await;
     for operation in 1..=operations {
         let disk = formatted();
@@ -187,8 +204,8 @@ async fn f4_a_failed_write_closes_the_store_until_it_is_reopened() {
         let Ok(store) = on_disk(&disk, options()) else {
             continue;
         };
-        let mut told = Told::Nothing;
-        if script(&store, &mut told).await.is_ok() {
+        let mut confirmed = LastConfirmedStep::Nothing;
+        if script(&store, &mut confirmed).await.is_ok() {
             continue;
         }
         let branch = branch(1);
@@ -198,46 +215,48 @@ async fn f4_a_failed_write_closes_the_store_until_it_is_reopened() {
         assert!(failed(store.status(&branch).await.map(drop)));
         assert!(
             failed(store.in_doubt().await.map(drop)),
-            "C11: never an empty list for an unknown one"
+            "C11: an unknown list must not be reported as empty"
         );
         assert!(failed(store.identity(None).await.map(drop)));
         assert!(failed(store.begin(&context(branch)).await.map(drop)));
         assert!(failed(store.snapshot().map(drop)));
         assert!(failed(store.begin_local().map(drop)));
-        // The disk still fails, or works again: reopening may be tried until it does.
+        // Reopening can be retried until the disk works again.
         let _ = store.reopen().await;
-        disk.mend();
+        disk.repair();
         store.reopen().await.unwrap();
-        check_and_finish(&store, told).await;
+        check_and_finish(&store, confirmed).await;
     }
 }
 
-/// A service whose disk was full goes on when somebody has made room, with what it had prepared, and nobody restarts it.
+/// A store whose disk was full resumes once space is freed, without a restart and with its prepared branches
+/// intact.
 #[tokio::test]
-async fn a_store_without_room_goes_on_once_there_is_some() {
+async fn store_resumes_when_disk_space_is_freed() {
     let disk = Disk::default();
     let store = bound(on_disk(&disk, redb_support::options()).unwrap()).await;
     prepare_put(&store, branch(1), "t", "k", "1").await;
     disk.set_capacity(Some(disk.byte_count()));
-    let large = "x".repeat(VALUE_BYTES_MAX);
+    let large = "x".repeat(MAX_VALUE_BYTES);
     let second = context(branch(2));
     let mut tx = store.begin(&second).await.unwrap();
     tx.put("t", "large", large).await.unwrap();
-    let refused = store.prepare(&second, tx).await.unwrap_err();
-    assert!(matches!(refused, ResourceError::Failed(_)), "{refused}");
+    let rejected = store.prepare(&second, tx).await.unwrap_err();
+    assert!(matches!(rejected, ResourceError::Failed(_)), "{rejected}");
 
-    disk.mend();
+    disk.repair();
     while store.status(&branch(1)).await.is_err() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    assert_eq!(store.commit(&branch(1), 0).await.unwrap(), Effect::Applied);
+    assert_eq!(store.commit(&branch(1), 0).await.unwrap(), FinishResult::Applied);
     assert_eq!(row(&store, "t", "k"), Some("1".into()));
 }
 
-/// Traps A11: after a failed sync the page cache shows what is not on the disk. What the store says once it was reopened, it
-/// still says after the next power loss: votes and acknowledgements may rest on it.
+/// Failure mode A11: after a failed sync, the page cache can show data that is not on disk. The state that a
+/// reopened store reports must survive the next power loss, because votes and acknowledgements may depend on
+/// it.
 #[tokio::test]
-async fn a11_what_a_reopened_store_says_survives_the_next_power_loss() {
+async fn a11_state_after_reopen_survives_power_loss() {
     for quick_repair in [true, false] {
         let options = || options().quick_repair(quick_repair);
         let operations = operation_count(options()).await;
@@ -247,28 +266,28 @@ async fn a11_what_a_reopened_store_says_survives_the_next_power_loss() {
             let Ok(store) = on_disk(&disk, options()) else {
                 continue;
             };
-            let mut told = Told::Nothing;
-            if script(&store, &mut told).await.is_ok() {
+            let mut confirmed = LastConfirmedStep::Nothing;
+            if script(&store, &mut confirmed).await.is_ok() {
                 continue;
             }
-            disk.mend();
+            disk.repair();
             store.reopen().await.unwrap();
-            let said = say(&store).await;
+            let before_power_loss = observable_state(&store).await;
             disk.lose_power(PowerLoss::Lost);
             drop(store);
             let store = on_disk(&disk, options()).unwrap();
             assert_eq!(
-                say(&store).await,
-                said,
-                "a failure at operation {operation}, told {told:?}"
+                observable_state(&store).await,
+                before_power_loss,
+                "failure at operation {operation}, last confirmed {confirmed:?}"
             );
-            check_and_finish(&store, told).await;
+            check_and_finish(&store, confirmed).await;
         }
     }
 }
 
-/// Everything that the store says and that others may rely on.
-async fn say(store: &RedbResource) -> impl PartialEq + std::fmt::Debug + use<> {
+/// Returns all reported state that callers may rely on.
+async fn observable_state(store: &RedbResource) -> impl PartialEq + std::fmt::Debug + use<> {
     (
         store.identity(None).await.unwrap(),
         store.status(&branch(1)).await.unwrap(),
@@ -279,9 +298,9 @@ async fn say(store: &RedbResource) -> impl PartialEq + std::fmt::Debug + use<> {
     )
 }
 
-/// Local transactions from before a failure are over, and whoever waits for a lock is told at once.
+/// A failure invalidates open local transactions and immediately wakes lock waiters with an error.
 #[tokio::test]
-async fn a_failure_ends_open_transactions_and_waits() {
+async fn failure_aborts_open_transactions_and_lock_waits() {
     let disk = Disk::default();
     let store = bound(on_disk(&disk, redb_support::options()).unwrap()).await;
     prepare_put(&store, branch(1), "t", "k", "1").await;
@@ -298,23 +317,23 @@ async fn a_failure_ends_open_transactions_and_waits() {
         Err(ResourceError::Failed(_))
     ));
     assert!(matches!(waiter.await.unwrap(), Err(ResourceError::Failed(_))));
-    disk.mend();
+    disk.repair();
     store.reopen().await.unwrap();
     let late = store.prepare(&context(branch(2)), before).await.unwrap_err();
-    assert_eq!(late.remedy(), Remedy::NewTransaction, "{late}");
+    assert_eq!(late.retry_advice(), RetryAdvice::RetryTransaction, "{late}");
     assert_eq!(store.status(&branch(2)).await.unwrap(), BranchState::Unknown);
-    // Reopening a store that works does nothing.
+    // Reopening a healthy store is a no-op.
     store.reopen().await.unwrap();
     assert!(matches!(
         store.commit(&branch(1), 0).await.unwrap(),
-        Effect::Applied | Effect::AlreadyApplied
+        FinishResult::Applied | FinishResult::AlreadyApplied
     ));
     assert_eq!(row(&store, "t", "k"), Some("1".into()));
 }
 
-/// Group commit: what queues up while a commit syncs shares the next one.
+/// Group commit: requests that queue up during a sync share the next commit.
 #[tokio::test]
-// Held to keep the disk waiting while the calls are polled.
+// The guard is held to stall the disk while the calls are polled.
 #[expect(clippy::await_holding_lock)]
 async fn concurrent_branches_share_syncs() {
     const BRANCH_COUNT: u64 = 64;
@@ -329,43 +348,52 @@ async fn concurrent_branches_share_syncs() {
                 Box::pin(async move {
                     match step {
                         "prepare" => prepare_put(&store, branch(number), "t", &number.to_string(), "x").await,
-                        _ => assert_eq!(store.commit(&branch(number), 0).await.unwrap(), Effect::Applied),
+                        _ => assert_eq!(
+                            store.commit(&branch(number), 0).await.unwrap(),
+                            FinishResult::Applied
+                        ),
                     }
                 })
             })
             .collect();
         for call in &mut calls {
-            assert!(futures::poll!(call).is_pending(), "answered before the sync");
+            assert!(
+                futures::poll!(call).is_pending(),
+                "the call returned before the sync"
+            );
         }
         drop(held);
         futures::future::join_all(calls).await;
     }
-    // In each step the writer makes two commits of two syncs: one for the request that it took first, and one for all
-    // others.
+    // In each step the writer performs two commits of two syncs each: one for the first request, and one for
+    // all the others.
     let syncs = disk.sync_count() - before;
     assert!(syncs <= 8, "{syncs} syncs for {BRANCH_COUNT} branches");
     assert_eq!(row_count(&store, "t") as u64, BRANCH_COUNT);
 }
 
-/// A repeated delivery writes nothing.
+/// A duplicate delivery writes nothing.
 #[tokio::test]
-async fn what_changes_nothing_costs_no_sync() {
+async fn no_op_requests_do_not_sync() {
     let disk = Disk::default();
     let store = bound(on_disk(&disk, options()).unwrap()).await;
     prepare_put(&store, branch(1), "t", "k", "v").await;
     store.commit(&branch(1), 0).await.unwrap();
     let before = disk.operation_count();
-    assert_eq!(store.commit(&branch(1), 0).await.unwrap(), Effect::AlreadyApplied);
+    assert_eq!(
+        store.commit(&branch(1), 0).await.unwrap(),
+        FinishResult::AlreadyApplied
+    );
     assert!(matches!(
         store.commit(&branch(2), 0).await.unwrap(),
-        Effect::Unknown { .. }
+        FinishResult::Unknown { .. }
     ));
-    store.identity(Some(LINEAGE)).await.unwrap();
-    // Only reads: a vote without a single write (T15).
+    store.identity(Some(CLUSTER_ID)).await.unwrap();
+    // A read-only branch votes without writing (T15).
     let reader = context(branch(3));
     let mut tx = store.begin(&reader).await.unwrap();
     tx.get("t", "k").await.unwrap();
     tx.scan("t", "").await.unwrap();
-    assert_eq!(store.prepare(&reader, tx).await.unwrap(), Prepared::ReadOnly);
+    assert_eq!(store.prepare(&reader, tx).await.unwrap(), PrepareResult::ReadOnly);
     assert_eq!(disk.operation_count(), before);
 }

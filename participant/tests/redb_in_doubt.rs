@@ -1,12 +1,13 @@
-//! Branches that stay in doubt in a store with a single writer, and outcomes that race with their work.
+//! Tests of in-doubt branches in a single-writer store, and of outcomes that race with a branch's work.
 
 use crate::redb_support::{branch, context, load, prepare_put, row, store};
-use synod::resource::{BranchState, Effect, Prepared, ResourceError, ResourceManager};
+use synod::resource::{BranchState, FinishResult, PrepareResult, ResourceError, ResourceManager};
 
-/// Traps F1: redb has one writer, so neither a working branch nor one in doubt may occupy it. While both are there, all
-/// other branches work, prepare, commit, abort and read; only the rows of these two are locked.
+/// Failure mode F1: redb has a single writer, so neither an active nor an in-doubt branch may hold it. While
+/// both exist, other branches can write, prepare, commit, abort and read. Only the rows of those two are
+/// locked.
 #[tokio::test]
-async fn f1_a_branch_in_doubt_holds_up_nothing_but_its_own_rows() {
+async fn f1_in_doubt_branch_blocks_only_its_own_rows() {
     let store = store().await;
     let working = context(branch(2));
     prepare_put(&store, branch(1), "t", "in doubt", "1").await;
@@ -19,11 +20,15 @@ async fn f1_a_branch_in_doubt_holds_up_nothing_but_its_own_rows() {
             0 => store.commit(&branch(number), 0).await,
             _ => store.abort(&branch(number)).await,
         };
-        assert_eq!(ended.unwrap(), Effect::Applied);
+        assert_eq!(ended.unwrap(), FinishResult::Applied);
         load(&store, "local", &number.to_string(), "y").await;
     }
     let snapshot = store.snapshot().unwrap();
-    assert_eq!(snapshot.scan("t", "").unwrap().len(), 19, "those that committed");
+    assert_eq!(
+        snapshot.scan("t", "").unwrap().len(),
+        19,
+        "only the committed rows"
+    );
     assert_eq!(snapshot.scan("local", "").unwrap().len(), 38);
 
     let states = [
@@ -31,13 +36,16 @@ async fn f1_a_branch_in_doubt_holds_up_nothing_but_its_own_rows() {
         store.status(&branch(2)).await.unwrap(),
     ];
     assert_eq!(states, [BranchState::Prepared, BranchState::Working]);
-    assert_eq!(store.lock_counts(), (2, 0), "their own rows, and nobody waits");
+    assert_eq!(store.lock_counts(), (2, 0), "two row locks and no waiters");
     assert_eq!(
         store.prepare(&working, tx).await.unwrap(),
-        Prepared::Durable { proof: 0 }
+        PrepareResult::Durable { proof: 0 }
     );
     for number in [1, 2] {
-        assert_eq!(store.commit(&branch(number), 0).await.unwrap(), Effect::Applied);
+        assert_eq!(
+            store.commit(&branch(number), 0).await.unwrap(),
+            FinishResult::Applied
+        );
     }
     assert_eq!(
         (row(&store, "t", "in doubt"), row(&store, "t", "at work")),
@@ -45,10 +53,11 @@ async fn f1_a_branch_in_doubt_holds_up_nothing_but_its_own_rows() {
     );
 }
 
-/// Traps C6: the first of several calls writes the branch's marker in one step, without looking for it before. So if
-/// aborts and a prepare of one branch run at once, all end without a deadlock and in the same state.
+/// Failure mode C6: the first of several concurrent calls inserts the branch's marker atomically, without a
+/// separate lookup. Aborts that race with a prepare of the same branch therefore finish without deadlock and
+/// agree on its state.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c6_aborts_that_race_with_a_prepare_all_end_alike() {
+async fn c6_aborts_racing_with_prepare_agree() {
     let store = store().await;
     let mut prepared_count = 0;
     for number in 1..=100 {
@@ -63,7 +72,7 @@ async fn c6_aborts_that_race_with_a_prepare_all_end_alike() {
             .collect();
         match store.prepare(&context, tx).await {
             Ok(prepared) => {
-                assert_eq!(prepared, Prepared::Durable { proof: 0 });
+                assert_eq!(prepared, PrepareResult::Durable { proof: 0 });
                 prepared_count += 1;
             }
             Err(ResourceError::Aborted { branch: aborted }) => assert_eq!(aborted, branch(number)),
@@ -72,12 +81,12 @@ async fn c6_aborts_that_race_with_a_prepare_all_end_alike() {
         let mut applied_count = 0;
         for abort in aborts {
             match abort.await.unwrap() {
-                Effect::Applied => applied_count += 1,
-                Effect::AlreadyApplied => {}
+                FinishResult::Applied => applied_count += 1,
+                FinishResult::AlreadyApplied => {}
                 other => panic!("{other:?}"),
             }
         }
-        assert_eq!(applied_count, 1, "one of them made the marker");
+        assert_eq!(applied_count, 1, "exactly one abort wrote the marker");
         assert_eq!(store.status(&branch(number)).await.unwrap(), BranchState::Aborted);
     }
     println!("{prepared_count} of 100 were prepared before they were aborted");

@@ -1,4 +1,5 @@
-//! What concurrent branches on one redb store see of each other: exactly what the module documentation says.
+//! Tests that concurrent branches on a redb store get exactly the isolation described in its module
+//! documentation.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,16 +7,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::redb_support::{
-    NOW, bound, branch, branch_of, clocked, context, in_memory, load, options, prepare_put, row, store,
-    until_waiting,
+    NOW, bound, branch, branch_of, context, in_memory, load, options, prepare_put, row, store, until_waiting,
+    with_manual_clock,
 };
 use bytes::Bytes;
 use proptest::prelude::*;
 use synod::UnixMillis;
-use synod::resource::{BranchContext, Effect, Prepared, Remedy, ResourceError, ResourceManager};
-use synod::stores::redb::{Inserted, RedbResource};
+use synod::resource::{
+    BranchContext, FinishResult, PrepareResult, ResourceError, ResourceManager, RetryAdvice,
+};
+use synod::stores::redb::{InsertResult, RedbResource};
 
-/// The default. A wait that must end at once ends long before that.
+/// The default lock timeout. A wait that should fail immediately ends well before it.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 async fn add_one(store: &RedbResource, number: u64) -> Result<(), ResourceError> {
@@ -24,7 +27,7 @@ async fn add_one(store: &RedbResource, number: u64) -> Result<(), ResourceError>
     let count = tx.get_u64_for_update("counts", "a").await?.unwrap_or(0);
     tx.put_u64("counts", "a", count + 1).await?;
     store.prepare(&context, tx).await?;
-    assert_eq!(store.commit(&context.branch, 0).await?, Effect::Applied);
+    assert_eq!(store.commit(&context.branch, 0).await?, FinishResult::Applied);
     Ok(())
 }
 
@@ -45,7 +48,8 @@ async fn no_increment_is_lost_under_contention() {
     assert_eq!(store.lock_counts(), (0, 0));
 }
 
-/// A plain read followed by a write of the same key: the later one is refused, not lost.
+/// When two transactions read a key without locking and then write it, the later write fails instead of
+/// losing an update.
 #[tokio::test]
 async fn a_lost_update_is_a_conflict() {
     let store = store().await;
@@ -58,12 +62,12 @@ async fn a_lost_update_is_a_conflict() {
     one.put("t", "k", "11").await.unwrap();
     store.prepare(&first, one).await.unwrap();
     store.commit(&first.branch, 0).await.unwrap();
-    // The second transaction can repeat its read, but not write the row.
+    // The second transaction's read is repeatable, but it cannot write the row.
     assert_eq!(two.get("t", "k").await.unwrap(), Some("10".into()));
-    let refused = two.put("t", "k", "11").await.unwrap_err();
-    assert!(matches!(refused, ResourceError::Conflict { .. }), "{refused}");
-    assert_eq!(refused.remedy(), Remedy::NewTransaction);
-    // The error cannot be overlooked: nothing of the branch can be prepared.
+    let rejected = two.put("t", "k", "11").await.unwrap_err();
+    assert!(matches!(rejected, ResourceError::Conflict { .. }), "{rejected}");
+    assert_eq!(rejected.retry_advice(), RetryAdvice::RetryTransaction);
+    // The error cannot be ignored: the branch can no longer be prepared.
     assert!(matches!(
         two.put("t", "other", "x").await,
         Err(ResourceError::RolledBack { .. })
@@ -79,7 +83,7 @@ async fn a_lost_update_is_a_conflict() {
 }
 
 #[tokio::test]
-async fn a_row_that_was_scanned_over_is_checked_when_it_is_written() {
+async fn write_to_a_scanned_range_is_checked_for_conflicts() {
     let store = store().await;
     load(&store, "t", "a1", "old").await;
     for key in ["a1", "a2"] {
@@ -91,7 +95,7 @@ async fn a_row_that_was_scanned_over_is_checked_when_it_is_written() {
             "{key}"
         );
     }
-    // Outside the scanned range, and where nothing was read, the latest is written over.
+    // Outside the scanned range nothing was read, so the write overwrites the latest value.
     let mut tx = store.begin_local().unwrap();
     tx.scan("t", "b").await.unwrap();
     load(&store, "t", "a1", "changed").await;
@@ -100,7 +104,7 @@ async fn a_row_that_was_scanned_over_is_checked_when_it_is_written() {
     assert_eq!(row(&store, "t", "a1"), Some("new".into()));
 }
 
-/// Shows the documented limits of the isolation.
+/// Demonstrates the documented limits of the isolation level.
 #[tokio::test]
 async fn write_skew_and_phantoms_are_possible_as_documented() {
     let store = store().await;
@@ -122,7 +126,7 @@ async fn write_skew_and_phantoms_are_possible_as_documented() {
     assert_eq!(row(&store, "summary", "count"), Some("2".into()));
 }
 
-/// A prepared branch's rows show nowhere before its commit, and its locks hold off writers but no plain reader.
+/// A prepared branch's rows are invisible until it commits. Its locks block writers but not plain readers.
 #[tokio::test]
 async fn readers_never_wait_and_never_see_undecided_rows() {
     let store = store().await;
@@ -138,7 +142,7 @@ async fn readers_never_wait_and_never_see_undecided_rows() {
     until_waiting(&store, 1).await;
     assert!(!writer.is_finished());
     store.commit(&branch(1), 0).await.unwrap();
-    // It had read the old value without a lock: now it must not write on that ground.
+    // The transaction read the old value without a lock, so it must not write based on that value.
     assert!(matches!(
         writer.await.unwrap().0,
         Err(ResourceError::Conflict { .. })
@@ -148,7 +152,7 @@ async fn readers_never_wait_and_never_see_undecided_rows() {
 }
 
 #[tokio::test]
-async fn a_wait_ends_by_the_lock_timeout_or_the_deadline_whichever_is_first() {
+async fn lock_wait_ends_at_the_earlier_of_timeout_and_deadline() {
     let lock_timeout = Duration::from_millis(200);
     let options = options().lock_timeout(lock_timeout);
     let store = bound(in_memory(options)).await;
@@ -169,16 +173,16 @@ async fn a_wait_ends_by_the_lock_timeout_or_the_deadline_whichever_is_first() {
     let (waited, error) = wait(NOW.0 + 50).await;
     assert!(waited >= Duration::from_millis(50), "{waited:?}");
     assert!(matches!(error, ResourceError::DeadlineExceeded), "{error}");
-    // A branch that gave up waiting delays no other.
+    // A branch whose wait timed out does not delay others.
     store.commit(&branch(1), 0).await.unwrap();
     assert_eq!(store.lock_counts(), (0, 0));
 }
 
-/// A deadline that passes while the branch works is a vote to abort (T14).
+/// T14: a branch whose deadline passes during its work votes to abort.
 #[tokio::test]
 async fn nothing_is_prepared_after_its_deadline() {
     let clock = Arc::new(AtomicU64::new(NOW.0));
-    let store = bound(in_memory(clocked(options(), &clock))).await;
+    let store = bound(in_memory(with_manual_clock(options(), &clock))).await;
     let context = BranchContext {
         deadline: UnixMillis(NOW.0 + 10),
         ..context(branch(1))
@@ -200,9 +204,9 @@ async fn nothing_is_prepared_after_its_deadline() {
     );
 }
 
-/// A deadlock ends at once, with one victim, and the other goes on.
+/// A deadlock is resolved immediately: one transaction is the victim, and the other continues.
 #[tokio::test]
-async fn a_deadlock_ends_in_one_abort_and_not_in_a_hang() {
+async fn deadlock_aborts_one_victim() {
     let store = store().await;
     let (first, second) = (context(branch(1)), context(branch(2)));
     let mut one = store.begin(&first).await.unwrap();
@@ -217,12 +221,12 @@ async fn a_deadlock_ends_in_one_abort_and_not_in_a_hang() {
     let started = Instant::now();
     let victim = two.put("t", "x", "2").await.unwrap_err();
     assert!(matches!(victim, ResourceError::Deadlock { .. }), "{victim}");
-    // The victim's locks pass on with the error, not with its drop.
+    // The victim's locks are released when it gets the error, not when it is dropped.
     let one = waiter.await.unwrap();
     assert!(started.elapsed() < LOCK_TIMEOUT);
     assert_eq!(
         store.prepare(&first, one).await.unwrap(),
-        Prepared::Durable { proof: 0 }
+        PrepareResult::Durable { proof: 0 }
     );
     store.commit(&first.branch, 0).await.unwrap();
     assert!(store.prepare(&second, two).await.is_err());
@@ -232,10 +236,10 @@ async fn a_deadlock_ends_in_one_abort_and_not_in_a_hang() {
     );
 }
 
-/// T2: a request that was repeated on its way meets the locks of its first execution. That is no mistake of the program's, and a new
-/// transaction helps, for which those locks are let go.
+/// T2: a request duplicated in transit runs into the locks of its first execution. This is not an application
+/// bug, and retrying in a new transaction succeeds because those locks are then released.
 #[tokio::test]
-async fn t2_a_repeated_call_that_meets_its_own_locks_asks_for_a_new_transaction() {
+async fn t2_duplicate_call_blocked_by_its_own_locks_is_retryable() {
     let store = store().await;
     let first = context(branch_of(1, 1));
     let mut one = store.begin(&first).await.unwrap();
@@ -243,12 +247,16 @@ async fn t2_a_repeated_call_that_meets_its_own_locks_asks_for_a_new_transaction(
     let mut again = first;
     again.branch.execution.0 += 1;
     let mut two = store.begin(&again).await.unwrap();
-    let refused = two.put("t", "k", "1").await.unwrap_err();
-    assert!(matches!(refused, ResourceError::RepeatedCall { .. }), "{refused}");
-    assert_eq!(refused.remedy(), Remedy::NewTransaction);
+    let rejected = two.put("t", "k", "1").await.unwrap_err();
+    assert!(
+        matches!(rejected, ResourceError::RepeatedCall { .. }),
+        "{rejected}"
+    );
+    assert_eq!(rejected.retry_advice(), RetryAdvice::RetryTransaction);
 }
 
-/// Traps C15: two branches of one transaction on one row are refused at once, whether the first works or is prepared.
+/// Failure mode C15: a conflict between two branches of one transaction fails immediately, whether the first
+/// is active or prepared.
 #[tokio::test]
 async fn c15_branches_of_one_transaction_do_not_wait_for_each_other() {
     let store = store().await;
@@ -258,14 +266,14 @@ async fn c15_branches_of_one_transaction_do_not_wait_for_each_other() {
     let started = Instant::now();
     for number in 2..=3 {
         let mut two = store.begin(&context(branch_of(1, number))).await.unwrap();
-        let refused = two.put("t", "k", "2").await.unwrap_err();
+        let rejected = two.put("t", "k", "2").await.unwrap_err();
         assert!(
-            matches!(&refused, ResourceError::OwnBranch { holder, .. } if *holder == first.branch),
-            "{refused}"
+            matches!(&rejected, ResourceError::LockedBySiblingBranch { holder, .. } if *holder == first.branch),
+            "{rejected}"
         );
-        assert_eq!(refused.remedy(), Remedy::Fix);
+        assert_eq!(rejected.retry_advice(), RetryAdvice::Permanent);
         if number == 2 {
-            // Other rows are no problem.
+            // Other rows do not conflict.
             let mut three = store.begin(&context(branch_of(1, 9))).await.unwrap();
             three.put("t", "other", "3").await.unwrap();
             store
@@ -280,29 +288,30 @@ async fn c15_branches_of_one_transaction_do_not_wait_for_each_other() {
     assert!(started.elapsed() < LOCK_TIMEOUT);
 }
 
-/// Traps C16: a lock is a promise to others, so a branch that only locked votes to commit, and keeps the lock.
+/// Failure mode C16: other transactions depend on a lock, so a branch that only took locks votes to commit
+/// and keeps them.
 #[tokio::test]
-async fn c16_a_locking_read_is_not_read_only() {
+async fn c16_t15_a_locking_read_is_not_read_only() {
     let store = store().await;
     let reader = context(branch(1));
     let mut tx = store.begin(&reader).await.unwrap();
     assert_eq!(tx.get_for_update("t", "k").await.unwrap(), None);
     assert_eq!(
         store.prepare(&reader, tx).await.unwrap(),
-        Prepared::Durable { proof: 0 }
+        PrepareResult::Durable { proof: 0 }
     );
     assert_eq!(store.lock_counts(), (1, 0));
     store.commit(&reader.branch, 0).await.unwrap();
     assert_eq!((store.lock_counts(), row(&store, "t", "k")), ((0, 0), None));
     let plain = context(branch(2));
     let tx = store.begin(&plain).await.unwrap();
-    assert_eq!(store.prepare(&plain, tx).await.unwrap(), Prepared::ReadOnly);
+    assert_eq!(store.prepare(&plain, tx).await.unwrap(), PrepareResult::ReadOnly);
 }
 
-/// Cancelled waiters leave the queue; a cancelled one that was just granted the lock does not lose it, nor its waking
-/// (A19).
+/// Cancelled waiters leave the queue. A waiter that is cancelled just after being granted the lock loses
+/// neither the lock nor its wakeup (A19).
 #[tokio::test]
-async fn cancelled_waits_leave_no_trace() {
+async fn a19_cancelled_waits_leave_no_state() {
     let store = store().await;
     prepare_put(&store, branch(1), "t", "k", "1").await;
     let mut cancelled = store.begin_local().unwrap();
@@ -317,7 +326,8 @@ async fn cancelled_waits_leave_no_trace() {
         assert!(futures::poll!(wait.as_mut()).is_pending());
         store.commit(&branch(1), 0).await.unwrap();
     }
-    // Granted, then cancelled before it noticed: it may ask again, and ends like any other.
+    // The wait was cancelled after the grant but before it was polled. The transaction can retry and commit
+    // normally.
     cancelled.put("t", "k", "2").await.unwrap();
     cancelled.commit().await.unwrap();
     assert_eq!(
@@ -326,9 +336,9 @@ async fn cancelled_waits_leave_no_trace() {
     );
 }
 
-/// An abort reaches a branch that waits for a lock.
+/// An abort interrupts a branch that is waiting for a lock.
 #[tokio::test]
-async fn an_abort_ends_a_wait() {
+async fn abort_interrupts_a_lock_wait() {
     let store = store().await;
     prepare_put(&store, branch(1), "t", "k", "1").await;
     let waiter = tokio::spawn({
@@ -343,7 +353,7 @@ async fn an_abort_ends_a_wait() {
         }
     });
     until_waiting(&store, 1).await;
-    assert_eq!(store.abort(&branch(2)).await.unwrap(), Effect::Applied);
+    assert_eq!(store.abort(&branch(2)).await.unwrap(), FinishResult::Applied);
     let ended = waiter.await.unwrap();
     assert!(
         matches!(ended, Err(ResourceError::Aborted { branch: aborted }) if aborted == branch(2)),
@@ -352,14 +362,17 @@ async fn an_abort_ends_a_wait() {
 }
 
 #[tokio::test]
-async fn insert_and_delete_tell_what_was_there() {
+async fn insert_and_delete_report_whether_the_row_existed() {
     let store = store().await;
     let mut tx = store.begin_local().unwrap();
-    assert_eq!(tx.insert("t", "k", "1").await.unwrap(), Inserted::Now);
-    assert_eq!(tx.insert("t", "k", "2").await.unwrap(), Inserted::Before);
+    assert_eq!(tx.insert("t", "k", "1").await.unwrap(), InsertResult::Inserted);
+    assert_eq!(
+        tx.insert("t", "k", "2").await.unwrap(),
+        InsertResult::AlreadyExists
+    );
     assert!(tx.delete("t", "k").await.unwrap());
     assert!(!tx.delete("t", "k").await.unwrap());
-    assert_eq!(tx.insert("t", "k", "3").await.unwrap(), Inserted::Now);
+    assert_eq!(tx.insert("t", "k", "3").await.unwrap(), InsertResult::Inserted);
     tx.put_u64("numbers", "n", 5).await.unwrap();
     assert_eq!(tx.get_u64("numbers", "n").await.unwrap(), Some(5));
     assert!(matches!(
@@ -371,56 +384,56 @@ async fn insert_and_delete_tell_what_was_there() {
 }
 
 #[derive(Clone, Debug)]
-enum Step {
+enum ModelStep {
     Put(u8, u8, u8),
     Delete(u8, u8),
     Lock(u8, u8),
     End(bool),
 }
 
-fn steps() -> impl Strategy<Value = Vec<Step>> {
+fn steps() -> impl Strategy<Value = Vec<ModelStep>> {
     let step = prop_oneof![
-        4 => (0..2u8, 0..6u8, any::<u8>()).prop_map(|(table, key, value)| Step::Put(table, key, value)),
-        2 => (0..2u8, 0..6u8).prop_map(|(table, key)| Step::Delete(table, key)),
-        1 => (0..2u8, 0..6u8).prop_map(|(table, key)| Step::Lock(table, key)),
-        1 => any::<bool>().prop_map(Step::End),
+        4 => (0..2u8, 0..6u8, any::<u8>()).prop_map(|(table, key, value)| ModelStep::Put(table, key, value)),
+        2 => (0..2u8, 0..6u8).prop_map(|(table, key)| ModelStep::Delete(table, key)),
+        1 => (0..2u8, 0..6u8).prop_map(|(table, key)| ModelStep::Lock(table, key)),
+        1 => any::<bool>().prop_map(ModelStep::End),
     ];
     proptest::collection::vec(step, 0..40)
 }
 
-type Model = BTreeMap<(u8, Vec<u8>), Bytes>;
+type IsolationModel = BTreeMap<(u8, Vec<u8>), Bytes>;
 
-/// Keys that share prefixes, with the byte 0xff at a prefix's end.
+/// Returns one of several keys with common prefixes, including prefixes that end in 0xff.
 fn key(number: u8) -> Vec<u8> {
     [&b"a"[..], b"a\xff", b"a\xff\xff", b"ab", b"b", b"\xff"][usize::from(number)].to_vec()
 }
 
-async fn run_against_model(steps: Vec<Step>) {
+async fn run_against_model(steps: Vec<ModelStep>) {
     let store = store().await;
     let tables = ["one", "two"];
-    let mut committed = Model::new();
+    let mut committed = IsolationModel::new();
     let mut model = committed.clone();
     let mut tx = store.begin_local().unwrap();
     for step in steps {
         match step {
-            Step::Put(table, number, value) => {
+            ModelStep::Put(table, number, value) => {
                 tx.put(tables[usize::from(table)], key(number), [value])
                     .await
                     .unwrap();
                 model.insert((table, key(number)), Bytes::copy_from_slice(&[value]));
             }
-            Step::Delete(table, number) => {
+            ModelStep::Delete(table, number) => {
                 let existed = tx.delete(tables[usize::from(table)], key(number)).await.unwrap();
                 assert_eq!(existed, model.remove(&(table, key(number))).is_some());
             }
-            Step::Lock(table, number) => {
+            ModelStep::Lock(table, number) => {
                 let value = tx
                     .get_for_update(tables[usize::from(table)], key(number))
                     .await
                     .unwrap();
                 assert_eq!(value.as_ref(), model.get(&(table, key(number))));
             }
-            Step::End(is_committed) => {
+            ModelStep::End(is_committed) => {
                 let ended = std::mem::replace(&mut tx, store.begin_local().unwrap());
                 if is_committed {
                     ended.commit().await.unwrap();
@@ -429,7 +442,7 @@ async fn run_against_model(steps: Vec<Step>) {
                     drop(ended);
                     model = committed.clone();
                 }
-                // The new one was begun before that commit, but reads as of its first read.
+                // The new transaction began before that commit, but takes its snapshot at its first read.
             }
         }
         for (number, table) in (0..).zip(tables) {
@@ -461,7 +474,8 @@ async fn run_against_model(steps: Vec<Step>) {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
-    /// Reads, scans and pages show the committed rows merged with the transaction's own, as a map would.
+    /// Gets, scans and paged scans return the committed rows merged with the transaction's own writes,
+    /// matching a map model.
     #[test]
     fn a_transaction_reads_its_own_writes_merged_with_committed_rows(steps in steps()) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

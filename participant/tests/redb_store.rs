@@ -1,37 +1,37 @@
-//! The redb store's edges: its file, its limits, its own tables, bad input.
+//! Edge cases of the redb store: file handling, limits, system tables and invalid input.
 
 use std::sync::Arc;
 
 use crate::redb_support::{
-    LINEAGE, NOW, bound, branch, branch_of, context, load, options, prepare_put, row, store,
+    CLUSTER_ID, NOW, bound, branch, branch_of, context, load, options, prepare_put, row, store,
 };
 use redb::Database;
-use synod::resource::{BranchState, Effect, InDoubtBranch, ResourceError, ResourceManager, Watermark};
+use synod::resource::{BranchState, FinishResult, InDoubtBranch, ResourceError, ResourceManager, Watermark};
 use synod::stores::redb::{
-    BRANCH_BYTES_MAX, KEY_BYTES_MAX, LOCK_COUNT_MAX, RedbFile, RedbResource, TABLE_BYTES_MAX, VALUE_BYTES_MAX,
+    MAX_BRANCH_BYTES, MAX_KEY_BYTES, MAX_LOCKS, MAX_TABLE_BYTES, MAX_VALUE_BYTES, RedbFile, RedbResource,
 };
 use synod::{ResourceId, UnixMillis};
 use synod_conformance::{MemoryDisk, PowerLoss};
 use tempfile::TempDir;
 
 #[tokio::test]
-async fn a_second_opening_of_the_file_is_refused_by_name() {
+async fn second_open_is_rejected_with_the_path() {
     let directory = TempDir::new().unwrap();
     let path = directory.path().join("store.redb");
     let store = bound(options().open(&path).unwrap()).await;
-    for refused in [
+    for rejected in [
         RedbResource::open(&path).map(drop),
         RedbFile::open(&path).map(drop),
     ] {
         assert_eq!(
-            refused.unwrap_err().to_string(),
+            rejected.unwrap_err().to_string(),
             format!(
-                "{} is open already, in another process or under another handle",
+                "{} is already open in another process or through another handle",
                 path.display()
             )
         );
     }
-    // Closed by name, or with its last handle: the file is free at once.
+    // The file is released immediately, whether it is closed explicitly or its last handle is dropped.
     store.close().await.unwrap();
     assert!(matches!(
         store.status(&branch(1)).await,
@@ -43,9 +43,9 @@ async fn a_second_opening_of_the_file_is_refused_by_name() {
     }
 }
 
-/// Traps C14: what cannot take part is refused when it is opened, and not at the first transaction.
+/// Failure mode C14: an unusable database is rejected when it is opened, not at the first transaction.
 #[tokio::test]
-async fn what_is_no_store_is_refused_and_left_alone() {
+async fn c14_invalid_file_is_rejected_and_left_unchanged() {
     let directory = TempDir::new().unwrap();
     let missing = directory.path().join("missing/store.redb");
     assert!(matches!(
@@ -63,14 +63,14 @@ async fn what_is_no_store_is_refused_and_left_alone() {
         Err(ResourceError::Open { .. })
     ));
     assert!(std::fs::read_to_string(&text).unwrap().starts_with("Dear Ada"));
-    // Traps J9: another layout is not guessed at.
+    // Failure mode J9: an unknown format version is rejected.
     let other = directory.path().join("other.redb");
     drop(RedbResource::open(&other).unwrap());
-    for (version, what_to_do) in [
-        (2u32, "upgrade the program"),
+    for (version, advice) in [
+        (2u32, "upgrade the application"),
         (
             0,
-            "finish its branches and messages with the version that wrote it, and begin with a new file",
+            "finish its branches and messages with the version that wrote it, then start with a new file",
         ),
     ] {
         {
@@ -83,17 +83,17 @@ async fn what_is_no_store_is_refused_and_left_alone() {
                 .unwrap();
             tx.commit().unwrap();
         }
-        let refused = RedbResource::open(&other).unwrap_err();
+        let rejected = RedbResource::open(&other).unwrap_err();
         assert_eq!(
-            refused.to_string(),
-            format!("the database has format {version}, and this program knows 1 only: {what_to_do}")
+            rejected.to_string(),
+            format!("the database has format {version}, but this build supports only format 1; {advice}")
         );
     }
 }
 
-/// The audit of a process that was killed: its file is read without being changed.
+/// The file of a killed process can be inspected without modifying it.
 #[tokio::test]
-async fn a_file_can_be_read_after_its_process_is_gone() {
+async fn file_can_be_read_after_its_process_exits() {
     let directory = TempDir::new().unwrap();
     let path = directory.path().join("store.redb");
     let store = bound(options().open(&path).unwrap()).await;
@@ -103,7 +103,7 @@ async fn a_file_can_be_read_after_its_process_is_gone() {
     prepare_put(&store, branch(2), "orders", "o2", "done").await;
     store.commit(&branch(2), 0).await.unwrap();
     let identity = store.identity(None).await.unwrap();
-    // As a kill leaves it: the bytes on disk while the process still runs.
+    // Copying the file while the store is open gives the state that a kill would leave.
     let copy = directory.path().join("copy.redb");
     std::fs::copy(&path, &copy).unwrap();
     drop(store);
@@ -152,7 +152,7 @@ async fn a_file_can_be_read_after_its_process_is_gone() {
     }
     drop(other_reader);
     drop(RedbResource::open(&path).unwrap());
-    // A redb file of somebody else.
+    // A redb file that Synod did not create.
     let foreign = directory.path().join("foreign.redb");
     drop(Database::create(&foreign).unwrap());
     assert!(matches!(
@@ -161,10 +161,10 @@ async fn a_file_can_be_read_after_its_process_is_gone() {
     ));
 }
 
-/// redb ends every reading when its database is dropped: a snapshot keeps the database, so that an audit may hold on to
-/// the snapshot alone.
+/// redb invalidates read transactions when their database is dropped. A snapshot therefore keeps the database
+/// alive, so that a reader needs to hold only the snapshot.
 #[tokio::test]
-async fn a_snapshot_outlives_the_file_that_it_was_taken_of() {
+async fn snapshot_outlives_its_file_handle() {
     let directory = TempDir::new().unwrap();
     let path = directory.path().join("store.redb");
     let store = bound(options().open(&path).unwrap()).await;
@@ -177,9 +177,10 @@ async fn a_snapshot_outlives_the_file_that_it_was_taken_of() {
     assert_eq!(snapshot.clone().in_doubt().unwrap(), []);
 }
 
-/// What a crash leaves of a file that was being made is not in the way of the next start, nor is it taken for a store.
+/// A temporary file left by a crash during creation does not block the next start and is not mistaken for a
+/// store.
 #[tokio::test]
-async fn a_crash_while_the_file_is_made_leaves_none() {
+async fn file_creation_is_atomic() {
     let directory = TempDir::new().unwrap();
     let path = directory.path().join("store.redb");
     std::fs::write(
@@ -196,7 +197,7 @@ async fn a_crash_while_the_file_is_made_leaves_none() {
         .into_iter()
         .map(|opening| opening.join().unwrap())
         .collect();
-    // Of processes that start at once, one makes it; the others find it, and find it open.
+    // When several processes start at once, one creates the file and the others find it already open.
     assert_eq!(
         opened.iter().filter(|opened| opened.is_ok()).count(),
         1,
@@ -218,9 +219,10 @@ async fn a_crash_while_the_file_is_made_leaves_none() {
     assert_eq!(names, ["store.redb", "store.redb.0123456789abcdef.new"]);
 }
 
-/// A table of other types, which somebody else has made in the file, is refused before anything is promised, and the store goes on.
+/// A pre-existing table with other key or value types is rejected before the branch can vote, and the store
+/// remains usable.
 #[tokio::test]
-async fn a_table_of_other_types_is_refused() {
+async fn a_table_of_other_types_is_rejected() {
     let disk = MemoryDisk::default();
     let database = Database::builder().create_with_backend(disk.backend()).unwrap();
     let own = redb::TableDefinition::<u64, u64>::new("their own");
@@ -239,62 +241,65 @@ async fn a_table_of_other_types_is_refused() {
     assert_eq!(row(&store, "t", "k"), Some("v".into()));
 }
 
-/// Traps C8: an overlong value is an error before anything is written, never a value that was cut.
+/// Failure mode C8: an oversized value is rejected before anything is written, and is never truncated.
 #[tokio::test]
-async fn limits_are_errors_and_roll_back() {
+async fn c8_limits_are_errors_and_roll_back() {
     let store = store().await;
     let begin = || store.begin_local().unwrap();
     let too_large = |result: Result<(), ResourceError>, max: usize| {
-        let Err(ResourceError::TooLarge { bytes_max, .. }) = result else {
+        let Err(ResourceError::TooLarge { max_bytes, .. }) = result else {
             return false;
         };
-        bytes_max == max
+        max_bytes == max
     };
-    let value = vec![1; VALUE_BYTES_MAX];
+    let value = vec![1; MAX_VALUE_BYTES];
     assert!(too_large(
         begin().put("t", "k", [&value[..], b"1"].concat()).await,
-        VALUE_BYTES_MAX
+        MAX_VALUE_BYTES
     ));
     assert!(too_large(
-        begin().put("t", vec![1; KEY_BYTES_MAX + 1], "v").await,
-        KEY_BYTES_MAX
+        begin().put("t", vec![1; MAX_KEY_BYTES + 1], "v").await,
+        MAX_KEY_BYTES
     ));
     let invalid = |result: Result<(), ResourceError>| matches!(result, Err(ResourceError::Invalid { .. }));
-    let long = "t".repeat(TABLE_BYTES_MAX + 1);
+    let long = "t".repeat(MAX_TABLE_BYTES + 1);
     for table in ["", "synod:prepared", "synod:anything", &long] {
         assert!(invalid(begin().put(table, "k", "v").await), "{table}");
         assert!(invalid(begin().get(table, "k").await.map(drop)), "{table}");
         assert!(invalid(begin().scan(table, "k").await.map(drop)), "{table}");
     }
-    // The largest branch is taken, survives, and takes effect.
+    // A branch of the maximum size is accepted, prepared and committed.
     let largest = context(branch(1));
     let mut tx = store.begin(&largest).await.unwrap();
-    for at in 0..BRANCH_BYTES_MAX / VALUE_BYTES_MAX {
-        tx.put(&long[1..], vec![u8::try_from(at).unwrap(); KEY_BYTES_MAX], &value)
+    for at in 0..MAX_BRANCH_BYTES / MAX_VALUE_BYTES {
+        tx.put(&long[1..], vec![u8::try_from(at).unwrap(); MAX_KEY_BYTES], &value)
             .await
             .unwrap();
     }
-    // Writing over counts once.
-    tx.put(&long[1..], vec![0; KEY_BYTES_MAX], &value).await.unwrap();
+    // An overwritten value counts only once.
+    tx.put(&long[1..], vec![0; MAX_KEY_BYTES], &value).await.unwrap();
     store.prepare(&largest, tx).await.unwrap();
-    assert_eq!(store.commit(&largest.branch, 0).await.unwrap(), Effect::Applied);
+    assert_eq!(
+        store.commit(&largest.branch, 0).await.unwrap(),
+        FinishResult::Applied
+    );
     assert_eq!(
         store
             .snapshot()
             .unwrap()
-            .get(&long[1..], vec![1; KEY_BYTES_MAX])
+            .get(&long[1..], vec![1; MAX_KEY_BYTES])
             .unwrap()
             .unwrap(),
         value
     );
     let mut tx = begin();
-    for at in 0..BRANCH_BYTES_MAX / VALUE_BYTES_MAX {
+    for at in 0..MAX_BRANCH_BYTES / MAX_VALUE_BYTES {
         tx.put("t", [u8::try_from(at).unwrap()], &value).await.unwrap();
     }
-    assert!(too_large(tx.put("t", "one more", "1").await, BRANCH_BYTES_MAX));
+    assert!(too_large(tx.put("t", "one more", "1").await, MAX_BRANCH_BYTES));
     assert!(matches!(tx.commit().await, Err(ResourceError::RolledBack { .. })));
     let mut tx = begin();
-    for at in 0..LOCK_COUNT_MAX {
+    for at in 0..MAX_LOCKS {
         tx.get_for_update("t", at.to_be_bytes()).await.unwrap();
     }
     assert!(invalid(tx.put("t", "one more", "1").await));
@@ -302,7 +307,7 @@ async fn limits_are_errors_and_roll_back() {
 }
 
 #[tokio::test]
-async fn calls_that_break_a_rule_are_named() {
+async fn contract_violations_are_reported() {
     let store = store().await;
     let (first, second) = (context(branch(1)), context(branch(2)));
     let tx = store.begin(&first).await.unwrap();
@@ -315,7 +320,7 @@ async fn calls_that_break_a_rule_are_named() {
         store.prepare(&second, tx).await.map(drop),
         Err(ResourceError::Invalid { .. })
     ));
-    // The refused transaction was rolled back: its id is free, and it left nothing.
+    // The rejected transaction was rolled back: its id is free and it left no state.
     assert_eq!(store.status(&first.branch).await.unwrap(), BranchState::Unknown);
     let other = self::store().await;
     let tx = other.begin(&first).await.unwrap();
@@ -325,26 +330,27 @@ async fn calls_that_break_a_rule_are_named() {
     ));
 }
 
-/// Contract 10 (C5): a branch that is here and has not voted is not *unknown*.
+/// Contract rule 10 (C5): an active branch that has not voted is not *unknown*.
 #[tokio::test]
 async fn a_working_branch_is_busy() {
     let store = store().await;
     let working = context(branch(1));
     let tx = store.begin(&working).await.unwrap();
-    let busy = |answer| matches!(answer, Err(ResourceError::Busy { branch: busy }) if busy == branch(1));
+    let busy = |result| matches!(result, Err(ResourceError::Busy { branch: busy }) if busy == branch(1));
     assert!(busy(store.commit(&branch(1), 0).await));
     drop(tx);
     assert!(matches!(
         store.commit(&branch(1), 0).await,
-        Ok(Effect::Unknown { .. })
+        Ok(FinishResult::Unknown { .. })
     ));
 }
 
-/// T13: proof below the watermark goes in bounded portions, so that others get their turn.
+/// T13: commit markers below the watermark are deleted in bounded batches, so that other writes are not
+/// starved.
 #[tokio::test]
-async fn a_long_history_is_forgotten_in_portions() {
+async fn long_history_is_forgotten_in_batches() {
     let store = store().await;
-    // Empty aborts leave a row each.
+    // Each empty abort leaves a row.
     let aborts = (0..10_300).map(|number| {
         let store = &store;
         async move { store.abort(&branch_of(number % 7, number)).await.unwrap() }
@@ -353,7 +359,7 @@ async fn a_long_history_is_forgotten_in_portions() {
         futures::future::join_all(aborts)
             .await
             .iter()
-            .all(|effect| *effect == Effect::Applied)
+            .all(|effect| *effect == FinishResult::Applied)
     );
     let watermark = Watermark {
         up_to: UnixMillis(NOW.0 + 7),
@@ -361,8 +367,11 @@ async fn a_long_history_is_forgotten_in_portions() {
     };
     assert_eq!(store.forget(&watermark).await.unwrap(), 10_000);
     assert_eq!(store.forget(&watermark).await.unwrap(), 300);
-    // Nothing below the watermark needs a row any more to be refused.
-    assert_eq!(store.abort(&branch(1)).await.unwrap(), Effect::AlreadyApplied);
+    // Below the watermark, late work is rejected without a marker row.
+    assert_eq!(
+        store.abort(&branch(1)).await.unwrap(),
+        FinishResult::AlreadyApplied
+    );
     assert_eq!(store.forget(&watermark).await.unwrap(), 0);
 }
 
@@ -379,13 +388,16 @@ async fn a_prepared_branch_outlives_the_watermark() {
         .await
         .unwrap();
     assert_eq!(store.in_doubt().await.unwrap().len(), 1);
-    assert_eq!(store.commit(&branch(1), 0).await.unwrap(), Effect::Applied);
-    assert_eq!(store.commit(&branch(1), 0).await.unwrap(), Effect::AlreadyApplied);
+    assert_eq!(store.commit(&branch(1), 0).await.unwrap(), FinishResult::Applied);
+    assert_eq!(
+        store.commit(&branch(1), 0).await.unwrap(),
+        FinishResult::AlreadyApplied
+    );
     assert_eq!(row(&store, "t", "k"), Some("v".into()));
 }
 
-/// Without a thread, without a runtime and without a clock: every operation is done at its first poll, and a wait for a
-/// lock ends by the timer that was given.
+/// An inline store needs no thread, runtime or system clock: every operation completes on its first poll, and
+/// lock waits time out through the supplied timer.
 #[test]
 fn an_inline_store_needs_neither_thread_nor_runtime() {
     use futures::FutureExt;
@@ -411,9 +423,11 @@ fn an_inline_store_needs_neither_thread_nor_runtime() {
         })
         .open_backend(move || disk.backend())
         .unwrap();
-    let now = |future: futures::future::BoxFuture<'_, ()>| future.now_or_never().expect("done at once");
+    let now = |future: futures::future::BoxFuture<'_, ()>| {
+        future.now_or_never().expect("completes on the first poll");
+    };
     now(Box::pin(async {
-        store.identity(Some(LINEAGE)).await.unwrap();
+        store.identity(Some(CLUSTER_ID)).await.unwrap();
         assert_eq!(store.identity(None).await.unwrap().resource, ResourceId([9; 16]));
         prepare_put(&store, branch(1), "rows", "a", "1").await;
         assert_eq!(store.read(|rows| rows.get("rows", "a")).await.unwrap(), None);
@@ -424,18 +438,21 @@ fn an_inline_store_needs_neither_thread_nor_runtime() {
         let mut waiting = Box::pin(tx.put("rows", "a", "2"));
         assert!(waiting.as_mut().now_or_never().is_none(), "the row is locked");
         is_over.store(true, Ordering::Relaxed);
-        let error = waiting.now_or_never().expect("its time is over").unwrap_err();
+        let error = waiting
+            .now_or_never()
+            .expect("the timer has expired")
+            .unwrap_err();
         assert!(matches!(error, ResourceError::LockTimeout { .. }), "{error}");
     }
     now(Box::pin(async {
-        assert_eq!(store.commit(&branch(1), 0).await.unwrap(), Effect::Applied);
+        assert_eq!(store.commit(&branch(1), 0).await.unwrap(), FinishResult::Applied);
         assert_eq!(row(&store, "rows", "a").as_deref(), Some("1"));
         store.close().await.unwrap();
         assert!(matches!(store.close().await, Err(ResourceError::Closed)));
     }));
 }
 
-/// What a dying process still writes does not reach its disk: the next one opens what was synced.
+/// Writes issued after a power loss do not reach the disk. The next process opens only what was synced.
 #[test]
 fn a_dead_process_writes_no_more() {
     let disk = MemoryDisk::default();
@@ -444,6 +461,6 @@ fn a_dead_process_writes_no_more() {
     disk.lose_power(PowerLoss::Lost);
     let operations = disk.operation_count();
     drop(store);
-    assert_eq!(disk.operation_count(), operations, "the closing wrote nothing");
+    assert_eq!(disk.operation_count(), operations, "closing wrote nothing");
     drop(open(disk));
 }

@@ -1,4 +1,4 @@
-//! `synod::retry`: the whole transaction again, where that may help.
+//! Tests of `synod::retry`, which reruns a whole transaction after a retryable error.
 
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use crate::support::coordinator::TestCoordinator;
-use crate::support::{DELIVERY, Service, eventually, numbers};
+use crate::support::{DELIVERY_TIMEOUT, TestService, eventually, numbers};
 use synod::resource::ResourceError;
 use synod::{AbortKind, BoxError, CommitError, RetryError, RetryOptions};
 use synod_proto::v1::StatusRequest;
@@ -16,11 +16,11 @@ use tokio::net::TcpListener;
 use tonic::transport::Endpoint;
 use tonic::{Code, Status};
 
-/// `retry` runs the whole again after a conflict, under a new gtid each time, and commits for the closure.
+/// After a conflict, `retry` reruns the closure under a new gtid and commits when it succeeds.
 #[tokio::test]
 async fn retry_after_a_conflict() {
     let coordinator = TestCoordinator::start().await;
-    let orders = Service::start(&coordinator).await;
+    let orders = TestService::start(&coordinator).await;
     let attempts = AtomicU32::new(0);
     let gtids = Mutex::new(std::collections::BTreeSet::new());
     let (value, committed) = synod::retry(&orders.participant, RetryOptions::default(), async |txn| {
@@ -36,28 +36,29 @@ async fn retry_after_a_conflict() {
     })
     .await
     .unwrap();
-    committed.delivered(DELIVERY).await.unwrap();
+    committed.delivered(DELIVERY_TIMEOUT).await.unwrap();
     assert_eq!(
         (value, gtids.lock().unwrap().len(), orders.store.numbers()),
         (1, 3, numbers(&[("order", 1)]))
     );
     let first = *gtids.lock().unwrap().first().expect("three");
-    eventually("everybody can read what the store said", || {
+    eventually("the abort cause contains the store's error", || {
         let causes = coordinator.abort_causes(first);
         causes.iter().any(|cause| cause.text.contains("`stock`/bolt"))
     })
     .await;
 }
 
-/// A service that dies in the middle of a call is an outage, though its status is not `UNAVAILABLE`: nobody was left to say so.
+/// A service that crashes in mid-call counts as an outage, even though the resulting status is not
+/// `UNAVAILABLE`.
 #[tokio::test]
-async fn retry_after_a_service_died_in_the_middle_of_a_call() {
+async fn retry_after_a_service_crashes_in_mid_call() {
     let coordinator = TestCoordinator::start().await;
-    let orders = Service::start(&coordinator).await;
+    let orders = TestService::start(&coordinator).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let dying = tokio::spawn(async move {
-        // Ends with the call's bytes unread, and then nobody listens.
+        // Closes the connection with the request unread, and stops listening.
         let (mut connection, _) = listener.accept().await.expect("a connection");
         let mut some = [0; 64];
         connection.read_exact(&mut some).await.expect("a call");
@@ -68,7 +69,10 @@ async fn retry_after_a_service_died_in_the_middle_of_a_call() {
     let ((), committed) = synod::retry(&orders.participant, RetryOptions::default(), async |txn| {
         if codes.lock().unwrap().len() < 2 {
             let mut client = txn.client(&channel, CoordinatorClient::new);
-            let died = client.status(StatusRequest {}).await.expect_err("nobody answers");
+            let died = client
+                .status(StatusRequest {})
+                .await
+                .expect_err("the service is down");
             codes.lock().unwrap().push(died.code());
             return Err(died.into());
         }
@@ -78,25 +82,25 @@ async fn retry_after_a_service_died_in_the_middle_of_a_call() {
     })
     .await
     .unwrap();
-    committed.delivered(DELIVERY).await.unwrap();
+    committed.delivered(DELIVERY_TIMEOUT).await.unwrap();
     dying.await.unwrap();
     let codes = codes.into_inner().unwrap();
-    assert!(codes[0] != Code::Unavailable, "died in the middle: {codes:?}");
-    assert_eq!(codes[1], Code::Unavailable, "nobody listens: {codes:?}");
+    assert!(codes[0] != Code::Unavailable, "crashed in mid-call: {codes:?}");
+    assert_eq!(codes[1], Code::Unavailable, "not listening: {codes:?}");
 }
 
-/// T7: a lost answer is asked for before anything else is done. After *committed* the closure's value comes with the commit; the work runs
-/// again only after *aborted*, and not while nothing is known.
+/// T7: an in-doubt commit is resolved first. If it committed, `retry` returns the closure's value. The
+/// closure runs again only after an abort, never while the outcome is unknown.
 #[tokio::test]
 async fn retry_resolves_a_commit_in_doubt() {
     let coordinator = TestCoordinator::start().await;
-    let Service {
+    let TestService {
         participant,
         store,
         resource,
-    } = Service::impatient(&coordinator, Duration::from_millis(100)).await;
+    } = TestService::with_outcome_timeout(&coordinator, Duration::from_millis(100)).await;
     let gtids = Mutex::new(Vec::new());
-    // The closure's value is the number of the attempt.
+    // The closure returns the attempt number.
     let work = async |txn: Arc<synod::Transaction>| {
         txn.branch(&resource, async |mut tx| Ok(tx.add("order", 1)))
             .await?;
@@ -108,9 +112,9 @@ async fn retry_resolves_a_commit_in_doubt() {
         coordinator.set_silent(true);
         Ok(gtids.len())
     };
-    // The coordinator speaks again once it was asked for the outcome of this attempt.
-    let speak = async |attempt: usize| {
-        eventually("the outcome is asked for", || {
+    // The coordinator resumes responding once this attempt's outcome has been requested.
+    let resume_responses = async |attempt: usize| {
+        eventually("the outcome is requested", || {
             let gtids = gtids.lock().unwrap();
             let gtid = gtids.get(attempt - 1);
             gtid.is_some_and(|gtid| coordinator.proposals_for(*gtid).len() > 1)
@@ -120,18 +124,18 @@ async fn retry_resolves_a_commit_in_doubt() {
     };
 
     let options = RetryOptions::default();
-    let (placed, ()) = tokio::join!(synod::retry(&participant, options, &work), speak(1));
-    let (value, committed) = placed.expect("the log says committed");
-    committed.delivered(DELIVERY).await.unwrap();
+    let (placed, ()) = tokio::join!(synod::retry(&participant, options, &work), resume_responses(1));
+    let (value, committed) = placed.expect("the outcome is committed");
+    committed.delivered(DELIVERY_TIMEOUT).await.unwrap();
     assert_eq!((value, store.numbers()), (1, numbers(&[("order", 1)])));
 
     let both = async {
-        speak(2).await;
-        speak(3).await;
+        resume_responses(2).await;
+        resume_responses(3).await;
     };
     let (placed, ()) = tokio::join!(synod::retry(&participant, options, &work), both);
     let (value, committed) = placed.unwrap();
-    committed.delivered(DELIVERY).await.unwrap();
+    committed.delivered(DELIVERY_TIMEOUT).await.unwrap();
     assert_eq!((value, store.numbers()), (3, numbers(&[("order", 2)])));
 
     let options = options.resolve_timeout(Duration::from_millis(200));
@@ -141,38 +145,38 @@ async fn retry_resolves_a_commit_in_doubt() {
             source: CommitError::InDoubt(in_doubt),
         }) => {
             coordinator.set_silent(false);
-            in_doubt.resolve().await.expect("the log says committed");
+            in_doubt.resolve().await.expect("the outcome is committed");
         }
         other => panic!("{other:?}"),
     }
 }
 
-/// B19, G4: a business refusal is final; attempts are bounded.
+/// B19, G4: an application error is final, and the number of attempts is bounded.
 #[tokio::test]
-async fn retry_gives_up() {
+async fn retry_stops_on_permanent_errors_and_after_max_attempts() {
     let coordinator = TestCoordinator::start().await;
-    let orders = Service::start(&coordinator).await;
-    let refused = synod::retry(&orders.participant, RetryOptions::default(), async |_txn| {
+    let orders = TestService::start(&coordinator).await;
+    let rejected = synod::retry(&orders.participant, RetryOptions::default(), async |_txn| {
         Err::<(), BoxError>(Status::resource_exhausted("out of stock").into())
     });
-    let refused = refused.await;
-    assert!(matches!(refused, Err(RetryError::Work { attempt_count: 1, .. })));
+    let rejected = rejected.await;
+    assert!(matches!(rejected, Err(RetryError::Work { attempt_count: 1, .. })));
 
-    let options = RetryOptions::default().attempt_count_max(3);
+    let options = RetryOptions::default().max_attempts(3);
     let unlucky = synod::retry(&orders.participant, options, async |_txn| {
         Err::<(), BoxError>(Status::aborted("conflict").into())
     });
     let unlucky = unlucky.await;
     assert!(matches!(unlucky, Err(RetryError::Work { attempt_count: 3, .. })));
 
-    // A bug in a branch is no refusal by the business, also not for a gRPC method's caller.
+    // A panic in a branch is not reported as an application error, including to a gRPC caller.
     let broken = synod::retry(&orders.participant, options, async |txn| {
         let branch = txn.branch(&orders.resource, async |_tx| -> Result<(), BoxError> {
             panic!("a bug")
         });
         Ok(branch.await?)
     });
-    let broken = broken.await.expect_err("it panics");
+    let broken = broken.await.expect_err("the branch panics");
     assert_eq!(Status::from(broken).code(), Code::Internal);
 }
 
@@ -180,35 +184,36 @@ async fn retry_gives_up() {
 #[tokio::test]
 async fn retry_runs_in_a_spawned_task() {
     let coordinator = TestCoordinator::start().await;
-    let Service {
+    let TestService {
         participant,
         store,
         resource,
-    } = Service::start(&coordinator).await;
+    } = TestService::start(&coordinator).await;
     let task = tokio::spawn(async move {
         let work = async |txn: Arc<synod::Transaction>| {
             Ok(txn.branch(&resource, async |mut tx| Ok(tx.add("a", 1))).await?)
         };
         let (_, committed) = synod::retry(&participant, RetryOptions::default(), work).await?;
-        committed.delivered(DELIVERY).await?;
+        committed.delivered(DELIVERY_TIMEOUT).await?;
         Ok::<_, BoxError>(())
     });
     task.await.unwrap().unwrap();
     assert_eq!(store.numbers(), numbers(&[("a", 1)]));
 }
 
-/// A caller that hears `ABORTED` tries again, so a transaction that may have committed must not be told so.
+/// A caller that receives `ABORTED` retries, so a transaction that may have committed must not map to that
+/// code.
 #[test]
-fn a_grpc_method_passes_on_why_retry_gave_up() {
+fn retry_errors_map_to_grpc_status_codes() {
     let work = |source: BoxError| {
         Status::from(RetryError::Work {
             attempt_count: 1,
             source,
         })
     };
-    let refused = work(Status::out_of_range("ada has only 5 cents").into());
+    let rejected = work(Status::out_of_range("ada has only 5 cents").into());
     assert_eq!(
-        (refused.code(), refused.message()),
+        (rejected.code(), rejected.message()),
         (Code::OutOfRange, "ada has only 5 cents")
     );
     assert_eq!(work("sold out".into()).code(), Code::FailedPrecondition);
@@ -221,8 +226,11 @@ fn a_grpc_method_passes_on_why_retry_gave_up() {
         })
     };
     let gtid = synod::Gtid::new(synod::UnixMillis(1), [1; 10]);
-    let text = String::new();
-    assert_eq!(commit(CommitError::Unknown { gtid, text }).code(), Code::Unknown);
+    let message = String::new();
+    assert_eq!(
+        commit(CommitError::Unknown { gtid, message }).code(),
+        Code::Unknown
+    );
     assert_eq!(
         commit(CommitError::Overloaded(String::new())).code(),
         Code::Aborted

@@ -1,25 +1,27 @@
-//! A global transaction as its initiator sees it: commit, abort, drop, doubt. Two services with a
-//! store each, over real gRPC, against a coordinator in memory.
+//! Tests of a global transaction from the initiator's side: commit, abort, drop and in-doubt outcomes. Two
+//! services, each with its own store, use real gRPC and an in-memory coordinator.
 
 use std::time::Duration;
 
 use crate::support::coordinator::TestCoordinator;
 use crate::support::shop::{ShopClient, item};
 use crate::support::store::{MemoryStore, PROOF};
-use crate::support::{DELIVERY, Service, adding, call, commit, eventually, numbers, rollback_only, said};
+use crate::support::{
+    DELIVERY_TIMEOUT, TestService, adding, call, code_and_message, commit, eventually, numbers, rollback_only,
+};
 use synod::resource::ResourceError;
 use synod::{
-    AbortCause, AbortKind, BoxError, BranchFailure, CommitError, Lineage, TransactionOptions,
+    AbortCause, AbortKind, BoxError, BranchFailure, ClusterId, CommitError, TransactionOptions,
     TransactionStatus,
 };
-use synod_proto::command::{NamedBranch, Proposal};
+use synod_proto::command::{BranchRef, Proposal};
 use tonic::Code;
 
-/// The whole of it: the initiator's own branch and another service's take effect together.
+/// The basic case: the initiator's own branch and another service's branch commit atomically.
 #[tokio::test]
 async fn two_branches_commit_together() {
     let coordinator = TestCoordinator::start().await;
-    let (orders, inventory) = Service::two(&coordinator).await;
+    let (orders, inventory) = TestService::two(&coordinator).await;
     let channel = inventory.serve(adding(&inventory)).await;
 
     let txn = orders.participant.begin();
@@ -34,16 +36,16 @@ async fn two_branches_commit_together() {
 
     let committed = txn.commit().await.unwrap();
     assert_eq!(committed.gtid(), gtid);
-    committed.delivered(DELIVERY).await.unwrap();
+    committed.delivered(DELIVERY_TIMEOUT).await.unwrap();
     assert_eq!(
         (orders.store.numbers(), inventory.store.numbers()),
         (numbers(&[("order", 1)]), numbers(&[("bolt", 5)]))
     );
 
-    // T5: the record names exactly the branches that took effect, in order, with what they said of themselves.
+    // T5: the commit record names exactly the committed branches, in order, with the data from their votes.
     let mut branches = [&orders, &inventory].map(|service| {
         let branch = service.store.committed()[0];
-        NamedBranch {
+        BranchRef {
             call: branch.call,
             execution: branch.execution,
             resource: service.resource.id(),
@@ -62,30 +64,31 @@ async fn two_branches_commit_together() {
     ));
 }
 
-/// T4: a business refusal reaches the caller as the method's own status, and nothing of the transaction can commit.
+/// T4: an application error reaches the caller as the method's own status and makes the transaction
+/// rollback-only.
 #[tokio::test]
-async fn a_refused_call_keeps_the_transaction_from_committing() {
+async fn rejected_call_prevents_commit() {
     let coordinator = TestCoordinator::start().await;
-    let (orders, inventory) = Service::two(&coordinator).await;
+    let (orders, inventory) = TestService::two(&coordinator).await;
     let channel = inventory.serve(adding(&inventory)).await;
 
     let txn = orders.participant.begin();
     let gtid = txn.gtid();
     orders.add(&txn, "order", 1).await;
     let status = call(&txn, &channel, "bolt", -1).await.expect_err("out of stock");
-    assert_eq!(said(&status), (Code::OutOfRange, "out of stock"));
-    let call = synod::call_id(status.metadata()).expect("the channel names the call");
+    assert_eq!(code_and_message(&status), (Code::OutOfRange, "out of stock"));
+    let call = synod::call_id(status.metadata()).expect("the channel attaches the call id");
 
     match txn.commit().await {
         Err(CommitError::RollbackOnly {
-            gtid: refused,
+            gtid: rejected,
             call: by,
             is_retryable: false,
-            text,
+            message,
             ..
         }) => {
-            assert_eq!((refused, by), (gtid, call));
-            assert!(text.contains("out of stock"), "{text}");
+            assert_eq!((rejected, by), (gtid, call));
+            assert!(message.contains("out of stock"), "{message}");
         }
         other => panic!("{other:?}"),
     }
@@ -98,18 +101,18 @@ async fn a_refused_call_keeps_the_transaction_from_committing() {
     assert_eq!(kinds.collect::<Vec<_>>(), [AbortKind::VotedAbort]);
 }
 
-/// T4: discarded by name, a failed call keeps nothing from committing, and is no part of the commit.
+/// T4: an explicitly discarded call does not prevent the commit and is excluded from it.
 #[tokio::test]
-async fn a_discarded_call_keeps_nothing_from_committing() {
+async fn discarded_call_does_not_prevent_commit() {
     let coordinator = TestCoordinator::start().await;
-    let (orders, inventory) = Service::two(&coordinator).await;
+    let (orders, inventory) = TestService::two(&coordinator).await;
     let channel = inventory.serve(adding(&inventory)).await;
 
     let txn = orders.participant.begin();
     let mut client = txn.client(&channel, ShopClient::new);
-    let refused = client.call(item("bolt", -1)).await.expect_err("out of stock");
-    txn.discard(synod::call_id(refused.metadata()).unwrap()).unwrap();
-    // A call that succeeded can be discarded as well: its branch is prepared and must not take effect.
+    let rejected = client.call(item("bolt", -1)).await.expect_err("out of stock");
+    txn.discard(synod::call_id(rejected.metadata()).unwrap()).unwrap();
+    // A successful call can be discarded too. Its branch is prepared but must not commit.
     let unwanted = client.call(item("nut", 3)).await.unwrap();
     txn.discard(synod::call_id(unwanted.metadata()).unwrap()).unwrap();
     let failed = txn
@@ -124,16 +127,16 @@ async fn a_discarded_call_keeps_nothing_from_committing() {
         (orders.store.numbers(), inventory.store.numbers()),
         (numbers(&[("order", 1)]), numbers(&[]))
     );
-    // The discarded branch asks, and is told Aborted (T5).
+    // The discarded branch inquires and receives `Aborted` (T5).
     inventory.settled().await;
     assert_eq!(inventory.store.numbers(), numbers(&[]));
 }
 
-/// A dropped transaction is aborted in the background, and its branches are told at once.
+/// A dropped transaction is aborted in the background, and its branches are notified immediately.
 #[tokio::test]
 async fn dropping_aborts() {
     let coordinator = TestCoordinator::start().await;
-    let orders = Service::start(&coordinator).await;
+    let orders = TestService::start(&coordinator).await;
     let txn = orders.participant.begin();
     let gtid = txn.gtid();
     orders.add(&txn, "order", 1).await;
@@ -143,28 +146,30 @@ async fn dropping_aborts() {
     assert_eq!(orders.store.numbers(), numbers(&[]));
     let kinds = coordinator.abort_causes(gtid).into_iter().map(|cause| cause.kind);
     assert_eq!(kinds.collect::<Vec<_>>(), [AbortKind::Dropped]);
-    // Nothing was done under this one, so nobody has to hear of it.
+    // This transaction did no work, so there is nothing to abort.
     drop(orders.participant.begin());
 }
 
 #[tokio::test]
 async fn abort_waits_for_the_log() {
     let coordinator = TestCoordinator::start().await;
-    let orders = Service::start(&coordinator).await;
+    let orders = TestService::start(&coordinator).await;
     let txn = orders.participant.begin();
     let gtid = txn.gtid();
     orders.add(&txn, "order", 1).await;
-    txn.abort("changed my mind").await.expect("the log says aborted");
+    txn.abort("changed my mind")
+        .await
+        .expect("the outcome is aborted");
     let cause = AbortCause::new(AbortKind::Requested, "changed my mind");
     assert_eq!(coordinator.abort_causes(gtid), [cause]);
     orders.settled().await;
 }
 
-/// T7: from its first poll on the commit request is on its way; a dropped future does not take it back.
+/// T7: the commit request is in flight from the first poll, and dropping the future does not cancel it.
 #[tokio::test]
 async fn a_dropped_commit_future_still_commits() {
     let coordinator = TestCoordinator::start().await;
-    let orders = Service::start(&coordinator).await;
+    let orders = TestService::start(&coordinator).await;
     let txn = orders.participant.begin();
     let gtid = txn.gtid();
     orders.add(&txn, "order", 1).await;
@@ -172,40 +177,41 @@ async fn a_dropped_commit_future_still_commits() {
         let mut commit = Box::pin(txn.commit());
         assert!(futures::poll!(&mut commit).is_pending());
     }
-    eventually("the transaction takes effect", || {
+    eventually("the transaction is applied", || {
         orders.store.numbers() == numbers(&[("order", 1)])
     })
     .await;
     assert_eq!(coordinator.abort_causes(gtid), []);
 }
 
-/// T7: a commit that was sent and not answered is in doubt, never aborted; `resolve` finds what the log says (B8, B16).
+/// T7: a commit request without a response is in doubt, never aborted. `resolve` returns the recorded outcome
+/// (B8, B16).
 #[tokio::test]
-async fn an_unanswered_commit_is_in_doubt_and_resolves() {
+async fn b16_commit_without_response_is_in_doubt_and_resolves() {
     let coordinator = TestCoordinator::start().await;
-    let orders = Service::impatient(&coordinator, Duration::from_millis(300)).await;
+    let orders = TestService::with_outcome_timeout(&coordinator, Duration::from_millis(300)).await;
     let txn = orders.participant.begin();
     let gtid = txn.gtid();
     orders.add(&txn, "order", 1).await;
     coordinator.set_silent(true);
-    let error = txn.commit().await.expect_err("nobody answered");
-    assert!(!error.is_retryable(), "its work may have taken effect");
+    let error = txn.commit().await.expect_err("the coordinator does not respond");
+    assert!(!error.is_retryable(), "the transaction may have committed");
     let CommitError::InDoubt(in_doubt) = error else {
         panic!("{error}")
     };
     assert_eq!(in_doubt.gtid(), gtid);
     coordinator.set_silent(false);
-    let committed = in_doubt.resolve().await.expect("the log says committed");
-    committed.delivered(DELIVERY).await.unwrap();
+    let committed = in_doubt.resolve().await.expect("the outcome is committed");
+    committed.delivered(DELIVERY_TIMEOUT).await.unwrap();
     assert_eq!(orders.store.numbers(), numbers(&[("order", 1)]));
     assert_eq!(coordinator.abort_causes(gtid), []);
 }
 
-/// B7: an abort that was first in the log is what a later commit request is told.
+/// B7: if an abort is first in the log, a later commit request returns that abort.
 #[tokio::test]
 async fn the_first_proposal_wins() {
     let coordinator = TestCoordinator::start().await;
-    let orders = Service::start(&coordinator).await;
+    let orders = TestService::start(&coordinator).await;
     let txn = orders.participant.begin();
     let gtid = txn.gtid();
     orders.add(&txn, "order", 1).await;
@@ -221,15 +227,16 @@ async fn the_first_proposal_wins() {
     assert_eq!(orders.store.numbers(), numbers(&[]));
 }
 
-/// T5, B5: no branches is never success; only read-only votes are a commit that says so.
+/// T5, B5: a commit without branches is an error. A commit with only read-only votes succeeds and records
+/// their count.
 #[tokio::test]
 async fn nothing_to_commit_and_only_read_only() {
     let coordinator = TestCoordinator::start().await;
-    let orders = Service::start(&coordinator).await;
+    let orders = TestService::start(&coordinator).await;
     let nothing = orders.participant.begin().commit().await;
-    let told = "no branch voted: there is nothing to commit";
+    let expected = "no branch voted, so there is nothing to commit";
     assert!(
-        matches!(&nothing, Err(CommitError::Invalid(text)) if text == told),
+        matches!(&nothing, Err(CommitError::Invalid(text)) if text == expected),
         "{nothing:?}"
     );
     let txn = orders.participant.begin();
@@ -252,7 +259,7 @@ async fn nothing_to_commit_and_only_read_only() {
 #[tokio::test]
 async fn more_than_64_branches_are_invalid() {
     let coordinator = TestCoordinator::start().await;
-    let orders = Service::start(&coordinator).await;
+    let orders = TestService::start(&coordinator).await;
     let txn = orders.participant.begin();
     for n in 0..65 {
         txn.branch(
@@ -262,24 +269,24 @@ async fn more_than_64_branches_are_invalid() {
         .await
         .unwrap();
     }
-    let refused = txn.commit().await;
-    let told = "65 branches, at most 64 are possible";
+    let rejected = txn.commit().await;
+    let expected = "the transaction has 65 branches; the maximum is 64";
     assert!(
-        matches!(&refused, Err(CommitError::Invalid(text)) if text == told),
-        "{refused:?}"
+        matches!(&rejected, Err(CommitError::Invalid(text)) if text == expected),
+        "{rejected:?}"
     );
-    eventually("those that were told are rolled back", || {
+    eventually("the notified branches are rolled back", || {
         orders.store.prepared().len() <= 1
     })
     .await;
     assert_eq!(orders.store.numbers(), numbers(&[]));
 }
 
-/// A branch that fails says how, with the cause in its chain, and rolls back.
+/// A failing branch rolls back and returns an error whose source chain contains the cause.
 #[tokio::test]
 async fn failures_of_a_local_branch() {
     let coordinator = TestCoordinator::start().await;
-    let orders = Service::start(&coordinator).await;
+    let orders = TestService::start(&coordinator).await;
     let txn = orders.participant.begin();
     let (resource, store) = (&orders.resource, &orders.store);
 
@@ -306,8 +313,8 @@ async fn failures_of_a_local_branch() {
     );
 
     store.fail_next_prepare(ResourceError::DeadlineExceeded);
-    let refused = txn.branch(resource, async |mut tx| Ok(tx.add("order", 1))).await;
-    let failure = refused.map_err(|error| error.failure);
+    let rejected = txn.branch(resource, async |mut tx| Ok(tx.add("order", 1))).await;
+    let failure = rejected.map_err(|error| error.failure);
     assert!(
         matches!(
             failure,
@@ -319,7 +326,7 @@ async fn failures_of_a_local_branch() {
     let (keep, kept) = tokio::sync::oneshot::channel();
     let held = txn
         .branch(resource, async move |tx| {
-            // Handed out of the closure, which must not end while somebody can still write.
+            // The handle escapes the closure. The branch must not prepare while writes are still possible.
             assert!(keep.send(tx).is_ok());
             Ok(())
         })
@@ -334,11 +341,11 @@ async fn failures_of_a_local_branch() {
     rollback_only(txn).await;
 }
 
-/// T14: work that outlasts the deadline is cut off, and its vote is abort.
+/// T14: work that runs past the deadline is cancelled and votes to abort.
 #[tokio::test]
-async fn work_ends_at_the_deadline() {
+async fn work_is_cancelled_at_the_deadline() {
     let coordinator = TestCoordinator::start().await;
-    let orders = Service::start(&coordinator).await;
+    let orders = TestService::start(&coordinator).await;
     let options = TransactionOptions::default().deadline(Duration::from_millis(50));
     let txn = orders.participant.begin_with(options);
     let failure = txn
@@ -356,22 +363,22 @@ async fn work_ends_at_the_deadline() {
     orders.assert_untouched();
 }
 
-/// T11: a database that belongs to another coordinator takes no branches, and stays as it is.
+/// T11: a database that is bound to another coordinator is rejected and left unchanged.
 #[tokio::test]
-async fn a_foreign_database_is_refused() {
+async fn a_foreign_database_is_rejected() {
     let coordinator = TestCoordinator::start().await;
-    let orders = Service::start(&coordinator).await;
-    let foreign = MemoryStore::bound_to(Lineage([9; 16]));
+    let orders = TestService::start(&coordinator).await;
+    let foreign = MemoryStore::bound_to(ClusterId([9; 16]));
     match orders.participant.attach(foreign).await {
-        Err(synod::AttachError::ForeignLineage { expected, found, .. }) => {
-            assert_eq!((expected, found), (Lineage([1; 16]), Lineage([9; 16])));
+        Err(synod::AttachError::ForeignClusterId { expected, found, .. }) => {
+            assert_eq!((expected, found), (ClusterId([1; 16]), ClusterId([9; 16])));
         }
         other => panic!("{other:?}"),
     }
 }
 
 #[tokio::test]
-async fn connect_says_what_is_wrong() {
+async fn connect_reports_invalid_and_unreachable_coordinators() {
     let nothing = synod::Participant::builder().connect().await;
     assert!(
         matches!(nothing, Err(synod::ConnectError::Invalid { .. })),

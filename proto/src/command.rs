@@ -1,22 +1,22 @@
-//! The log's commands and their byte form.
+//! Commands of the replicated log and their encoding.
 //!
-//! A [`Decide`] is encoded once, by the participant that proposes it. The coordinator validates those bytes and
-//! copies them into a log entry; every replica decodes the same bytes in `apply`. Integers are
-//! big-endian; every length is checked against a limit before anything is allocated. A decoder refuses
-//! what an encoder would not have written, so that one command has one byte form.
+//! A [`Decide`] is encoded once, by the participant that proposes it. The coordinator validates the bytes and
+//! copies them into a log entry, and every replica decodes the same bytes in `apply`. Integers are
+//! big-endian, and every length is checked against a limit before allocating. The encoding is canonical: the
+//! decoder rejects anything that the encoder would not produce.
 
 use crate::codec;
 use crate::database::{Database, DatabaseName};
 use crate::ids::{
-    BranchId, CallId, ExecutionId, FencingToken, Gtid, Incarnation, Lineage, ReplicaId, ResourceId,
+    BranchId, CallId, ClusterId, ExecutionId, FencingToken, Gtid, Incarnation, ReplicaId, ResourceId,
     UnixMillis,
 };
 use crate::limits::{
-    BRANCH_COUNT_MAX, COMMAND_BYTES_MAX, GUARD_COUNT_MAX, NAME_BYTES_MAX, RESOURCE_COUNT_MAX, TEXT_BYTES_MAX,
+    MAX_BRANCHES, MAX_COMMAND_BYTES, MAX_GUARDS, MAX_NAME_BYTES, MAX_RESOURCES, MAX_TEXT_BYTES,
 };
-use crate::locks::{Change, ForceRelease, Name};
+use crate::locks::{ForceRelease, LockCommand, LockName};
 use crate::session::{AbortCause, AbortKind};
-use crate::text::{Signature, clip_text};
+use crate::text::{AuditInfo, truncate_text};
 use crate::version::ProtocolVersion;
 use alloc::collections::BTreeSet;
 use alloc::string::String;
@@ -25,132 +25,138 @@ use bytes::{Buf as _, BufMut, Bytes, BytesMut};
 use core::fmt;
 use serde::{Deserialize, Serialize};
 
-/// One command of the replicated log.
+/// A command in the replicated log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Command {
-    /// Changes nothing. A leader with nothing else to write moves the log's stamp and watermark with it.
+    /// Does nothing. An idle leader uses it to advance log time and the watermark.
     Noop,
-    /// Gives the coordinator its lineage. The first one in the log wins.
-    Establish(Lineage),
-    /// Proposes an outcome. The first one for a gtid is the outcome.
+    /// Sets the coordinator's cluster id. The first one in the log wins.
+    Establish(ClusterId),
+    /// Proposes an outcome. The first proposal for a gtid wins.
     Decide(Decide),
-    /// Every branch of these committed transactions has acknowledged.
+    /// Records that every branch of these committed transactions has acknowledged.
     Delivered(Vec<Gtid>),
-    /// An operator takes the delivery to this branch as settled.
-    Settle(BranchId, Signature),
-    /// These databases belong to this coordinator: a commit record may name their branches. A new name replaces an old.
+    /// Operator action: stops waiting for this branch's acknowledgement.
+    Settle(BranchId, AuditInfo),
+    /// Registers databases with this coordinator, so that commit records may include their branches. A new
+    /// name replaces the old one.
     Attach(Vec<Database>),
-    /// Aborts every transaction that began before this time and has no outcome. So one number replaces many records.
+    /// Aborts every undecided transaction that began before this time, replacing many abort records with one
+    /// timestamp.
     AbortBefore(UnixMillis),
-    /// An operator confirms this time, however far it is ahead of the log. The leader may do so itself after a restore.
-    ConfirmClocks(UnixMillis, Signature),
-    /// An operator changes the members for the slots above. Alone in its entry.
-    ChangeMembers(ChangeMembers, Signature),
-    Locks(Change),
-    /// An operator ends a restore. Transactions whose outcome may be lost expire now, unless they have one.
-    EndRestore(Signature),
-    /// An operator says that a transaction was committed, whose outcome a restore has lost. Names the branches that
-    /// still wait for it, in the order of (call, execution). Branches that have committed need not be told.
-    CommitLost(Gtid, Vec<NamedBranch>, Signature),
-    /// From here on the log may hold everything that this version of the protocol has added. Alone in its entry.
+    /// Operator action: confirms this time, however far it is ahead of log time. After a restore, the leader
+    /// may issue it automatically.
+    ConfirmClocks(UnixMillis, AuditInfo),
+    /// Operator action: changes the membership for all later slots. Must be the only command in its entry.
+    ChangeMembers(MembershipChange, AuditInfo),
+    Locks(LockCommand),
+    /// Operator action: ends a restore. Undecided transactions whose outcome may have been lost expire.
+    EndRestore(AuditInfo),
+    /// Operator action: records as committed a transaction whose outcome was lost in a restore. Lists the
+    /// branches that are still waiting, sorted by (call, execution); those that have already committed need
+    /// no delivery.
+    CommitLost(Gtid, Vec<BranchRef>, AuditInfo),
+    /// Raises the log's protocol version, allowing everything that this version added. Must be the only
+    /// command in its entry.
     RaiseVersion(ProtocolVersion),
-    /// An operator has made this replica the leader. Changes only the audit log.
-    Lead(ReplicaId, Signature),
+    /// Records that an operator transferred leadership to this replica. Affects only the audit log.
+    Lead(ReplicaId, AuditInfo),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Decide {
-    /// The coordinator that the branches were prepared under.
-    pub lineage: Lineage,
+    /// Cluster id under which the branches were prepared.
+    pub cluster_id: ClusterId,
     pub gtid: Gtid,
     pub deadline: UnixMillis,
     pub proposal: Proposal,
-    /// Locks that a commit requires: if one of them is not held when the commit enters the log, the transaction aborts.
-    pub guards: Vec<Guard>,
+    /// Locks that must be held when the commit enters the log; otherwise the transaction aborts.
+    pub guards: Vec<RequiredLock>,
 }
 
 /// The outcome that a [`Decide`] proposes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Proposal {
-    /// Commit exactly these branches, in the order of their ids, each once.
+    /// Commit exactly these branches, which are sorted by id and unique.
     Commit {
         /// The branches that voted to commit.
-        branches: Vec<NamedBranch>,
-        /// How many more voted read-only. A commit without branches has at least one.
+        branches: Vec<BranchRef>,
+        /// Number of additional branches that voted read-only. At least one if `branches` is empty.
         read_only_count: u32,
     },
     Abort {
         cause: AbortCause,
-        /// The branches that the proposer knows of, for the coordinator to tell at once. Other branches may exist.
-        branches: Vec<NamedBranch>,
+        /// The branches known to the proposer, which the coordinator notifies immediately. Others may exist.
+        branches: Vec<BranchRef>,
     },
 }
 
-/// A branch as a commit record names it.
+/// A branch as listed in a commit record.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct NamedBranch {
+pub struct BranchRef {
     pub call: CallId,
-    /// The execution of the call that the record counts.
+    /// The execution of the call that the record refers to.
     pub execution: ExecutionId,
     pub resource: ResourceId,
-    /// A number by which the database recognises the branch's local transaction later, such as PostgreSQL's transaction
-    /// id; 0 where the database needs none.
+    /// A number that identifies the branch's local transaction to the database, such as PostgreSQL's
+    /// transaction id; 0 if none is needed.
     pub proof: u64,
 }
 
-impl NamedBranch {
+impl BranchRef {
     #[must_use]
     pub const fn id(&self, gtid: Gtid) -> BranchId {
         gtid.branch(self.call, self.execution)
     }
 }
 
-/// A lock that a commit requires.
+/// A lock that must be held for a commit to succeed.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Guard {
-    pub name: Name,
-    /// The token under which the lock must be held.
+pub struct RequiredLock {
+    pub name: LockName,
+    /// The fencing token with which the lock must be held.
     pub token: FencingToken,
 }
 
-/// An operator's change of one replica's membership, with all members after it.
+/// A change to one replica's membership, with the resulting configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct ChangeMembers {
+pub struct MembershipChange {
     pub replica: ReplicaId,
-    /// The replica is admitted on this directory, which has given no promise yet. `None`: it is promoted, or removed.
+    /// The data directory with which the replica is admitted; it must not have made any promise. `None` for a
+    /// promotion or removal.
     pub incarnation: Option<Incarnation>,
     /// All voters after the change. Never empty.
     pub voters: BTreeSet<ReplicaId>,
-    /// All replicas that learn without a vote.
+    /// The new set of non-voting learners.
     pub learners: BTreeSet<ReplicaId>,
 }
 
-/// Bytes that are not a command.
+/// Error returned when a command cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CommandError {
-    /// The bytes end too early, or go on too long.
+    /// The input is truncated or has trailing bytes.
     Length,
-    /// A tag or version that this program does not know. A newer program wrote the entry: upgrade.
+    /// Unknown tag or version. The entry was written by a newer binary; upgrade this one.
     Unknown { what: &'static str, tag: u8 },
-    /// A count or a length above its limit.
+    /// A count or length exceeds its limit.
     Limit { what: &'static str, max: usize },
-    /// Not a gtid, or a text that is not UTF-8.
+    /// A field is invalid, such as a malformed gtid or a string that is not UTF-8.
     Malformed { what: &'static str },
-    /// Branches out of order, or one named twice.
+    /// Branches are unsorted or duplicated.
     Order,
-    /// A commit that names two executions of one call: the work would take effect twice.
+    /// A commit lists two executions of one call, which would apply the work twice.
     TwoExecutions,
 }
 
 impl fmt::Display for CommandError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Length => f.write_str("the command's bytes end early or go on too long"),
+            Self::Length => f.write_str("the command is truncated or has trailing bytes"),
             Self::Unknown { what, tag } => write!(f, "unknown {what} {tag}"),
             Self::Limit { what, max } => write!(f, "more than {max} {what}"),
             Self::Malformed { what } => write!(f, "malformed {what}"),
-            Self::Order => f.write_str("branches are not in the order of (call, execution), each once"),
-            Self::TwoExecutions => f.write_str("a commit names two executions of one call"),
+            Self::Order => f.write_str("branches must be sorted by (call, execution) and unique"),
+            Self::TwoExecutions => f.write_str("a commit lists two executions of one call"),
         }
     }
 }
@@ -175,11 +181,12 @@ const DECIDE_VERSION: u8 = 1;
 const VERDICT_COMMIT: u8 = 1;
 const VERDICT_ABORT: u8 = 2;
 
-pub const DELIVERED_COUNT_MAX: usize = 1024;
+pub const MAX_DELIVERED_GTIDS: usize = 1024;
 
 impl Command {
-    /// The version of the protocol that introduced this kind of command. An older program can read neither the command
-    /// nor what follows it. A new variant inside a command, of [`Change`] for example, needs its own version here too.
+    /// Returns the protocol version that introduced this command. An older binary can read neither the
+    /// command nor anything after it. A new variant nested in a command, for example of [`LockCommand`], also
+    /// needs its own version here.
     #[must_use]
     pub const fn since(&self) -> ProtocolVersion {
         match self {
@@ -201,9 +208,9 @@ impl Command {
         }
     }
 
-    /// The branches that a proposed outcome names. Other commands name none.
+    /// Returns the branches listed in a proposed outcome; empty for other commands.
     #[must_use]
-    pub fn branches(&self) -> &[NamedBranch] {
+    pub fn branches(&self) -> &[BranchRef] {
         match self {
             Self::Decide(decide) => decide.branches(),
             Self::CommitLost(_, branches, _) => branches,
@@ -211,17 +218,18 @@ impl Command {
         }
     }
 
-    /// The signature of an operator's command. An operator's abort has it in its cause instead.
+    /// Returns the audit info of an operator's command. An operator's abort carries it in the abort cause
+    /// instead.
     #[must_use]
-    pub const fn signature(&self) -> Option<&Signature> {
+    pub const fn audit_info(&self) -> Option<&AuditInfo> {
         match self {
-            Self::Settle(_, signature)
-            | Self::ConfirmClocks(_, signature)
-            | Self::ChangeMembers(_, signature)
-            | Self::EndRestore(signature)
-            | Self::CommitLost(_, _, signature)
-            | Self::Lead(_, signature)
-            | Self::Locks(Change::ForceRelease(ForceRelease { signature, .. })) => Some(signature),
+            Self::Settle(_, audit_info)
+            | Self::ConfirmClocks(_, audit_info)
+            | Self::ChangeMembers(_, audit_info)
+            | Self::EndRestore(audit_info)
+            | Self::CommitLost(_, _, audit_info)
+            | Self::Lead(_, audit_info)
+            | Self::Locks(LockCommand::ForceRelease(ForceRelease { audit_info, .. })) => Some(audit_info),
             Self::Noop
             | Self::Establish(_)
             | Self::Decide(_)
@@ -233,25 +241,27 @@ impl Command {
         }
     }
 
-    /// The byte form.
+    /// Encodes the command.
     ///
     /// # Panics
-    /// A list or a text of a command other than `Decide` is above its limit. The leader makes these commands. An entry
-    /// that no replica can decode would stop every replica, at every start, so the bug must show before the log.
+    ///
+    /// Panics if a list or string in a command other than `Decide` exceeds its limit. The leader builds these
+    /// commands, and an undecodable entry would stop every replica at every start, so the bug must surface
+    /// before the command is logged.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(128);
         match self {
             Self::Noop => out.put_u8(TAG_NOOP),
-            Self::Establish(lineage) => {
+            Self::Establish(cluster_id) => {
                 out.put_u8(TAG_ESTABLISH);
-                out.put_slice(&lineage.0);
+                out.put_slice(&cluster_id.0);
             }
             Self::Decide(decide) => return decide.encode(),
             Self::Delivered(gtids) => {
                 assert!(
-                    gtids.len() <= DELIVERED_COUNT_MAX,
-                    "a command that no replica could read"
+                    gtids.len() <= MAX_DELIVERED_GTIDS,
+                    "cannot encode a command that replicas could not decode"
                 );
                 out.put_u8(TAG_DELIVERED);
                 put_count(&mut out, gtids.len());
@@ -259,17 +269,17 @@ impl Command {
                     out.put_slice(&gtid.to_bytes());
                 }
             }
-            Self::Settle(branch, signature) => {
+            Self::Settle(branch, audit_info) => {
                 out.put_u8(TAG_SETTLE);
                 out.put_slice(&branch.gtid.to_bytes());
                 out.put_u64(branch.call.0);
                 out.put_u64(branch.execution.0);
-                put_signature(&mut out, signature);
+                put_audit_info(&mut out, audit_info);
             }
             Self::Attach(databases) => {
                 assert!(
-                    databases.len() <= RESOURCE_COUNT_MAX,
-                    "a command that no replica could read"
+                    databases.len() <= MAX_RESOURCES,
+                    "cannot encode a command that replicas could not decode"
                 );
                 out.put_u8(TAG_ATTACH);
                 put_count(&mut out, databases.len());
@@ -282,13 +292,16 @@ impl Command {
                 out.put_u8(TAG_ABORT_BEFORE);
                 out.put_u64(time.0);
             }
-            Self::ConfirmClocks(time, signature) => {
+            Self::ConfirmClocks(time, audit_info) => {
                 out.put_u8(TAG_CONFIRM_CLOCKS);
                 out.put_u64(time.0);
-                put_signature(&mut out, signature);
+                put_audit_info(&mut out, audit_info);
             }
-            Self::ChangeMembers(change, signature) => {
-                assert!(!change.voters.is_empty(), "a command that no replica could read");
+            Self::ChangeMembers(change, audit_info) => {
+                assert!(
+                    !change.voters.is_empty(),
+                    "cannot encode a command that replicas could not decode"
+                );
                 out.put_u8(TAG_CHANGE_MEMBERS);
                 out.put_u8(change.replica.0);
                 out.put_u8(change.incarnation.is_some().into());
@@ -300,52 +313,57 @@ impl Command {
                 );
                 put_replicas(&mut out, &change.voters);
                 put_replicas(&mut out, &change.learners);
-                put_signature(&mut out, signature);
+                put_audit_info(&mut out, audit_info);
             }
             Self::Locks(change) => {
-                assert_eq!(change.check(), Ok(()), "a command that no replica could read");
+                assert_eq!(
+                    change.check(),
+                    Ok(()),
+                    "cannot encode a command that replicas could not decode"
+                );
                 out.put_u8(TAG_LOCKS);
                 codec::append(change, &mut out);
             }
-            Self::EndRestore(signature) => {
+            Self::EndRestore(audit_info) => {
                 out.put_u8(TAG_END_RESTORE);
-                put_signature(&mut out, signature);
+                put_audit_info(&mut out, audit_info);
             }
-            Self::CommitLost(gtid, branches, signature) => {
+            Self::CommitLost(gtid, branches, audit_info) => {
                 assert!(
-                    branches.len() <= BRANCH_COUNT_MAX,
-                    "a command that no replica could read"
+                    branches.len() <= MAX_BRANCHES,
+                    "cannot encode a command that replicas could not decode"
                 );
                 out.put_u8(TAG_COMMIT_LOST);
                 out.put_slice(&gtid.to_bytes());
                 put_branches(&mut out, branches);
-                put_signature(&mut out, signature);
+                put_audit_info(&mut out, audit_info);
             }
             Self::RaiseVersion(version) => {
                 out.put_u8(TAG_RAISE_VERSION);
                 out.put_u32(version.0);
             }
-            Self::Lead(replica, signature) => {
+            Self::Lead(replica, audit_info) => {
                 out.put_u8(TAG_LEAD);
                 out.put_u8(replica.0);
-                put_signature(&mut out, signature);
+                put_audit_info(&mut out, audit_info);
             }
         }
         out.freeze()
     }
 
-    /// Reads a command.
+    /// Decodes a command.
     ///
     /// # Errors
-    /// The bytes are not exactly one command within the [limits](crate::limits).
+    ///
+    /// Fails unless the bytes are exactly one command within the [limits](crate::limits).
     pub fn decode(bytes: &[u8]) -> Result<Self, CommandError> {
-        let mut reader = Reader::new(bytes)?;
+        let mut reader = CommandReader::new(bytes)?;
         let command = match reader.u8()? {
             TAG_NOOP => Self::Noop,
-            TAG_ESTABLISH => Self::Establish(Lineage(reader.array()?)),
+            TAG_ESTABLISH => Self::Establish(ClusterId(reader.array()?)),
             TAG_DECIDE => Self::Decide(reader.decide()?),
             TAG_DELIVERED => {
-                let all = reader.chunks("gtids", DELIVERED_COUNT_MAX)?;
+                let all = reader.chunks("gtids", MAX_DELIVERED_GTIDS)?;
                 let mut gtids = Vec::with_capacity(all.len());
                 for bytes in all {
                     gtids.push(gtid(*bytes)?);
@@ -355,10 +373,10 @@ impl Command {
             TAG_SETTLE => {
                 let gtid = reader.gtid()?;
                 let (call, execution) = reader.call()?;
-                Self::Settle(gtid.branch(call, execution), reader.signature()?)
+                Self::Settle(gtid.branch(call, execution), reader.audit_info()?)
             }
             TAG_ATTACH => {
-                let count = reader.count("resources", RESOURCE_COUNT_MAX)?;
+                let count = reader.count("resources", MAX_RESOURCES)?;
                 let databases = reader.list(count, |reader| {
                     let id = ResourceId(reader.array()?);
                     let name = reader.database_name()?;
@@ -367,9 +385,9 @@ impl Command {
                 Self::Attach(databases)
             }
             TAG_ABORT_BEFORE => Self::AbortBefore(UnixMillis(reader.u64()?)),
-            TAG_CONFIRM_CLOCKS => Self::ConfirmClocks(UnixMillis(reader.u64()?), reader.signature()?),
+            TAG_CONFIRM_CLOCKS => Self::ConfirmClocks(UnixMillis(reader.u64()?), reader.audit_info()?),
             TAG_CHANGE_MEMBERS => {
-                let change = ChangeMembers {
+                let change = MembershipChange {
                     replica: ReplicaId(reader.u8()?),
                     incarnation: reader.optional(|reader| Ok(Incarnation(reader.array()?)))?,
                     voters: Some(reader.replicas()?)
@@ -377,13 +395,13 @@ impl Command {
                         .ok_or(CommandError::Malformed { what: "voters" })?,
                     learners: reader.replicas()?,
                 };
-                Self::ChangeMembers(change, reader.signature()?)
+                Self::ChangeMembers(change, reader.audit_info()?)
             }
             TAG_LOCKS => Self::Locks(reader.change()?),
-            TAG_END_RESTORE => Self::EndRestore(reader.signature()?),
-            TAG_COMMIT_LOST => Self::CommitLost(reader.gtid()?, reader.branches()?, reader.signature()?),
+            TAG_END_RESTORE => Self::EndRestore(reader.audit_info()?),
+            TAG_COMMIT_LOST => Self::CommitLost(reader.gtid()?, reader.branches()?, reader.audit_info()?),
             TAG_RAISE_VERSION => Self::RaiseVersion(ProtocolVersion(reader.u32()?)),
-            TAG_LEAD => Self::Lead(ReplicaId(reader.u8()?), reader.signature()?),
+            TAG_LEAD => Self::Lead(ReplicaId(reader.u8()?), reader.audit_info()?),
             tag => return Err(unknown("command", tag)),
         };
         reader.finish()?;
@@ -392,14 +410,15 @@ impl Command {
 }
 
 impl Decide {
-    /// The byte form. The caller keeps within the [limits](crate::limits); `decode` at the coordinator refuses what
-    /// does not. Only the text of a cause is cut here: it explains, and an abort must not fail on a long explanation.
+    /// Encodes the proposal. The caller must respect the [limits](crate::limits), or `decode` rejects it at
+    /// the coordinator. Only the abort message is truncated here, because an abort must not fail on a long
+    /// explanation.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(160);
         out.put_u8(TAG_DECIDE);
         out.put_u8(DECIDE_VERSION);
-        out.put_slice(&self.lineage.0);
+        out.put_slice(&self.cluster_id.0);
         out.put_slice(&self.gtid.to_bytes());
         out.put_u64(self.deadline.0);
         let branches = match &self.proposal {
@@ -422,7 +441,7 @@ impl Decide {
                         out.put_u64(execution.0);
                     }
                 }
-                put_bytes(&mut out, clip_text(cause.text.clone()).as_bytes());
+                put_bytes(&mut out, truncate_text(cause.text.clone()).as_bytes());
                 branches
             }
         };
@@ -435,12 +454,13 @@ impl Decide {
         out.freeze()
     }
 
-    /// Reads a `Decide`, and nothing else.
+    /// Decodes a `Decide`.
     ///
     /// # Errors
-    /// The bytes are another command, or none.
+    ///
+    /// Fails if the bytes are a different command or invalid.
     pub fn decode(bytes: &[u8]) -> Result<Self, CommandError> {
-        let mut reader = Reader::new(bytes)?;
+        let mut reader = CommandReader::new(bytes)?;
         let decide = match reader.u8()? {
             TAG_DECIDE => reader.decide()?,
             tag => return Err(unknown("proposal", tag)),
@@ -450,14 +470,14 @@ impl Decide {
     }
 
     #[must_use]
-    pub fn branches(&self) -> &[NamedBranch] {
+    pub fn branches(&self) -> &[BranchRef] {
         match &self.proposal {
             Proposal::Commit { branches, .. } | Proposal::Abort { branches, .. } => branches,
         }
     }
 }
 
-fn put_branches(out: &mut BytesMut, branches: &[NamedBranch]) {
+fn put_branches(out: &mut BytesMut, branches: &[BranchRef]) {
     put_count(out, branches.len());
     for branch in branches {
         out.put_u64(branch.call.0);
@@ -468,17 +488,17 @@ fn put_branches(out: &mut BytesMut, branches: &[NamedBranch]) {
 }
 
 impl AbortCause {
-    /// A cause without a branch; the text is cut to its limit.
+    /// Creates a cause without a branch. The message is truncated to its limit.
     #[must_use]
     pub fn new(kind: AbortKind, text: impl Into<String>) -> Self {
         Self {
             kind,
             branch: None,
-            text: clip_text(text.into()),
+            text: truncate_text(text.into()),
         }
     }
 
-    /// The same cause, with the branch that is to blame.
+    /// Sets the branch that caused the abort.
     #[must_use]
     pub fn with_branch(self, call: CallId, execution: ExecutionId) -> Self {
         Self {
@@ -489,7 +509,7 @@ impl AbortCause {
 }
 
 fn put_count(out: &mut BytesMut, count: usize) {
-    out.put_u16(u16::try_from(count).expect("counts are limited far below 65,536"));
+    out.put_u16(u16::try_from(count).expect("all count limits are far below 65,536"));
 }
 
 fn put_replicas(out: &mut BytesMut, replicas: &BTreeSet<ReplicaId>) {
@@ -503,11 +523,15 @@ fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
 }
 
 /// # Panics
-/// A text is too long.
-fn put_signature(out: &mut BytesMut, signature: &Signature) {
-    assert!(signature.is_short(), "a command that no replica could read");
-    put_bytes(out, signature.author.as_bytes());
-    put_bytes(out, signature.reason.as_bytes());
+///
+/// Panics if the author or reason is too long.
+fn put_audit_info(out: &mut BytesMut, audit_info: &AuditInfo) {
+    assert!(
+        audit_info.is_within_limits(),
+        "cannot encode a command that replicas could not decode"
+    );
+    put_bytes(out, audit_info.author.as_bytes());
+    put_bytes(out, audit_info.reason.as_bytes());
 }
 
 const fn unknown(what: &'static str, tag: u8) -> CommandError {
@@ -518,15 +542,15 @@ fn gtid(bytes: [u8; 16]) -> Result<Gtid, CommandError> {
     Gtid::read(bytes).ok_or(CommandError::Malformed { what: "gtid" })
 }
 
-/// The bytes of one command that are not read yet.
-struct Reader<'a>(&'a [u8]);
+/// A cursor over the unread bytes of a command.
+struct CommandReader<'a>(&'a [u8]);
 
-impl<'a> Reader<'a> {
+impl<'a> CommandReader<'a> {
     fn new(bytes: &'a [u8]) -> Result<Self, CommandError> {
-        if bytes.len() > COMMAND_BYTES_MAX {
+        if bytes.len() > MAX_COMMAND_BYTES {
             return Err(CommandError::Limit {
                 what: "bytes of command",
-                max: COMMAND_BYTES_MAX,
+                max: MAX_COMMAND_BYTES,
             });
         }
         Ok(Self(bytes))
@@ -572,7 +596,8 @@ impl<'a> Reader<'a> {
         self.take(count)
     }
 
-    /// A count, and so many items of `N` bytes each. Every replica reads every branch and gtid: this checks the length once.
+    /// Reads a count followed by that many `N`-byte items. The length is checked only once, because every
+    /// replica reads every branch and gtid.
     fn chunks<const N: usize>(
         &mut self,
         what: &'static str,
@@ -583,14 +608,14 @@ impl<'a> Reader<'a> {
     }
 
     fn text(&mut self, what: &'static str) -> Result<String, CommandError> {
-        let bytes = self.sized(what, TEXT_BYTES_MAX)?;
+        let bytes = self.sized(what, MAX_TEXT_BYTES)?;
         core::str::from_utf8(bytes)
             .map(String::from)
             .map_err(|_| CommandError::Malformed { what })
     }
 
-    fn signature(&mut self) -> Result<Signature, CommandError> {
-        Ok(Signature {
+    fn audit_info(&mut self) -> Result<AuditInfo, CommandError> {
+        Ok(AuditInfo {
             author: self.text("author")?,
             reason: self.text("reason")?,
         })
@@ -607,7 +632,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// In ascending order, each once.
+    /// Reads a set of replica ids, which must be strictly ascending.
     fn replicas(&mut self) -> Result<BTreeSet<ReplicaId>, CommandError> {
         let count = self.count("replicas", u8::MAX.into())?;
         let replicas = self.take(count)?;
@@ -624,7 +649,7 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// As many as `count`, which has been checked.
+    /// Reads `count` items. The caller has checked the count against its limit.
     fn list<T>(
         &mut self,
         count: usize,
@@ -650,16 +675,17 @@ impl<'a> Reader<'a> {
         if version != DECIDE_VERSION {
             return Err(unknown("version of Decide", version));
         }
-        // One check of the length for all of them.
+        // One length check covers all fixed-size fields.
         let mut fixed = self.take(16 + 16 + 8 + 1)?;
-        let lineage = Lineage(fixed.get_u128().to_be_bytes());
+        let cluster_id = ClusterId(fixed.get_u128().to_be_bytes());
         let gtid = gtid(fixed.get_u128().to_be_bytes())?;
         let deadline = UnixMillis(fixed.get_u64());
         let proposal = match fixed.get_u8() {
             VERDICT_COMMIT => {
                 let read_only_count = self.u32()?;
                 let branches = self.branches()?;
-                // Sorted by call, so two executions of one call are neighbours. An abort may name both: it tells them.
+                // Branches are sorted by call, so two executions of one call are adjacent. An abort may list
+                // both, to notify both.
                 if branches.windows(2).any(|pair| pair[0].call == pair[1].call) {
                     return Err(CommandError::TwoExecutions);
                 }
@@ -670,7 +696,7 @@ impl<'a> Reader<'a> {
             }
             VERDICT_ABORT => {
                 let kind = self.u8()?;
-                let kind = AbortKind::of(kind).ok_or(unknown("abort cause", kind))?;
+                let kind = AbortKind::from_u8(kind).ok_or(unknown("abort cause", kind))?;
                 let branch = self.optional(Self::call)?;
                 let text = self.text("cause")?;
                 Proposal::Abort {
@@ -680,17 +706,17 @@ impl<'a> Reader<'a> {
             }
             tag => return Err(unknown("verdict", tag)),
         };
-        let guard_count = self.count("guards", GUARD_COUNT_MAX)?;
+        let guard_count = self.count("guards", MAX_GUARDS)?;
         let guards = self.list(guard_count, |reader| {
-            let name = reader.sized("bytes of a lock's name", NAME_BYTES_MAX)?;
+            let name = reader.sized("bytes in a lock name", MAX_NAME_BYTES)?;
             let name = core::str::from_utf8(name).ok().and_then(|name| name.parse().ok());
-            Ok(Guard {
-                name: name.ok_or(CommandError::Malformed { what: "lock's name" })?,
+            Ok(RequiredLock {
+                name: name.ok_or(CommandError::Malformed { what: "lock name" })?,
                 token: FencingToken(reader.u64()?),
             })
         })?;
         Ok(Decide {
-            lineage,
+            cluster_id,
             gtid,
             deadline,
             proposal,
@@ -698,26 +724,26 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// Reads the rest as a change, and accepts only the form that an encoder writes.
-    fn change(&mut self) -> Result<Change, CommandError> {
+    /// Decodes the remaining bytes as a lock command, accepting only the canonical encoding.
+    fn change(&mut self) -> Result<LockCommand, CommandError> {
         const WHAT: CommandError = CommandError::Malformed {
             what: "change of leases, locks or values",
         };
         let rest = core::mem::take(&mut self.0);
-        let change: Change = codec::decode(rest).map_err(|_| WHAT)?;
-        let is_whole = change.check().is_ok() && codec::encode(&change) == *rest;
-        is_whole.then_some(change).ok_or(WHAT)
+        let change: LockCommand = codec::decode(rest).map_err(|_| WHAT)?;
+        let is_valid = change.check().is_ok() && codec::encode(&change) == *rest;
+        is_valid.then_some(change).ok_or(WHAT)
     }
 
-    fn branches(&mut self) -> Result<Vec<NamedBranch>, CommandError> {
-        let all = self.chunks::<{ 8 + 8 + 16 + 8 }>("branches", BRANCH_COUNT_MAX)?;
-        // A branch begins with its call and its execution, big-endian.
+    fn branches(&mut self) -> Result<Vec<BranchRef>, CommandError> {
+        let all = self.chunks::<{ 8 + 8 + 16 + 8 }>("branches", MAX_BRANCHES)?;
+        // A branch starts with its call and execution, big-endian.
         if !all.is_sorted_by(|one, next| (&one[..]).get_u128() < (&next[..]).get_u128()) {
             return Err(CommandError::Order);
         }
         let branches = all.iter().map(|bytes| {
             let mut fixed = &bytes[..];
-            NamedBranch {
+            BranchRef {
                 call: CallId(fixed.get_u64()),
                 execution: ExecutionId(fixed.get_u64()),
                 resource: ResourceId(fixed.get_u128().to_be_bytes()),

@@ -1,24 +1,25 @@
-//! Databases, and the names that people give them.
+//! Participant databases and their display names.
 #![warn(missing_docs)]
 
 use crate::ids::ResourceId;
-use crate::limits::DATABASE_NAME_BYTES_MAX;
+use crate::limits::MAX_DATABASE_NAME_BYTES;
 use alloc::string::String;
 use core::fmt;
 use serde::{Deserialize, Serialize};
 
-/// A database's name, for people: lists and errors show it beside the id. It identifies nothing: two databases may have
-/// the same name, and a name may change. Empty if there is none.
+/// A database's display name, shown next to its id in listings and errors. It is not an identifier: names
+/// need not be unique and may change. Empty if the database has none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct DatabaseName(String);
 
 impl DatabaseName {
-    /// Makes a name of any text: without control characters, and cut to the limit. Nothing fails because of a name.
+    /// Creates a name from any string by removing control characters and truncating it to the limit. Never
+    /// fails.
     #[must_use]
     pub fn new(text: &str) -> Self {
         let mut name = String::new();
         for letter in text.trim().chars().filter(|letter| !letter.is_control()) {
-            if name.len() + letter.len_utf8() > DATABASE_NAME_BYTES_MAX {
+            if name.len() + letter.len_utf8() > MAX_DATABASE_NAME_BYTES {
                 break;
             }
             name.push(letter);
@@ -27,19 +28,20 @@ impl DatabaseName {
         Self(name)
     }
 
-    /// The name that another program wrote. `None` if that program would not have made it.
+    /// Validates a name received from another process. Returns `None` if [`new`](Self::new) could not have
+    /// produced it.
     #[must_use]
     pub fn read(text: String) -> Option<Self> {
         (Self::new(&text).0 == text).then_some(Self(text))
     }
 
-    /// The name.
+    /// Returns the name as a string slice.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// Whether there is none.
+    /// Returns whether the name is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -52,16 +54,16 @@ impl fmt::Display for DatabaseName {
     }
 }
 
-/// A database: which one it is, and what people call it.
+/// A database's id and display name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Database {
-    /// Its identity.
+    /// The database's resource id.
     pub id: ResourceId,
-    /// Its name, as it was attached last.
+    /// The name with which it was last attached.
     pub name: DatabaseName,
 }
 
-/// Without a name.
+/// Creates an unnamed database.
 impl From<ResourceId> for Database {
     fn from(id: ResourceId) -> Self {
         Self {
@@ -71,7 +73,7 @@ impl From<ResourceId> for Database {
     }
 }
 
-/// The name with the id, or the id alone.
+/// Formats as `name (id)`, or just the id if there is no name.
 impl fmt::Display for Database {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.name.is_empty() {
@@ -87,13 +89,13 @@ mod tests {
     use alloc::string::ToString as _;
 
     #[test]
-    fn a_name_is_one_line_and_short() {
-        let long = "é".repeat(DATABASE_NAME_BYTES_MAX);
+    fn name_is_sanitized_and_truncated() {
+        let long = "é".repeat(MAX_DATABASE_NAME_BYTES);
         for (text, name) in [
             ("wallets", "wallets"),
             ("  the new\n\u{1b}wallets ", "the newwallets"),
             ("\n", ""),
-            (&long, &long[..DATABASE_NAME_BYTES_MAX]),
+            (&long, &long[..MAX_DATABASE_NAME_BYTES]),
         ] {
             let made = DatabaseName::new(text);
             assert_eq!(made.as_str(), name);

@@ -1,5 +1,5 @@
-//! What a process takes from its machine, and a simulation replaces: the wall clock and the connections to other
-//! processes. Everything else in the drivers is tokio's, and follows its virtual time.
+//! The parts of the environment that a simulation replaces: the wall clock and outgoing connections.
+//! Everything else in the drivers uses tokio and follows its virtual time.
 #![warn(missing_docs)]
 
 use crate::ids::UnixMillis;
@@ -22,12 +22,12 @@ use tonic::codegen::http::Uri;
 use tonic::codegen::http::uri::Authority;
 use tonic::transport::{Channel, Endpoint, Error};
 
-/// A wall clock, for deadlines and stamps, which several machines compare. Cheap to clone.
+/// A wall clock, for deadlines and timestamps that are compared across machines. Cheap to clone.
 #[derive(Clone)]
 pub struct WallClock(Arc<dyn Fn() -> UnixMillis + Send + Sync>);
 
 impl WallClock {
-    /// The machine's own clock, as NTP sets it. Before 1970 it reads 0.
+    /// Returns the system clock. Times before 1970 read as 0.
     #[must_use]
     pub fn system() -> Self {
         Self::new(|| {
@@ -36,13 +36,13 @@ impl WallClock {
         })
     }
 
-    /// A clock that shows `now()`, which is called often and from any thread.
+    /// Creates a clock backed by `now`, which is called frequently and from any thread.
     #[must_use]
     pub fn new(now: impl Fn() -> UnixMillis + Send + Sync + 'static) -> Self {
         Self(Arc::new(now))
     }
 
-    /// What it shows.
+    /// Returns the current time.
     #[must_use]
     pub fn now(&self) -> UnixMillis {
         (self.0)()
@@ -61,7 +61,7 @@ impl fmt::Debug for WallClock {
     }
 }
 
-/// Both clocks of this process, as its driver reads them for a core.
+/// The monotonic and wall clocks that a driver reads for its core.
 #[derive(Debug)]
 pub struct Clocks {
     base: Instant,
@@ -69,14 +69,14 @@ pub struct Clocks {
 }
 
 impl Clocks {
-    /// Monotonic time begins now.
+    /// Creates the clocks, with monotonic time starting at zero.
     #[must_use]
     pub fn new(wall: WallClock) -> Self {
         let base = Instant::now();
         Self { base, wall }
     }
 
-    /// What both show.
+    /// Reads both clocks.
     #[must_use]
     pub fn now(&self) -> Now {
         Now {
@@ -85,15 +85,15 @@ impl Clocks {
         }
     }
 
-    /// When the monotonic clock shows this.
+    /// Converts a monotonic timestamp to an `Instant`.
     #[must_use]
     pub fn instant(&self, timestamp: Timestamp) -> Instant {
         self.base + Duration::from_micros(timestamp.0)
     }
 }
 
-/// How long this machine has been up, by a clock that goes on while the machine is suspended. Leases are counted by it:
-/// a machine that wakes up must not rely on a lease that ended meanwhile.
+/// Returns the system uptime, including time spent suspended. Leases are measured with it, so that a machine
+/// that resumes does not rely on a lease that expired in the meantime.
 #[must_use]
 pub fn uptime() -> Timestamp {
     #[cfg(target_os = "linux")]
@@ -109,21 +109,22 @@ pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
-type Connecting = Pin<Box<dyn Future<Output = io::Result<Box<dyn Io>>> + Send>>;
+type ConnectFuture = Pin<Box<dyn Future<Output = io::Result<Box<dyn Io>>> + Send>>;
 
-/// How connections to other processes are opened: by TCP without delay, or in a custom way. Cheap to clone.
+/// Opens connections to other processes, either over TCP with `TCP_NODELAY` or with a custom function. Cheap
+/// to clone.
 #[derive(Clone, Default)]
-pub struct Connector(Option<Arc<dyn Fn(Uri) -> Connecting + Send + Sync>>);
+pub struct Connector(Option<Arc<dyn Fn(Uri) -> ConnectFuture + Send + Sync>>);
 
 impl Connector {
-    /// TCP, with the endpoint's own options.
+    /// Returns a TCP connector that uses the endpoint's own options.
     #[must_use]
     pub fn tcp() -> Self {
         Self(None)
     }
 
-    /// A custom way. `connect` gets the address with scheme, host and port, and is called again for every connection.
-    /// The endpoint's timeout for connecting applies to it.
+    /// Creates a custom connector. `connect` is called for every connection with a URI that has a scheme,
+    /// host and port. The endpoint's connect timeout applies.
     #[must_use]
     pub fn new<F, S>(connect: impl Fn(Uri) -> F + Send + Sync + 'static) -> Self
     where
@@ -136,10 +137,11 @@ impl Connector {
         })))
     }
 
-    /// Opens a connection to `address`, a host and a port, for a protocol other than gRPC.
+    /// Opens a raw (non-gRPC) connection to `address`, given as `host:port`.
     ///
     /// # Errors
-    /// The other side cannot be reached, or the address is malformed.
+    ///
+    /// Fails if the address is malformed or unreachable.
     pub async fn open(&self, address: &str) -> io::Result<Box<dyn Io>> {
         let Some(connect) = &self.0 else {
             let stream = connect_any(lookup_host(address).await?).await?;
@@ -150,10 +152,11 @@ impl Connector {
         connect(address.map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?).await
     }
 
-    /// Opens a connection for gRPC.
+    /// Opens a gRPC channel.
     ///
     /// # Errors
-    /// As [`Endpoint::connect`].
+    ///
+    /// See [`Endpoint::connect`].
     pub async fn connect(&self, endpoint: &Endpoint) -> Result<Channel, Error> {
         let Some(connect) = self.0.clone() else {
             return endpoint.connect().await;
@@ -166,8 +169,8 @@ impl Connector {
     }
 }
 
-/// Connects to whichever of a name's addresses answers first. If they were tried one after the other, an address that
-/// never answers would delay the next for too long.
+/// Connects to all of a host's addresses concurrently and uses the first to succeed, so that an unresponsive
+/// address does not delay the others.
 async fn connect_any(addresses: impl Iterator<Item = SocketAddr>) -> io::Result<TcpStream> {
     let mut connecting: JoinSet<_> = addresses.map(TcpStream::connect).collect();
     let mut last = io::ErrorKind::NotFound.into();
@@ -180,16 +183,20 @@ async fn connect_any(addresses: impl Iterator<Item = SocketAddr>) -> io::Result<
     Err(last)
 }
 
-/// The `HOST:PORT` of an address that somebody wrote, perhaps as the URL `http://HOST:PORT`.
+/// Parses a user-supplied `HOST:PORT` or `http://HOST:PORT` into `HOST:PORT`.
 ///
 /// # Errors
-/// What is wrong with the address, for people. One that asks for TLS is refused: no secret is sent in plain text.
+///
+/// Returns a human-readable message if the address is invalid. An `https` address is rejected rather than
+/// silently downgraded to plaintext.
 pub fn host_and_port(address: &str) -> Result<String, String> {
     let (scheme, rest) = address.split_once("://").unwrap_or(("http", address));
     if scheme.eq_ignore_ascii_case("https") {
-        return Err("Synod does not speak TLS yet, and would send everything in plain text: write http://HOST:PORT, and keep \
-                    strangers out of that network or lead the connection through a tunnel"
-            .to_owned());
+        return Err(
+            "Synod does not support TLS yet and would send everything in plaintext; use \
+             http://HOST:PORT on a trusted network or through a tunnel"
+                .to_owned(),
+        );
     }
     let authority: Option<Authority> = rest.strip_suffix('/').unwrap_or(rest).parse().ok();
     let is_complete = |authority: &Authority| {
@@ -199,7 +206,7 @@ pub fn host_and_port(address: &str) -> Result<String, String> {
     };
     match authority.filter(is_complete) {
         Some(authority) => Ok(authority.to_string()),
-        None => Err("it should look like HOST:PORT, or http://HOST:PORT".to_owned()),
+        None => Err("expected HOST:PORT or http://HOST:PORT".to_owned()),
     }
 }
 
@@ -218,7 +225,7 @@ mod tests {
     use super::host_and_port;
 
     #[test]
-    fn an_address_has_a_host_and_a_port_and_asks_for_no_tls() {
+    fn address_requires_host_and_port_and_rejects_tls() {
         for (address, expected) in [
             ("127.0.0.1:7401", "127.0.0.1:7401"),
             ("http://synod-1.example:7401/", "synod-1.example:7401"),
@@ -227,10 +234,10 @@ mod tests {
             assert_eq!(host_and_port(address).as_deref(), Ok(expected));
         }
         for address in ["https://synod-1:7401", "HTTPS://synod-1:7401"] {
-            let refused = host_and_port(address).expect_err("it would be sent in plain text");
-            assert!(refused.contains("TLS"), "{refused}");
+            let rejected = host_and_port(address).expect_err("https must not be downgraded to plaintext");
+            assert!(rejected.contains("TLS"), "{rejected}");
         }
-        // `9202` would be port 80 of 0.0.35.242.
+        // `9202` would otherwise parse as 0.0.35.242, port 80.
         for address in [
             "",
             "9202",
@@ -244,7 +251,7 @@ mod tests {
             "a:1/b",
         ] {
             assert!(
-                host_and_port(address).is_err_and(|refused| refused.contains("HOST:PORT")),
+                host_and_port(address).is_err_and(|rejected| rejected.contains("HOST:PORT")),
                 "{address}"
             );
         }

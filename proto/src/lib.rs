@@ -1,14 +1,15 @@
-//! Synod's vocabulary, shared by the coordinator and its participants.
+//! Types and wire formats shared by the Synod coordinator and its participants.
 //!
-//! [`ids`] holds identifiers, and [`database`] names of databases. [`session`] is what a participant and the
-//! coordinator say to each other, [`message`] what relays and inboxes do, and [`locks`] is about leases, locks and
-//! values. [`command`] is the form of the log's commands, and [`version`] the version of the protocol. [`time`] and
-//! [`random`] are arguments of the cores. The feature `grpc` adds the generated code ([`v1`]), its conversion to domain
-//! values ([`wire`]), and what a process takes from its machine ([`environment`]).
+//! [`ids`] defines identifiers and [`database`] database names. [`session`] is the protocol between a
+//! participant and the coordinator, [`message`] the protocol between relays and inboxes, and [`locks`] covers
+//! leases, locks and values. [`command`] encodes the commands of the replicated log, and [`version`] defines
+//! the protocol version. [`time`] and [`random`] supply time and randomness to the sans-I/O cores. The `grpc`
+//! feature adds the generated code ([`v1`]), its conversion to domain types ([`wire`]), and clocks and
+//! connectors ([`environment`]).
 //!
-//! Without the feature `grpc` the crate is `no_std`; the two cores depend on it in that form.
+//! Without the `grpc` feature the crate is `no_std`, which is how the two cores use it.
 //!
-//! Ids such as T11 in tests: see `tests/FAILURE_MODES.md`.
+//! Rule ids such as T11 in tests refer to `tests/FAILURE_MODES.md`.
 #![cfg_attr(not(feature = "grpc"), no_std)]
 
 extern crate alloc;
@@ -31,7 +32,7 @@ pub mod version;
 #[cfg(feature = "grpc")]
 pub mod wire;
 
-/// Generated code of the package `synod.v1`.
+/// Generated code for the protobuf package `synod.v1`.
 #[cfg(feature = "grpc")]
 #[allow(missing_docs, unreachable_pub, clippy::all, clippy::disallowed_types)]
 pub mod v1 {

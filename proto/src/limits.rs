@@ -1,124 +1,125 @@
-//! The limits that both sides must agree on, each with its reason, and tied to its neighbours.
+//! Limits shared by the coordinator and its clients. Compile-time assertions keep them consistent.
 
-/// The longest gRPC message that a client may send, in bytes. Larger ones are refused before they are decoded.
-pub const MESSAGE_BYTES_MAX: usize = 1 << 20;
+/// Maximum size of a client's gRPC message, in bytes. Larger messages are rejected before decoding.
+pub const MAX_MESSAGE_BYTES: usize = 1 << 20;
 
-/// The most branches that one global transaction may name. A commit record is read by every replica and delivered
-/// branch by branch, so a wider transaction needs another design.
-pub const BRANCH_COUNT_MAX: usize = 64;
+/// Maximum number of branches in a global transaction. Every replica reads the commit record and each branch
+/// is delivered separately, so a wider transaction needs a different design.
+pub const MAX_BRANCHES: usize = 64;
 
-/// The longest text (cause of an abort, author or reason of an operator), in bytes.
-pub const TEXT_BYTES_MAX: usize = 512;
+/// Maximum length of an abort message, or of an operator's author or reason, in bytes.
+pub const MAX_TEXT_BYTES: usize = 512;
 
-/// The most locks that one transaction may require.
-pub const GUARD_COUNT_MAX: usize = 16;
+/// Maximum number of locks that one transaction may require.
+pub const MAX_GUARDS: usize = 16;
 
-/// The longest name of a lock or a value, in bytes.
-pub const NAME_BYTES_MAX: usize = 1024;
+/// Maximum length of a lock or value name, in bytes.
+pub const MAX_NAME_BYTES: usize = 1024;
 
-/// The most names that one claim locks together.
-pub const CLAIM_NAME_COUNT_MAX: usize = 16;
+/// Maximum number of names in one lock claim.
+pub const MAX_CLAIM_NAMES: usize = 16;
 
-/// The shortest and the longest time of a lease, in milliseconds. A shorter lease would end with every pause.
-pub const LEASE_TTL_MS_MIN: u32 = 1_000;
-/// See [`LEASE_TTL_MS_MIN`].
-pub const LEASE_TTL_MS_MAX: u32 = 24 * 3_600_000;
+/// Minimum lease TTL, in milliseconds. A shorter lease would expire during ordinary pauses.
+pub const MIN_LEASE_TTL_MS: u32 = 1_000;
+/// Maximum lease TTL, in milliseconds.
+pub const MAX_LEASE_TTL_MS: u32 = 24 * 3_600_000;
 
-/// The longest value, in bytes. What is larger lies elsewhere, and the value says where.
-pub const VALUE_BYTES_MAX: usize = 64 << 10;
+/// Maximum size of a value, in bytes. Store larger data elsewhere and keep a reference in the value.
+pub const MAX_VALUE_BYTES: usize = 64 << 10;
 
-/// The most replicas of a coordinator, and the most that a configuration names. Every entry goes to each replica, so
-/// beyond seven only the cost grows. While a cluster moves to other machines, it has twice as many.
-pub const REPLICA_COUNT_MAX: usize = 14;
+/// Maximum number of replicas in a cluster or configuration. Every entry is sent to every replica, so more
+/// than seven only add cost, but a cluster has twice as many while it migrates to other machines.
+pub const MAX_REPLICAS: usize = 14;
 
-/// The most resources that one session may attach.
-pub const RESOURCE_COUNT_MAX: usize = 64;
+/// Maximum number of resources that one session may attach.
+pub const MAX_RESOURCES: usize = 64;
 
-/// The longest name of a database, in bytes: it stands in a column of a table.
-pub const DATABASE_NAME_BYTES_MAX: usize = 64;
+/// Maximum length of a database name, in bytes; short enough for a table column.
+pub const MAX_DATABASE_NAME_BYTES: usize = 64;
 
-/// The page that a list gets when it names no length, and the longest page, in transactions: what one answer may cost
-/// a leader that is busy deciding.
-pub const LIST_COUNT_DEFAULT: u32 = 100;
-/// See [`LIST_COUNT_DEFAULT`].
-pub const LIST_COUNT_MAX: u32 = 1000;
+/// Default page size of a listing, in transactions.
+pub const DEFAULT_PAGE_SIZE: u32 = 100;
+/// Maximum page size of a listing, in transactions. Bounds the cost of one response to a busy leader.
+pub const MAX_PAGE_SIZE: u32 = 1000;
 
-/// How far ahead of the reader's clock a gtid or a deadline may be, in milliseconds.
-pub const CLOCK_SKEW_MS_MAX: u64 = 10_000;
+/// Maximum time by which a gtid or deadline may be ahead of the receiver's clock, in milliseconds.
+pub const MAX_CLOCK_SKEW_MS: u64 = 10_000;
 
-/// The least by which an operator sets the log's time back, in milliseconds: twice the watermark's usual lag, enough
-/// for clocks that were an hour ahead. A watermark that is lower than an earlier one by less is only out of date.
-pub const SET_BACK_MS_MIN: u64 = 1_200_000;
+/// Minimum amount by which an operator can set log time back, in milliseconds: twice the default watermark
+/// lag, which is enough for clocks that were an hour ahead. A watermark that decreases by less is merely
+/// stale.
+pub const MIN_SET_BACK_MS: u64 = 1_200_000;
 
-/// The deadline that a transaction gets when its initiator names none, in milliseconds after begin.
-pub const DEADLINE_MS_DEFAULT: u64 = 30_000;
+/// Default transaction deadline, in milliseconds after begin.
+pub const DEFAULT_DEADLINE_MS: u64 = 30_000;
 
-/// The latest deadline, in milliseconds after begin. A prepared branch holds its locks until the outcome is
-/// known, so this bounds how long an initiator's death can block others.
-pub const DEADLINE_MS_MAX: u64 = 300_000;
+/// Maximum transaction deadline, in milliseconds after begin. A prepared branch holds its locks until the
+/// outcome is known, so this bounds how long a crashed initiator can block others.
+pub const MAX_DEADLINE_MS: u64 = 300_000;
 
-/// How far the watermark trails the log's stamps, in milliseconds, unless configured.
-pub const WATERMARK_LAG_MS_DEFAULT: u64 = 600_000;
+/// Default lag of the watermark behind log time, in milliseconds.
+pub const DEFAULT_WATERMARK_LAG_MS: u64 = 600_000;
 
-/// The most unfinished gtids in one watermark message. A database with more below the watermark is told nothing, and
-/// deletes nothing, until an operator has looked at it.
-pub const WATERMARK_UNFINISHED_COUNT_MAX: usize = 4096;
+/// Maximum number of unfinished gtids in one watermark message. A database with more receives no watermark
+/// and deletes nothing until an operator intervenes.
+pub const MAX_WATERMARK_UNFINISHED: usize = 4096;
 
-/// The most transactions that a database is asked about at once, after a restore.
-pub const PROVE_COUNT_MAX: usize = 4096;
+/// Maximum number of transactions in one query to a database after a restore.
+pub const MAX_PROVE_GTIDS: usize = 4096;
 
-/// The longest encoded command: the largest value must fit, and a commit record with every optional field at its limit.
-pub const COMMAND_BYTES_MAX: usize = 96 << 10;
+/// Maximum size of an encoded command, in bytes. It must fit the largest value, and a commit record with
+/// every field at its limit.
+pub const MAX_COMMAND_BYTES: usize = 96 << 10;
 
-/// The longest name of a topic or of a consumer, in bytes.
-pub const TOPIC_BYTES_MAX: usize = 128;
+/// Maximum length of a topic or consumer name, in bytes.
+pub const MAX_TOPIC_BYTES: usize = 128;
 
-/// The longest key of a message, in bytes: keys are kept in memory while their messages are on their way.
-pub const MESSAGE_KEY_BYTES_MAX: usize = 512;
+/// Maximum length of a message key, in bytes. Keys are kept in memory while their messages are in flight.
+pub const MAX_MESSAGE_KEY_BYTES: usize = 512;
 
-/// The longest body of a message, in bytes. What is larger is stored elsewhere, and the message says where.
-pub const MESSAGE_BODY_BYTES_MAX: usize = 512 << 10;
+/// Maximum size of a message body, in bytes. Store larger data elsewhere and send a reference.
+pub const MAX_MESSAGE_BODY_BYTES: usize = 512 << 10;
 
-/// The most headers of a message, and the most bytes of all their names and values.
-pub const HEADER_COUNT_MAX: usize = 64;
-/// See [`HEADER_COUNT_MAX`].
-pub const HEADER_BYTES_MAX: usize = 8 << 10;
+/// Maximum number of headers in a message.
+pub const MAX_HEADERS: usize = 64;
+/// Maximum total size of a message's header names and values, in bytes.
+pub const MAX_HEADER_BYTES: usize = 8 << 10;
 
-/// The most deliveries, or answers, in one frame between relay and inbox, and the size at which a frame is full: one
-/// more may be added below that size.
-pub const DELIVERY_COUNT_MAX: usize = 128;
-/// See [`DELIVERY_COUNT_MAX`].
-pub const DELIVERY_BYTES_FULL: usize = 256 << 10;
+/// Maximum number of deliveries or responses in one frame between relay and inbox.
+pub const MAX_DELIVERIES_PER_FRAME: usize = 128;
+/// Size at which a frame of deliveries is full, in bytes. The last delivery added may take it over this size.
+pub const TARGET_FRAME_BYTES: usize = 256 << 10;
 
-/// The most messages below an outbox's watermark that the consumer has not got: dead letters, what is to be tried
-/// again, and what waits behind these. With more, the watermark waits until some are settled.
-pub const UNSETTLED_COUNT_MAX: usize = 4096;
-
-const _: () = assert!(
-    DELIVERY_BYTES_FULL
-        + MESSAGE_BODY_BYTES_MAX
-        + HEADER_BYTES_MAX
-        + HEADER_COUNT_MAX * 16
-        + DELIVERY_COUNT_MAX * (TOPIC_BYTES_MAX + MESSAGE_KEY_BYTES_MAX + 128)
-        < MESSAGE_BYTES_MAX,
-    "a full frame of deliveries fits into a message"
-);
-const _: () = assert!(DELIVERY_COUNT_MAX * (TEXT_BYTES_MAX + 64) < MESSAGE_BYTES_MAX);
-const _: () = assert!(UNSETTLED_COUNT_MAX * 10 < MESSAGE_BYTES_MAX);
+/// Maximum number of undelivered messages below an outbox's watermark: dead letters, messages awaiting a
+/// retry, and those queued behind them. At the limit, the watermark stops advancing until some are settled.
+pub const MAX_UNSETTLED: usize = 4096;
 
 const _: () = assert!(
-    WATERMARK_LAG_MS_DEFAULT >= 2 * DEADLINE_MS_MAX,
-    "the lag is at least twice the longest deadline"
+    TARGET_FRAME_BYTES
+        + MAX_MESSAGE_BODY_BYTES
+        + MAX_HEADER_BYTES
+        + MAX_HEADERS * 16
+        + MAX_DELIVERIES_PER_FRAME * (MAX_TOPIC_BYTES + MAX_MESSAGE_KEY_BYTES + 128)
+        < MAX_MESSAGE_BYTES,
+    "a full frame of deliveries must fit in a gRPC message"
 );
-const _: () = assert!(DEADLINE_MS_DEFAULT <= DEADLINE_MS_MAX);
-const _: () = assert!(DEADLINE_MS_MAX <= 600_000, "at most ten minutes");
-const _: () = assert!(0 < LIST_COUNT_DEFAULT && LIST_COUNT_DEFAULT <= LIST_COUNT_MAX);
-const _: () = assert!(COMMAND_BYTES_MAX < MESSAGE_BYTES_MAX);
-const _: () = assert!(PROVE_COUNT_MAX * 18 < MESSAGE_BYTES_MAX);
-const _: () = assert!(RESOURCE_COUNT_MAX * (DATABASE_NAME_BYTES_MAX + 18) < COMMAND_BYTES_MAX);
+const _: () = assert!(MAX_DELIVERIES_PER_FRAME * (MAX_TEXT_BYTES + 64) < MAX_MESSAGE_BYTES);
+const _: () = assert!(MAX_UNSETTLED * 10 < MAX_MESSAGE_BYTES);
+
 const _: () = assert!(
-    BRANCH_COUNT_MAX * 40 + GUARD_COUNT_MAX * (16 + NAME_BYTES_MAX) + 2 * TEXT_BYTES_MAX + 256
-        < COMMAND_BYTES_MAX
+    DEFAULT_WATERMARK_LAG_MS >= 2 * MAX_DEADLINE_MS,
+    "the watermark lag must be at least twice the maximum deadline"
 );
-const _: () =
-    assert!(VALUE_BYTES_MAX + CLAIM_NAME_COUNT_MAX * (NAME_BYTES_MAX + 8) + 128 < COMMAND_BYTES_MAX);
+const _: () = assert!(DEFAULT_DEADLINE_MS <= MAX_DEADLINE_MS);
+const _: () = assert!(
+    MAX_DEADLINE_MS <= 600_000,
+    "the maximum deadline must not exceed ten minutes"
+);
+const _: () = assert!(0 < DEFAULT_PAGE_SIZE && DEFAULT_PAGE_SIZE <= MAX_PAGE_SIZE);
+const _: () = assert!(MAX_COMMAND_BYTES < MAX_MESSAGE_BYTES);
+const _: () = assert!(MAX_PROVE_GTIDS * 18 < MAX_MESSAGE_BYTES);
+const _: () = assert!(MAX_RESOURCES * (MAX_DATABASE_NAME_BYTES + 18) < MAX_COMMAND_BYTES);
+const _: () = assert!(
+    MAX_BRANCHES * 40 + MAX_GUARDS * (16 + MAX_NAME_BYTES) + 2 * MAX_TEXT_BYTES + 256 < MAX_COMMAND_BYTES
+);
+const _: () = assert!(MAX_VALUE_BYTES + MAX_CLAIM_NAMES * (MAX_NAME_BYTES + 8) + 128 < MAX_COMMAND_BYTES);

@@ -1,15 +1,15 @@
-//! Leases, locks and small values: what services ask for, what the coordinator answers, and what enters the log.
+//! Requests, responses and log commands for leases, locks and small values.
 //!
-//! A *lease* lasts for a time, and longer if its holder keeps renewing it. A *claim* under a lease waits in line for
-//! the locks of its names, and then holds them until it is released or its lease has ended. The holder of a lock has
-//! its *fencing token*, a number that rises with every grant of the name. A *value* is a small text or record under a
-//! name. It may end with the lock of that name.
+//! A *lease* expires after its TTL unless its holder renews it. A *claim* under a lease queues for the locks
+//! of its names, and holds them until it is released or the lease ends. Each grant carries a *fencing token*,
+//! which increases with every grant of the name. A *value* is a small piece of data stored under a name,
+//! optionally tied to the lock of that name.
 
 use crate::ids::{ClaimId, FencingToken, LeaseId, Version};
 use crate::limits::{
-    CLAIM_NAME_COUNT_MAX, LEASE_TTL_MS_MAX, LEASE_TTL_MS_MIN, NAME_BYTES_MAX, TEXT_BYTES_MAX, VALUE_BYTES_MAX,
+    MAX_CLAIM_NAMES, MAX_LEASE_TTL_MS, MAX_NAME_BYTES, MAX_TEXT_BYTES, MAX_VALUE_BYTES, MIN_LEASE_TTL_MS,
 };
-use crate::text::Signature;
+use crate::text::AuditInfo;
 use crate::time::Timestamp;
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -20,70 +20,70 @@ use core::str::FromStr;
 use core::time::Duration;
 use serde::{Deserialize, Serialize};
 
-/// The name of a lock or value: 1 to [`NAME_BYTES_MAX`] bytes of text without control characters. Slashes have no
-/// meaning of their own. Names with the same beginning are listed and watched together.
+/// The name of a lock or value: 1 to [`MAX_NAME_BYTES`] bytes of UTF-8 without control characters. Slashes
+/// have no special meaning. Names can be listed and watched by prefix.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String")]
-pub struct Name(Arc<str>);
+pub struct LockName(Arc<str>);
 
-/// A text that is no [`Name`].
+/// Error returned when a string is not a valid [`LockName`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NotAName;
+pub struct InvalidLockName;
 
-impl fmt::Display for NotAName {
+impl fmt::Display for InvalidLockName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "the name of a lock or value has 1 to {NAME_BYTES_MAX} bytes and no control characters"
+            "a lock or value name must have 1 to {MAX_NAME_BYTES} bytes and no control characters"
         )
     }
 }
 
-impl core::error::Error for NotAName {}
+impl core::error::Error for InvalidLockName {}
 
-impl Name {
+impl LockName {
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 }
 
-impl TryFrom<String> for Name {
-    type Error = NotAName;
+impl TryFrom<String> for LockName {
+    type Error = InvalidLockName;
 
-    fn try_from(text: String) -> Result<Self, NotAName> {
-        let is_name = (1..=NAME_BYTES_MAX).contains(&text.len()) && !text.chars().any(char::is_control);
-        is_name.then(|| Self(text.into())).ok_or(NotAName)
+    fn try_from(text: String) -> Result<Self, InvalidLockName> {
+        let is_name = (1..=MAX_NAME_BYTES).contains(&text.len()) && !text.chars().any(char::is_control);
+        is_name.then(|| Self(text.into())).ok_or(InvalidLockName)
     }
 }
 
-impl FromStr for Name {
-    type Err = NotAName;
+impl FromStr for LockName {
+    type Err = InvalidLockName;
 
-    fn from_str(text: &str) -> Result<Self, NotAName> {
+    fn from_str(text: &str) -> Result<Self, InvalidLockName> {
         Self::try_from(String::from(text))
     }
 }
 
-impl fmt::Display for Name {
+impl fmt::Display for LockName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-/// Whether several claims may hold a lock at the same time.
+/// The mode in which a lock is held, which determines how many claims may hold it concurrently.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Mode {
+pub enum LockMode {
     #[default]
     Exclusive,
     Shared,
-    /// At most `of` claims hold it at the same time: a semaphore.
+    /// A semaphore: at most `of` claims hold it concurrently.
     Permit {
         of: u32,
     },
 }
 
-impl fmt::Display for Mode {
+impl fmt::Display for LockMode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Exclusive => f.write_str("exclusive"),
@@ -93,207 +93,215 @@ impl fmt::Display for Mode {
     }
 }
 
-/// A claim to the locks of some names.
+/// A request to acquire the locks of one or more names.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Claim {
+pub struct LockClaim {
     pub lease: LeaseId,
-    /// Its number under that lease, chosen by the holder: a claim that is repeated stands in line once.
+    /// Chosen by the holder and unique within the lease, so that a retried claim is queued only once.
     pub id: ClaimId,
-    /// In order, each once. All are granted at the same moment, so claims to several names never deadlock.
-    pub names: Vec<Name>,
-    pub mode: Mode,
-    /// Whether the claim waits in line. If not, it ends at once if a lock is taken or waited for.
+    /// Sorted and unique. All are granted atomically, so claims on several names never deadlock.
+    pub names: Vec<LockName>,
+    pub mode: LockMode,
+    /// Whether the claim queues. If not, it fails immediately when a lock is held or has waiters.
     pub waits: bool,
-    /// Only with one name: the value that it gets for as long as the lock is held. So others see who was elected.
+    /// Only with a single name: a value published under that name while the lock is held, so that others can
+    /// see who was elected.
     pub value: Option<Bytes>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Put {
-    pub name: Name,
+pub struct PutValue {
+    pub name: LockName,
     /// The new value; `None` deletes it.
     pub value: Option<Bytes>,
-    /// The value changes only if it has this version now; with [`Version::NONE`], only if there is no value. `None`: in
-    /// any case.
+    /// Compare-and-swap: the required current version, or [`Version::NONE`] if the value must not exist.
+    /// `None` writes unconditionally.
     pub expected: Option<Version>,
-    /// The value changes only if the lock of this name is held under this token, and then lives as long as the lock.
+    /// If set, the lock of this name must be held with this token, and the value is deleted when the lock is
+    /// released.
     pub token: Option<FencingToken>,
-    /// Random, to recognise a change that is repeated because its answer was lost.
+    /// Random idempotency key, which detects a retry after a lost response.
     pub id: u64,
 }
 
-/// An operator takes the lock of a name from its holders.
+/// An operator's forced release of a lock from all its holders.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ForceRelease {
-    pub name: Name,
-    pub signature: Signature,
+    pub name: LockName,
+    pub audit_info: AuditInfo,
 }
 
 /// A request for a lease.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Grant {
-    /// Random: a repeated request grants nothing twice.
+pub struct LeaseGrant {
+    /// Chosen randomly by the client, which makes the request idempotent.
     pub lease: LeaseId,
-    /// How long the lease lives unless its holder renews it, in milliseconds.
+    /// Time to live without renewal, in milliseconds.
     pub ttl_ms: u32,
-    /// How long its locks stay closed if it was not renewed, in milliseconds: for resources that cannot check tokens.
+    /// Time for which the lease's locks stay unavailable after it expires, in milliseconds. Protects
+    /// resources that cannot check fencing tokens.
     pub lock_delay_ms: u32,
     pub holder: String,
 }
 
-/// A change of leases, locks or values: a command of the log.
+/// A log command that changes leases, locks or values.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Change {
-    Grant(Grant),
-    /// Its holder needs the lease no more: all its locks are free.
-    End(LeaseId),
-    /// The lease was not renewed in time. Only the coordinator proposes this, and only for this version of the lease.
+pub enum LockCommand {
+    Grant(LeaseGrant),
+    /// Ends the lease at its holder's request and releases all its locks.
+    Revoke(LeaseId),
+    /// Expires a lease that was not renewed in time. Proposed only by the coordinator, and effective only for
+    /// this version of the lease.
     Expire(LeaseId, Version),
-    Claim(Claim),
-    /// The claim is over: it leaves the line, or its locks are free.
+    Claim(LockClaim),
+    /// Releases the claim's locks, or removes it from the queue.
     Release(LeaseId, ClaimId),
     ForceRelease(ForceRelease),
-    Put(Put),
+    Put(PutValue),
 }
 
-impl Change {
-    /// Whether every part of it is within its limits.
+impl LockCommand {
+    /// Validates the command against the limits.
     ///
     /// # Errors
-    /// The limit that is broken, for people.
+    ///
+    /// Returns a human-readable description of the violated limit.
     pub fn check(&self) -> Result<(), &'static str> {
         let is_value =
-            |value: &Option<Bytes>| value.as_ref().is_none_or(|value| value.len() <= VALUE_BYTES_MAX);
+            |value: &Option<Bytes>| value.as_ref().is_none_or(|value| value.len() <= MAX_VALUE_BYTES);
         let (holds, text) = match self {
             Self::Grant(grant) => (
-                (LEASE_TTL_MS_MIN..=LEASE_TTL_MS_MAX).contains(&grant.ttl_ms)
-                    && grant.lock_delay_ms <= LEASE_TTL_MS_MAX
-                    && grant.holder.len() <= TEXT_BYTES_MAX,
-                "a lease lives for 1 second to 24 hours, has a lock delay of at most 24 hours, and names its holder in at most 512 bytes",
+                (MIN_LEASE_TTL_MS..=MAX_LEASE_TTL_MS).contains(&grant.ttl_ms)
+                    && grant.lock_delay_ms <= MAX_LEASE_TTL_MS
+                    && grant.holder.len() <= MAX_TEXT_BYTES,
+                "a lease must have a TTL of 1 second to 24 hours, a lock delay of at most 24 hours, \
+                 and a holder of at most 512 bytes",
             ),
             Self::Claim(claim) => (
-                (1..=CLAIM_NAME_COUNT_MAX).contains(&claim.names.len())
+                (1..=MAX_CLAIM_NAMES).contains(&claim.names.len())
                     && claim.names.is_sorted_by(|one, next| one < next)
-                    && claim.mode != Mode::Permit { of: 0 }
-                    && (claim.value.is_none() || claim.names.len() == 1 && claim.mode == Mode::Exclusive)
+                    && claim.mode != LockMode::Permit { of: 0 }
+                    && (claim.value.is_none() || claim.names.len() == 1 && claim.mode == LockMode::Exclusive)
                     && is_value(&claim.value),
-                "a claim has 1 to 16 names in order, each once, and permits of at least one; only an exclusive one to a single name has a \
-                 value, of at most 64 KiB",
+                "a claim must have 1 to 16 sorted, unique names and at least one permit; only an \
+                 exclusive claim on a single name may have a value, of at most 64 KiB",
             ),
             Self::ForceRelease(take) => (
-                take.signature.is_short(),
-                "an operator's name and reason have at most 512 bytes each",
+                take.audit_info.is_within_limits(),
+                "the author and the reason must each be at most 512 bytes",
             ),
-            Self::Put(put) => (is_value(&put.value), "a value has at most 64 KiB"),
-            Self::End(_) | Self::Expire(..) | Self::Release(..) => (true, ""),
+            Self::Put(put) => (is_value(&put.value), "a value must be at most 64 KiB"),
+            Self::Revoke(_) | Self::Expire(..) | Self::Release(..) => (true, ""),
         };
         holds.then_some(()).ok_or(text)
     }
 }
 
-/// What a service or an operator asks.
+/// A request to the lock service.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Ask {
-    /// Enter this change in the log. A repeated change gets the same answer.
-    Change(Change),
-    /// Renew the lease. The holder counts the new time from before it sent this.
+pub enum LockServiceRequest {
+    /// Appends this command to the log. A retry receives the same response.
+    Command(LockCommand),
+    /// Renews the lease. The holder measures the new TTL from just before sending.
     KeepAlive(LeaseId),
-    Get(Name),
-    /// Changes of values whose names begin with `prefix`. Answered when there is one, or after some seconds without.
+    Get(LockName),
+    /// Long-polls for changes to values whose names start with `prefix`. Returns at the first change, or
+    /// after a few seconds without one.
     Watch {
-        /// The beginning of the names; empty for all.
+        /// Name prefix; empty matches all names.
         prefix: String,
-        /// Only changes after this version, which the last answer has reached.
+        /// Return only changes after this version, taken from the previous response.
         after: Version,
     },
-    /// A page of locks, leases or values, in the order of names or of leases.
+    /// Lists a page of locks, leases or values, sorted by name or lease id.
     List {
-        what: Listed,
-        /// The beginning of the names; without effect for leases.
+        what: ListKind,
+        /// Name prefix; ignored for leases.
         prefix: String,
-        /// Only what comes after this, the last of the page before.
+        /// Pagination cursor: the last entry of the previous page.
         after: Option<String>,
     },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Listed {
-    /// Locks that are held or waited for.
+pub enum ListKind {
+    /// Locks that are held or have waiters.
     Locks,
     Leases,
     Values,
 }
 
-/// What the coordinator answers.
+/// A response from the lock service.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Answer {
-    /// Done: a lease was granted or has ended, a claim is over, a lock was taken from its holders.
+pub enum LockServiceResponse {
+    /// The lease was granted or revoked, the claim was released, or the lock was forcibly released.
     Done,
-    Kept {
-        /// Claims that an operator has ended, and that the holder has not released yet.
-        taken: Vec<ClaimId>,
+    Renewed {
+        /// Claims that an operator forcibly released and the holder has not yet released.
+        force_released: Vec<ClaimId>,
     },
-    Held(FencingToken),
-    /// A claim that does not wait has ended: a lock is taken.
+    Acquired(FencingToken),
+    /// A non-waiting claim failed because a lock is unavailable.
     Busy,
-    /// The lease does not exist any more, and holds no locks.
-    LeaseOver,
-    /// The value has this version now; [`Version::NONE`] if there is none.
+    /// The lease no longer exists and holds no locks.
+    LeaseEnded,
+    /// The value's new version; [`Version::NONE`] after a deletion.
     Put(Version),
-    /// The value has another version than was expected, or its lock is not held under that token: nothing has changed.
-    Conflict(Option<Value>),
-    Value(Option<Value>),
+    /// The expected version or fencing token did not match, and nothing was changed.
+    Conflict(Option<VersionedValue>),
+    Value(Option<VersionedValue>),
     Changes {
-        /// Perhaps none.
-        changes: Vec<Changed>,
-        /// No change up to this version is left out: go on after it.
+        /// May be empty.
+        changes: Vec<ValueChange>,
+        /// The response is complete up to this version; resume the watch from it.
         up_to: Version,
     },
-    /// Some changes after the asked version are forgotten. Read the values, and watch from this version.
-    Forgotten {
-        /// Every change after it is known.
+    /// Some changes after the requested version have been compacted. Read the values, then watch from
+    /// `up_to`.
+    Compacted {
+        /// All changes after this version are retained.
         up_to: Version,
     },
     Locks(Vec<LockStatus>),
     Leases(Vec<LeaseStatus>),
-    /// A page of values, and the version that it was read at.
-    Values(Vec<Value>, Version),
+    /// A page of values and the version at which it was read.
+    Values(Vec<VersionedValue>, Version),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Value {
-    pub name: Name,
-    /// Rises with every change, also over a deletion.
+pub struct VersionedValue {
+    pub name: LockName,
+    /// Increases with every change, even across a deletion.
     pub version: Version,
     pub bytes: Bytes,
-    /// If the value lives only as long as a lock: the token of that lock.
+    /// The lock's fencing token, if the value is tied to a lock.
     pub token: Option<FencingToken>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Changed {
-    pub name: Name,
+pub struct ValueChange {
+    pub name: LockName,
     pub version: Version,
-    /// To this; `None`: it was deleted, or its lock has ended.
+    /// The new value; `None` if it was deleted or its lock was released.
     pub value: Option<Bytes>,
 }
 
-/// A lock that is held or waited for.
+/// The status of a lock that is held or has waiters.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct LockStatus {
-    pub name: Name,
-    pub holders: Vec<HolderStatus>,
+    pub name: LockName,
+    pub holders: Vec<LockHolder>,
     pub waiting_count: u32,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct HolderStatus {
+pub struct LockHolder {
     pub token: FencingToken,
-    pub mode: Mode,
-    /// `None` once the claim is over, and only committed transactions keep the lock closed.
+    pub mode: LockMode,
+    /// `None` if the claim has ended and only committed transactions still pin the lock.
     pub lease: Option<LeaseId>,
     pub holder: String,
-    /// How many committed transactions required the lock and have not taken effect everywhere.
+    /// Number of committed transactions that required the lock and still have unacknowledged branches.
     pub pin_count: u32,
 }
 
@@ -301,65 +309,67 @@ pub struct HolderStatus {
 pub struct LeaseStatus {
     pub lease: LeaseId,
     pub holder: String,
-    /// How long the lease lives unless its holder renews it, in milliseconds.
+    /// Time to live without renewal, in milliseconds.
     pub ttl_ms: u32,
-    /// How much of that is left, as the leader counts it, in milliseconds.
-    pub left_ms: u32,
-    /// Whether it is over, and only keeps its locks closed for their delay.
-    pub is_over: bool,
-    /// How many claims it has, those that wait included.
+    /// Remaining time to live according to the leader, in milliseconds.
+    pub remaining_ms: u32,
+    /// Whether the lease has expired and is only waiting out its lock delay.
+    pub is_expired: bool,
+    /// Number of claims, including queued ones.
     pub claim_count: u32,
 }
 
-impl Ask {
-    /// The length of the value in this request. Everything else in it is short.
+impl LockServiceRequest {
+    /// Returns the length of the value in this request, which is its only potentially large field.
     #[must_use]
     pub fn value_bytes(&self) -> usize {
         let value = match self {
-            Self::Change(Change::Put(put)) => &put.value,
-            Self::Change(Change::Claim(claim)) => &claim.value,
+            Self::Command(LockCommand::Put(put)) => &put.value,
+            Self::Command(LockCommand::Claim(claim)) => &claim.value,
             _ => &None,
         };
         value.as_ref().map_or(0, Bytes::len)
     }
 }
 
-/// The longest time between two renewals of a lease.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
+/// Maximum interval between lease renewals.
+const MAX_RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Until when the holder of a lease may rely on it, by the holder's own clock.
+/// Tracks how long a holder may rely on its lease, by the holder's own clock.
 ///
-/// The coordinator counts the time from the arrival of a renewal, and the holder from before it sent the renewal: so
-/// the holder stops first. It also stops an eighth of the time early, since the two clocks may differ by that much.
+/// The coordinator measures the TTL from when a renewal arrives and the holder from just before sending it,
+/// so the holder's view expires first. The holder also stops an eighth of the TTL early, to allow for that
+/// much clock drift.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseClock {
     ttl: Duration,
-    spoke_at: Timestamp,
+    renewed_at: Timestamp,
 }
 
 impl LeaseClock {
-    /// The deadline of a lease that was requested at `asked_at`.
+    /// Starts tracking a lease that was requested at `requested_at`.
     #[must_use]
-    pub const fn new(ttl: Duration, asked_at: Timestamp) -> Self {
-        let spoke_at = asked_at;
-        Self { ttl, spoke_at }
+    pub const fn new(ttl: Duration, requested_at: Timestamp) -> Self {
+        let renewed_at = requested_at;
+        Self { ttl, renewed_at }
     }
 
-    /// The coordinator has confirmed a renewal that the holder sent at this moment.
-    pub fn confirm(&mut self, spoke_at: Timestamp) {
-        self.spoke_at = self.spoke_at.max(spoke_at);
+    /// Records that the coordinator confirmed a renewal sent at this time.
+    pub fn confirm(&mut self, renewed_at: Timestamp) {
+        self.renewed_at = self.renewed_at.max(renewed_at);
     }
 
-    /// When the holder sends the next renewal: two renewals may be lost. The answers say which locks operators have
-    /// taken, so the holder learns this within seconds.
+    /// Returns when to send the next renewal. The interval tolerates two lost renewals, and is capped so that
+    /// the holder learns of forced releases within seconds.
     #[must_use]
-    pub fn speaks_at(&self) -> Timestamp {
-        self.spoke_at.plus_duration((self.ttl / 4).min(SILENCE_MAX))
+    pub fn next_renewal_at(&self) -> Timestamp {
+        self.renewed_at
+            .plus_duration((self.ttl / 4).min(MAX_RENEWAL_INTERVAL))
     }
 
-    /// From when on the holder must not rely on the lease.
+    /// Returns the time after which the holder must not rely on the lease.
     #[must_use]
-    pub fn ends_at(&self) -> Timestamp {
-        self.spoke_at.plus_duration(self.ttl - self.ttl / 8)
+    pub fn expires_at(&self) -> Timestamp {
+        self.renewed_at.plus_duration(self.ttl - self.ttl / 8)
     }
 }

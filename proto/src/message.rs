@@ -1,7 +1,7 @@
-//! What the relay of an outbox and the inbox of a consumer say to each other (steps 6 and 7 of a transaction).
+//! The protocol between an outbox relay and a consumer's inbox (steps 6 and 7 of a transaction).
 //!
-//! A relay opens a stream with [`Hello`], the inbox answers with [`Welcome`] or refuses the stream; then come
-//! deliveries one way, and one answer to each of them the other way.
+//! The relay opens a stream with [`RelayHello`], and the inbox responds with [`InboxWelcome`] or rejects the
+//! stream. The relay then sends deliveries, and the inbox returns one response for each.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -9,64 +9,66 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{Fence, Lineage, MessageId, Position, ResourceId, Sequence, UnixMillis};
-use crate::text::clip_text;
+use crate::ids::{ClusterId, MessageId, Position, ResourceId, SendId, Sequence, UnixMillis};
+use crate::text::truncate_text;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Hello {
-    /// The database with the outbox.
+pub struct RelayHello {
+    /// Resource id of the outbox's database.
     pub source: ResourceId,
-    /// The coordinator that this database belongs to, if it ever met one.
-    pub lineage: Option<Lineage>,
-    /// The name under which the outbox knows the consumer.
+    /// Cluster id of the coordinator to which that database is bound, if any.
+    pub cluster_id: Option<ClusterId>,
+    /// The outbox's name for this consumer.
     pub consumer: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Welcome {
+pub struct InboxWelcome {
     pub resource: ResourceId,
-    /// The highest watermark of this source that the inbox has on disk. An outbox that knows a lower one has lost data.
+    /// The highest watermark that the inbox has persisted for this source. An outbox with a lower one has
+    /// lost data.
     pub watermark: Position,
-    /// The highest position that took effect in this database, or lies just below the watermark; 0 before the first. If
-    /// it is lower than what the database once acknowledged, the database has lost messages.
+    /// The highest position applied in this database, or the one just below the watermark; 0 if none. If it
+    /// is lower than a position that the database once acknowledged, the database has lost messages.
     pub highest_applied: Position,
 }
 
-/// One message on its way to one consumer.
+/// One delivery of a message to a consumer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Delivery {
-    /// The message, the same at every redelivery.
+pub struct MessageDelivery {
+    /// The message id, unchanged across redeliveries.
     pub id: MessageId,
     pub position: Position,
-    /// The number of this sending.
-    pub fence: Fence,
-    /// Counts the deliveries of this message, from 1; as far as the sender remembers.
+    /// Identifies this send.
+    pub send_id: SendId,
+    /// Attempt number, starting at 1, as far as the sender has recorded.
     pub attempt: u32,
-    /// The last message of the same key that this consumer acknowledged, where the sender remembers one.
+    /// The last message of this key that the consumer acknowledged, if the sender knows it.
     pub previous: Option<Position>,
     pub topic: String,
-    /// Messages of one key are delivered in order.
+    /// Ordering key: messages with the same key are delivered in order.
     pub key: Bytes,
-    /// Its number within its key.
+    /// Sequence number within the key.
     pub sequence: Sequence,
-    /// Metadata, as it was published.
+    /// Headers as published.
     pub headers: BTreeMap<String, String>,
     pub body: Bytes,
-    /// When it was published, by the clock of the database that it was published in.
+    /// Publication time, by the clock of the outbox's database.
     pub published_at: UnixMillis,
 }
 
-/// How far the outbox is settled for a consumer.
+/// The prefix of an outbox that is settled for one consumer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Watermark {
-    /// Every message below this position is settled, and will never be sent again, except for those listed.
+pub struct OutboxWatermark {
+    /// Every message below this position, except those in `unsettled`, is settled and will never be sent
+    /// again.
     pub up_to: Position,
-    /// Positions below the watermark that may still be sent, rising.
+    /// Positions below the watermark that may still be sent, in ascending order.
     pub unsettled: Vec<Position>,
 }
 
-impl Watermark {
-    /// Whether no delivery of this position is to be applied any more.
+impl OutboxWatermark {
+    /// Returns whether this position is settled, so that a delivery of it must not be applied.
     #[must_use]
     pub fn is_settled(&self, position: Position) -> bool {
         position < self.up_to && self.unsettled.binary_search(&position).is_err()
@@ -74,60 +76,60 @@ impl Watermark {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
-    /// The effect and the inbox row are on the consumer's disk, by this delivery.
+pub enum DeliveryResult {
+    /// This delivery durably applied the effect and wrote the inbox row.
     Applied,
-    /// The effect was there already, or the watermark has passed the message.
+    /// The message was already applied, or is below the watermark.
     Duplicate,
-    /// The handler failed, and nothing took effect: send it again later.
+    /// The handler failed and nothing was applied. Retry later.
     Failed { text: String },
-    /// The message named as the previous one of this key never took effect here. Nothing took effect.
+    /// The key's previous message was never applied here, so this one was not applied either.
     Gap { missing: Position },
-    /// A later sending of this key was seen: this one is refused.
+    /// Rejected because a later send for this key has been seen.
     Stale,
-    /// The inbox is full, or its store is closed: send it again later. Says nothing about the message.
+    /// The inbox is full or its database is closed. Retry later; the message itself is not at fault.
     Busy { text: String },
 }
 
-impl Answer {
-    /// [`Failed`](Self::Failed), with its text cut to the limit.
+impl DeliveryResult {
+    /// Creates [`Failed`](Self::Failed), truncating the message to the limit.
     #[must_use]
     pub fn failed(text: impl Into<String>) -> Self {
         Self::Failed {
-            text: clip_text(text.into()),
+            text: truncate_text(text.into()),
         }
     }
 
     #[must_use]
     pub fn busy(text: impl Into<String>) -> Self {
         Self::Busy {
-            text: clip_text(text.into()),
+            text: truncate_text(text.into()),
         }
     }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answered {
+pub struct DeliveryResponse {
     pub position: Position,
-    pub fence: Fence,
-    pub answer: Answer,
+    pub send_id: SendId,
+    pub result: DeliveryResult,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RelayFrame {
-    /// Must be the first one, and no other.
-    Hello(Hello),
-    Deliver(Vec<Delivery>),
-    /// What the inbox may forget.
-    Watermark(Watermark),
+    /// Must be sent exactly once, as the first frame.
+    Hello(RelayHello),
+    Deliver(Vec<MessageDelivery>),
+    /// Tells the inbox which deduplication rows it may delete.
+    Watermark(OutboxWatermark),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum InboxFrame {
-    /// Must be the first one, and no other.
-    Welcome(Welcome),
-    /// Answers, in any order.
-    Answers(Vec<Answered>),
-    /// The watermark is on the consumer's disk.
-    WatermarkReached(Position),
+    /// Must be sent exactly once, as the first frame.
+    Welcome(InboxWelcome),
+    /// Responses to deliveries, in any order.
+    Responses(Vec<DeliveryResponse>),
+    /// The consumer has persisted this watermark.
+    WatermarkAcked(Position),
 }

@@ -1,9 +1,10 @@
-//! Random numbers as an argument of both cores, which have no other source: seeded numbers for what only needs to
-//! differ (election timeouts, lineages), and the backoff that draws from them.
+//! A seeded random number generator and jittered backoff. It is the cores' only source of randomness, used
+//! for values such as election timeouts and cluster ids.
 
 use core::time::Duration;
 
-/// SplitMix64 (Steele, Lea and Flood, *Fast Splittable Pseudorandom Number Generators*, 2014). Not for secrets.
+/// SplitMix64 (Steele, Lea and Flood, *Fast Splittable Pseudorandom Number Generators*, 2014). Not
+/// cryptographically secure.
 #[derive(Clone, Debug, Hash)]
 pub struct Random(u64);
 
@@ -21,7 +22,7 @@ impl Random {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number from `low` to `high`, both inclusive. The bias of the remainder is far below what a timeout notices.
+    /// Returns a number in `low..=high`. The modulo bias is negligible for timeouts.
     pub fn between(&mut self, low: u64, high: u64) -> u64 {
         debug_assert!(low <= high);
         low + self.next_u64() % (high - low).saturating_add(1)
@@ -34,14 +35,15 @@ impl Random {
         bytes
     }
 
-    /// A delay between half of `delay` and all of it, so that what failed together does not return together.
+    /// Returns a random duration between half of `delay` and `delay`, so that clients that failed together do
+    /// not retry together.
     pub fn jittered(&mut self, delay: Duration) -> Duration {
         let micros = u64::try_from(delay.as_micros()).unwrap_or(u64::MAX);
         let half = micros / 2;
         Duration::from_micros(half + self.next_u64() % (micros - half + 1))
     }
 
-    /// The delay before attempt number `attempt` (from 0): doubled each time up to the cap, jittered.
+    /// Returns the delay before the zero-based `attempt`: exponential backoff up to `cap`, with jitter.
     pub fn backoff(&mut self, attempt: u32, first: Duration, cap: Duration) -> Duration {
         let doubled = first.saturating_mul(1u32.checked_shl(attempt.min(31)).unwrap_or(u32::MAX));
         self.jittered(doubled.min(cap))
@@ -52,7 +54,7 @@ impl Random {
 mod tests {
     use super::*;
 
-    /// B19: capped and jittered; the same seed gives the same delays.
+    /// B19: backoff is capped and jittered, and deterministic for a given seed.
     #[test]
     fn backoff_doubles_up_to_its_cap_and_stays_within_half() {
         let (first, cap) = (Duration::from_millis(10), Duration::from_millis(80));

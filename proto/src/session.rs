@@ -1,32 +1,32 @@
-//! What a participant and the coordinator say to each other, as domain values. The same values travel on the
-//! bidirectional session stream and behind the unary calls.
+//! Domain types of the protocol between a participant and the coordinator. They are used both on the
+//! bidirectional session stream and by the unary RPCs.
 
 use crate::database::Database;
 use crate::ids::{
-    BranchId, CallId, ExecutionId, Gtid, InstanceId, Lineage, OpenToken, ReplicaId, RequestId, ResourceId,
-    UnixMillis,
+    BranchId, CallId, ClusterId, ExecutionId, Gtid, InstanceId, ReplicaId, RequestId, ResourceId,
+    SharedBranchToken, UnixMillis,
 };
-use crate::locks::{self, Ask};
-use crate::text::Signature;
+use crate::locks::{self, LockServiceRequest};
+use crate::text::AuditInfo;
 use alloc::string::String;
 use alloc::vec::Vec;
 use bytes::Bytes;
 use core::fmt;
 use serde::{Deserialize, Serialize};
 
-/// A branch's answer to prepare (Gray & Lamport, *Consensus on Transaction Commit*, section 2).
+/// A branch's vote in the prepare phase (Gray & Lamport, *Consensus on Transaction Commit*, section 2).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Vote {
-    /// The branch is durable and able to commit, whatever crashes.
+    /// The branch is durable and can commit despite any crash.
     Commit {
-        /// See [`NamedBranch::proof`](crate::command::NamedBranch::proof). It comes back with the commit.
+        /// See [`BranchRef::proof`](crate::command::BranchRef::proof). It is passed back with the commit.
         proof: u64,
     },
-    /// Nothing was written and no locking read was made: the branch needs no delivery.
+    /// The branch made no writes and no locking reads, so it needs no outcome.
     ReadOnly,
     /// The branch was rolled back and can never commit.
     Abort {
-        /// Why, for the user.
+        /// Human-readable reason.
         cause: String,
     },
 }
@@ -38,26 +38,26 @@ pub struct BranchVote {
     pub vote: Vote,
 }
 
-/// A branch whose local transaction is still open, to be prepared when the commit is asked for. If its participant
-/// finds anything else than these fields say, the branch votes to abort.
+/// A shared branch: its local transaction stays open until the commit is requested. It votes to abort if
+/// these fields do not match its participant's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct OpenBranch {
+pub struct SharedBranch {
     pub call: CallId,
-    /// The execution that opened it. Every later call on it is part of the same branch.
+    /// The execution that opened the branch. Later calls join the same branch.
     pub execution: ExecutionId,
     pub resource: ResourceId,
-    /// The process that holds it.
+    /// The process that holds the branch.
     pub instance: InstanceId,
-    /// The open local transaction in that process.
-    pub token: OpenToken,
-    /// How many calls ran on it, as their callers counted them; at least one.
+    /// Identifies the local transaction within that process.
+    pub token: SharedBranchToken,
+    /// Number of calls that ran on the branch, as counted by their callers; at least one.
     pub call_count: u32,
 }
 
-/// The result of a global transaction.
+/// The outcome of a global transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Outcome {
-    /// Every branch that the commit record names takes effect.
+    /// Every branch in the commit record takes effect.
     Committed,
     /// No branch takes effect.
     Aborted,
@@ -72,41 +72,41 @@ impl fmt::Display for Outcome {
     }
 }
 
-/// The answer to an inquiring branch.
+/// The result of an in-doubt branch's inquiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Answer {
-    /// The commit record names this branch: commit it.
+pub enum InquiryResult {
+    /// The commit record lists this branch; commit it.
     Committed,
-    /// The transaction aborted, or committed without this branch: roll it back.
+    /// The transaction aborted, or committed without this branch; roll it back.
     Aborted,
-    /// No outcome yet: ask again later.
+    /// There is no outcome yet; inquire again later.
     Undecided,
 }
 
-/// Why a transaction was aborted, as the first proposal to abort says. It is in the record, so everybody is told the
-/// same.
+/// The cause of an abort, taken from the first abort proposal. It is stored in the outcome record, so every
+/// observer sees the same cause.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct AbortCause {
     pub kind: AbortKind,
-    /// The branch that caused it, where one did.
+    /// The branch that caused the abort, if any.
     pub branch: Option<(CallId, ExecutionId)>,
-    /// For people; at most [`TEXT_BYTES_MAX`](crate::limits::TEXT_BYTES_MAX) bytes.
+    /// Human-readable message of at most [`MAX_TEXT_BYTES`](crate::limits::MAX_TEXT_BYTES) bytes.
     pub text: String,
 }
 
-/// The kinds of [`AbortCause`], by their numbers in the log and on the wire.
+/// The category of an [`AbortCause`]. The discriminants are used in the log and on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[repr(u8)]
 pub enum AbortKind {
-    /// The initiator asked for it.
+    /// The initiator requested the abort.
     Requested = 1,
     /// A branch voted to abort.
     VotedAbort,
-    /// A call failed or was left unanswered.
+    /// A call failed or did not complete.
     RollbackOnly,
-    /// The initiator dropped the transaction without deciding.
+    /// The initiator dropped the transaction without committing or aborting it.
     Dropped,
-    /// A branch inquired after the deadline and no outcome was in the log.
+    /// A branch inquired after the deadline while the transaction was undecided.
     Deadline,
     Operator,
     /// A lock that the commit required was no longer held.
@@ -115,7 +115,7 @@ pub enum AbortKind {
 
 impl AbortKind {
     #[must_use]
-    pub fn of(number: u8) -> Option<Self> {
+    pub fn from_u8(number: u8) -> Option<Self> {
         let all = [
             Self::Requested,
             Self::VotedAbort,
@@ -157,119 +157,124 @@ impl fmt::Display for AbortCause {
     }
 }
 
-/// What a participant (or a unary call) asks of the coordinator.
+/// A request to the coordinator, from a participant's session or a unary RPC.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Request {
-    /// This session delivers to these databases from now on, beside those it attached before. The first message of
-    /// every session of the library, with an empty list for a pure initiator.
+pub enum SessionRequest {
+    /// Adds databases to those that this session serves. The library sends it first on every session, with an
+    /// empty list if the process is only an initiator.
     Attach {
         request: RequestId,
-        /// The lineage that the databases know; `None` from a database that never met a coordinator.
-        lineage: Option<Lineage>,
-        /// The databases, each by the name that it has here.
+        /// The cluster id to which the databases are bound; `None` if they are unbound.
+        cluster_id: Option<ClusterId>,
+        /// The databases and their display names.
         resources: Vec<Database>,
     },
-    /// Propose an outcome: an encoded [`Decide`](crate::command::Decide), which enters the log as these very bytes.
+    /// Proposes an outcome with an encoded [`Decide`](crate::command::Decide), which enters the log
+    /// unchanged.
     Decide {
         request: RequestId,
         command: Bytes,
     },
-    /// This session belongs to this instance: [`Response::Prepare`] for the branches that the instance holds open comes
-    /// here. Repeated on every new session, and not answered.
+    /// Associates the session with this instance, so that [`SessionResponse::Prepare`] for its shared branches is
+    /// routed here. Sent on every new session; has no response.
     Introduce {
         instance: InstanceId,
     },
-    /// Prepare these open branches, each at its instance, and then propose to commit them together with those that the
-    /// command names; or to abort, if one of them votes so, is gone, or does not vote by the deadline. The answer is
-    /// that of `Decide`. Nothing is logged before the outcome: a new leader must be asked again, and prepares again.
+    /// Prepares these shared branches at their instances, then proposes to commit them together with the
+    /// branches in the command. Proposes to abort if any of them votes to abort, is unreachable or does not
+    /// vote by the deadline. The response is the same as for `Decide`. Nothing is logged before the outcome,
+    /// so the request must be resent to a new leader, which prepares again.
     PrepareAndDecide {
         request: RequestId,
-        /// The encoded [`Decide`](crate::command::Decide): a commit of the branches that have voted, of none perhaps.
+        /// An encoded [`Decide`](crate::command::Decide) that commits the branches that have already voted,
+        /// possibly none.
         command: Bytes,
-        /// The open ones, at least one, in the order of (call, execution).
-        open: Vec<OpenBranch>,
+        /// The shared branches, at least one, sorted by (call, execution).
+        shared: Vec<SharedBranch>,
     },
-    /// The answer to every [`Response::Prepare`] for a branch, always the same one. It is not answered.
+    /// The vote that [`SessionResponse::Prepare`] requested, the same for every retransmission. The
+    /// coordinator does not respond to it.
     Voted(BranchVote),
-    /// A prepared branch asks for its outcome. Never refused, whatever the age.
+    /// Asks for the outcome of a prepared branch. Never rejected, regardless of its age.
     Inquire {
         branch: BranchId,
         resource: ResourceId,
-        /// The lineage that the branch was prepared under.
-        lineage: Lineage,
-        /// The transaction's deadline, as the branch recorded it.
+        /// Cluster id under which the branch was prepared.
+        cluster_id: ClusterId,
+        /// The transaction's deadline, as recorded by the branch.
         deadline: UnixMillis,
     },
-    /// The branch's local transaction has committed, or its marker row proves that it did earlier.
+    /// Acknowledges that the branch has committed, either now or earlier as proven by its commit marker.
     Acknowledge {
         branch: BranchId,
         resource: ResourceId,
     },
-    /// The database lost the branch, or somebody settled it there by hand. This is no acknowledgement, and is shown to
-    /// the operator.
+    /// Reports a heuristic hazard: the database lost the branch, or it was finished manually. This is not an
+    /// acknowledgement, and is shown to operators.
     Hazard {
         branch: BranchId,
         resource: ResourceId,
         text: String,
     },
-    /// The answer to [`Response::Prove`], after an [`Acknowledge`](Self::Acknowledge) for every branch that has
-    /// committed. It is not answered.
+    /// Completes a [`SessionResponse::Prove`], after an [`Acknowledge`](Self::Acknowledge) for every committed
+    /// branch. Has no response.
     Proved {
         resource: ResourceId,
-        question: u64,
+        query_id: u64,
     },
     Outcome {
         request: RequestId,
         gtid: Gtid,
     },
-    /// Answer once every branch of this committed transaction has acknowledged.
+    /// Waits until every branch of this committed transaction has acknowledged.
     AwaitDelivery {
         request: RequestId,
         gtid: Gtid,
     },
-    /// An operator does something by hand. The log keeps it, with the signature.
+    /// Performs an operator action, which is logged with its audit info.
     Intervene {
         request: RequestId,
-        intervention: Intervention,
-        signature: Signature,
+        action: OperatorAction,
+        audit_info: AuditInfo,
     },
-    /// A page of the transactions in the register.
+    /// Lists a page of transactions from the outcome table.
     List {
         request: RequestId,
-        /// Only what comes after this one, the last of the page before.
+        /// Pagination cursor: the last gtid of the previous page.
         after: Option<Gtid>,
-        selection: Selection,
-        count_max: u32,
+        filter: TransactionFilter,
+        max_count: u32,
     },
-    /// The transactions that keep databases waiting: unfinished commits, and those without an outcome for which
-    /// prepared branches inquired. A page in the order of their gtids, from the leader, after a quorum round.
+    /// Lists the transactions that databases are waiting on: unfinished commits, and undecided transactions
+    /// whose prepared branches have inquired. The leader returns a page sorted by gtid, after a quorum round.
     ListInDoubt {
         request: RequestId,
-        /// Only gtids above this one.
+        /// Pagination cursor: list only gtids greater than this.
         after: Option<Gtid>,
-        count_max: u32,
+        max_count: u32,
     },
     Locks {
         request: RequestId,
-        ask: Ask,
+        body: LockServiceRequest,
     },
 }
 
-/// Which transactions of the register, and in which order.
+/// Selects the transactions to list from the outcome table, and their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Selection {
-    /// All, the newest first.
+pub enum TransactionFilter {
+    /// All transactions, newest first.
     All,
-    /// The aborted ones, the newest first.
+    /// Aborted transactions, newest first.
     Aborted,
-    /// Committed ones with an unacknowledged branch. The oldest first: their databases have waited longest.
+    /// Committed transactions with an unacknowledged branch, oldest first.
     Unfinished,
 }
 
-impl Request {
-    /// The number under which the request is answered; `None` for what has no answer, or is answered by its branch.
+impl SessionRequest {
+    /// Returns the id that the response will carry; `None` if there is no response or it is matched by
+    /// branch.
     #[must_use]
-    pub fn number(&self) -> Option<RequestId> {
+    pub fn id(&self) -> Option<RequestId> {
         match self {
             Self::Attach { request, .. }
             | Self::Decide { request, .. }
@@ -290,91 +295,96 @@ impl Request {
     }
 }
 
-/// What an operator does by hand.
+/// A manual action by an operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Intervention {
-    /// Take the delivery to this branch as settled: the operator has looked at its database.
+pub enum OperatorAction {
+    /// Stops waiting for this branch's acknowledgement, after the operator has checked its database.
     Settle(BranchId),
-    /// The clocks are right, although they are further ahead of the log than a replica believes by itself.
+    /// Confirms that the clocks are correct, although they are further ahead of log time than a replica
+    /// accepts automatically.
     ConfirmClocks,
-    /// This transaction was committed, as one of its databases shows. A restore has lost the outcome.
+    /// Records as committed a transaction whose outcome was lost in a restore, as evidenced by one of its
+    /// databases.
     CommitLost(Gtid),
-    /// The operator has settled everything that a restored cluster could not know.
+    /// Ends a restore, after the operator has resolved all lost outcomes.
     EndRestore,
-    ChangeMember(MemberVerb, ReplicaId),
+    ChangeMember(MemberAction, ReplicaId),
 }
 
-/// How an operator changes the members, or the leader.
+/// A membership or leadership change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum MemberVerb {
-    /// A replica that was refused, or lost its directory, takes part again in its old place.
+pub enum MemberAction {
+    /// Readmits a replica that was rejected or lost its data directory, in its previous role.
     Readmit,
-    /// A replica that is new, or was removed, learns the log and has no vote yet.
+    /// Adds a new or previously removed replica as a non-voting learner.
     Add,
-    /// A replica that has learned the log gets a vote.
+    /// Promotes a learner that has caught up to a voter.
     Promote,
     Remove,
     Lead,
 }
 
-/// What the coordinator says to a session.
+/// A message from the coordinator to a session: a response, or a request pushed by the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Response {
-    /// To `Attach`.
+pub enum SessionResponse {
+    /// Response to `Attach`.
     Attached {
         request: RequestId,
-        lineage: Lineage,
-        /// How often the cluster was restored from a backup. A lower number comes from the cluster that was lost.
+        cluster_id: ClusterId,
+        /// Number of times the cluster was restored from backup. A lower count identifies the cluster from
+        /// before a restore.
         restore_count: u32,
     },
-    /// To `Decide` and `PrepareAndDecide`, and to every `Intervene` but a change of members.
+    /// Response to `Decide`, `PrepareAndDecide` and every `Intervene` except a membership change.
     Recorded {
         request: RequestId,
         decision: Decision,
     },
-    /// To `Inquire`.
-    Answered {
+    /// Response to `Inquire`.
+    InquiryResponse {
         branch: BranchId,
-        answer: Answer,
+        result: InquiryResult,
     },
-    /// Unasked: apply this outcome to this branch, and acknowledge a commit. Repeated until acknowledged.
+    /// Pushed by the leader: apply this outcome to the branch, and acknowledge a commit. A commit is resent
+    /// until it is acknowledged.
     Deliver {
         branch: BranchId,
         resource: ResourceId,
         outcome: Outcome,
-        /// With a commit, the proof that the branch voted with; else 0.
+        /// For a commit, the proof from the branch's vote; otherwise 0.
         proof: u64,
     },
-    /// Unasked: prepare this branch, if token and call count match, and answer with `Voted`. Repeated until answered.
+    /// Pushed by the leader: prepare this branch if the token and call count match, and respond with `Voted`.
+    /// Resent until the vote arrives.
     Prepare {
         branch: BranchId,
         resource: ResourceId,
-        token: OpenToken,
-        /// How many calls it must have run, all of them ended.
+        token: SharedBranchToken,
+        /// The number of calls that the branch must have completed.
         call_count: u32,
     },
-    /// Unasked: of the transactions that began before `up_to`, only those listed are still to be delivered to this
-    /// database. The proofs of the others may be deleted.
+    /// Pushed by the leader: of the transactions that began before `up_to`, only those listed still have to
+    /// be delivered to this database. The commit markers of the others may be deleted.
     Watermark {
         resource: ResourceId,
         up_to: UnixMillis,
-        /// Commits below the watermark that name the database and are not acknowledged, in the order of their gtids.
+        /// Commits below the watermark that this database has not acknowledged, sorted by gtid.
         unfinished: Vec<Gtid>,
     },
-    /// Unasked: a restore has lost the outcomes of these transactions. Acknowledge each of their branches that has
-    /// committed in this database, then say `Proved`.
+    /// Pushed by the leader after a restore has lost the outcomes of these transactions: acknowledge each of
+    /// their branches that has committed in this database, then send `Proved`.
     Prove {
         resource: ResourceId,
-        /// Goes into the answer.
-        question: u64,
+        /// Echoed in `Proved`.
+        query_id: u64,
         gtids: Vec<Gtid>,
     },
-    /// To `Outcome`.
+    /// Response to `Outcome`.
     Status {
         request: RequestId,
         status: TransactionStatus,
     },
-    /// To `AwaitDelivery`: every named branch has acknowledged.
+    /// Response to `AwaitDelivery`: every branch in the commit record has acknowledged.
     Delivered {
         request: RequestId,
         gtid: Gtid,
@@ -387,129 +397,135 @@ pub enum Response {
         request: RequestId,
         page: InDoubtPage,
     },
-    /// To [`Intervention::ChangeMember`]: the change is in the log.
+    /// Response to [`OperatorAction::ChangeMember`]: the change is in the log.
     MembersChanged {
         request: RequestId,
-        /// The slot of the change, or of an earlier one with the same effect. A replica that it admits takes part only
-        /// once it has applied that slot.
+        /// The slot of the change, or of an earlier equivalent one. An admitted replica participates only
+        /// after applying that slot.
         slot: u64,
     },
     Locks {
         request: RequestId,
-        answer: locks::Answer,
+        body: locks::LockServiceResponse,
     },
-    /// To any request with a number, instead of its answer.
-    Refused {
+    /// Replaces the normal response to any request that has an id.
+    Rejected {
         request: RequestId,
-        refusal: Refusal,
+        rejection: Rejection,
     },
 }
 
-/// The answer to a proposed outcome, from the log.
+/// The response to a proposed outcome, as determined by the log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Decision {
-    /// The log says committed, with exactly the branches of the proposal.
+    /// Committed with exactly the proposed branches.
     Committed,
     Aborted(AbortCause),
-    /// The log says committed, with other branches than those of the proposal.
+    /// Committed, but with different branches than those proposed.
     Mismatch,
-    /// The gtid lies below the watermark, and its record is gone: the outcome can no longer be told.
+    /// The gtid is below the watermark and its record has been deleted, so the outcome is no longer known.
     Expired,
-    /// To an operator's intervention: the log has it.
+    /// The operator's action was recorded in the log.
     Done,
 }
 
-/// Why a request was refused. It is safe to send again once the named problem is solved. All but `NotLeader` also mean
-/// that nothing was done. A replica that stops leading answers `NotLeader` also to proposals that are on their way
-/// through the log, and the next leader tells what became of them.
+/// The reason that a request was rejected. It is safe to retry once the problem is resolved. Every variant
+/// except `NotLeader` also guarantees that the request had no effect: a replica that steps down returns
+/// `NotLeader` for in-flight proposals too, and only the next leader can report their result.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Refusal {
-    /// This replica does not lead. The same request may be sent to the leader at once.
+pub enum Rejection {
+    /// This replica is not the leader. The same request may be sent to the leader immediately.
     NotLeader {
-        /// The leader as far as this replica knows.
+        /// The current leader, if known to this replica.
         leader: Option<ReplicaId>,
     },
-    /// A queue or the register is full: back off, then send again.
+    /// A queue or the outcome table is full. Back off and retry.
     Overloaded { what: String },
-    /// The request is malformed or breaks a rule: a bug in the caller.
+    /// The request is malformed or violates a rule, which indicates a bug in the caller.
     Invalid { text: String },
-    /// The gtid or deadline lies too far ahead of the coordinator's clock: look at the caller's clock.
+    /// The gtid or deadline is too far ahead of the coordinator's clock. Check the caller's clock.
     FromFuture { ahead_ms: u64 },
-    /// The coordinator's clocks are so far ahead of its log that an operator has to look at them first, and the
-    /// transaction began at such a time: set the clocks right, or confirm them.
+    /// The coordinator's clocks are so far ahead of log time that an operator must correct or confirm them,
+    /// and the transaction began in the unconfirmed period.
     ClocksUnconfirmed { ahead_ms: u64 },
     /// The request belongs to another coordinator.
-    ForeignLineage { expected: Lineage },
-    /// No such transaction or branch in the register.
+    ForeignClusterId { expected: ClusterId },
+    /// The outcome table has no such transaction or branch.
     NotFound { text: String },
-    /// The replica cannot write (disk full or failed).
+    /// The replica cannot write because its disk is full or has failed.
     ReadOnly {
-        /// What is wrong with its disk.
+        /// Description of the disk problem.
         text: String,
     },
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for Rejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NotLeader { leader: None } => {
-                f.write_str("this replica does not lead, and knows of no leader; try again")
+                f.write_str("this replica is not the leader and knows of no leader; try again")
             }
             Self::NotLeader { leader: Some(leader) } => {
-                write!(f, "this replica does not lead; the leader is replica {leader}")
+                write!(
+                    f,
+                    "this replica is not the leader; the leader is replica {leader}"
+                )
             }
-            Self::Overloaded { what } => write!(f, "overloaded: {what}; back off, then send the same again"),
+            Self::Overloaded { what } => write!(f, "overloaded: {what}; back off and retry the same request"),
             Self::Invalid { text } | Self::NotFound { text } => f.write_str(text),
             Self::FromFuture { ahead_ms } => write!(
                 f,
-                "the gtid or deadline lies {ahead_ms} ms too far ahead of the coordinator's clock; check the caller's clock, and where \
-                 the gtid comes from"
+                "the gtid or deadline is {ahead_ms} ms too far ahead of the coordinator's clock; check \
+                 the caller's clock and the origin of the gtid"
             ),
             Self::ClocksUnconfirmed { ahead_ms } => write!(
                 f,
-                "the coordinator's clocks are {} days ahead of its log: set them right, or confirm them with `synod clock confirm`",
+                "the coordinator's clocks are {} days ahead of its log; correct them, or confirm them \
+                 with `synod clock confirm`",
                 ahead_ms / 86_400_000
             ),
-            Self::ForeignLineage { expected } => write!(
+            Self::ForeignClusterId { expected } => write!(
                 f,
-                "the request belongs to another coordinator; this one's lineage is {expected}"
+                "the request belongs to another coordinator; this coordinator's cluster id is \
+                 {expected}"
             ),
-            Self::ReadOnly { text } => write!(f, "this replica cannot write: {text}; ask another one"),
+            Self::ReadOnly { text } => write!(f, "this replica cannot write: {text}; try another replica"),
         }
     }
 }
 
-/// What the register knows of one gtid.
+/// The status of a gtid in the outcome table.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum TransactionStatus {
-    /// No outcome yet, and the gtid is above the watermark.
+    /// There is no outcome yet, and the gtid is above the watermark.
     Undecided,
     Committed {
         branches: Vec<BranchStatus>,
-        /// How many more branches voted read-only.
+        /// Number of additional branches that voted read-only.
         read_only_count: u32,
     },
     Aborted(AbortCause),
-    /// The gtid lies below the watermark and its record is gone.
+    /// The gtid is below the watermark and its record has been deleted.
     Expired,
 }
 
-/// One branch of a commit record and how far its delivery is.
+/// A branch of a commit record and its delivery status.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct BranchStatus {
-    /// `None` once every branch of the transaction has acknowledged: then the register drops the ids.
+    /// `None` once every branch of the transaction has acknowledged, because the outcome table then drops the
+    /// ids.
     pub id: Option<(CallId, ExecutionId)>,
     pub resource: Database,
     pub delivery: DeliveryStatus,
 }
 
-/// How far the delivery to one branch is.
+/// The progress of delivering a commit to one branch.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum DeliveryStatus {
     /// Not acknowledged yet, as far as this replica knows.
     Pending,
     Acknowledged,
-    /// Not acknowledged; the participant reported that its store lost or settled the branch.
+    /// Not acknowledged; the participant reported that the branch was lost or finished manually.
     Hazard(String),
     Settled,
 }
@@ -518,73 +534,75 @@ pub enum DeliveryStatus {
 pub struct TransactionSummary {
     pub gtid: Gtid,
     pub status: TransactionStatus,
-    /// The stamp of the log entry that recorded the outcome.
+    /// Timestamp of the log entry that recorded the outcome.
     pub recorded_at: UnixMillis,
 }
 
-/// A page of [`Request::ListInDoubt`].
+/// A page of results for [`SessionRequest::ListInDoubt`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct InDoubtPage {
-    /// The transactions. An empty page is the end of the list.
-    pub transactions: Vec<InDoubt>,
-    /// Since when this leader remembers inquiries, by its own clock. Unfinished commits come from the log; inquiries
-    /// are in one leader's memory, and the next leader begins with none.
+    /// The transactions. An empty page marks the end of the list.
+    pub transactions: Vec<InDoubtTransaction>,
+    /// Time since which this leader has tracked inquiries, by its own clock. Unfinished commits come from the
+    /// log, but inquiries are kept only in the leader's memory, so a new leader starts with none.
     pub inquiries_since: UnixMillis,
-    /// How many inquiries the leader had no room to remember.
+    /// Number of inquiries that were not tracked because the limit was reached.
     pub inquiries_dropped_count: u64,
-    /// Until an operator ends it.
-    pub restore: Option<OpenRestore>,
+    /// Present after a restore until an operator ends it.
+    pub restore: Option<PendingRestore>,
 }
 
-/// After a restore: which outcomes may be lost, and which databases have not said yet what they know of them.
+/// A restore that has not been ended: the range of possibly lost outcomes, and the databases that have not
+/// reported on them yet.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct OpenRestore {
-    /// Transactions that began at this time or later,
+pub struct PendingRestore {
+    /// Start of the affected range of transaction begin times, inclusive.
     pub from: UnixMillis,
-    /// and before this one; `None` until the clocks are confirmed.
+    /// End of the range, exclusive; `None` until the clocks are confirmed.
     pub up_to: Option<UnixMillis>,
-    pub unheard: Vec<UnheardDatabase>,
+    pub unreported: Vec<UnreportedDatabase>,
 }
 
-/// A database that may know more of undecided transactions than the leader has heard.
+/// A database that has not yet reported on the undecided transactions to this leader.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct UnheardDatabase {
+pub struct UnreportedDatabase {
     pub database: Database,
-    /// Whether a service that uses it is connected.
+    /// Whether a service that uses the database is connected.
     pub is_connected: bool,
 }
 
-/// A transaction that keeps databases waiting.
+/// A transaction that databases are waiting on.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct InDoubt {
+pub struct InDoubtTransaction {
     pub gtid: Gtid,
     pub state: InDoubtState,
 }
 
-/// What databases wait for.
+/// The reason that a transaction is in doubt.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum InDoubtState {
-    /// Committed, but these branches have not acknowledged it.
+    /// Committed, but some branches have not acknowledged.
     Unfinished {
-        /// The stamp of the log entry that recorded the outcome.
+        /// Timestamp of the log entry that recorded the outcome.
         recorded_at: UnixMillis,
-        /// The branches, at least one.
+        /// The unacknowledged branches; at least one.
         branches: Vec<BranchStatus>,
     },
-    /// No outcome is in the log; these prepared branches inquired for one.
+    /// The log has no outcome, and prepared branches have inquired.
     Undecided {
-        /// When the first of them asked this leader, by its own clock.
+        /// Time of the first inquiry to this leader, by its own clock.
         inquired_since: UnixMillis,
-        /// The earliest deadline that they named: an inquiry after it aborts the transaction.
+        /// The earliest deadline reported by the branches. An inquiry after it aborts the transaction.
         deadline: UnixMillis,
-        /// The branches, at least one.
+        /// The inquiring branches; at least one.
         branches: Vec<InquiringBranch>,
-        /// After a restore: branches that have committed, as their databases prove. So the outcome was to commit.
+        /// After a restore: branches that their databases have proven to be committed, which shows that the
+        /// lost outcome was a commit.
         committed: Vec<InquiringBranch>,
     },
 }
 
-/// A prepared branch that asks for its outcome.
+/// A prepared branch that has inquired about its outcome.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct InquiringBranch {
     pub call: CallId,

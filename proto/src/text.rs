@@ -1,20 +1,20 @@
-//! Texts for people: causes, reasons, explanations. Other programs write them, so their length is limited wherever they
-//! are kept, sent or traced.
+//! Human-readable strings such as causes and reasons. They come from other processes, so their length is
+//! limited wherever they are stored, sent or logged.
 
-use crate::limits::TEXT_BYTES_MAX;
+use crate::limits::MAX_TEXT_BYTES;
 use alloc::string::String;
 use serde::{Deserialize, Serialize};
 
-/// An operator's name and reason.
+/// The author and reason of an operator action, recorded in the audit log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Signature {
-    /// At least one byte, and at most [`TEXT_BYTES_MAX`].
+pub struct AuditInfo {
+    /// The operator's name: 1 to [`MAX_TEXT_BYTES`] bytes.
     pub author: String,
-    /// With the same limits.
+    /// The reason for the action: 1 to [`MAX_TEXT_BYTES`] bytes.
     pub reason: String,
 }
 
-impl Signature {
+impl AuditInfo {
     #[must_use]
     pub fn new(author: impl Into<String>, reason: impl Into<String>) -> Self {
         Self {
@@ -23,37 +23,38 @@ impl Signature {
         }
     }
 
-    /// Whether neither text is longer than the log takes.
+    /// Returns whether both strings are within the log's length limit.
     #[must_use]
-    pub fn is_short(&self) -> bool {
-        self.author.len().max(self.reason.len()) <= TEXT_BYTES_MAX
+    pub fn is_within_limits(&self) -> bool {
+        self.author.len().max(self.reason.len()) <= MAX_TEXT_BYTES
     }
 }
 
-/// Ends a text that was cut.
-const CUT: &str = "… [cut]";
+/// Suffix that marks a truncated string.
+const TRUNCATION_SUFFIX: &str = "… [cut]";
 
-/// At most [`TEXT_BYTES_MAX`] bytes of a text; see [`clip`].
+/// Truncates a string to [`MAX_TEXT_BYTES`] bytes; see [`truncate_to`].
 #[must_use]
-pub fn clip_text(text: String) -> String {
-    clip(text, TEXT_BYTES_MAX)
+pub fn truncate_text(text: String) -> String {
+    truncate_to(text, MAX_TEXT_BYTES)
 }
 
-/// At most `bytes_max` bytes of a text, cut at a character's edge. One that was cut says so at its end.
+/// Truncates a string at a character boundary to at most `max_bytes` bytes, including a suffix that marks the
+/// truncation.
 #[must_use]
-pub fn clip(mut text: String, bytes_max: usize) -> String {
-    if text.len() > bytes_max {
-        text.truncate(text.floor_char_boundary(bytes_max.saturating_sub(CUT.len())));
-        text.push_str(CUT);
+pub fn truncate_to(mut text: String, max_bytes: usize) -> String {
+    if text.len() > max_bytes {
+        text.truncate(text.floor_char_boundary(max_bytes.saturating_sub(TRUNCATION_SUFFIX.len())));
+        text.push_str(TRUNCATION_SUFFIX);
     }
     text
 }
 
-/// Whether `clipped` is what was left of `whole`.
+/// Returns whether `truncated` is a truncation of `whole`.
 #[must_use]
-pub fn is_clipped_of(clipped: &str, whole: &str) -> bool {
-    clipped
-        .strip_suffix(CUT)
+pub fn is_truncation_of(truncated: &str, whole: &str) -> bool {
+    truncated
+        .strip_suffix(TRUNCATION_SUFFIX)
         .is_some_and(|begin| whole.starts_with(begin))
 }
 
@@ -62,13 +63,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_is_cut_at_a_character_and_says_so() {
-        assert_eq!(clip("5 €".into(), 5), "5 €");
-        assert_eq!(clip("€€€€€€".into(), 16), "€€… [cut]");
-        let cut = clip_text("é".repeat(TEXT_BYTES_MAX));
-        assert_eq!(cut.len(), TEXT_BYTES_MAX - 1);
-        assert_eq!(clip_text(cut.clone()), cut, "it is cut once");
-        assert!(is_clipped_of(&cut, &"é".repeat(TEXT_BYTES_MAX)));
-        assert!(!is_clipped_of(&cut, "no") && !is_clipped_of("no", "no"));
+    fn truncation_respects_char_boundaries_and_adds_a_suffix() {
+        assert_eq!(truncate_to("5 €".into(), 5), "5 €");
+        assert_eq!(truncate_to("€€€€€€".into(), 16), "€€… [cut]");
+        let cut = truncate_text("é".repeat(MAX_TEXT_BYTES));
+        assert_eq!(cut.len(), MAX_TEXT_BYTES - 1);
+        assert_eq!(truncate_text(cut.clone()), cut, "truncation is idempotent");
+        assert!(is_truncation_of(&cut, &"é".repeat(MAX_TEXT_BYTES)));
+        assert!(!is_truncation_of(&cut, "no") && !is_truncation_of("no", "no"));
     }
 }

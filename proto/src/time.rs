@@ -1,16 +1,17 @@
-//! Time as an argument of both cores: the monotonic clock for timers, the wall clock for what other machines compare.
+//! Time as an input to the cores: a monotonic clock for timers, and a wall clock for values that are compared
+//! across machines.
 
 use crate::ids::UnixMillis;
 use alloc::collections::{BTreeMap, BTreeSet};
 use core::hash::{Hash, Hasher};
 use core::time::Duration;
 
-/// Microseconds of a monotonic clock since some fixed point of this process. Means nothing outside of it.
+/// Microseconds on a monotonic clock since an arbitrary point. Meaningful only within one process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Timestamp(pub u64);
 
-/// For checkers, which recognise states that they have met. They let any timer fire at any moment, so states that
-/// differ only in instants are the same to them.
+/// Hashes nothing. Model checkers let any timer fire at any time, so states that differ only in timestamps
+/// are equivalent.
 impl Hash for Timestamp {
     fn hash<H: Hasher>(&self, _: &mut H) {}
 }
@@ -21,36 +22,36 @@ impl Timestamp {
         Self(self.0.saturating_add(micros))
     }
 
-    /// Microseconds since `earlier`, 0 if it lies ahead.
+    /// Returns the microseconds since `earlier`, or 0 if it is later.
     #[must_use]
     pub const fn since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
 
-    /// This instant plus `duration`, saturating.
+    /// Adds `duration`, saturating on overflow.
     #[must_use]
     pub fn plus_duration(self, duration: Duration) -> Self {
         self.plus(u64::try_from(duration.as_micros()).unwrap_or(u64::MAX))
     }
 
-    /// How long after `earlier` this is; zero if it lies ahead.
+    /// Returns the duration since `earlier`, or zero if it is later.
     #[must_use]
     pub const fn duration_since(self, earlier: Self) -> Duration {
         Duration::from_micros(self.since(earlier))
     }
 }
 
-/// Both clocks, read together: the time at which a step runs. Delays are measured on the monotonic clock only; the wall
-/// clock is read for what another process wrote, a deadline or an age.
+/// A simultaneous reading of both clocks: the time of a step. Delays use only the monotonic clock; the wall
+/// clock is for deadlines and ages that involve another process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
-    /// For timers. Never goes back.
+    /// Monotonic time, used for timers.
     pub monotonic: Timestamp,
-    /// The machine's time of day, which may be wrong.
+    /// Wall-clock time, which may be wrong.
     pub wall: UnixMillis,
 }
 
-/// At most one timer per key, in the order in which they are due.
+/// A timer queue with at most one timer per key, ordered by expiry.
 #[derive(Clone, Debug, Hash)]
 pub struct Timers<K> {
     due: BTreeSet<(Timestamp, K)>,
@@ -72,7 +73,7 @@ impl<K: Ord + Copy> Timers<K> {
         }
     }
 
-    /// Sets or moves the key's timer.
+    /// Sets or reschedules the key's timer.
     pub fn set(&mut self, key: K, at: Timestamp) {
         if let Some(earlier) = self.set.insert(key, at) {
             self.due.remove(&(earlier, key));
@@ -86,15 +87,15 @@ impl<K: Ord + Copy> Timers<K> {
         }
     }
 
-    /// When the first one is due.
+    /// Returns the earliest expiry.
     #[must_use]
     pub fn next(&self) -> Option<Timestamp> {
         self.due.first().map(|(at, _)| *at)
     }
 
-    /// When the key's timer is due, if it has one.
+    /// Returns the expiry of the key's timer, if it has one.
     #[must_use]
-    pub fn of(&self, key: &K) -> Option<Timestamp> {
+    pub fn get(&self, key: &K) -> Option<Timestamp> {
         self.set.get(key).copied()
     }
 

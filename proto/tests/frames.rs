@@ -1,29 +1,32 @@
-//! The bytes of messages between relay and inbox, and of preparing on request, are pinned: services
-//! are upgraded one after the other, and an older one reads what a newer one says (J9).
+//! Golden tests for relay and inbox frames and for shared-branch messages. Services are upgraded one at a
+//! time, so an older one must read what a newer one sends (J9).
 
 use crate::fixture;
 use bytes::Bytes;
 use prost::Message as _;
 use std::collections::BTreeMap;
 use synod_proto::ids::{
-    CallId, ExecutionId, Fence, Gtid, InstanceId, Lineage, MessageId, OpenToken, Position, RequestId,
-    ResourceId, Sequence, UnixMillis,
+    CallId, ClusterId, ExecutionId, Gtid, InstanceId, MessageId, Position, RequestId, ResourceId, SendId,
+    Sequence, SharedBranchToken, UnixMillis,
 };
-use synod_proto::message::{Answer, Answered, Delivery, Hello, InboxFrame, RelayFrame, Watermark, Welcome};
-use synod_proto::session::{BranchVote, OpenBranch, Outcome, Request, Response, Vote};
+use synod_proto::message::{
+    DeliveryResponse, DeliveryResult, InboxFrame, InboxWelcome, MessageDelivery, OutboxWatermark, RelayFrame,
+    RelayHello,
+};
+use synod_proto::session::{BranchVote, Outcome, SessionRequest, SessionResponse, SharedBranch, Vote};
 use synod_proto::v1;
-use synod_proto::wire::Malformed;
+use synod_proto::wire::MalformedMessage;
 
-/// Any message of one of the streams.
+/// A message from any of the streams.
 #[derive(Clone, Debug, PartialEq)]
-enum Frame {
+enum GoldenFrame {
     Relay(RelayFrame),
     Inbox(InboxFrame),
-    Request(Request),
-    Response(Response),
+    Request(SessionRequest),
+    Response(SessionResponse),
 }
 
-impl Frame {
+impl GoldenFrame {
     fn encode(self) -> Bytes {
         match self {
             Self::Relay(frame) => v1::RelayFrame::from(frame).encode_to_vec(),
@@ -34,8 +37,8 @@ impl Frame {
         .into()
     }
 
-    fn decode(name: &str, bytes: Bytes) -> Result<Self, Malformed> {
-        const READABLE: &str = "a fixture is protobuf";
+    fn decode(name: &str, bytes: Bytes) -> Result<Self, MalformedMessage> {
+        const READABLE: &str = "the fixture is valid protobuf";
         Ok(match name.split(':').next() {
             Some("relay") => Self::Relay(v1::RelayFrame::decode(bytes).expect(READABLE).try_into()?),
             Some("inbox") => Self::Inbox(v1::InboxFrame::decode(bytes).expect(READABLE).try_into()?),
@@ -43,7 +46,7 @@ impl Frame {
             Some("response") => {
                 Self::Response(v1::SessionResponse::decode(bytes).expect(READABLE).try_into()?)
             }
-            other => panic!("no message is called {other:?}"),
+            other => panic!("unknown message type {other:?}"),
         })
     }
 }
@@ -58,12 +61,12 @@ fn gtid() -> Gtid {
 
 const RESOURCE: ResourceId = ResourceId([0x22; 16]);
 
-/// What the fixtures of relays and inboxes say.
-fn messages() -> Vec<(&'static str, Frame)> {
-    let first = Delivery {
+/// Returns the expected values of the relay and inbox fixtures.
+fn messages() -> Vec<(&'static str, GoldenFrame)> {
+    let first = MessageDelivery {
         id: MessageId([0x33; 16]),
         position: Position(5),
-        fence: Fence(1 << 40),
+        send_id: SendId(1 << 40),
         attempt: 2,
         previous: Some(Position(4)),
         topic: "orders".into(),
@@ -73,10 +76,10 @@ fn messages() -> Vec<(&'static str, Frame)> {
         body: Bytes::from_static(b"hi"),
         published_at: gtid().began_at(),
     };
-    let least = Delivery {
+    let least = MessageDelivery {
         id: MessageId([0x34; 16]),
         position: Position(6),
-        fence: Fence(0),
+        send_id: SendId(0),
         attempt: 0,
         previous: None,
         topic: "t".into(),
@@ -86,43 +89,46 @@ fn messages() -> Vec<(&'static str, Frame)> {
         body: Bytes::new(),
         published_at: UnixMillis(0),
     };
-    let hello = |lineage, consumer: &str| {
-        Frame::Relay(RelayFrame::Hello(Hello {
+    let hello = |cluster_id, consumer: &str| {
+        GoldenFrame::Relay(RelayFrame::Hello(RelayHello {
             source: ResourceId([0x11; 16]),
-            lineage,
+            cluster_id,
             consumer: consumer.into(),
         }))
     };
-    let answers = [
-        Answer::Applied,
-        Answer::Duplicate,
-        Answer::Failed { text: "no".into() },
-        Answer::Gap { missing: Position(4) },
-        Answer::Stale,
-        Answer::Busy { text: "full".into() },
+    let results = [
+        DeliveryResult::Applied,
+        DeliveryResult::Duplicate,
+        DeliveryResult::Failed { text: "no".into() },
+        DeliveryResult::Gap { missing: Position(4) },
+        DeliveryResult::Stale,
+        DeliveryResult::Busy { text: "full".into() },
     ];
-    let answers = answers.into_iter().zip(1..).map(|(answer, number)| Answered {
-        position: Position(number),
-        fence: Fence(number + 10),
-        answer,
-    });
+    let results = results
+        .into_iter()
+        .zip(1..)
+        .map(|(result, number)| DeliveryResponse {
+            position: Position(number),
+            send_id: SendId(number + 10),
+            result,
+        });
     vec![
-        ("relay: hello", hello(Some(Lineage([0x22; 16])), "billing")),
-        ("relay: hello without lineage", hello(None, "c")),
+        ("relay: hello", hello(Some(ClusterId([0x22; 16])), "billing")),
+        ("relay: hello without cluster id", hello(None, "c")),
         (
             "relay: deliveries",
-            Frame::Relay(RelayFrame::Deliver(vec![first, least])),
+            GoldenFrame::Relay(RelayFrame::Deliver(vec![first, least])),
         ),
         (
             "relay: watermark",
-            Frame::Relay(RelayFrame::Watermark(Watermark {
+            GoldenFrame::Relay(RelayFrame::Watermark(OutboxWatermark {
                 up_to: Position(1000),
                 unsettled: vec![Position(5), Position(7), Position(300)],
             })),
         ),
         (
             "inbox: welcome",
-            Frame::Inbox(InboxFrame::Welcome(Welcome {
+            GoldenFrame::Inbox(InboxFrame::Welcome(InboxWelcome {
                 resource: ResourceId([0x44; 16]),
                 watermark: Position(99),
                 highest_applied: Position(103),
@@ -130,47 +136,47 @@ fn messages() -> Vec<(&'static str, Frame)> {
         ),
         (
             "inbox: answers",
-            Frame::Inbox(InboxFrame::Answers(answers.collect())),
+            GoldenFrame::Inbox(InboxFrame::Responses(results.collect())),
         ),
         (
             "inbox: watermark reached",
-            Frame::Inbox(InboxFrame::WatermarkReached(Position(1000))),
+            GoldenFrame::Inbox(InboxFrame::WatermarkAcked(Position(1000))),
         ),
     ]
 }
 
-/// What the other fixtures say.
-fn session() -> Vec<(&'static str, Frame)> {
+/// Returns the expected values of the session fixtures.
+fn session() -> Vec<(&'static str, GoldenFrame)> {
     let branch = gtid().branch(CallId(7), ExecutionId(9));
     let voted = |vote| {
-        Frame::Request(Request::Voted(BranchVote {
+        GoldenFrame::Request(SessionRequest::Voted(BranchVote {
             branch,
             resource: RESOURCE,
             vote,
         }))
     };
-    let open = OpenBranch {
+    let open = SharedBranch {
         call: CallId(7),
         execution: ExecutionId(9),
         resource: RESOURCE,
         instance: InstanceId([0x55; 16]),
-        token: OpenToken(3),
+        token: SharedBranchToken(3),
         call_count: 2,
     };
     let abort = Vote::Abort { cause: "no".into() };
     vec![
         (
             "request: introduce",
-            Frame::Request(Request::Introduce {
+            GoldenFrame::Request(SessionRequest::Introduce {
                 instance: InstanceId([0x55; 16]),
             }),
         ),
         (
             "request: prepare and decide",
-            Frame::Request(Request::PrepareAndDecide {
+            GoldenFrame::Request(SessionRequest::PrepareAndDecide {
                 request: RequestId(21),
                 command: Bytes::from_static(&[0xa5, 0xa5]),
-                open: vec![open],
+                shared: vec![open],
             }),
         ),
         ("request: voted commit", voted(Vote::Commit { proof: 762 })),
@@ -178,7 +184,7 @@ fn session() -> Vec<(&'static str, Frame)> {
         ("request: voted abort", voted(abort)),
         (
             "response: deliver",
-            Frame::Response(Response::Deliver {
+            GoldenFrame::Response(SessionResponse::Deliver {
                 branch,
                 resource: RESOURCE,
                 outcome: Outcome::Committed,
@@ -187,22 +193,22 @@ fn session() -> Vec<(&'static str, Frame)> {
         ),
         (
             "response: prepare",
-            Frame::Response(Response::Prepare {
+            GoldenFrame::Response(SessionResponse::Prepare {
                 branch,
                 resource: RESOURCE,
-                token: OpenToken(3),
+                token: SharedBranchToken(3),
                 call_count: 2,
             }),
         ),
     ]
 }
 
-fn frames() -> BTreeMap<&'static str, Frame> {
+fn frames() -> BTreeMap<&'static str, GoldenFrame> {
     messages().into_iter().chain(session()).collect()
 }
 
 #[test]
-fn frames_have_the_bytes_of_the_fixtures() {
+fn frames_encode_to_the_fixtures() {
     let encoded: BTreeMap<_, _> = frames()
         .into_iter()
         .map(|(name, frame)| (name, frame.encode()))
@@ -211,10 +217,10 @@ fn frames_have_the_bytes_of_the_fixtures() {
 }
 
 #[test]
-fn the_fixtures_are_read_as_these_frames() {
+fn fixtures_decode_to_the_frames() {
     let decoded: BTreeMap<_, _> = fixtures()
         .into_iter()
-        .map(|(name, bytes)| (name, Frame::decode(name, bytes)))
+        .map(|(name, bytes)| (name, GoldenFrame::decode(name, bytes)))
         .collect();
     let expected: BTreeMap<_, _> = frames()
         .into_iter()
@@ -223,32 +229,35 @@ fn the_fixtures_are_read_as_these_frames() {
     assert_eq!(decoded, expected);
 }
 
-/// A newer service may say more. This version skips fields that it does not know, and refuses a frame of an unknown
-/// kind by name.
+/// Forward compatibility: unknown fields are skipped, and an unknown frame type is rejected.
 #[test]
-fn what_a_newer_service_adds_does_no_harm() {
+fn unknown_fields_are_skipped_and_unknown_frames_rejected() {
     for (name, bytes) in fixtures() {
-        // Field 1000 of the outer message, a number.
+        // Field 1000 of the outer message, a varint.
         let longer = Bytes::from([&bytes[..], &[0xc0, 0x3e, 0x01][..]].concat());
-        assert_eq!(Frame::decode(name, longer), Ok(frames()[name].clone()), "{name}");
+        assert_eq!(
+            GoldenFrame::decode(name, longer),
+            Ok(frames()[name].clone()),
+            "{name}"
+        );
     }
     for name in ["relay:", "inbox:", "request:", "response:"] {
-        let unknown = Frame::decode(name, Bytes::from_static(&[0xc0, 0x3e, 0x01]));
+        let unknown = GoldenFrame::decode(name, Bytes::from_static(&[0xc0, 0x3e, 0x01]));
         assert!(unknown.is_err(), "{name}");
     }
 }
 
-/// Every kind needs a fixture. These matches do not compile when a kind is added, so that whoever adds it reads this.
+/// Every frame type needs a fixture. Adding a type makes this match fail to compile, as a reminder.
 #[test]
-fn no_frame_between_relay_and_inbox_is_without_a_fixture() {
-    let tag = |frame: &Frame| match frame {
-        Frame::Relay(RelayFrame::Hello(_)) => 0,
-        Frame::Relay(RelayFrame::Deliver(_)) => 1,
-        Frame::Relay(RelayFrame::Watermark(_)) => 2,
-        Frame::Inbox(InboxFrame::Welcome(_)) => 3,
-        Frame::Inbox(InboxFrame::Answers(_)) => 4,
-        Frame::Inbox(InboxFrame::WatermarkReached(_)) => 5,
-        Frame::Request(_) | Frame::Response(_) => 6,
+fn every_relay_and_inbox_frame_has_a_fixture() {
+    let tag = |frame: &GoldenFrame| match frame {
+        GoldenFrame::Relay(RelayFrame::Hello(_)) => 0,
+        GoldenFrame::Relay(RelayFrame::Deliver(_)) => 1,
+        GoldenFrame::Relay(RelayFrame::Watermark(_)) => 2,
+        GoldenFrame::Inbox(InboxFrame::Welcome(_)) => 3,
+        GoldenFrame::Inbox(InboxFrame::Responses(_)) => 4,
+        GoldenFrame::Inbox(InboxFrame::WatermarkAcked(_)) => 5,
+        GoldenFrame::Request(_) | GoldenFrame::Response(_) => 6,
     };
     let tags: std::collections::BTreeSet<u8> = frames().values().map(tag).collect();
     assert!(tags.into_iter().eq(0..=6));

@@ -1,20 +1,21 @@
-//! The log's format is pinned: a log written by any released version is read by every later one (J9).
+//! Golden tests for the log format: a log written by any released version must be readable by every later one
+//! (J9).
 
 use crate::fixture;
 use bytes::Bytes;
 use std::collections::BTreeMap;
-use synod_proto::command::{ChangeMembers, Command, CommandError, Decide, Guard, NamedBranch, Proposal};
+use synod_proto::command::{
+    BranchRef, Command, CommandError, Decide, MembershipChange, Proposal, RequiredLock,
+};
 use synod_proto::database::{Database, DatabaseName};
 use synod_proto::ids::{
-    CallId, ClaimId, ExecutionId, FencingToken, Gtid, Incarnation, LeaseId, Lineage, ReplicaId, ResourceId,
+    CallId, ClaimId, ClusterId, ExecutionId, FencingToken, Gtid, Incarnation, LeaseId, ReplicaId, ResourceId,
     UnixMillis, Version,
 };
-use synod_proto::limits::{
-    BRANCH_COUNT_MAX, COMMAND_BYTES_MAX, GUARD_COUNT_MAX, NAME_BYTES_MAX, TEXT_BYTES_MAX,
-};
-use synod_proto::locks::{Change, Claim, ForceRelease, Grant, Mode, Name, Put};
+use synod_proto::limits::{MAX_BRANCHES, MAX_COMMAND_BYTES, MAX_GUARDS, MAX_NAME_BYTES, MAX_TEXT_BYTES};
+use synod_proto::locks::{ForceRelease, LeaseGrant, LockClaim, LockCommand, LockMode, LockName, PutValue};
 use synod_proto::session::{AbortCause, AbortKind};
-use synod_proto::text::Signature;
+use synod_proto::text::AuditInfo;
 use synod_proto::version::ProtocolVersion;
 
 fn fixtures() -> BTreeMap<&'static str, Bytes> {
@@ -25,8 +26,8 @@ fn gtid() -> Gtid {
     "017f22e2-79b0-7cc3-98c4-dc0c0c07398f".parse().expect("a gtid")
 }
 
-fn branch(call: u64, execution: u64, resource: u8) -> NamedBranch {
-    NamedBranch {
+fn branch(call: u64, execution: u64, resource: u8) -> BranchRef {
+    BranchRef {
         call: CallId(call),
         execution: ExecutionId(execution),
         resource: ResourceId([resource; 16]),
@@ -36,7 +37,7 @@ fn branch(call: u64, execution: u64, resource: u8) -> NamedBranch {
 
 fn decide(proposal: Proposal) -> Decide {
     Decide {
-        lineage: Lineage([0x11; 16]),
+        cluster_id: ClusterId([0x11; 16]),
         gtid: gtid(),
         deadline: gtid().began_at().plus(30_000),
         proposal,
@@ -44,40 +45,40 @@ fn decide(proposal: Proposal) -> Decide {
     }
 }
 
-fn name(text: &str) -> Name {
+fn name(text: &str) -> LockName {
     text.parse().expect("a name")
 }
 
-/// One change of every kind, with and without its optional parts.
-fn changes_of_locks() -> [(&'static str, Change); 8] {
+/// Returns one lock command of each type, with and without optional fields.
+fn lock_commands() -> [(&'static str, LockCommand); 8] {
     let lease = LeaseId([0x55; 16]);
-    let grant = Grant {
+    let grant = LeaseGrant {
         lease,
         ttl_ms: 3000,
         lock_delay_ms: 500,
         holder: "ann".into(),
     };
-    let claim = Claim {
+    let claim = LockClaim {
         lease,
         id: ClaimId(7),
         names: vec![name("stock")],
-        mode: Mode::Exclusive,
+        mode: LockMode::Exclusive,
         waits: true,
         value: Some(Bytes::from_static(b"ann")),
     };
-    let permits = Claim {
+    let permits = LockClaim {
         id: ClaimId(8),
         names: vec![name("a"), name("b")],
-        mode: Mode::Permit { of: 3 },
+        mode: LockMode::Permit { of: 3 },
         waits: false,
         value: None,
         ..claim.clone()
     };
     let take = ForceRelease {
         name: name("stock"),
-        signature: Signature::new("ann", "back"),
+        audit_info: AuditInfo::new("ann", "back"),
     };
-    let put = Put {
+    let put = PutValue {
         name: name("stock"),
         value: Some(Bytes::from_static(b"42")),
         expected: Some(Version::NONE),
@@ -85,14 +86,14 @@ fn changes_of_locks() -> [(&'static str, Change); 8] {
         id: 42,
     };
     [
-        ("grant a lease", Change::Grant(grant)),
-        ("end a lease", Change::End(lease)),
-        ("expire a lease", Change::Expire(lease, Version(1 << 16))),
-        ("claim a lock", Change::Claim(claim)),
-        ("claim permits", Change::Claim(permits)),
-        ("release a claim", Change::Release(lease, ClaimId(7))),
-        ("take a lock", Change::ForceRelease(take)),
-        ("put a value", Change::Put(put)),
+        ("grant a lease", LockCommand::Grant(grant)),
+        ("end a lease", LockCommand::Revoke(lease)),
+        ("expire a lease", LockCommand::Expire(lease, Version(1 << 16))),
+        ("claim a lock", LockCommand::Claim(claim)),
+        ("claim permits", LockCommand::Claim(permits)),
+        ("release a claim", LockCommand::Release(lease, ClaimId(7))),
+        ("take a lock", LockCommand::ForceRelease(take)),
+        ("put a value", LockCommand::Put(put)),
     ]
 }
 
@@ -102,13 +103,13 @@ fn change(
     (voters, learners): (Vec<u8>, Vec<u8>),
     reason: &str,
 ) -> Command {
-    let change = ChangeMembers {
+    let change = MembershipChange {
         replica: ReplicaId(replica),
         incarnation,
         voters: voters.into_iter().map(ReplicaId).collect(),
         learners: learners.into_iter().map(ReplicaId).collect(),
     };
-    Command::ChangeMembers(change, Signature::new("ann", reason))
+    Command::ChangeMembers(change, AuditInfo::new("ann", reason))
 }
 
 fn abort(kind: AbortKind) -> Command {
@@ -118,9 +119,9 @@ fn abort(kind: AbortKind) -> Command {
     }))
 }
 
-/// What the fixtures say.
+/// Returns the expected values of the fixtures.
 fn commands() -> BTreeMap<&'static str, Command> {
-    let with_proof = NamedBranch {
+    let with_proof = BranchRef {
         proof: 0x0123_4567_89ab_cdef,
         ..branch(7, u64::MAX, 0x22)
     };
@@ -129,7 +130,7 @@ fn commands() -> BTreeMap<&'static str, Command> {
         read_only_count: 3,
     };
     let guarded = Decide {
-        guards: vec![Guard {
+        guards: vec![RequiredLock {
             name: name("stock"),
             token: FencingToken(42),
         }],
@@ -143,10 +144,10 @@ fn commands() -> BTreeMap<&'static str, Command> {
         branches: vec![branch(7, 8, 0x22)],
     };
     let later = Gtid::new(gtid().began_at().plus(1), [0, 0, 0, 0, 0, 0, 0, 0, 0, 0x0f]);
-    let locks = changes_of_locks().map(|(name, change)| (name, Command::Locks(change)));
+    let locks = lock_commands().map(|(name, change)| (name, Command::Locks(change)));
     let others = [
         ("noop", Command::Noop),
-        ("establish", Command::Establish(Lineage([0x11; 16]))),
+        ("establish", Command::Establish(ClusterId([0x11; 16]))),
         ("commit", Command::Decide(decide(commit))),
         ("commit with guards", Command::Decide(guarded)),
         ("abort by a branch", Command::Decide(decide(voted))),
@@ -161,7 +162,7 @@ fn commands() -> BTreeMap<&'static str, Command> {
             "settle",
             Command::Settle(
                 gtid().branch(CallId(7), ExecutionId(9)),
-                Signature::new("ann", "disk was öld"),
+                AuditInfo::new("ann", "disk was öld"),
             ),
         ),
         ("attach", Command::Attach(vec![ResourceId([0x22; 16]).into()])),
@@ -181,7 +182,7 @@ fn commands() -> BTreeMap<&'static str, Command> {
         ),
         (
             "confirm clocks",
-            Command::ConfirmClocks(UnixMillis(1_645_557_742_000), Signature::new("ann", "back")),
+            Command::ConfirmClocks(UnixMillis(1_645_557_742_000), AuditInfo::new("ann", "back")),
         ),
         (
             "readmit",
@@ -207,21 +208,21 @@ fn commands() -> BTreeMap<&'static str, Command> {
             Command::CommitLost(
                 Gtid::new(UnixMillis(1_645_557_742_000), [7; 10]),
                 vec![branch(1, 2, 3)],
-                Signature::new("ann", "seen in the other"),
+                AuditInfo::new("ann", "seen in the other"),
             ),
         ),
         (
             "end restore",
-            Command::EndRestore(Signature::new("ann", "compared")),
+            Command::EndRestore(AuditInfo::new("ann", "compared")),
         ),
-        ("lead", Command::Lead(ReplicaId(2), Signature::new("ann", "busy"))),
+        ("lead", Command::Lead(ReplicaId(2), AuditInfo::new("ann", "busy"))),
         ("raise version", Command::RaiseVersion(ProtocolVersion(300))),
     ];
     others.into_iter().chain(locks).collect()
 }
 
 #[test]
-fn commands_have_the_bytes_of_the_fixtures() {
+fn commands_encode_to_the_fixtures() {
     let encoded: BTreeMap<_, _> = commands()
         .into_iter()
         .map(|(name, command)| (name, command.encode()))
@@ -230,7 +231,7 @@ fn commands_have_the_bytes_of_the_fixtures() {
 }
 
 #[test]
-fn the_fixtures_are_read_as_these_commands() {
+fn fixtures_decode_to_the_commands() {
     let decoded: BTreeMap<_, _> = fixtures()
         .into_iter()
         .map(|(name, bytes)| (name, Command::decode(&bytes)))
@@ -242,10 +243,9 @@ fn the_fixtures_are_read_as_these_commands() {
     assert_eq!(decoded, expected);
 }
 
-/// Every variant needs a fixture. This match does not compile when a variant is added, so that whoever adds it reads
-/// this.
+/// Every variant needs a fixture. Adding a variant makes this match fail to compile, as a reminder.
 #[test]
-fn no_command_is_without_a_fixture() {
+fn every_command_has_a_fixture() {
     let tag = |command: &Command| match command {
         Command::Noop => 0,
         Command::Establish(_) => 1,
@@ -266,17 +266,18 @@ fn no_command_is_without_a_fixture() {
     assert!(tags.into_iter().eq(0..=13));
 }
 
-/// The fixture's bytes with one place overwritten.
+/// Returns the fixture's bytes, overwritten at offset `at`.
 fn patched(name: &str, at: usize, bytes: &[u8]) -> Bytes {
     let mut command = fixtures()[name].to_vec();
     command[at..at + bytes.len()].copy_from_slice(bytes);
     command.into()
 }
 
-/// What no encoder writes is refused with its own reason (A20): a lease without an end, too (I13).
+/// Input that no encoder produces is rejected with a specific error (A20), including a lease without an
+/// expiry (I13).
 #[test]
-fn strange_commands_are_refused_by_name() {
-    let decode = |bytes: Bytes| Command::decode(&bytes).expect_err("refused");
+fn i13_invalid_commands_are_rejected_with_specific_errors() {
+    let decode = |bytes: Bytes| Command::decode(&bytes).expect_err("rejected");
     let unknown = |what, tag| CommandError::Unknown { what, tag };
     let limit = |what, max| CommandError::Limit { what, max };
 
@@ -286,7 +287,7 @@ fn strange_commands_are_refused_by_name() {
         decode(patched("commit", 1, &[2])),
         unknown("version of Decide", 2)
     );
-    // Byte 24 holds the version of the UUID: 2 bytes of head, 16 of lineage, 6 of time.
+    // Byte 24 holds the UUID version: it follows 2 header bytes, 16 of cluster id and 6 of timestamp.
     assert_eq!(
         decode(patched("commit", 24, &[0x4c])),
         CommandError::Malformed { what: "gtid" }
@@ -294,9 +295,9 @@ fn strange_commands_are_refused_by_name() {
     assert_eq!(decode(patched("commit", 42, &[3])), unknown("verdict", 3));
     assert_eq!(
         decode(patched("commit", 47, &65u16.to_be_bytes())),
-        limit("branches", BRANCH_COUNT_MAX)
+        limit("branches", MAX_BRANCHES)
     );
-    // The second branch's call made smaller than, then equal to, the first one's.
+    // Make the second branch's call id smaller than the first one's.
     assert_eq!(
         decode(patched("commit", 89, &6u64.to_be_bytes())),
         CommandError::Order
@@ -311,7 +312,7 @@ fn strange_commands_are_refused_by_name() {
     );
     assert_eq!(
         decode(patched("abort requested", 45, &513u16.to_be_bytes())),
-        limit("cause", TEXT_BYTES_MAX)
+        limit("cause", MAX_TEXT_BYTES)
     );
     assert_eq!(
         decode(patched("settle", 35, &[0xff])),
@@ -336,7 +337,7 @@ fn strange_commands_are_refused_by_name() {
         decode(patched("remove", 3, &[0, 0])),
         CommandError::Malformed { what: "voters" }
     );
-    // A lease of no time at all, a byte too many, and a varint that is longer than it must be.
+    // A zero TTL, a trailing byte, and a non-minimal varint.
     let change = CommandError::Malformed {
         what: "change of leases, locks or values",
     };
@@ -350,15 +351,15 @@ fn strange_commands_are_refused_by_name() {
         change
     );
     assert_eq!(
-        decode(vec![0; COMMAND_BYTES_MAX + 1].into()),
-        limit("bytes of command", COMMAND_BYTES_MAX)
+        decode(vec![0; MAX_COMMAND_BYTES + 1].into()),
+        limit("bytes of command", MAX_COMMAND_BYTES)
     );
     assert_eq!(Decide::decode(&fixtures()["noop"]), Err(unknown("proposal", 0)));
 }
 
-/// T2: a commit names one execution of a call; an abort may tell both.
+/// T2: a commit lists one execution of a call; an abort may list both.
 #[test]
-fn a_commit_names_one_execution_of_a_call() {
+fn commit_lists_one_execution_per_call() {
     let two = vec![branch(7, 1, 0x22), branch(7, 2, 0x22)];
     let commit = decide(Proposal::Commit {
         branches: two.clone(),
@@ -372,9 +373,9 @@ fn a_commit_names_one_execution_of_a_call() {
     assert_eq!(Decide::decode(&abort.encode()), Ok(abort));
 }
 
-/// T5: two lists that differ only by a repeated branch or by their order would look like different proposals.
+/// T5: lists that differ only in order or duplicates would look like different proposals.
 #[test]
-fn branches_come_in_order_and_once() {
+fn branches_must_be_sorted_and_unique() {
     for pair in [[(7, 1), (7, 1)], [(7, 2), (7, 1)], [(8, 1), (7, 1)]] {
         let branches = pair
             .map(|(call, execution)| branch(call, execution, 0x22))
@@ -391,21 +392,21 @@ fn branches_come_in_order_and_once() {
     }
 }
 
-/// The largest commit record fits its limit with room for what is reserved (A20).
+/// The largest commit record fits within the command size limit (A20).
 #[test]
 fn the_largest_commit_fits() {
-    let widest = |call| NamedBranch {
+    let widest = |call| BranchRef {
         proof: u64::MAX,
         ..branch(call, u64::MAX, 0xff)
     };
-    let count = u64::try_from(BRANCH_COUNT_MAX).expect("small");
+    let count = u64::try_from(MAX_BRANCHES).expect("small");
     let largest = Decide {
         guards: vec![
-            Guard {
-                name: name(&"x".repeat(NAME_BYTES_MAX)),
+            RequiredLock {
+                name: name(&"x".repeat(MAX_NAME_BYTES)),
                 token: FencingToken(u64::MAX)
             };
-            GUARD_COUNT_MAX
+            MAX_GUARDS
         ],
         deadline: UnixMillis(u64::MAX),
         ..decide(Proposal::Commit {
@@ -414,13 +415,13 @@ fn the_largest_commit_fits() {
         })
     };
     let bytes = largest.encode();
-    assert!(bytes.len() <= COMMAND_BYTES_MAX, "{} bytes", bytes.len());
+    assert!(bytes.len() <= MAX_COMMAND_BYTES, "{} bytes", bytes.len());
     assert_eq!(Decide::decode(&bytes), Ok(largest));
 }
 
-/// A command that no replica can decode must not reach the log (A8): the leader that made it fails before it proposes.
+/// An undecodable command must not reach the log (A8), so the leader panics before proposing it.
 #[test]
-#[should_panic(expected = "a command that no replica could read")]
-fn an_unreadable_command_is_not_encoded() {
+#[should_panic(expected = "cannot encode a command that replicas could not decode")]
+fn undecodable_command_is_not_encoded() {
     let _ = Command::Delivered(vec![gtid(); 1025]).encode();
 }

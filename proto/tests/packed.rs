@@ -1,12 +1,12 @@
-//! The packed form of decisions, deliveries and acknowledgements. Its bytes are pinned (J9), and malformed ones are
-//! refused with the name of their field (A20).
+//! Tests of the packed encoding of decisions, deliveries and acknowledgements. Its bytes are pinned (J9), and
+//! malformed input is rejected with the field's name (A20).
 
 use crate::fixture;
 use bytes::Bytes;
 use prost::Message as _;
 use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid, RequestId, ResourceId};
-use synod_proto::session::{Decision, Outcome, Response};
-use synod_proto::wire::{BranchPacker, Malformed, Reason, responses, unpack_branches};
+use synod_proto::session::{Decision, Outcome, SessionResponse};
+use synod_proto::wire::{BranchPacker, MalformedMessage, MalformedReason, responses, unpack_branches};
 use synod_proto::{v1, wire};
 
 const RESOURCE: ResourceId = ResourceId([0x22; 16]);
@@ -17,8 +17,8 @@ fn branch(call: u64, execution: u64) -> BranchId {
     gtid.branch(CallId(call), ExecutionId(execution))
 }
 
-fn deliver(resource: ResourceId, branch: BranchId, outcome: Outcome) -> Response {
-    Response::Deliver {
+fn deliver(resource: ResourceId, branch: BranchId, outcome: Outcome) -> SessionResponse {
+    SessionResponse::Deliver {
         branch,
         resource,
         outcome,
@@ -26,24 +26,24 @@ fn deliver(resource: ResourceId, branch: BranchId, outcome: Outcome) -> Response
     }
 }
 
-fn committed(request: u64) -> Response {
-    Response::Recorded {
+fn committed(request: u64) -> SessionResponse {
+    SessionResponse::Recorded {
         request: RequestId(request),
         decision: Decision::Committed,
     }
 }
 
 #[test]
-fn packed_messages_have_the_bytes_of_the_fixtures() {
+fn packed_messages_encode_to_the_fixtures() {
     let fixtures = fixture::read(include_str!("fixtures/packed.txt"));
-    let told = [
+    let batch = [
         deliver(RESOURCE, branch(7, 9), Outcome::Committed),
         committed(5),
         deliver(OTHER, branch(7, 10), Outcome::Committed),
         deliver(RESOURCE, branch(8, 9), Outcome::Committed),
         committed(300),
     ];
-    let message = responses(told, |_| None);
+    let message = responses(batch, |_| None);
     assert_eq!(message.encode_to_vec(), fixtures["responses"]);
     let read = v1::SessionResponses::decode(fixtures["responses"].clone()).expect("readable");
     let delivered: Vec<_> = read.delivered.iter().map(unpack_branches).collect();
@@ -62,55 +62,55 @@ fn packed_messages_have_the_bytes_of_the_fixtures() {
     assert_eq!(message.encode_to_vec(), fixtures["requests"]);
 }
 
-/// Only commits are packed, of branches without a proof: everything else keeps its own form, and its order.
+/// Only commits without a proof are packed. Everything else keeps its regular encoding and order.
 #[test]
-fn what_is_seldom_travels_by_itself() {
+fn infrequent_responses_are_not_packed() {
     let aborted = deliver(RESOURCE, branch(7, 9), Outcome::Aborted);
-    let mismatch = Response::Recorded {
+    let mismatch = SessionResponse::Recorded {
         request: RequestId(6),
         decision: Decision::Mismatch,
     };
-    let proven = Response::Deliver {
+    let proven = SessionResponse::Deliver {
         branch: branch(7, 9),
         resource: RESOURCE,
         outcome: Outcome::Committed,
         proof: 762,
     };
-    let told = [aborted.clone(), committed(5), mismatch.clone(), proven.clone()];
-    let message = responses(told, |_| None);
+    let batch = [aborted.clone(), committed(5), mismatch.clone(), proven.clone()];
+    let message = responses(batch, |_| None);
     let alone = [aborted, mismatch, proven].map(|response| wire::response(response, |_| None));
     assert_eq!(message.responses, alone);
     assert_eq!((message.committed, message.delivered), (vec![5], vec![]));
 }
 
 #[test]
-fn malformed_branches_are_refused_by_name() {
-    let refused = |resource: &[u8], branches: &[u8]| {
+fn malformed_packed_branches_are_rejected() {
+    let rejected = |resource: &[u8], branches: &[u8]| {
         unpack_branches(&v1::PackedBranches {
             resource: Bytes::copy_from_slice(resource),
             branches: Bytes::copy_from_slice(branches),
         })
     };
-    let malformed = |field, reason| Err(Malformed { field, reason });
+    let malformed = |field, reason| Err(MalformedMessage { field, reason });
     let mut whole = branch(7, 9).gtid.to_bytes().to_vec();
     whole.extend([0; 16]);
-    assert!(refused(&RESOURCE.0, &whole).is_ok());
+    assert!(rejected(&RESOURCE.0, &whole).is_ok());
     assert_eq!(
-        refused(&[], &whole),
-        malformed("PackedBranches.resource", Reason::Missing)
+        rejected(&[], &whole),
+        malformed("PackedBranches.resource", MalformedReason::Missing)
     );
-    let cut = Reason::Length {
+    let cut = MalformedReason::Length {
         expected: 32,
         actual: 63,
     };
     let twice = [&whole[..], &whole[1..]].concat();
     assert_eq!(
-        refused(&RESOURCE.0, &twice),
+        rejected(&RESOURCE.0, &twice),
         malformed("PackedBranches.branches", cut)
     );
     whole[6] = 0;
     assert_eq!(
-        refused(&RESOURCE.0, &whole),
-        malformed("PackedBranches.branches", Reason::NotGtid)
+        rejected(&RESOURCE.0, &whole),
+        malformed("PackedBranches.branches", MalformedReason::InvalidGtid)
     );
 }

@@ -1,62 +1,62 @@
-//! Every domain value survives the way through bytes: through real protobuf, and through the log's own form. And no
-//! bytes make a reader panic (A20).
+//! Property tests: every domain value round-trips through protobuf and the log encoding, and no input makes a
+//! decoder panic (A20).
 
 use crate::strategies::{
-    command, decide, decision, in_doubt_page, inbox_frame, refusal, relay_frame, request, request_number,
+    command, decide, decision, in_doubt_page, inbox_frame, rejection, relay_frame, request, request_id,
     response, status, summaries,
 };
 use bytes::Bytes;
 use proptest::prelude::*;
 use prost::Message;
-use synod_proto::command::{Command, Decide, Guard, Proposal};
-use synod_proto::ids::{Gtid, Lineage, ReplicaId, RequestId};
-use synod_proto::locks::Ask;
+use synod_proto::command::{Command, Decide, Proposal, RequiredLock};
+use synod_proto::ids::{ClusterId, Gtid, ReplicaId, RequestId};
+use synod_proto::locks::LockServiceRequest;
 use synod_proto::message::{InboxFrame, RelayFrame};
 use synod_proto::session::{
-    AbortKind, Decision, InDoubtPage, Refusal, Request, Response, TransactionStatus, TransactionSummary,
+    AbortKind, Decision, InDoubtPage, Rejection, SessionRequest, SessionResponse, TransactionStatus,
+    TransactionSummary,
 };
-use synod_proto::text::clip_text;
+use synod_proto::text::truncate_text;
 use synod_proto::v1;
-use synod_proto::wire::{self, Malformed};
+use synod_proto::wire::{self, MalformedMessage};
 
-/// Through the bytes of a message.
+/// Encodes and decodes a protobuf message.
 fn over_the_wire<W: Message + Default>(wire: &W) -> W {
-    W::decode(&wire.encode_to_vec()[..]).expect("a reader of the same version reads it")
+    W::decode(&wire.encode_to_vec()[..]).expect("the same version decodes it")
 }
 
-/// A domain value through its wire form and back.
-fn there_and_back<W, D>(value: D) -> Result<D, Malformed>
+/// Round-trips a domain value through its wire encoding.
+fn round_trip<W, D>(value: D) -> Result<D, MalformedMessage>
 where
     W: Message + Default + From<D>,
-    D: TryFrom<W, Error = Malformed>,
+    D: TryFrom<W, Error = MalformedMessage>,
 {
     D::try_from(over_the_wire(&W::from(value)))
 }
 
-/// Whatever the bytes, reading them ends in a value or an error, and a value that was read is written in the same way
-/// again.
-fn is_refused_or_stable<W, D>(bytes: &[u8]) -> Result<(), TestCaseError>
+/// Checks that decoding returns a value or an error, and that a decoded value round-trips.
+fn is_rejected_or_stable<W, D>(bytes: &[u8]) -> Result<(), TestCaseError>
 where
     W: Message + Default + From<D>,
-    D: TryFrom<W, Error = Malformed> + Clone + PartialEq + std::fmt::Debug,
+    D: TryFrom<W, Error = MalformedMessage> + Clone + PartialEq + std::fmt::Debug,
 {
     if let Ok(wire) = W::decode(bytes)
         && let Ok(value) = D::try_from(wire)
     {
-        prop_assert_eq!(there_and_back::<W, D>(value.clone()), Ok(value));
+        prop_assert_eq!(round_trip::<W, D>(value.clone()), Ok(value));
     }
     Ok(())
 }
 
-fn required(guard: &Guard) -> v1::RequiredLock {
+fn required(guard: &RequiredLock) -> v1::RequiredLock {
     v1::RequiredLock {
         name: guard.name.to_string(),
         token: guard.token.0,
     }
 }
 
-/// Damage to a message: cut off, then one byte changed.
-fn damage(mut bytes: Vec<u8>, cut: prop::sample::Index, at: prop::sample::Index, flip: u8) -> Vec<u8> {
+/// Corrupts a message by truncating it and then changing one byte.
+fn corrupt(mut bytes: Vec<u8>, cut: prop::sample::Index, at: prop::sample::Index, flip: u8) -> Vec<u8> {
     bytes.truncate(cut.index(bytes.len() + 1));
     if !bytes.is_empty() {
         let at = at.index(bytes.len());
@@ -65,11 +65,11 @@ fn damage(mut bytes: Vec<u8>, cut: prop::sample::Index, at: prop::sample::Index,
     bytes
 }
 
-/// The log and the wire have one set of numbers for the kinds of an abort.
+/// The log and the wire use the same numbers for abort kinds.
 #[test]
-fn kinds_of_aborts_have_the_numbers_of_the_proto_file() {
+fn abort_kinds_match_the_proto_numbers() {
     for number in 0..=8 {
-        let ours = AbortKind::of(number).map(|kind| format!("{kind:?}"));
+        let ours = AbortKind::from_u8(number).map(|kind| format!("{kind:?}"));
         let wire = v1::AbortKind::try_from(i32::from(number)).map(|kind| format!("{kind:?}"));
         assert_eq!(ours, wire.ok().filter(|name| name != "Unspecified"));
     }
@@ -78,77 +78,78 @@ fn kinds_of_aborts_have_the_numbers_of_the_proto_file() {
 proptest! {
     #[test]
     fn requests(request in request()) {
-        prop_assert_eq!(there_and_back::<v1::SessionRequest, _>(request.clone()), Ok(request));
+        prop_assert_eq!(round_trip::<v1::SessionRequest, _>(request.clone()), Ok(request));
     }
 
     #[test]
     fn responses(response in response()) {
-        prop_assert_eq!(there_and_back::<v1::SessionResponse, _>(response.clone()), Ok(response));
+        prop_assert_eq!(round_trip::<v1::SessionResponse, _>(response.clone()), Ok(response));
     }
 
     #[test]
     fn decisions(decision in decision()) {
-        prop_assert_eq!(there_and_back::<v1::Decision, _>(decision.clone()), Ok(decision));
+        prop_assert_eq!(round_trip::<v1::Decision, _>(decision.clone()), Ok(decision));
     }
 
     #[test]
-    fn refusals(refusal in refusal()) {
-        prop_assert_eq!(there_and_back::<v1::Refusal, _>(refusal.clone()), Ok(refusal));
+    fn rejections(rejection in rejection()) {
+        prop_assert_eq!(round_trip::<v1::Rejection, _>(rejection.clone()), Ok(rejection));
     }
 
     #[test]
     fn statuses(status in status()) {
-        prop_assert_eq!(there_and_back::<v1::TransactionStatus, _>(status.clone()), Ok(status));
+        prop_assert_eq!(round_trip::<v1::TransactionStatus, _>(status.clone()), Ok(status));
     }
 
     #[test]
     fn pages(page in summaries()) {
-        prop_assert_eq!(there_and_back::<v1::ListReply, Vec<TransactionSummary>>(page.clone()), Ok(page));
+        prop_assert_eq!(round_trip::<v1::ListResponse, Vec<TransactionSummary>>(page.clone()), Ok(page));
     }
 
     #[test]
     fn pages_in_doubt(page in in_doubt_page()) {
-        prop_assert_eq!(there_and_back::<v1::ListInDoubtReply, InDoubtPage>(page.clone()), Ok(page));
+        prop_assert_eq!(round_trip::<v1::ListInDoubtResponse, InDoubtPage>(page.clone()), Ok(page));
     }
 
     #[test]
     fn messages(relay in relay_frame(), inbox in inbox_frame()) {
-        prop_assert_eq!(there_and_back::<v1::RelayFrame, _>(relay.clone()), Ok(relay));
-        prop_assert_eq!(there_and_back::<v1::InboxFrame, _>(inbox.clone()), Ok(inbox));
+        prop_assert_eq!(round_trip::<v1::RelayFrame, _>(relay.clone()), Ok(relay));
+        prop_assert_eq!(round_trip::<v1::InboxFrame, _>(inbox.clone()), Ok(inbox));
     }
 
-    /// A refusal holds the leader's address if that is known. The address changes nothing else.
+    /// A rejection carries the leader's address if it is known. The address affects nothing else.
     #[test]
-    fn leaders_address(refusal in refusal(), number in request_number()) {
+    fn leader_address(rejection in rejection(), number in request_id()) {
         let address = |replica: ReplicaId| Some(format!("replica-{replica}.example:7401"));
-        let expected = match &refusal {
-            Refusal::NotLeader { leader: Some(replica) } => address(*replica),
+        let expected = match &rejection {
+            Rejection::NotLeader { leader: Some(replica) } => address(*replica),
             _ => None,
         };
-        let wire = over_the_wire(&wire::refusal(refusal.clone(), address));
+        let wire = over_the_wire(&wire::rejection(rejection.clone(), address));
         prop_assert_eq!(wire::leader_address(&wire), expected.as_deref());
-        let anonymous = v1::Refusal::from(refusal.clone());
+        let anonymous = v1::Rejection::from(rejection.clone());
         prop_assert_eq!(wire::leader_address(&anonymous), None);
-        prop_assert_eq!(Refusal::try_from(wire), Ok(refusal.clone()));
+        prop_assert_eq!(Rejection::try_from(wire), Ok(rejection.clone()));
 
-        let refused = Response::Refused { request: number, refusal };
-        let wire = over_the_wire(&wire::response(refused.clone(), address));
-        prop_assert_eq!(Response::try_from(wire), Ok(refused));
+        let rejected = SessionResponse::Rejected { request: number, rejection };
+        let wire = over_the_wire(&wire::response(rejected.clone(), address));
+        prop_assert_eq!(SessionResponse::try_from(wire), Ok(rejected));
     }
 
-    /// A request that is malformed can still be refused by its number.
+    /// A request's id can be read without validation, so that a malformed request can be rejected
+    /// individually.
     #[test]
-    fn numbers(request in request()) {
-        let expected = request.number();
-        prop_assert_eq!(wire::request_number(&request.into()), expected);
+    fn request_ids(request in request()) {
+        let expected = request.id();
+        prop_assert_eq!(wire::request_id(&request.into()), expected);
     }
 
-    /// A script may name its branches in any order: the proposal is the one that the library would have encoded, so a
-    /// repeated request is no mismatch (T5).
+    /// A client may list its branches in any order. The proposal equals the one that the library would
+    /// encode, so a retry is not a mismatch (T5).
     #[test]
     fn unary_proposals(decide in decide(), rotation in any::<prop::sample::Index>()) {
-        let Decide { lineage, gtid, deadline, proposal, mut guards } = decide;
-        let mut branches: Vec<v1::NamedBranch> = match &proposal {
+        let Decide { cluster_id, gtid, deadline, proposal, mut guards } = decide;
+        let mut branches: Vec<v1::BranchRef> = match &proposal {
             Proposal::Commit { branches, .. } | Proposal::Abort { branches, .. } => {
                 branches.iter().cloned().map(Into::into).collect()
             }
@@ -158,14 +159,14 @@ proptest! {
             let by = rotation.index(branches.len());
             branches.rotate_left(by);
         }
-        let (gtid_bytes, lineage_bytes) = (gtid.to_bytes().to_vec().into(), lineage.0.to_vec().into());
+        let (gtid_bytes, cluster_id_bytes) = (gtid.to_bytes().to_vec().into(), cluster_id.0.to_vec().into());
         let (read, expected) = match proposal {
             Proposal::Commit { branches: named, read_only_count } => {
-                // "No branches" alone is no commit: see the refusals.
+                // A commit without branches needs a read-only vote; see the rejection tests.
                 let read_only_count = read_only_count.max(u32::from(named.is_empty()));
                 let wire = v1::CommitRequest {
                     gtid: gtid_bytes,
-                    lineage: lineage_bytes,
+                    cluster_id: cluster_id_bytes,
                     deadline_unix_ms: deadline.0,
                     branches,
                     read_only_count,
@@ -179,7 +180,7 @@ proptest! {
                 cause.branch = None;
                 let wire = v1::AbortRequest {
                     gtid: gtid_bytes,
-                    lineage: lineage_bytes,
+                    cluster_id: cluster_id_bytes,
                     deadline_unix_ms: deadline.0,
                     reason: cause.text.clone(),
                     branches,
@@ -187,35 +188,35 @@ proptest! {
                 (Decide::try_from(over_the_wire(&wire)), Proposal::Abort { cause, branches: named })
             }
         };
-        let expected = Decide { lineage, gtid, deadline, proposal: expected, guards };
+        let expected = Decide { cluster_id, gtid, deadline, proposal: expected, guards };
         prop_assert_eq!(read.as_ref(), Ok(&expected));
         prop_assert_eq!(Decide::decode(&expected.encode()), Ok(expected));
     }
 
-    /// A20: no stranger's bytes make a reader panic.
+    /// A20: arbitrary bytes never make a decoder panic.
     #[test]
-    fn arbitrary_messages_are_refused_or_stable(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-        is_refused_or_stable::<v1::SessionRequest, Request>(&bytes)?;
-        is_refused_or_stable::<v1::SessionResponse, Response>(&bytes)?;
-        is_refused_or_stable::<v1::RelayFrame, RelayFrame>(&bytes)?;
-        is_refused_or_stable::<v1::InboxFrame, InboxFrame>(&bytes)?;
+    fn arbitrary_messages_are_rejected_or_stable(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+        is_rejected_or_stable::<v1::SessionRequest, SessionRequest>(&bytes)?;
+        is_rejected_or_stable::<v1::SessionResponse, SessionResponse>(&bytes)?;
+        is_rejected_or_stable::<v1::RelayFrame, RelayFrame>(&bytes)?;
+        is_rejected_or_stable::<v1::InboxFrame, InboxFrame>(&bytes)?;
         let _ = v1::CommitRequest::decode(&bytes[..]).map(Decide::try_from);
         let _ = v1::AbortRequest::decode(&bytes[..]).map(Decide::try_from);
         let _ = v1::OutcomeRequest::decode(&bytes[..]).map(Gtid::try_from);
         let number = RequestId(1);
-        let _ = v1::ResolveRequest::decode(&bytes[..]).map(|call| wire::resolve(call, number, Lineage([1; 16])));
+        let _ = v1::ResolveRequest::decode(&bytes[..]).map(|call| wire::resolve(call, number, ClusterId([1; 16])));
         let _ = v1::ChangeMembersRequest::decode(&bytes[..]).map(|call| wire::change_members(call, number));
         let _ = v1::ListRequest::decode(&bytes[..]).map(|call| wire::list(&call, number));
-        let _ = v1::GrantRequest::decode(&bytes[..]).map(Ask::try_from);
-        let _ = v1::LockRequest::decode(&bytes[..]).map(Ask::try_from);
-        let _ = v1::PutValueRequest::decode(&bytes[..]).map(Ask::try_from);
-        let _ = v1::ListLeasesRequest::decode(&bytes[..]).map(Ask::try_from);
+        let _ = v1::GrantRequest::decode(&bytes[..]).map(LockServiceRequest::try_from);
+        let _ = v1::LockRequest::decode(&bytes[..]).map(LockServiceRequest::try_from);
+        let _ = v1::PutValueRequest::decode(&bytes[..]).map(LockServiceRequest::try_from);
+        let _ = v1::ListLeasesRequest::decode(&bytes[..]).map(LockServiceRequest::try_from);
         let _ = v1::ListInDoubtRequest::decode(&bytes[..]).map(|call| wire::list_in_doubt(&call, number));
     }
 
-    /// The same for bytes that are nearly right, which get further into the readers.
+    /// The same for nearly valid bytes, which reach deeper into the decoders.
     #[test]
-    fn damaged_messages_are_refused_or_stable(
+    fn corrupt_messages_are_rejected_or_stable(
         request in request(),
         response in response(),
         decision in decision(),
@@ -228,19 +229,19 @@ proptest! {
         flip in 1..=u8::MAX,
     ) {
         let requests = v1::SessionRequest::from(request).encode_to_vec();
-        is_refused_or_stable::<v1::SessionRequest, Request>(&damage(requests, cut, at, flip))?;
+        is_rejected_or_stable::<v1::SessionRequest, SessionRequest>(&corrupt(requests, cut, at, flip))?;
         let responses = v1::SessionResponse::from(response).encode_to_vec();
-        is_refused_or_stable::<v1::SessionResponse, Response>(&damage(responses, cut, at, flip))?;
+        is_rejected_or_stable::<v1::SessionResponse, SessionResponse>(&corrupt(responses, cut, at, flip))?;
         let decisions = v1::Decision::from(decision).encode_to_vec();
-        is_refused_or_stable::<v1::Decision, Decision>(&damage(decisions, cut, at, flip))?;
-        let pages = v1::ListInDoubtReply::from(page).encode_to_vec();
-        is_refused_or_stable::<v1::ListInDoubtReply, InDoubtPage>(&damage(pages, cut, at, flip))?;
+        is_rejected_or_stable::<v1::Decision, Decision>(&corrupt(decisions, cut, at, flip))?;
+        let pages = v1::ListInDoubtResponse::from(page).encode_to_vec();
+        is_rejected_or_stable::<v1::ListInDoubtResponse, InDoubtPage>(&corrupt(pages, cut, at, flip))?;
         let relays = v1::RelayFrame::from(relay).encode_to_vec();
-        is_refused_or_stable::<v1::RelayFrame, RelayFrame>(&damage(relays, cut, at, flip))?;
+        is_rejected_or_stable::<v1::RelayFrame, RelayFrame>(&corrupt(relays, cut, at, flip))?;
         let inboxes = v1::InboxFrame::from(inbox).encode_to_vec();
-        is_refused_or_stable::<v1::InboxFrame, InboxFrame>(&damage(inboxes, cut, at, flip))?;
+        is_rejected_or_stable::<v1::InboxFrame, InboxFrame>(&corrupt(inboxes, cut, at, flip))?;
         let statuses = v1::TransactionStatus::from(status).encode_to_vec();
-        is_refused_or_stable::<v1::TransactionStatus, TransactionStatus>(&damage(statuses, cut, at, flip))?;
+        is_rejected_or_stable::<v1::TransactionStatus, TransactionStatus>(&corrupt(statuses, cut, at, flip))?;
     }
 
     #[test]
@@ -253,10 +254,11 @@ proptest! {
         }
     }
 
-    /// One command has one byte form: a changed byte is another command or none, and what is read at all was written
-    /// that way. Mismatch (T5) and the replicas' agreement (A2) compare values, hashes compare bytes: all see the same.
+    /// The encoding is canonical: changing a byte yields a different command or an error, and whatever
+    /// decodes re-encodes to the same bytes. So comparing values (mismatch, T5; replica agreement, A2) is
+    /// equivalent to comparing hashes of bytes.
     #[test]
-    fn a_command_has_one_byte_form(command in command(), at in any::<prop::sample::Index>(), flip in 1..=u8::MAX) {
+    fn command_encoding_is_canonical(command in command(), at in any::<prop::sample::Index>(), flip in 1..=u8::MAX) {
         let mut bytes = command.encode().to_vec();
         let at = at.index(bytes.len());
         bytes[at] ^= flip;
@@ -268,7 +270,7 @@ proptest! {
     }
 
     #[test]
-    fn a_command_has_one_length(command in command(), cut in any::<prop::sample::Index>(), more in 1..20usize) {
+    fn truncated_or_padded_command_is_rejected(command in command(), cut in any::<prop::sample::Index>(), more in 1..20usize) {
         let bytes = command.encode();
         prop_assert!(Command::decode(&bytes.slice(..cut.index(bytes.len()))).is_err());
         let mut longer = bytes.to_vec();
@@ -276,7 +278,7 @@ proptest! {
         prop_assert!(Command::decode(&longer).is_err());
     }
 
-    /// A20: no bytes make the decoder panic. The first byte is drawn from the tags, so that most cases get past it.
+    /// A20: no input makes the decoder panic. The first byte is a valid tag, so that most cases get past it.
     #[test]
     fn arbitrary_commands_never_panic(tag in 0..8u8, version in 0..3u8, rest in prop::collection::vec(any::<u8>(), 0..300)) {
         for head in [&[tag][..], &[tag, version][..]] {
@@ -288,14 +290,14 @@ proptest! {
     }
 }
 
-/// Causes are cut, not refused, so that an abort never fails on a long error chain (A20).
+/// Causes are truncated rather than rejected, so that an abort never fails on a long error chain (A20).
 #[test]
-fn a_long_cause_is_cut_at_a_character_in_both_forms() {
+fn long_cause_is_truncated_in_both_encodings() {
     use synod_proto::ids::{CallId, ExecutionId, UnixMillis};
     use synod_proto::session::AbortCause;
 
     let branch = Some((CallId(1), ExecutionId(2)));
-    // 511 bytes, then two-byte characters, over the 65,535 that the length field could hold.
+    // 511 bytes followed by two-byte characters, exceeding the 65,535 bytes that the length field can hold.
     let text = format!("{}{}", "x".repeat(511), "ä".repeat(40_000));
     let long = AbortCause {
         kind: AbortKind::VotedAbort,
@@ -305,12 +307,12 @@ fn a_long_cause_is_cut_at_a_character_in_both_forms() {
     let cut = AbortCause {
         kind: AbortKind::VotedAbort,
         branch,
-        text: clip_text(text),
+        text: truncate_text(text),
     };
 
-    assert_eq!(there_and_back::<v1::AbortCause, _>(long.clone()), Ok(cut.clone()));
+    assert_eq!(round_trip::<v1::AbortCause, _>(long.clone()), Ok(cut.clone()));
     let decide = |cause| Decide {
-        lineage: Lineage([1; 16]),
+        cluster_id: ClusterId([1; 16]),
         gtid: Gtid::new(UnixMillis(1), [0; 10]),
         deadline: UnixMillis(2),
         proposal: Proposal::Abort {
@@ -322,13 +324,13 @@ fn a_long_cause_is_cut_at_a_character_in_both_forms() {
     assert_eq!(Decide::decode(&decide(long).encode()), Ok(decide(cut)));
 }
 
-/// The number 0 is a number like any other: a request with it must not count as one without a number.
+/// Request id 0 is valid and must not be confused with a missing id.
 #[test]
-fn request_number_zero_is_a_number() {
-    let wire = v1::SessionRequest::from(Request::Outcome {
+fn request_id_zero_is_valid() {
+    let wire = v1::SessionRequest::from(SessionRequest::Outcome {
         request: RequestId(0),
         gtid: Gtid::new(synod_proto::ids::UnixMillis(1), [0; 10]),
     });
-    assert_eq!(wire::request_number(&wire), Some(RequestId(0)));
-    assert_eq!(wire::request_number(&v1::SessionRequest::default()), None);
+    assert_eq!(wire::request_id(&wire), Some(RequestId(0)));
+    assert_eq!(wire::request_id(&v1::SessionRequest::default()), None);
 }

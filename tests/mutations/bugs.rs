@@ -1,32 +1,34 @@
-//! The bugs that the patches in this directory plant, and which of them this process has selected. `tests/mutations/run` makes this file
-//! the module `synod_proto::planted` of its copy of the tree; no other build has it.
+//! The mutations (deliberate bugs) that the patches in this directory introduce, and the one that this
+//! process has selected. `tests/mutations/run` installs this file as the module `synod_proto::mutation` in its
+//! copy of the tree; no other build contains it.
 
 #![allow(missing_docs)]
 
-use Means::{Exploration, Scenario, Seeds};
+use DetectionMethod::{Exploration, Scenario, Seeds};
 use core::sync::atomic::{AtomicU8, Ordering};
 
-/// Whether this process has selected the bug of this name.
+/// Evaluates to `true` if this process has selected the named mutation.
 #[macro_export]
-macro_rules! planted {
+macro_rules! mutation {
     ($bug:ident) => {
-        $crate::planted::is_selected($crate::planted::Bug::$bug)
+        $crate::mutation::is_selected($crate::mutation::Bug::$bug)
     };
 }
 
-/// The number of the bug that is selected; 0 for none.
+/// Number of the selected mutation, or 0 if none is selected.
 static SELECTED: AtomicU8 = AtomicU8::new(0);
 
-/// Selects a bug for the rest of the process.
+/// Activates a mutation for the rest of the process.
 ///
 /// # Panics
-/// One was selected before: what a run finds would be due to either.
+///
+/// Panics if a mutation is already selected, because a failure could then be due to either one.
 pub fn select(bug: Bug) {
     let before = SELECTED.swap(number(bug), Ordering::SeqCst);
-    assert_eq!(before, 0, "one bug in one process");
+    assert_eq!(before, 0, "only one mutation can be selected per process");
 }
 
-/// Whether this is the bug that the process has selected.
+/// Returns whether this process has selected `bug`.
 #[must_use]
 pub fn is_selected(bug: Bug) -> bool {
     SELECTED.load(Ordering::Relaxed) == number(bug)
@@ -36,128 +38,129 @@ const fn number(bug: Bug) -> u8 {
     bug as u8 + 1
 }
 
-/// By what a bug must be found.
+/// The method that must detect a mutation.
 #[derive(Clone, Copy, Debug)]
-pub enum Means {
-    /// Whole clusters with everything that goes wrong: within so many seeds.
+pub enum DetectionMethod {
+    /// Randomized simulation of whole clusters with fault injection, within this many seeds.
     Seeds(u64),
-    /// Every order of everything in a small world; `synod-simulator` has it by this name.
+    /// Exhaustive exploration of the bounded model with this name in `synod-simulator`.
     Exploration(&'static str),
-    /// A script of what must go wrong together, which chance seldom brings; `synod-simulator` has it by this name.
+    /// The scripted scenario with this name in `synod-simulator`, for fault combinations that random runs
+    /// rarely produce.
     Scenario(&'static str),
 }
 
-/// What is known of a bug.
+/// Description of a mutation.
 #[derive(Debug)]
-pub struct Planted {
+pub struct Mutation {
     pub bug: Bug,
     pub name: &'static str,
-    /// The rule of the design, or the trap, that it breaks.
+    /// Id of the protocol rule or failure mode that the mutation violates.
     pub rule: &'static str,
-    pub sentence: &'static str,
-    /// Each of these must find it.
-    pub means: &'static [Means],
+    pub description: &'static str,
+    /// Detection methods, each of which must detect the mutation.
+    pub methods: &'static [DetectionMethod],
 }
 
 macro_rules! bugs {
-    ($($name:ident: $rule:literal, $sentence:literal, $($means:expr),+;)*) => {
+    ($($name:ident: $rule:literal, $description:literal, $($methods:expr),+;)*) => {
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         #[repr(u8)]
         pub enum Bug {
             $($name,)*
         }
 
-        pub const PLANTED: &[Planted] = &[$(Planted {
+        pub const MUTATIONS: &[Mutation] = &[$(Mutation {
             bug: Bug::$name,
             name: stringify!($name),
             rule: $rule,
-            sentence: $sentence,
-            means: &[$($means),+],
+            description: $description,
+            methods: &[$($methods),+],
         }),*];
     };
 }
 
-// By what they break.
+// Grouped by the component that they break.
 bugs! {
-    // The log of slots.
-    ReplyBeforeSync: "L2", "what rests on a write leaves before the write is synced", Seeds(20);
-    PromiseNotPersisted: "L2", "a promise is given and not written", Seeds(20);
-    AcceptedNotPersisted: "L2", "a value is accepted and not written", Seeds(20);
-    BallotReusedAfterRestart: "L1", "a replica that starts again counts the same start again", Seeds(20);
+    // Multi-Paxos.
+    ReplyBeforeSync: "L2", "a message that depends on a write is sent before the write is synced", Seeds(20);
+    PromiseNotPersisted: "L2", "a promise is sent but not persisted", Seeds(20);
+    AcceptedNotPersisted: "L2", "a value is accepted but not persisted", Seeds(20);
+    BallotReusedAfterRestart: "L1", "a restarted replica reuses its start counter", Seeds(20);
     AcceptedBelowPromise: "P1a", "a value is accepted in a ballot below the promised one", Seeds(60);
-    AcceptsCountedOverBallots: "P2b", "what was accepted in one ballot is counted for another", Exploration("restart-in-office");
-    MinorityDecides: "P2b", "one acceptance less than a quorum decides", Seeds(20);
-    HighestNotProposedAgain: "P2c", "a new leader puts a no-op where it heard of an accepted value", Seeds(60);
-    LowestProposedAgain: "P2c", "a new leader proposes the accepted value of the lowest ballot again", Seeds(500);
-    NoopOverUnreadable: "L3", "a new leader puts a no-op over a slot of which too few reports can be read", Scenario("last-record-lost");
-    LowerValueOverUnreadable: "L3", "a new leader proposes what it heard of a slot of which too few reports can be read", Seeds(200), Scenario("lower-value-beside-lost-record");
-    UnreadableReportedEmpty: "L3", "an unreadable slot is reported as one in which nothing was accepted", Seeds(60), Scenario("last-record-lost");
-    StaleValueTakenAsDecided: "L4", "a leader's word of a decided prefix is believed of a value of another ballot", Seeds(60);
-    LateAcceptOverLostRecord: "L4", "a late proposal of a deposed leader takes the place of a lost record that was decided", Scenario("late-accept-over-lost-record");
-    OneRecordBelieved: "L4", "what one peer accepted in a slot is taken for the decided value that can no longer be read", Scenario("rot-under-the-only-one-who-knows");
-    RecalledByOthers: "L4", "what the members of today accepted is taken for the decided value of a slot that others decided", Scenario("rot-behind-a-change-of-members");
-    FollowsWhoWaitsForIt: "L4", "a replica keeps a leader in office that waits for the vote which it does not give", Scenario("lost-record-in-a-chain");
-    CandidateDoesNotCatchUp: "L5", "a candidate proposes in slots that one of its promises calls decided", Seeds(300);
-    WipedReplicaVotes: "L10", "a wiped or older directory votes, though a peer contradicts it", Seeds(40);
-    StartNotWrittenDown: "L10", "a replica finds nothing wrong with a directory, and does not write down which life of it that was", Seeds(5);
-    MajorityAdmitsNewDirectory: "L10", "a directory that was never admitted votes on the word of a majority", Scenario("two-directories-wiped");
-    ReadmittedBeforeApplied: "L10", "a readmitted replica votes before it has applied the slot that readmits it", Scenario("readmitted-before-it-knows");
-    RestoredTakenForWiped: "L10", "a replica of the cluster from before a restore has those of the restored one refuse their directories", Scenario("restored-beside-a-lost-replica");
-    PromisesOutliveMembers: "L6", "a candidate goes on with promises that it was given before a replica was readmitted", Scenario("promise-of-a-former-life");
-    MembersBeforeApplied: "L6", "a leader counts the members of a change before its slot is applied", Scenario("members-come-and-go");
-    LearnerCounted: "L6", "a replica that has no vote yet is counted", Scenario("members-come-and-go");
-    RaisedBeforeAllKnow: "J9", "the log reaches a version of the protocol that a member does not know yet", Scenario("upgraded-one-after-the-other");
-    // The log on disk.
-    TruncatedAtFirstBad: "L7", "the log is cut at the first bad record, whatever follows it", Seeds(200);
-    ChecksumNotChecked: "L7", "a record is taken whatever its checksum says", Seeds(40);
-    SyncRetried: "L9", "a sync that failed is tried again", Seeds(40);
-    FullDiskForgets: "L9", "what was taken together with the news of a full disk is not written once there is room", Scenario("full-disk-beside-a-proposal");
-    CheckpointLacksOutcomes: "A15", "a checkpoint leaves out some of the outcomes", Seeds(20);
-    GivenUpTooEarly: "L8", "the log gives up what the last checkpoint covers, and not only the one before it", Seeds(20);
-    AppliedSlotLowered: "L8", "a replica takes over a peer's checkpoint that is older than what it has applied", Seeds(100);
+    AcceptsCountedOverBallots: "P2b", "an acceptance in one ballot is counted for another", Exploration("leader-restart");
+    MinorityDecides: "P2b", "a slot is decided with one acceptance less than a quorum", Seeds(20);
+    HighestNotProposedAgain: "P2c", "a new leader proposes a no-op in a slot with a reported accepted value", Seeds(60);
+    LowestProposedAgain: "P2c", "a new leader re-proposes the accepted value with the lowest ballot", Seeds(500);
+    NoopOverUnreadable: "L3", "a new leader proposes a no-op in a slot without a quorum of readable reports", Scenario("last-record-lost");
+    LowerValueOverUnreadable: "L3", "a new leader re-proposes a reported value without a quorum of readable reports", Seeds(200), Scenario("lost-record-with-lower-value");
+    UnreadableReportedEmpty: "L3", "an unreadable slot is reported as empty", Seeds(60), Scenario("last-record-lost");
+    StaleValueTakenAsDecided: "L4", "a leader's decided prefix is applied to a value accepted in another ballot", Seeds(60);
+    LateAcceptOverLostRecord: "L4", "a deposed leader's late proposal replaces a lost record that was decided", Scenario("late-accept-over-lost-record");
+    SingleRecordTrusted: "L4", "one peer's accepted value is taken as the decided value of an unreadable slot", Scenario("corruption-at-only-learner");
+    RepairedFromWrongMembers: "L4", "a value accepted by the current members is taken as decided in a slot of an earlier membership", Scenario("corruption-across-membership-change");
+    FollowsBlockedLeader: "L4", "a replica keeps following a leader that is blocked on the vote that this replica withholds", Scenario("lost-record-in-a-chain");
+    CandidateDoesNotCatchUp: "L5", "a candidate proposes in slots that one of its promises reports as decided", Seeds(300);
+    WipedReplicaVotes: "L10", "a wiped or rolled-back data directory votes although a peer contradicts it", Seeds(40);
+    PeerStartNotPersisted: "L10", "a replica accepts a peer's data directory without persisting that peer's start counter", Seeds(5);
+    MajorityAdmitsNewDirectory: "L10", "a data directory that was never admitted votes because a majority does not contradict it", Scenario("two-directories-wiped");
+    ReadmittedBeforeApplied: "L10", "a readmitted replica votes before it has applied the slot that readmits it", Scenario("readmitted-before-catch-up");
+    RestoredTakenForWiped: "L10", "a replica from before a restore makes the restored replicas reject their data directories", Scenario("restored-with-stale-replica");
+    PromisesOutliveMembers: "L6", "a candidate keeps promises that it received before a replica was readmitted", Scenario("promise-from-previous-incarnation");
+    MembersBeforeApplied: "L6", "a leader uses a new membership before its slot is applied", Scenario("membership-churn");
+    LearnerCounted: "L6", "a learner is counted towards a quorum", Scenario("membership-churn");
+    VersionRaisedEarly: "J9", "the protocol version is raised before every member supports it", Scenario("rolling-upgrade");
+    // The on-disk log.
+    TruncatedAtFirstBad: "L7", "the log is truncated at the first corrupt record even if valid records follow", Seeds(200);
+    ChecksumNotChecked: "L7", "a record's checksum is not verified", Seeds(40);
+    SyncRetried: "L9", "a failed sync is retried", Seeds(40);
+    FullDiskDropsWrite: "L9", "inputs processed in the same step as a disk-full error are not written once space is available", Scenario("full-disk-during-proposal");
+    CheckpointLacksOutcomes: "A15", "a checkpoint omits some outcomes", Seeds(20);
+    CompactedTooEarly: "L8", "the log is compacted up to the latest checkpoint instead of the previous one", Seeds(20);
+    AppliedSlotLowered: "L8", "a replica installs a peer's snapshot that is older than its applied state", Seeds(100);
     // The coordinator.
-    SecondOutcomeOverwrites: "T9", "a second outcome takes the place of the first", Seeds(100);
-    WatermarkNotChecked: "T9", "an outcome is taken for a gtid below the watermark", Seeds(200);
-    UnfinishedForgotten: "T9", "a commit with an unacknowledged branch is forgotten below the watermark", Scenario("branch-sleeps-past-watermark");
-    WatermarkAskedBeforeRecord: "T9", "below the watermark a branch is told aborted before its record is looked up", Scenario("branch-sleeps-past-watermark");
-    LostDecidedAgain: "T9", "after a restore a commit is decided that the lost log may have decided otherwise", Scenario("restored-after-a-month");
-    ReleasedDespiteProof: "T5", "a restore ends while one database has committed what another one waits for", Scenario("restored-with-proofs");
-    AbortWithoutRecordForgotten: "T9", "an outcome is taken for a transaction that was aborted without a record", Scenario("client-at-a-full-register");
-    AbortsNeedRecords: "T14", "a full register has no room for the aborts of what it refuses", Scenario("client-at-a-full-register");
-    AbortToldBeforeDecided: "T6", "a branch is told aborted when an abort is proposed", Seeds(20);
-    AnsweredPerGtid: "T5", "a branch is told what became of its gtid, whether or not the record names it", Seeds(20);
-    MismatchToldCommitted: "T5", "a commit of other branches than the recorded ones is called committed", Seeds(20);
-    UndecidedToldUnconfirmed: "T10", "a leader says that there is no outcome without asking a quorum", Seeds(20);
-    FollowerAppliesLess: "A2", "followers leave out what only a leader needs to know", Seeds(20);
-    StampedByOneClock: "T14", "an entry's stamp is the leader's clock, whatever the others show", Seeds(300);
-    LeapBelieved: "T14", "a clock that leaps ahead while its process runs is believed at once", Scenario("clocks-ahead-for-a-moment");
-    WatermarkAheadOfLag: "T9", "the watermark passes transactions a minute after their begin", Seeds(5);
-    LeapForgets: "T9", "the watermark passes at once what began before a long outage", Seeds(100), Scenario("commit-asked-for-after-long-outage");
-    ServesBeforeBarrier: "A4", "a new leader serves before it has applied all that was chosen before it", Seeds(250);
-    DeliveryForgottenEarly: "B10", "a delivery is forgotten once one branch has acknowledged", Seeds(20);
-    DeliveryToldOnce: "T8", "a delivery is not repeated", Seeds(20);
-    ProofNotDelivered: "C5", "a commit is delivered without the proof that its branch voted with", Seeds(20);
+    SecondOutcomeOverwrites: "T9", "a second outcome overwrites the first", Seeds(100);
+    WatermarkNotChecked: "T9", "an outcome is recorded for a gtid below the watermark", Seeds(200);
+    UnfinishedForgotten: "T9", "a commit with an unacknowledged branch is discarded below the watermark", Scenario("branch-returns-after-watermark");
+    WatermarkCheckedBeforeRecord: "T9", "below the watermark, an inquiry returns aborted before the record is looked up", Scenario("branch-returns-after-watermark");
+    LostDecidedAgain: "T9", "after a restore, a transaction is committed that the lost log may have decided differently", Scenario("restored-after-a-month");
+    ReleasedDespiteProof: "T5", "restore recovery ends while one database has committed a transaction that is in doubt in another", Scenario("restored-with-proofs");
+    AbortWithoutRecordForgotten: "T9", "an outcome is recorded for a transaction that was aborted without a record", Scenario("full-outcome-table");
+    AbortsNeedRecords: "T14", "a full outcome table cannot abort the transactions that it rejects", Scenario("full-outcome-table");
+    AbortSentBeforeDecided: "T6", "a branch is notified of an abort as soon as it is proposed", Seeds(20);
+    OutcomePerGtid: "T5", "a branch receives its gtid's outcome even if the commit record does not name it", Seeds(20);
+    MismatchReportedCommitted: "T5", "a commit request whose branches differ from the recorded ones is reported as committed", Seeds(20);
+    UndecidedWithoutQuorum: "T10", "a leader reports that there is no outcome without a quorum round", Seeds(20);
+    FollowerAppliesLess: "A2", "followers skip applying state that only a leader needs", Seeds(20);
+    TimestampFromOneClock: "T14", "an entry's timestamp is the leader's clock, regardless of the other clocks", Seeds(300);
+    ClockJumpTrusted: "T14", "a forward clock jump in a running process is trusted immediately", Scenario("clocks-temporarily-ahead");
+    WatermarkAheadOfLag: "T9", "the watermark passes transactions one minute after they begin", Seeds(5);
+    WatermarkJumpsAfterOutage: "T9", "after a long outage, the watermark immediately passes transactions that began before it", Seeds(100), Scenario("commit-retried-after-long-outage");
+    ServesBeforeBarrier: "A4", "a new leader serves requests before it has applied all earlier decided slots", Seeds(250);
+    DeliveryForgottenEarly: "B10", "a delivery is dropped once one branch has acknowledged it", Seeds(20);
+    DeliveryNotRetried: "T8", "a delivery is not retried", Seeds(20);
+    ProofNotDelivered: "C5", "a commit is delivered without the proof that was in its branch's vote", Seeds(20);
     // Locks.
-    TokensBeginAnew: "I1", "a lock's token does not count what was granted before this entry", Seeds(20);
-    TokensTied: "I1", "two grants of one entry have one token", Seeds(500);
-    WaiterOutlivesLease: "I2", "a claim waits on, and gets the lock, after its lease has ended", Seeds(200);
-    ExpiryByWallClock: "I5", "leases end by the time of day", Scenario("lease-under-a-leaping-clock");
-    DeposedLeaderConfirms: "I4", "a leader confirms a lease's holder without asking whether another one leads", Seeds(20);
-    GuardWithoutPin: "I14", "a lock that a commit required is free before the commit has taken effect", Seeds(100);
+    TokensBeginAgain: "I1", "a fencing token ignores grants made before this entry", Seeds(20);
+    TokensTied: "I1", "two grants in one entry have the same fencing token", Seeds(500);
+    WaiterOutlivesLease: "I2", "a waiter stays queued and acquires the lock after its lease has expired", Seeds(200);
+    ExpiryByWallClock: "I5", "leases expire by the wall clock", Scenario("lease-during-clock-jump");
+    DeposedLeaderConfirms: "I4", "a leader confirms a lease without checking that it is still the leader", Seeds(20);
+    GuardWithoutPin: "I14", "a lock that guards a commit is released before the commit is delivered", Seeds(100);
     // The participant.
-    UnknownAcknowledged: "T8", "a store that does not know a branch is taken as having committed it", Seeds(60);
-    AcknowledgedBeforeEffect: "T8", "a commit is acknowledged before it has happened", Seeds(20);
-    RecoveryRollsBack: "C2", "a process that starts rolls back what it finds prepared", Seeds(20);
-    UndecidedTakenAsAborted: "T6", "a branch that is told that there is no outcome yet rolls back", Seeds(20);
-    ProofForgotten: "C5", "a branch in doubt forgets the proof that it voted with", Seeds(60);
-    RolledBackAtDeadline: "T8", "a branch in doubt rolls back at its deadline", Seeds(20);
-    CommitWithCallUnanswered: "T4", "a commit is proposed while a call is unanswered", Seeds(100);
-    RepeatRunsUnderSameId: "T2", "a repeated request runs under the same branch id", Seeds(100);
-    StoreAnswersBeforeSync: "C1", "the store says prepared or committed before its write is synced", Seeds(20);
-    ProofNotWritten: "T8", "a commit leaves no proof of itself in the store", Seeds(20);
-    OpenCallsNotCounted: "T4", "an open branch is prepared with other calls than the commit counts", Seeds(400);
-    SentTakenAsDelivered: "H6", "a message whose stream broke before its answer counts as delivered", Seeds(20);
-    DuplicateRunsAgain: "H7", "a message that the inbox knows takes effect again", Seeds(20);
-    DeadLetterOvertaken: "H9", "a dead letter lets its key go on where it must hold it", Seeds(300);
+    UnknownAcknowledged: "T8", "a branch that the resource manager does not know is treated as committed", Seeds(60);
+    AcknowledgedBeforeEffect: "T8", "a commit is acknowledged before the local commit", Seeds(20);
+    RecoveryRollsBack: "C2", "a restarted process rolls back the prepared branches that it finds", Seeds(20);
+    UndecidedTakenAsAborted: "T6", "a branch rolls back when its inquiry returns undecided", Seeds(20);
+    ProofForgotten: "C5", "an in-doubt branch forgets the proof that was in its vote", Seeds(60);
+    RolledBackAtDeadline: "T8", "an in-doubt branch rolls back at its deadline", Seeds(20);
+    CommitWithCallUnanswered: "T4", "a commit is proposed while a call has no response", Seeds(100);
+    RepeatRunsUnderSameId: "T2", "a retried request runs under the same branch id", Seeds(100);
+    StoreReturnsBeforeSync: "C1", "the resource manager reports prepared or committed before its write is synced", Seeds(20);
+    ProofNotWritten: "T8", "a commit writes no commit marker", Seeds(20);
+    SharedCallsNotCounted: "T4", "a shared branch is prepared although its call count differs from the commit request's", Seeds(400);
+    SentTakenAsDelivered: "H6", "a message counts as delivered although its stream broke before the acknowledgement", Seeds(20);
+    DuplicateRunsAgain: "H7", "the inbox processes a duplicate message again", Seeds(20);
+    DeadLetterOvertaken: "H9", "a dead letter does not block later messages with its key when it must", Seeds(300);
     LateWorkPrepared: "C3", "work is prepared after its branch was rolled back", Scenario("late-work-in-a-store");
 }

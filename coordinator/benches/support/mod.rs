@@ -1,36 +1,36 @@
-//! Commits of two branches, as a load makes them.
-#![allow(dead_code, reason = "each bench uses its own part")]
+//! Generates the two-branch commits that the benchmarks use.
+#![allow(dead_code, reason = "each benchmark uses a subset")]
 
 use bytes::Bytes;
-use synod_proto::command::{Decide, NamedBranch, Proposal};
-use synod_proto::ids::{CallId, ExecutionId, Gtid, Lineage, ResourceId, UnixMillis};
+use synod_proto::command::{BranchRef, Decide, Proposal};
+use synod_proto::ids::{CallId, ClusterId, ExecutionId, Gtid, ResourceId, UnixMillis};
 
-/// Decisions in one entry.
+/// Number of decisions per log entry.
 pub(crate) const GROUP_COUNT: u64 = 128;
 
-pub(crate) const LINEAGE: Lineage = Lineage([7; 16]);
+pub(crate) const CLUSTER_ID: ClusterId = ClusterId([7; 16]);
 pub(crate) const RESOURCES: [ResourceId; 2] = [ResourceId([1; 16]), ResourceId([2; 16])];
-pub(crate) const BEGUN: UnixMillis = UnixMillis(1_700_000_000_000);
+pub(crate) const START_TIME: UnixMillis = UnixMillis(1_700_000_000_000);
 
-/// Gtids of one millisecond come in any order.
+/// Returns a gtid. As in production, gtids within one millisecond are unordered.
 pub(crate) fn gtid(began_at: UnixMillis, number: u64) -> Gtid {
     let mut random = [0; 10];
     random[2..].copy_from_slice(&number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes());
     Gtid::new(began_at, random)
 }
 
-/// A commit of two branches; `number` tells it from the others.
+/// Returns a two-branch commit that is unique for `number`.
 pub(crate) fn decide(number: u64) -> Decide {
-    let branch = |index: usize| NamedBranch {
+    let branch = |index: usize| BranchRef {
         call: CallId(index as u64),
         execution: ExecutionId(number),
         resource: RESOURCES[index],
         proof: 0,
     };
     Decide {
-        lineage: LINEAGE,
-        gtid: gtid(BEGUN.plus(number / 100), number),
-        deadline: BEGUN.plus(30_000),
+        cluster_id: CLUSTER_ID,
+        gtid: gtid(START_TIME.plus(number / 100), number),
+        deadline: START_TIME.plus(30_000),
         proposal: Proposal::Commit {
             branches: vec![branch(0), branch(1)],
             read_only_count: 0,

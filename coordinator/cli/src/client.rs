@@ -1,9 +1,9 @@
-//! Calls from the command line: to one replica, or to the leader.
+//! The CLI's gRPC client, which calls either one replica or the leader.
 
-use super::exit::{Exit, Failure};
+use super::exit::{CliError, ExitKind};
 use super::output;
-use super::service::Signed;
-use crate::answers;
+use super::service::AuditInfoArgs;
+use crate::errors;
 use serde_json::Value;
 use std::collections::VecDeque;
 use std::error::Error;
@@ -17,59 +17,59 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-/// How long a replica may take to answer.
+/// Timeout for a request to one replica.
 pub(super) const REPLICA_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long it may take to find a leader and to get an answer.
+/// Timeout for finding the leader and receiving its response.
 pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// After this time without data the replica is probed, and has as long again to answer.
+/// Idle time before a keep-alive ping is sent, and also the timeout of that ping.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 
-/// The pause between two rounds over all replicas.
-const ROUND_PAUSE: Duration = Duration::from_millis(100);
+/// Delay between two passes over all replicas.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// How many redirects are followed in one round.
-const REDIRECT_COUNT_MAX: u32 = 3;
+/// Maximum number of redirects followed in one pass.
+const MAX_REDIRECTS: u32 = 3;
 
-/// The coordinator's longest answer, a page of a list, is shorter.
-const MESSAGE_BYTES_MAX: usize = 16 << 20;
+/// Maximum response size. It exceeds the coordinator's largest response, a page of a list.
+const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
 /// A connection to one replica.
 #[derive(Clone, Debug)]
-pub(super) struct Client {
+pub(super) struct ReplicaClient {
     pub(super) coordinator: CoordinatorClient<Channel>,
     pub(super) locks: LocksClient<Channel>,
 }
 
-impl Client {
+impl ReplicaClient {
     fn new(channel: Channel) -> Self {
         let coordinator = CoordinatorClient::new(channel.clone());
         Self {
-            coordinator: coordinator.max_decoding_message_size(MESSAGE_BYTES_MAX),
-            locks: LocksClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX),
+            coordinator: coordinator.max_decoding_message_size(MAX_MESSAGE_BYTES),
+            locks: LocksClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES),
         }
     }
 }
 
-/// Where `synod dev` runs, and a first cluster on one machine.
-const ENDPOINTS: &str = "127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403";
+/// Default endpoints: those of `synod dev`, and of a trial cluster on one machine.
+const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403";
 
-/// Where to find the coordinator.
+/// Options that locate the coordinator.
 #[derive(Clone, Debug, clap::Args)]
 pub(super) struct Endpoints {
-    /// The replicas to ask, as a list of HOST:PORT.
+    /// Comma-separated replica addresses, each as HOST:PORT.
     #[arg(
         long = "endpoints",
         alias = "endpoint",
         value_name = "LIST",
         value_delimiter = ',',
         value_parser = host_and_port,
-        default_value = ENDPOINTS
+        default_value = DEFAULT_ENDPOINTS
     )]
     pub(super) list: Vec<String>,
-    /// How long to look for a leader and wait for its answer, in milliseconds [default: 10000]. For `status`: how long
-    /// to wait for each replica [default: 2000].
+    /// Timeout for finding the leader and receiving its response, in milliseconds [default: 10000]. For
+    /// `status`, the timeout for each replica [default: 2000].
     #[arg(long, value_name = "MS")]
     timeout_ms: Option<u64>,
 }
@@ -79,14 +79,14 @@ impl Endpoints {
         self.timeout_ms.map_or(default, Duration::from_millis)
     }
 
-    /// Adds these endpoints to the commands that the text names, so that a user can copy them.
-    fn in_commands(&self, text: &str) -> String {
+    /// Appends these endpoints to each command quoted in `text`, so that it can be copied and run.
+    fn append_to_commands(&self, text: &str) -> String {
         let list = self.list.join(",");
-        if list == ENDPOINTS {
+        if list == DEFAULT_ENDPOINTS {
             return text.to_owned();
         }
-        let quoted = text.split('`').enumerate().map(|(place, part)| {
-            match place % 2 == 1 && part.starts_with("synod ") {
+        let quoted = text.split('`').enumerate().map(|(index, part)| {
+            match index % 2 == 1 && part.starts_with("synod ") {
                 true => format!("{part} --endpoints {list}"),
                 false => part.to_owned(),
             }
@@ -95,45 +95,51 @@ impl Endpoints {
     }
 }
 
-/// The arguments of most verbs that ask the coordinator.
+/// Options common to most subcommands that call the coordinator.
 #[derive(Debug, clap::Args)]
-pub(super) struct Asked {
+pub(super) struct ClientArgs {
     #[command(flatten)]
     pub(super) endpoints: Endpoints,
-    /// Write JSON.
+    /// Print JSON.
     #[arg(long)]
     pub(super) json: bool,
 }
 
-impl Asked {
-    /// Shows what was found, as [`output::show`] does.
-    pub(super) fn show(&self, found: &Value, text: &str) -> Result<Exit, Failure> {
-        output::show(self.json, found, &self.endpoints.in_commands(text))
+impl ClientArgs {
+    /// Prints a result, as [`output::show`] does.
+    pub(super) fn show(&self, found: &Value, text: &str) -> Result<ExitKind, CliError> {
+        output::show(self.json, found, &self.endpoints.append_to_commands(text))
     }
 }
 
-/// The arguments of verbs by which an operator decides something.
+/// Options of the subcommands that perform an audited operator action.
 #[derive(Debug, clap::Args)]
-pub(super) struct How {
+pub(super) struct OperatorArgs {
     #[command(flatten)]
-    pub(super) signed: Signed,
+    pub(super) audit: AuditInfoArgs,
     #[command(flatten)]
-    pub(super) asked: Asked,
+    pub(super) client: ClientArgs,
 }
 
-pub(super) fn block_on<T>(verb: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+pub(super) fn block_on<T>(subcommand: impl Future<Output = Result<T, CliError>>) -> Result<T, CliError> {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(|error| Failure::new(Exit::Failed, format!("cannot start: {error}")))?
-        .block_on(verb)
+        .map_err(|error| {
+            CliError::new(
+                ExitKind::Failed,
+                format!("cannot start the async runtime: {error}"),
+            )
+        })?
+        .block_on(subcommand)
 }
 
 pub(super) async fn connect(address: &str, within: Duration) -> Result<Channel, String> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|error| format!("`{address}` is not HOST:PORT: {error}"))?
         .connect_timeout(within)
-        // A backup and a watch only read, and would not notice that the replica's machine has died.
+        // A backup or a watch only reads, so without pings it would not detect that the replica's host has
+        // died.
         .http2_keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(KEEP_ALIVE)
         .tcp_nodelay(true);
@@ -145,15 +151,15 @@ pub(super) async fn connect(address: &str, within: Duration) -> Result<Channel, 
             }
             cause.to_string()
         }),
-        Err(_) => Err(no_answer(within)),
+        Err(_) => Err(timeout_message(within)),
     }
 }
 
-/// A connection to the replica that leads now. The error says why there is none.
-pub(super) async fn leader(endpoints: &[String]) -> Result<Client, String> {
-    let mut reason = "no replica leads".to_owned();
+/// Connects to the current leader. The error explains why none was found.
+pub(super) async fn leader(endpoints: &[String]) -> Result<ReplicaClient, String> {
+    let mut reason = "no replica is the leader".to_owned();
     for endpoint in endpoints {
-        match ask(endpoint, REPLICA_TIMEOUT).await {
+        match fetch_status(endpoint, REPLICA_TIMEOUT).await {
             Ok((client, status)) if status.role == "leader" => return Ok(client),
             Ok(_) => {}
             Err(error) => reason = format!("{endpoint}: {error}"),
@@ -162,114 +168,125 @@ pub(super) async fn leader(endpoints: &[String]) -> Result<Client, String> {
     Err(reason)
 }
 
-/// Connects to one replica and asks for its status, both within this time.
-pub(super) async fn ask(endpoint: &str, within: Duration) -> Result<(Client, v1::StatusReply), String> {
-    let answer = async {
-        let mut client = Client::new(connect(endpoint, within).await?);
+/// Connects to one replica and requests its status, with one timeout for both.
+pub(super) async fn fetch_status(
+    endpoint: &str,
+    within: Duration,
+) -> Result<(ReplicaClient, v1::StatusResponse), String> {
+    let result = async {
+        let mut client = ReplicaClient::new(connect(endpoint, within).await?);
         let reply = client.coordinator.status(v1::StatusRequest {}).await;
-        let reply = reply.map_err(|status| answers::of_replica(&status))?;
+        let reply = reply.map_err(|status| errors::format_replica_error(&status))?;
         Ok((client, reply.into_inner()))
     };
-    let answer = timeout(within, answer).await;
-    answer.unwrap_or_else(|_| Err(no_answer(within)))
+    let result = timeout(within, result).await;
+    result.unwrap_or_else(|_| Err(timeout_message(within)))
 }
 
-fn no_answer(within: Duration) -> String {
-    format!("no answer within {} ms", within.as_millis())
+fn timeout_message(within: Duration) -> String {
+    format!("no response within {} ms", within.as_millis())
 }
 
-/// Why a server does not know a call.
-async fn unknown_call(address: &str) -> String {
-    match ask(address, REPLICA_TIMEOUT).await {
+/// Returns a message that explains why a server does not implement an RPC.
+async fn explain_unimplemented(address: &str) -> String {
+    match fetch_status(address, REPLICA_TIMEOUT).await {
         Ok((_, status)) => format!(
-            "{address}: the replica runs version {}, which does not know this request: use its version of `synod`, or upgrade it",
+            "{address}: the replica runs version {}, which does not support this request; use the \
+             matching version of `synod`, or upgrade the replica",
             status.version
         ),
         Err(reason) => format!("{address}: {reason}"),
     }
 }
 
-/// Calls the leader, and looks for it until the time is over. The call may be made several times, which is safe: the
-/// coordinator gives the same answer each time.
-pub(super) async fn at_leader<T>(
+/// Calls the leader, searching for it until the timeout expires. The call may be retried, which is safe
+/// because the coordinator's requests are idempotent.
+pub(super) async fn call_leader<T>(
     endpoints: &Endpoints,
-    call: impl AsyncFn(&mut Client) -> Result<tonic::Response<T>, Status>,
-) -> Result<T, Failure> {
+    call: impl AsyncFn(&mut ReplicaClient) -> Result<tonic::Response<T>, Status>,
+) -> Result<T, CliError> {
     let within = endpoints.timeout_or(LEADER_TIMEOUT);
     let deadline = Instant::now() + within;
-    let patience = REPLICA_TIMEOUT.min(within);
+    let connect_timeout = REPLICA_TIMEOUT.min(within);
     let mut next: VecDeque<String> = endpoints.list.iter().cloned().collect();
-    let mut last = String::from("no endpoint was given");
+    let mut last = String::from("no endpoint specified");
     let mut redirect_count = 0;
     loop {
         let Some(endpoint) = next.pop_front() else {
             if Instant::now() >= deadline {
-                let text = format!("no leader was found at {}: {last}", endpoints.list.join(", "));
-                return Err(Failure::new(Exit::Unreachable, text));
+                let text = format!("no leader found at {}: {last}", endpoints.list.join(", "));
+                return Err(CliError::new(ExitKind::Unreachable, text));
             }
-            sleep(ROUND_PAUSE).await;
+            sleep(RETRY_DELAY).await;
             redirect_count = 0;
             next.extend(endpoints.list.iter().cloned());
             continue;
         };
-        let mut client = match connect(&endpoint, patience).await {
-            Ok(channel) => Client::new(channel),
+        let mut client = match connect(&endpoint, connect_timeout).await {
+            Ok(channel) => ReplicaClient::new(channel),
             Err(error) => {
                 last = format!("{endpoint}: {error}");
                 continue;
             }
         };
-        let left = deadline.saturating_duration_since(Instant::now()).max(patience);
+        let left = deadline
+            .saturating_duration_since(Instant::now())
+            .max(connect_timeout);
         let status = match timeout(left, call(&mut client)).await {
-            Ok(Ok(answer)) => return Ok(answer.into_inner()),
+            Ok(Ok(result)) => return Ok(result.into_inner()),
             Ok(Err(status)) => status,
-            Err(_) => Status::deadline_exceeded("no answer in time, so the result is unknown: ask again"),
+            Err(_) => Status::deadline_exceeded("the request timed out and its result is unknown; retry it"),
         };
         let leader = status
             .metadata()
             .get(LEADER_METADATA_KEY)
             .and_then(|value| value.to_str().ok());
         match (status.code(), leader) {
-            // During an election two replicas may each take the other for the leader.
-            (_, Some(leader)) if redirect_count < REDIRECT_COUNT_MAX => {
+            // During an election, two replicas may redirect to each other.
+            (_, Some(leader)) if redirect_count < MAX_REDIRECTS => {
                 redirect_count += 1;
                 next.push_front(leader.to_owned());
             }
             (Code::FailedPrecondition, Some(_)) | (Code::Unavailable, None) => {}
-            (Code::DeadlineExceeded, None) => return Err(Failure::new(Exit::Unreachable, status.message())),
-            (Code::Unimplemented, _) => {
-                let text = unknown_call(&endpoint).await;
-                return Err(Failure::new(Exit::Failed, text));
+            (Code::DeadlineExceeded, None) => {
+                return Err(CliError::new(ExitKind::Unreachable, status.message()));
             }
-            // The connection broke before the coordinator answered.
+            (Code::Unimplemented, _) => {
+                let text = explain_unimplemented(&endpoint).await;
+                return Err(CliError::new(ExitKind::Failed, text));
+            }
+            // The connection failed before the coordinator responded.
             _ if status.source().is_some() => {}
             _ => {
-                let text = endpoints.in_commands(&answers::words(&status));
-                return Err(Failure::new(Exit::Failed, text));
+                let text = endpoints.append_to_commands(&errors::format_status(&status));
+                return Err(CliError::new(ExitKind::Failed, text));
             }
         }
-        last = format!("{endpoint}: {}", answers::words(&status));
+        last = format!("{endpoint}: {}", errors::format_status(&status));
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{ENDPOINTS, Endpoints};
+    use super::{DEFAULT_ENDPOINTS, Endpoints};
 
     #[test]
-    fn a_command_that_is_named_can_be_copied() {
+    fn suggested_commands_include_the_endpoints() {
         let named = |list: &str| {
             let list = list.split(',').map(str::to_owned).collect();
             let endpoints = Endpoints {
                 list,
                 timeout_ms: None,
             };
-            endpoints.in_commands("raise `room`, or `synod member list` shows it")
+            endpoints.append_to_commands("raise `max_outcomes`, or `synod member list` shows it")
         };
-        assert_eq!(named(ENDPOINTS), "raise `room`, or `synod member list` shows it");
+        assert_eq!(
+            named(DEFAULT_ENDPOINTS),
+            "raise `max_outcomes`, or `synod member list` shows it"
+        );
         assert_eq!(
             named("a:1,b:1"),
-            "raise `room`, or `synod member list --endpoints a:1,b:1` shows it"
+            "raise `max_outcomes`, or `synod member list --endpoints a:1,b:1` shows it"
         );
     }
 }

@@ -1,32 +1,33 @@
-//! `synod clock`: an operator confirms the clocks.
+//! `synod clock`: lets an operator confirm that the replicas' clocks are correct.
 
 use super::client::{self, Endpoints};
-use super::exit::{Exit, Failure};
+use super::exit::{CliError, ExitKind};
 use super::output::print;
-use super::service::Signed;
+use super::service::AuditInfoArgs;
 use synod_proto::v1;
 
 #[derive(Debug, clap::Subcommand)]
-pub(super) enum Verb {
-    /// Confirm that the replicas' clocks are right, if they are over a week ahead of the log's time, or 20 minutes or
-    /// more behind it. Check them first: if they are ahead of the real time, new transactions are refused afterwards.
+pub(super) enum ClockSubcommand {
+    /// Confirm that the replicas' clocks are correct when they are more than a week ahead of log time, or at
+    /// least 20 minutes behind it. Check the clocks first: if they are ahead of real time, new transactions
+    /// will be rejected.
     Confirm {
         #[command(flatten)]
-        signed: Signed,
+        audit: AuditInfoArgs,
         #[command(flatten)]
         endpoints: Endpoints,
     },
 }
 
-pub(super) fn run(verb: Verb) -> Result<Exit, Failure> {
-    let Verb::Confirm { signed, endpoints } = verb;
+pub(super) fn run(subcommand: ClockSubcommand) -> Result<ExitKind, CliError> {
+    let ClockSubcommand::Confirm { audit, endpoints } = subcommand;
     let request = v1::ConfirmClocksRequest {
-        author: signed.author,
-        reason: signed.reason,
+        author: audit.author,
+        reason: audit.reason,
     };
-    client::block_on(client::at_leader(&endpoints, async |client| {
+    client::block_on(client::call_leader(&endpoints, async |client| {
         client.coordinator.confirm_clocks(request.clone()).await
     }))?;
     print("the clocks are confirmed\n")?;
-    Ok(Exit::Success)
+    Ok(ExitKind::Success)
 }

@@ -1,18 +1,18 @@
-//! `synod completions`: what a shell needs to complete this command line.
+//! `synod completions`: generates shell completion scripts.
 
-use super::exit::{Exit, Failure};
+use super::exit::{CliError, ExitKind};
 use super::output::print;
 use clap::CommandFactory as _;
 use clap_complete::{Shell, generate};
 
 #[derive(Debug, clap::Args)]
-pub(super) struct Args {
-    /// The shell.
+pub(super) struct CompletionsArgs {
+    /// The shell to generate completions for.
     #[arg(value_parser = [clap::builder::PossibleValue::new("bash"), "zsh".into(), "fish".into()])]
     shell: String,
 }
 
-pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
+pub(super) fn run(args: &CompletionsArgs) -> Result<ExitKind, CliError> {
     let shell = match args.shell.as_str() {
         "bash" => Shell::Bash,
         "zsh" => Shell::Zsh,
@@ -21,41 +21,44 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
     let mut script = Vec::new();
     generate(shell, &mut super::Cli::command(), "synod", &mut script);
     print(&String::from_utf8_lossy(&script))?;
-    Ok(Exit::Success)
+    Ok(ExitKind::Success)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Every verb, with those above it.
-    fn verbs(of: &clap::Command, path: &[&str], found: &mut Vec<Vec<String>>) {
-        for verb in of.get_subcommands() {
-            let path = [path, &[verb.get_name()]].concat();
-            verbs(verb, &path, found);
+    /// Collects the full path of every subcommand.
+    fn subcommands(of: &clap::Command, path: &[&str], found: &mut Vec<Vec<String>>) {
+        for subcommand in of.get_subcommands() {
+            let path = [path, &[subcommand.get_name()]].concat();
+            subcommands(subcommand, &path, found);
             found.push(path.into_iter().map(str::to_owned).collect());
         }
     }
 
     #[test]
-    fn every_shell_is_told_every_verb() {
+    fn every_shell_completes_every_subcommand() {
         let mut found = Vec::new();
-        verbs(&super::super::Cli::command(), &[], &mut found);
+        subcommands(&super::super::Cli::command(), &[], &mut found);
         assert!(found.contains(&vec!["outbox".to_owned(), "unsubscribe".to_owned()]));
         for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
             let mut script = Vec::new();
             generate(shell, &mut super::super::Cli::command(), "synod", &mut script);
             let script = String::from_utf8(script).expect("text");
             for path in &found {
-                let (verb, above) = path.split_last().expect("a verb");
+                let (subcommand, above) = path.split_last().expect("a subcommand");
                 let above = above.last().map_or("synod", String::as_str);
-                // As each shell's script writes a verb that it offers.
+                // The syntax with which each shell's script offers a subcommand.
                 let offered = match shell {
-                    Shell::Bash => format!("{above},{verb})"),
-                    Shell::Zsh => format!("'{verb}:"),
-                    _ => format!(" -a \"{verb}\""),
+                    Shell::Bash => format!("{above},{subcommand})"),
+                    Shell::Zsh => format!("'{subcommand}:"),
+                    _ => format!(" -a \"{subcommand}\""),
                 };
-                assert!(script.contains(&offered), "{shell}: {above} {verb}: {offered}");
+                assert!(
+                    script.contains(&offered),
+                    "{shell}: {above} {subcommand}: {offered}"
+                );
             }
         }
     }

@@ -1,4 +1,4 @@
-//! What lists call a database: its name, and its id if the name is not enough.
+//! Labels for databases in listings: the name, plus the id if the name is ambiguous.
 
 use super::output::present;
 use super::service::uuid;
@@ -8,12 +8,12 @@ use synod_proto::database::Database;
 use synod_proto::v1::DatabaseStatus;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub(super) struct Named {
+pub(super) struct DatabaseLabel {
     pub(super) resource: String,
     pub(super) resource_name: Option<String>,
 }
 
-impl From<Database> for Named {
+impl From<Database> for DatabaseLabel {
     fn from(database: Database) -> Self {
         Self {
             resource: database.id.to_string(),
@@ -22,7 +22,7 @@ impl From<Database> for Named {
     }
 }
 
-impl From<&DatabaseStatus> for Named {
+impl From<&DatabaseStatus> for DatabaseLabel {
     fn from(status: &DatabaseStatus) -> Self {
         Self {
             resource: uuid(&status.resource),
@@ -31,11 +31,11 @@ impl From<&DatabaseStatus> for Named {
     }
 }
 
-/// The databases of one list, by their names.
-pub(super) struct Names<'a>(BTreeMap<&'a str, BTreeSet<&'a str>>);
+/// The ids of the databases in one listing, grouped by name.
+pub(super) struct DatabaseNames<'a>(BTreeMap<&'a str, BTreeSet<&'a str>>);
 
-impl<'a> Names<'a> {
-    pub(super) fn of(databases: impl IntoIterator<Item = &'a Named>) -> Self {
+impl<'a> DatabaseNames<'a> {
+    pub(super) fn of(databases: impl IntoIterator<Item = &'a DatabaseLabel>) -> Self {
         let mut names: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
         for one in databases {
             let name = one.resource_name.as_deref().unwrap_or_default();
@@ -44,8 +44,9 @@ impl<'a> Names<'a> {
         Self(names)
     }
 
-    /// The name, followed by the id if another database of the list has the same name. Without a name, the id.
-    pub(super) fn of_one(&self, database: &Named) -> String {
+    /// Returns the database's name, followed by its id if another listed database has the same name. Returns
+    /// only the id if it has no name.
+    pub(super) fn label(&self, database: &DatabaseLabel) -> String {
         let Some(name) = &database.resource_name else {
             return database.resource.clone();
         };
@@ -61,8 +62,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_that_two_databases_have_comes_with_the_id() {
-        let named = |resource: &str, name: Option<&str>| Named {
+    fn ambiguous_name_is_followed_by_the_id() {
+        let named = |resource: &str, name: Option<&str>| DatabaseLabel {
             resource: resource.to_owned(),
             resource_name: name.map(str::to_owned),
         };
@@ -73,8 +74,8 @@ mod tests {
             named("3", Some("orders")),
             named("4", None),
         ];
-        let names = Names::of(&list);
-        let told: Vec<_> = list.iter().map(|one| names.of_one(one)).collect();
-        assert_eq!(told, ["wallets", "wallets", "orders (2)", "orders (3)", "4"]);
+        let names = DatabaseNames::of(&list);
+        let labels: Vec<_> = list.iter().map(|one| names.label(one)).collect();
+        assert_eq!(labels, ["wallets", "wallets", "orders (2)", "orders (3)", "4"]);
     }
 }

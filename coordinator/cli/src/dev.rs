@@ -1,7 +1,7 @@
-//! `synod dev`: a whole coordinator in one process, for development.
+//! `synod dev`: runs a three-replica cluster in one process, for development.
 
 use super::client;
-use super::exit::{Exit, Failure};
+use super::exit::{CliError, ExitKind};
 use super::output::announce;
 use super::start;
 use std::collections::BTreeMap;
@@ -10,23 +10,23 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
-use synod_coordinator::config::Settings;
-use synod_coordinator::data_dir::{DirectoryError, LOST_AND_FOUND};
+use synod_coordinator::config::ReplicaSettings;
+use synod_coordinator::data_dir::{DataDirError, LOST_AND_FOUND};
 use synod_coordinator::server::{self, RunError};
 use synod_proto::ids::ReplicaId;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-/// How often the replicas are asked whether one of them leads, until one does.
+/// Interval at which the replicas are polled until a leader is elected.
 const READY_POLL: Duration = Duration::from_millis(20);
 
 #[derive(Debug, clap::Args)]
-pub(super) struct Args {
-    /// Keep the replicas' data here; without it, a temporary directory is used and removed at the end.
+pub(super) struct DevArgs {
+    /// Directory for the replicas' data. By default, a temporary directory that is removed on exit.
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// The replicas' ports on 127.0.0.1; 0 takes any that is free.
+    /// The replicas' ports on 127.0.0.1; 0 selects any free port.
     #[arg(
         long,
         value_name = "PORT,PORT,PORT",
@@ -36,12 +36,12 @@ pub(super) struct Args {
     ports: Vec<u16>,
 }
 
-pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
+pub(super) fn run(args: &DevArgs) -> Result<ExitKind, CliError> {
     client::block_on(serve(args))
 }
 
-async fn serve(args: &Args) -> Result<Exit, Failure> {
-    let usage = |text: String| Err(Failure::new(Exit::Usage, text));
+async fn serve(args: &DevArgs) -> Result<ExitKind, CliError> {
+    let usage = |message: String| Err(CliError::new(ExitKind::Usage, message));
     if args.ports.len() != 3 {
         return usage(format!("--ports takes three ports, not {}", args.ports.len()));
     }
@@ -51,17 +51,18 @@ async fn serve(args: &Args) -> Result<Exit, Failure> {
     });
     if let Some(port) = twice {
         return usage(format!(
-            "--ports names {port} twice: each replica needs a port of its own, or 0 for any"
+            "--ports lists {port} twice; give each replica its own port, or 0 for any free port"
         ));
     }
-    // The directory is removed when this is dropped, after the replicas have ended.
+    // Dropping this removes the directory, after the replicas have stopped.
     let temporary;
     let data = match &args.data {
         Some(data) => data.as_path(),
         None => {
             temporary = tempfile::tempdir().map_err(|error| {
-                let text = format!("cannot make a temporary directory: {error}; name one with --data");
-                Failure::new(Exit::Configuration, text)
+                let message =
+                    format!("cannot create a temporary directory: {error}; specify one with --data");
+                CliError::new(ExitKind::Configuration, message)
             })?;
             temporary.path()
         }
@@ -76,44 +77,44 @@ async fn serve(args: &Args) -> Result<Exit, Failure> {
             .map_err(|error| start::cannot_listen(&address, &error))?;
         let address = listener
             .local_addr()
-            .map_err(|error| Failure::new(Exit::Address, error.to_string()))?;
+            .map_err(|error| CliError::new(ExitKind::Address, error.to_string()))?;
         peers.insert(replica, address.to_string());
         listeners.push((replica, listener));
     }
-    refuse_foreign(data)?;
+    reject_unknown_files(data)?;
     let shutdown = CancellationToken::new();
-    start::end_on_signal(shutdown.clone())?;
+    start::shut_down_on_signal(shutdown.clone())?;
     let cluster = "dev"
         .parse()
-        .map_err(|error| Failure::new(Exit::Configuration, format!("{error}")))?;
+        .map_err(|error| CliError::new(ExitKind::Configuration, format!("{error}")))?;
     let (events, mut received) = mpsc::unbounded_channel();
     let mut threads = Vec::new();
     for (replica, listener) in listeners {
         let directory = data.join(directory_name(replica));
-        let settings = Settings::new(Clone::clone(&cluster), replica, peers.clone(), directory);
+        let settings = ReplicaSettings::new(Clone::clone(&cluster), replica, peers.clone(), directory);
         threads.push(spawn(settings, listener, shutdown.clone(), events.clone())?);
     }
     drop(events);
     let addresses: Vec<_> = peers.into_values().collect();
 
     let mut unopened_count = addresses.len();
-    let mut result = Ok(Exit::Success);
+    let mut result = Ok(ExitKind::Success);
     while let Some(event) = received.recv().await {
         match event {
-            Event::Opened => {
+            DevReplicaEvent::Opened => {
                 unopened_count -= 1;
                 if unopened_count == 0 {
                     announce(format!("listening {}\n", addresses.join(",")));
                     tokio::spawn(announce_leader(addresses.clone()));
                 }
             }
-            // If one replica fails, all three end: otherwise a developer would not notice.
-            Event::Ended(replica, Err(error)) => {
-                let Failure { exit, text } = error.into();
-                result = result.and(Err(Failure::new(exit, format!("replica {replica}: {text}"))));
+            // Stop all three replicas if one fails; otherwise the developer would not notice.
+            DevReplicaEvent::Stopped(replica, Err(error)) => {
+                let CliError { exit, message } = error.into();
+                result = result.and(Err(CliError::new(exit, format!("replica {replica}: {message}"))));
                 shutdown.cancel();
             }
-            Event::Ended(_, Ok(())) => {}
+            DevReplicaEvent::Stopped(_, Ok(())) => {}
         }
     }
     for thread in threads {
@@ -126,14 +127,14 @@ fn directory_name(replica: ReplicaId) -> String {
     format!("replica-{replica}")
 }
 
-/// Refuses a directory that holds anything but the replicas' own directories.
-fn refuse_foreign(data: &Path) -> Result<(), Failure> {
+/// Rejects a directory that contains anything other than the replicas' data directories.
+fn reject_unknown_files(data: &Path) -> Result<(), CliError> {
     let failed = |source: io::Error| {
         let error = match source.kind() {
-            io::ErrorKind::NotADirectory => DirectoryError::NotADirectory,
-            _ => DirectoryError::Io(source),
+            io::ErrorKind::NotADirectory => DataDirError::NotADirectory,
+            _ => DataDirError::Io(source),
         };
-        RunError::Directory(data.to_owned(), error)
+        RunError::DataDir(data.to_owned(), error)
     };
     let entries = match fs::read_dir(data) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -145,31 +146,32 @@ fn refuse_foreign(data: &Path) -> Result<(), Failure> {
             entry == LOST_AND_FOUND || (1..=3).any(|replica| entry == directory_name(ReplicaId(replica)));
         if !is_own {
             let text = format!(
-                "`{}` holds `{entry}`, which `synod dev` has not made: name a directory that is empty or does not exist yet",
+                "`{}` contains `{entry}`, which `synod dev` did not create; specify an empty or new \
+                 directory",
                 data.display()
             );
-            return Err(Failure::new(Exit::Configuration, text));
+            return Err(CliError::new(ExitKind::Configuration, text));
         }
     }
     Ok(())
 }
 
-enum Event {
+enum DevReplicaEvent {
     Opened,
-    Ended(ReplicaId, Result<(), RunError>),
+    Stopped(ReplicaId, Result<(), RunError>),
 }
 
-/// Starts a replica on a thread of its own, with a runtime of its own, as `synod start` would.
+/// Starts a replica with its own thread and runtime, as `synod start` would.
 fn spawn(
-    settings: Settings,
+    settings: ReplicaSettings,
     listener: TcpListener,
     shutdown: CancellationToken,
-    events: mpsc::UnboundedSender<Event>,
-) -> Result<thread::JoinHandle<()>, Failure> {
+    events: mpsc::UnboundedSender<DevReplicaEvent>,
+) -> Result<thread::JoinHandle<()>, CliError> {
     let failed =
-        |error: std::io::Error| Failure::new(Exit::Failed, format!("cannot start a replica: {error}"));
+        |error: std::io::Error| CliError::new(ExitKind::Failed, format!("cannot start a replica: {error}"));
     let replica = settings.replica;
-    // A tokio listener stays with the runtime that made it.
+    // A tokio listener is bound to the runtime that created it.
     let listener = listener.into_std().map_err(failed)?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -179,10 +181,10 @@ fn spawn(
         let end = runtime.block_on(async {
             let listener = TcpListener::from_std(listener).map_err(RunError::Server)?;
             let opened = server::open(settings).await?;
-            let _ = events.send(Event::Opened);
+            let _ = events.send(DevReplicaEvent::Opened);
             opened.run(listener, super::start::reflection(), shutdown).await
         });
-        let _ = events.send(Event::Ended(replica, end));
+        let _ = events.send(DevReplicaEvent::Stopped(replica, end));
     };
     thread::Builder::new()
         .name(directory_name(replica))

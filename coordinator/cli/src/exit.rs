@@ -5,71 +5,71 @@ use std::process::ExitCode;
 use synod_coordinator::log::LogError;
 use synod_coordinator::server::RunError;
 
-/// Scripts rely on these numbers.
+/// Process exit code. The numbers are stable, since scripts rely on them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Exit {
-    /// 0: done, and the answer is positive.
+pub enum ExitKind {
+    /// 0: the command succeeded and its result is positive.
     Success = 0,
-    /// 1: the command failed, or the answer is negative: no replica leads, the log says otherwise than was asked for,
-    /// a request was refused, a directory is damaged.
+    /// 1: the command failed or its result is negative: there is no leader, the outcome differs from the
+    /// requested one, a request was rejected, or a data directory is corrupt.
     Failed = 1,
-    /// 2: the command line is wrong.
+    /// 2: invalid command line.
     Usage = 2,
-    /// 3: the configuration or the data directory is wrong, or the directory is another replica's, cluster's or set of
-    /// replicas'; nothing was started.
+    /// 3: the configuration or the data directory is invalid, or the directory belongs to another replica,
+    /// cluster or replica set. Nothing was started.
     Configuration = 3,
-    /// 4: the address to listen at is taken, or not this machine's.
+    /// 4: the listen address is in use or is not local.
     Address = 4,
-    /// 5: the log could not be written. The replica acknowledged nothing more and ended. Look at the disk before
-    /// it is started again.
+    /// 5: a write to the replicated log failed. The replica stopped acknowledging and exited. Check the disk
+    /// before restarting it.
     Storage = 5,
-    /// 6: no replica, or none that leads, or no service was reached in time.
+    /// 6: no replica, leader or service was reachable before the timeout.
     Unreachable = 6,
-    /// 7: there is no outcome to tell: the transaction is undecided, or so old that its record is gone.
+    /// 7: no outcome is available: the transaction is undecided, or its record has expired.
     NoOutcome = 7,
-    /// 120: `synod lock` or `synod elect` has lost the lock, and ended the command. Every other code comes from the
-    /// command itself, or from a failure before it began.
+    /// 120: `synod lock` or `synod elect` lost the lock and terminated the command. Any other code comes from
+    /// the command itself, or from a failure before it started.
     LockLost = 120,
-    /// 121: the lock was not free in time, and the command was not run.
+    /// 121: the lock was not acquired in time, and the command was not run.
     LockTaken = 121,
 }
 
-impl From<Exit> for ExitCode {
-    fn from(exit: Exit) -> Self {
+impl From<ExitKind> for ExitCode {
+    fn from(exit: ExitKind) -> Self {
         Self::from(exit as u8)
     }
 }
 
-/// Why a verb failed. The text says what to do.
+/// Error returned by a subcommand: an exit code and an actionable message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Failure {
-    pub(super) exit: Exit,
-    pub(super) text: String,
+pub(super) struct CliError {
+    pub(super) exit: ExitKind,
+    pub(super) message: String,
 }
 
-impl Failure {
-    pub(super) fn new(exit: Exit, text: impl Into<String>) -> Self {
+impl CliError {
+    pub(super) fn new(exit: ExitKind, text: impl Into<String>) -> Self {
         Self {
             exit,
-            text: text.into(),
+            message: text.into(),
         }
     }
 }
 
-impl From<ConfigError> for Failure {
+impl From<ConfigError> for CliError {
     fn from(error: ConfigError) -> Self {
-        Self::new(Exit::Configuration, error.to_string())
+        Self::new(ExitKind::Configuration, error.to_string())
     }
 }
 
-impl From<RunError> for Failure {
+impl From<RunError> for CliError {
     fn from(error: RunError) -> Self {
         let exit = match &error {
-            RunError::Log(LogError::Full { .. } | LogError::Broken { .. }) => Exit::Storage,
-            RunError::Directory(..) | RunError::Log(_) => Exit::Configuration,
-            RunError::Server(_) | RunError::Thread(_) | RunError::Random(_) => Exit::Failed,
-            RunError::Storage(_) | RunError::Read(_) => Exit::Storage,
+            RunError::Log(LogError::Full { .. } | LogError::Io { .. }) => ExitKind::Storage,
+            RunError::DataDir(..) | RunError::Log(_) => ExitKind::Configuration,
+            RunError::Server(_) | RunError::Thread(_) | RunError::Random(_) => ExitKind::Failed,
+            RunError::Storage(_) | RunError::Read(_) => ExitKind::Storage,
         };
         Self::new(exit, error.to_string())
     }

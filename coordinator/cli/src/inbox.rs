@@ -1,11 +1,11 @@
-//! `synod inbox`: the outboxes that have delivered to one service. It asks the admin service of that service's inbox,
-//! and can forget an outbox that is gone for good.
+//! `synod inbox`: lists the outboxes that have delivered to a service, and forgets decommissioned ones. It
+//! calls the admin service of that service's inbox.
 
+use super::audit_log::{self, ServiceAuditArgs};
 use super::client::block_on;
-use super::exit::{Exit, Failure};
-use super::output::{Listed, printable, show, table};
-use super::records::{self, Records};
-use super::service::{self, Service, Signed, uuid};
+use super::exit::{CliError, ExitKind};
+use super::output::{Listing, printable, show, table};
+use super::service::{self, AuditInfoArgs, ServiceEndpointArgs, uuid};
 use serde_json::{Value, json};
 use synod_proto::ids::ResourceId;
 use synod_proto::v1;
@@ -14,83 +14,86 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 #[derive(Debug, clap::Subcommand)]
-pub(super) enum Verb {
-    /// The outboxes that have delivered to the service, and how far each is.
-    Origins(Service),
-    /// Forget an outbox that is gone for good. If it comes back, messages that it has not heard confirmed are applied
-    /// again.
-    Forget(Forget),
-    /// What operators did to the service's inbox or outbox and why, the latest first.
-    Records(Records),
+pub(super) enum InboxSubcommand {
+    /// List the outboxes that have delivered to the service, and their progress.
+    Senders(ServiceEndpointArgs),
+    /// Forget a decommissioned outbox. If it returns, messages whose acknowledgement it has not received are
+    /// applied again.
+    Forget(ForgetArgs),
+    /// Show the audit log of the service's inbox and outbox, newest first.
+    Audit(ServiceAuditArgs),
 }
 
 #[derive(Debug, clap::Args)]
-pub(super) struct Forget {
-    /// The database with the outbox, as `synod inbox origins` shows it.
+pub(super) struct ForgetArgs {
+    /// Id of the outbox's database, as shown by `synod inbox senders`.
     source: ResourceId,
-    /// The outbox's name for this service.
+    /// The consumer name that the outbox uses for this service.
     #[arg(long, value_name = "NAME")]
     consumer: String,
     #[command(flatten)]
-    signed: Signed,
+    audit: AuditInfoArgs,
     #[command(flatten)]
-    service: Service,
+    service: ServiceEndpointArgs,
 }
 
-pub(super) fn run(verb: Verb) -> Result<Exit, Failure> {
-    match verb {
-        Verb::Origins(service) => block_on(origins(&service)),
-        Verb::Forget(asked) => block_on(forget(asked)),
-        Verb::Records(asked) => block_on(async {
-            let mut client = connect(&asked.service).await?;
-            let page = async |request| answered(&asked.service, client.records(request)).await;
-            records::show(asked.count, asked.service.json, page).await
+pub(super) fn run(subcommand: InboxSubcommand) -> Result<ExitKind, CliError> {
+    match subcommand {
+        InboxSubcommand::Senders(service) => block_on(senders(&service)),
+        InboxSubcommand::Forget(args) => block_on(forget(args)),
+        InboxSubcommand::Audit(args) => block_on(async {
+            let mut client = connect(&args.service).await?;
+            let page =
+                async |request| await_response(&args.service, client.list_audit_records(request)).await;
+            audit_log::show(args.count, args.service.json, page).await
         }),
     }
 }
 
-async fn connect(service: &Service) -> Result<InboxAdminClient<Channel>, Failure> {
+async fn connect(service: &ServiceEndpointArgs) -> Result<InboxAdminClient<Channel>, CliError> {
     Ok(InboxAdminClient::new(service::connect(service).await?))
 }
 
-async fn answered<T>(
-    service: &Service,
+async fn await_response<T>(
+    service: &ServiceEndpointArgs,
     call: impl Future<Output = Result<tonic::Response<T>, Status>>,
-) -> Result<T, Failure> {
-    service::answered(service, "inbox", call).await
+) -> Result<T, CliError> {
+    service::await_response(service, "inbox", call).await
 }
 
-async fn origins(service: &Service) -> Result<Exit, Failure> {
+async fn senders(service: &ServiceEndpointArgs) -> Result<ExitKind, CliError> {
     let mut client = connect(service).await?;
-    let page = async |after, count_max| {
-        let request = v1::InboxOriginsRequest { count_max, ..after };
-        let origins = answered(service, client.origins(request)).await?.origins;
-        let next = origins.last().map(|last| v1::InboxOriginsRequest {
+    let page = async |after, max_count| {
+        let request = v1::InboxSendersRequest { max_count, ..after };
+        let senders = await_response(service, client.list_senders(request))
+            .await?
+            .senders;
+        let next = senders.last().map(|last| v1::InboxSendersRequest {
             after_source: Some(last.source.clone()),
             after_consumer: last.consumer.clone(),
-            count_max,
+            max_count,
         });
-        Ok((origins, next))
+        Ok((senders, next))
     };
-    let origins = Listed::collect(usize::MAX, v1::InboxOriginsRequest::default(), page).await?;
-    let json = |origin: &v1::InboxOrigin| {
+    let senders = Listing::collect(usize::MAX, v1::InboxSendersRequest::default(), page).await?;
+    let json = |sender: &v1::InboxSender| {
         json!({
-            "source": uuid(&origin.source),
-            "consumer": origin.consumer,
-            "watermark": origin.watermark,
-            "row_count": origin.row_count,
-            "highest_applied": origin.highest_applied,
-            "connected": origin.is_connected,
+            "source": uuid(&sender.source),
+            "consumer": sender.consumer,
+            "watermark": sender.watermark,
+            "row_count": sender.row_count,
+            "highest_applied": sender.highest_applied,
+            "connected": sender.is_connected,
         })
     };
-    let row = |origin: &v1::InboxOrigin| {
+    let row = |sender: &v1::InboxSender| {
         vec![
-            uuid(&origin.source),
-            origin.consumer.clone(),
-            origin.watermark.to_string(),
-            origin.row_count.to_string(),
-            origin.highest_applied.to_string(),
-            if origin.is_connected { "yes" } else { "no" }.to_owned(),
+            uuid(&sender.source),
+            sender.consumer.clone(),
+            sender.watermark.to_string(),
+            sender.row_count.to_string(),
+            sender.highest_applied.to_string(),
+            if sender.is_connected { "yes" } else { "no" }.to_owned(),
         ]
     };
     let header = [
@@ -101,31 +104,31 @@ async fn origins(service: &Service) -> Result<Exit, Failure> {
         "HIGHEST APPLIED",
         "CONNECTED",
     ];
-    let found = origins.rows.iter().map(json).collect::<Value>();
+    let found = senders.rows.iter().map(json).collect::<Value>();
     show(
         service.json,
         &found,
-        &table(&header, origins.rows.iter().map(row)),
+        &table(&header, senders.rows.iter().map(row)),
     )
 }
 
-async fn forget(forget: Forget) -> Result<Exit, Failure> {
-    let Forget {
+async fn forget(forget: ForgetArgs) -> Result<ExitKind, CliError> {
+    let ForgetArgs {
         source,
         consumer,
-        signed,
+        audit,
         service,
     } = forget;
     let request = v1::InboxForgetRequest {
         source: source.into(),
         consumer: consumer.clone(),
-        author: signed.author,
-        reason: signed.reason,
+        author: audit.author,
+        reason: audit.reason,
     };
     let mut client = connect(&service).await?;
-    let count = answered(&service, client.forget(request)).await?.count;
+    let count = await_response(&service, client.forget(request)).await?.count;
     let text = format!(
-        "{source}: forgotten for {}, with {count} messages that had come from it\n",
+        "{source}: forgotten for {}, along with {count} messages received from it\n",
         printable(&consumer)
     );
     let found = json!({ "action": "forgotten", "source": source, "consumer": consumer, "count": count });

@@ -1,18 +1,19 @@
-//! The program `synod`: its command line. Each verb has a file, or shares one with its like. Data goes to stdout,
-//! everything else to stderr.
+//! The `synod` binary. Each subcommand, or group of related subcommands, has its own module. Data goes to
+//! stdout and everything else to stderr.
 //!
-//! `coordinator/README.md` lists the verbs, exit codes, JSON fields and configuration keys. All of them are stable.
+//! `coordinator/docs/reference.md` lists the subcommands, exit codes, JSON fields and configuration keys.
+//! They are stable from the first release on.
 //!
-//! The trace's filter comes from `--trace`, else from the environment variable `SYNOD_TRACE`, else from the key
-//! `trace`. The default is `info` for `start`, and `warn` for the other verbs.
+//! The log filter comes from `--log`, the environment variable `SYNOD_LOG` or the configuration key
+//! `log`, in that order. It defaults to `info` for `start` and to `warn` for the other subcommands.
 //!
-//! Ids such as T11 in tests: see `tests/FAILURE_MODES.md`.
+//! For ids such as T11 in tests, see `tests/FAILURE_MODES.md`.
 
 #![forbid(unsafe_code)]
-// `println!` waits for a slow reader, and panics if the reader has gone: see `synod_coordinator::stderr`.
+// `println!` blocks on a slow reader and panics on a closed pipe; see `synod_coordinator::stderr`.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
-mod answers;
+mod audit_log;
 mod bench;
 mod client;
 mod clock;
@@ -21,140 +22,143 @@ mod config;
 mod databases;
 mod dev;
 mod dump;
+mod errors;
 mod exit;
 mod inbox;
 mod locks;
+mod logging;
 mod member;
 mod outbox;
 mod output;
-mod records;
 mod restore;
 mod service;
 mod start;
+mod stats;
 mod status;
-mod tally;
-mod trace;
 mod txn;
 
 use clap::{Parser, Subcommand};
-use exit::Failure;
+use exit::CliError;
+use logging::init_logging;
 use std::process::ExitCode;
 use synod_coordinator::connection_limit;
 use synod_coordinator::stderr;
-use trace::init_trace;
 
-/// Each decision makes many small, short-lived allocations on one thread: with the system's allocator, they take a
-/// sixth of a leader's time. `no_thp` builds without huge pages: where the kernel gives them on request, clearing them
-/// took a tenth.
+/// Each decision makes many small, short-lived allocations on one thread. With the system allocator they take
+/// a sixth of a leader's CPU time. The `no_thp` feature disables transparent huge pages: where the kernel
+/// grants them on request, zeroing them took a tenth.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// A distributed transaction coordinator: one outcome for every global transaction, whatever crashes.
+/// Runs and operates Synod, a fault-tolerant coordinator for two-phase commit.
 #[derive(Debug, Parser)]
-#[command(name = "synod", version, about)]
+#[command(name = "synod", version)]
 struct Cli {
-    /// Filter of the trace on stderr, such as `info` or `synod_coordinator=debug` [env: SYNOD_TRACE].
+    /// Filter for log output on stderr, such as `info` or `synod_coordinator=debug` [env: SYNOD_LOG].
     #[arg(long, global = true, value_name = "FILTER")]
-    trace: Option<String>,
+    log: Option<String>,
     #[command(subcommand)]
-    verb: Verb,
+    subcommand: CliSubcommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
-    /// Run three replicas in this process, for development.
-    Dev(dev::Args),
+enum CliSubcommand {
+    /// Run a three-replica cluster in this process, for development.
+    Dev(dev::DevArgs),
     /// Run one replica.
-    Start(start::Args),
+    Start(start::StartArgs),
     /// Show the status of every replica.
-    Status(client::Asked),
-    /// Put load on a cluster, and measure it.
-    Bench(bench::Args),
-    /// Look at transactions, and resolve them by hand.
+    Status(client::ClientArgs),
+    /// Measure a cluster's throughput and latency.
+    Bench(bench::BenchArgs),
+    /// Inspect transactions and resolve them manually.
     #[command(subcommand)]
-    Txn(txn::Verb),
-    /// Confirm the replicas' clocks, if the coordinator does not trust them.
+    Txn(txn::TxnSubcommand),
+    /// Confirm the replicas' clocks after the coordinator has detected a clock jump.
     #[command(subcommand)]
-    Clock(clock::Verb),
-    /// Change the coordinator's replicas: add, replace, remove or readmit one.
+    Clock(clock::ClockSubcommand),
+    /// Manage cluster membership: add, replace, remove or readmit a replica.
     #[command(subcommand)]
-    Member(member::Verb),
-    /// Show what operators did to the coordinator and why, the latest first.
-    Records(records::Args),
-    /// Write the whole state to a file, while the cluster goes on.
-    Backup(restore::Backup),
-    /// Go on from a backup after a majority of the replicas was lost.
+    Member(member::MemberSubcommand),
+    /// Show the audit log of operator actions, newest first.
+    Audit(audit_log::AuditArgs),
+    /// Write an online backup of the cluster's state to a file.
+    Backup(restore::BackupArgs),
+    /// Restore from a backup after the loss of a majority of the replicas.
     #[command(subcommand)]
-    Restore(restore::Verb),
-    /// Run a command while a lock is held, or look at locks.
-    Lock(locks::Lock),
-    /// Run a command in one place at a time, and let others see where.
-    Elect(locks::Elect),
-    /// See who holds leases.
+    Restore(restore::RestoreSubcommand),
+    /// Run a command while holding a lock, or inspect locks.
+    Lock(locks::LockArgs),
+    /// Run a command on one elected host at a time, and publish which one.
+    Elect(locks::ElectArgs),
+    /// Inspect leases.
     #[command(subcommand)]
-    Lease(locks::Lease),
-    /// Read, change and watch small values.
+    Lease(locks::LeaseSubcommand),
+    /// Get, set and watch small values.
     #[command(subcommand)]
-    Value(locks::ValueVerb),
+    Value(locks::ValueSubcommand),
     #[command(hide = true)]
-    RunChild(locks::RunChild),
-    /// Show what a stopped replica's data directory holds, without touching it.
-    Dump(dump::Args),
-    /// Look at a service's messages, and settle its dead letters.
+    RunChild(locks::RunChildArgs),
+    /// Inspect a stopped replica's data directory without modifying it.
+    Dump(dump::DumpArgs),
+    /// Inspect a service's outbox and manage its dead letters.
     #[command(subcommand)]
-    Outbox(outbox::Verb),
-    /// See which outboxes deliver to a service, and forget one that is gone for good.
+    Outbox(outbox::OutboxSubcommand),
+    /// List the outboxes that deliver to a service, or forget a decommissioned one.
     #[command(subcommand)]
-    Inbox(inbox::Verb),
-    /// Write a script that completes this command line.
-    Completions(completions::Args),
+    Inbox(inbox::InboxSubcommand),
+    /// Generate a shell completion script.
+    Completions(completions::CompletionsArgs),
 }
 
-/// Parses the arguments, runs the verb, and says why it failed.
+/// Parses the arguments, runs the subcommand and reports any error.
 fn main() -> ExitCode {
-    // clap prints its own usage errors, and ends with 2, which is `Exit::Usage`.
+    // clap prints its own usage errors and exits with 2, which is `ExitKind::Usage`.
     let cli = Cli::parse();
-    let _finish = stderr::Finish;
-    std::panic::set_hook(Box::new(trace::on_panic));
-    // Not for a command that runs under a lock: it would inherit the raised limit.
-    if !matches!(cli.verb, Verb::Lock(_) | Verb::Elect(_) | Verb::RunChild(_)) {
+    let _finish = stderr::FlushGuard;
+    std::panic::set_hook(Box::new(logging::on_panic));
+    // Skipped when running a command under a lock, which would inherit the raised limit.
+    if !matches!(
+        cli.subcommand,
+        CliSubcommand::Lock(_) | CliSubcommand::Elect(_) | CliSubcommand::RunChild(_)
+    ) {
         connection_limit::raise_limit();
     }
-    let trace = cli.trace.or_else(|| std::env::var("SYNOD_TRACE").ok());
-    match run(cli.verb, trace.as_deref()) {
+    let log = cli.log.or_else(|| std::env::var("SYNOD_LOG").ok());
+    match run(cli.subcommand, log.as_deref()) {
         Ok(exit) => exit,
-        Err(Failure { exit, text }) => {
-            stderr::say(&format!("synod: {text}"));
+        Err(CliError { exit, message }) => {
+            stderr::write_line(&format!("synod: {message}"));
             exit.into()
         }
     }
 }
 
-fn run(verb: Verb, trace: Option<&str>) -> Result<ExitCode, Failure> {
-    // For `start`, the configuration may set the trace's filter.
-    if !matches!(verb, Verb::Start(_)) {
-        init_trace(trace.unwrap_or("warn"))?;
+fn run(subcommand: CliSubcommand, log: Option<&str>) -> Result<ExitCode, CliError> {
+    // For `start`, the configuration file may set the log filter.
+    if !matches!(subcommand, CliSubcommand::Start(_)) {
+        init_logging(log.unwrap_or("warn"))?;
     }
-    let exit = match verb {
-        Verb::Lock(args) => return locks::lock(args),
-        Verb::Elect(args) => return locks::elect(&args),
-        Verb::RunChild(args) => return Err(locks::run_child(&args)),
-        Verb::Lease(verb) => locks::lease(verb),
-        Verb::Value(verb) => locks::value(verb),
-        Verb::Start(args) => start::run(args, trace),
-        Verb::Dev(args) => dev::run(&args),
-        Verb::Status(args) => status::run(&args),
-        Verb::Bench(args) => bench::run(&args),
-        Verb::Txn(verb) => txn::run(verb),
-        Verb::Clock(verb) => clock::run(verb),
-        Verb::Backup(args) => restore::backup(&args),
-        Verb::Restore(verb) => restore::run(verb),
-        Verb::Member(verb) => member::run(verb),
-        Verb::Records(args) => records::run(&args),
-        Verb::Dump(args) => dump::run(&args),
-        Verb::Outbox(verb) => outbox::run(verb),
-        Verb::Inbox(verb) => inbox::run(verb),
-        Verb::Completions(args) => completions::run(&args),
+    let exit = match subcommand {
+        CliSubcommand::Lock(args) => return locks::lock(args),
+        CliSubcommand::Elect(args) => return locks::elect(&args),
+        CliSubcommand::RunChild(args) => return Err(locks::run_child(&args)),
+        CliSubcommand::Lease(subcommand) => locks::lease(subcommand),
+        CliSubcommand::Value(subcommand) => locks::value(subcommand),
+        CliSubcommand::Start(args) => start::run(args, log),
+        CliSubcommand::Dev(args) => dev::run(&args),
+        CliSubcommand::Status(args) => status::run(&args),
+        CliSubcommand::Bench(args) => bench::run(&args),
+        CliSubcommand::Txn(subcommand) => txn::run(subcommand),
+        CliSubcommand::Clock(subcommand) => clock::run(subcommand),
+        CliSubcommand::Backup(args) => restore::backup(&args),
+        CliSubcommand::Restore(subcommand) => restore::run(subcommand),
+        CliSubcommand::Member(subcommand) => member::run(subcommand),
+        CliSubcommand::Audit(args) => audit_log::run(&args),
+        CliSubcommand::Dump(args) => dump::run(&args),
+        CliSubcommand::Outbox(subcommand) => outbox::run(subcommand),
+        CliSubcommand::Inbox(subcommand) => inbox::run(subcommand),
+        CliSubcommand::Completions(args) => completions::run(&args),
     };
     exit.map(Into::into)
 }
@@ -164,26 +168,28 @@ mod tests {
     use super::Cli;
     use clap::CommandFactory as _;
 
-    /// Users find the verbs in `coordinator/README.md`.
+    /// Every subcommand is documented in `coordinator/docs/reference.md`.
     #[test]
-    fn the_readme_knows_every_verb() {
-        let readme = include_str!("../../README.md");
+    fn every_subcommand_is_documented() {
+        let reference = include_str!("../../docs/reference.md");
+        let (_, section) = reference.split_once("\n## Subcommands\n").expect("a section");
+        let (section, _) = section.split_once("\n## ").expect("the section ends");
         let mut left = vec![(String::new(), Cli::command())];
-        let mut verb_count = 0;
+        let mut subcommand_count = 0;
         while let Some((path, command)) = left.pop() {
             if !command.has_subcommands() {
-                verb_count += 1;
+                subcommand_count += 1;
                 assert!(
-                    readme.contains(&format!("`{}", path.trim())),
-                    "`{path}` is not there"
+                    section.contains(&format!("`{}", path.trim())),
+                    "`{path}` is not documented"
                 );
             }
             let deeper = command
                 .get_subcommands()
-                .filter(|verb| !verb.is_hide_set())
+                .filter(|subcommand| !subcommand.is_hide_set())
                 .cloned();
-            left.extend(deeper.map(|verb| (format!("{path} {}", verb.get_name()), verb)));
+            left.extend(deeper.map(|subcommand| (format!("{path} {}", subcommand.get_name()), subcommand)));
         }
-        assert!(verb_count > 15, "{verb_count} verbs");
+        assert!(subcommand_count > 15, "{subcommand_count} subcommands");
     }
 }

@@ -1,114 +1,124 @@
-//! `synod member`: an operator changes the cluster's replicas.
+//! `synod member`: cluster membership changes and leader transfer.
 
-use super::client::{self, Asked, Endpoints, How};
-use super::exit::{Exit, Failure};
+use super::client::{self, ClientArgs, Endpoints, OperatorArgs};
+use super::exit::{CliError, ExitKind};
 use super::output::{present, table};
 use serde_json::{Value, json};
 use std::time::Duration;
 use synod_coordinator::stderr;
-use synod_proto::v1::{self, MemberVerb};
+use synod_proto::v1::{self, MemberAction};
 use synod_proto::wire::LEADER_METADATA_KEY;
 use tokio::time::sleep;
 use tonic::Status;
 
-/// The pause between two looks at how far a replica has come.
-const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval at which a learner's progress is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A replica gets its vote once it is no further behind. The leader allows twice as much, since its log goes on
-/// growing.
-const LAG_SLOTS_MAX: u64 = 512;
+/// Maximum lag, in slots, at which a learner is promoted. The leader allows twice as much, since its log
+/// keeps growing.
+const MAX_LAG_SLOTS: u64 = 512;
 
-/// The arguments that every change needs, for commands in advice.
-const WORD: &str = "--author WHO --reason WHY";
+/// The flags that every change requires, for use in suggested commands.
+const AUDIT_FLAGS: &str = "--author WHO --reason WHY";
 
 #[derive(Debug, clap::Subcommand)]
-pub(super) enum Verb {
-    /// Show who has a vote, who learns without one, and who asks to take part.
-    List(Asked),
-    /// Add a replica that is new, or was removed. It must run, with `peers` that name the others. It learns the log,
-    /// and has no vote yet.
-    Add(Change),
-    /// Give a vote to a replica that has joined and learned the log.
-    Promote(Change),
-    /// Remove a replica. The others must be a majority without it. Stop it afterwards, and delete its directory.
-    Remove(Change),
-    /// Have a replica lead, for example since the leader's machine is busy. Nothing aborts; the old leader follows.
-    Lead(Change),
-    /// Add NEW, promote it once it has learned the log, and remove REPLICA. After an interruption, repeat it.
+pub(super) enum MemberSubcommand {
+    /// List the voters, the learners and the replicas waiting to be admitted.
+    List(ClientArgs),
+    /// Add a new or previously removed replica as a learner, which replicates the log but does not vote. It
+    /// must be running, with the other replicas listed in `peers`.
+    Add(MemberChangeArgs),
+    /// Promote a learner that has caught up to a voter.
+    Promote(MemberChangeArgs),
+    /// Remove a replica. The remaining replicas must form a majority. Afterwards, stop it and delete its data
+    /// directory.
+    Remove(MemberChangeArgs),
+    /// Transfer leadership to a replica, for example because the leader's host is overloaded. No transaction
+    /// aborts; the old leader becomes a follower.
+    Lead(MemberChangeArgs),
+    /// Add NEW, promote it once it has caught up, and remove REPLICA. If interrupted, run the command again.
     Replace {
-        /// The number of the replica to remove.
+        /// Id of the replica to remove.
         #[arg(value_parser = clap::value_parser!(u8).range(1..))]
         replica: u8,
-        /// The number of the new replica. It must run, on an empty directory, with `peers` that name the others.
+        /// Id of the new replica. It must be running on an empty data directory, with the other replicas
+        /// listed in `peers`.
         #[arg(value_name = "NEW", value_parser = clap::value_parser!(u8).range(1..))]
         new: u8,
         #[command(flatten)]
-        how: How,
+        operator: OperatorArgs,
     },
-    /// Let a replica take part again, after it was refused, or lost its directory and was started on an empty one. The
-    /// other replicas must be a quorum without it.
-    Readmit(Change),
+    /// Readmit a replica that was rejected, or that lost its data directory and was restarted on an empty
+    /// one. The other replicas must form a quorum without it.
+    Readmit(MemberChangeArgs),
 }
 
 #[derive(Debug, clap::Args)]
-pub(super) struct Change {
-    /// The replica's number.
+pub(super) struct MemberChangeArgs {
+    /// The replica id.
     #[arg(value_parser = clap::value_parser!(u8).range(1..))]
     replica: u8,
     #[command(flatten)]
-    how: How,
+    operator: OperatorArgs,
 }
 
-pub(super) fn run(verb: Verb) -> Result<Exit, Failure> {
-    let (verb, Change { replica, how }, done) = match verb {
-        Verb::List(asked) => return list(&asked),
-        Verb::Replace { replica, new, how } => return replace(replica, new, &how),
-        Verb::Add(change) => (
-            MemberVerb::Add,
+pub(super) fn run(subcommand: MemberSubcommand) -> Result<ExitKind, CliError> {
+    let (action, MemberChangeArgs { replica, operator }, done) = match subcommand {
+        MemberSubcommand::List(client_args) => return list(&client_args),
+        MemberSubcommand::Replace {
+            replica,
+            new,
+            operator,
+        } => return replace(replica, new, &operator),
+        MemberSubcommand::Add(change) => (
+            MemberAction::Add,
             change,
-            "joined; once it has learned the log, which `synod member list` shows, `synod member promote` gives it a vote",
+            "added as a learner; once `synod member list` shows that it has caught up, run `synod \
+             member promote`",
         ),
-        Verb::Promote(change) => (MemberVerb::Promote, change, "has a vote"),
-        Verb::Remove(change) => (
-            MemberVerb::Remove,
+        MemberSubcommand::Promote(change) => (MemberAction::Promote, change, "promoted to voter"),
+        MemberSubcommand::Remove(change) => (
+            MemberAction::Remove,
             change,
-            "removed; stop it, and delete its directory",
+            "removed; stop it and delete its data directory",
         ),
-        Verb::Lead(change) => (MemberVerb::Lead, change, "leads"),
-        Verb::Readmit(change) => (
-            MemberVerb::Readmit,
+        MemberSubcommand::Lead(change) => (MemberAction::Lead, change, "is now the leader"),
+        MemberSubcommand::Readmit(change) => (
+            MemberAction::Readmit,
             change,
-            "readmitted; it takes part once it has caught up, which `synod status` shows",
+            "readmitted; it participates once it has caught up, which `synod status` shows",
         ),
     };
-    let slot = client::block_on(change(&how, verb, replica))?;
+    let slot = client::block_on(change(&operator, action, replica))?;
     let found = json!({ "replica": replica, "slot": slot });
-    how.asked.show(&found, &format!("replica {replica}: {done}\n"))
+    operator
+        .client
+        .show(&found, &format!("replica {replica}: {done}\n"))
 }
 
-/// Returns the slot of the log that makes the change.
-async fn change(how: &How, verb: MemberVerb, replica: u8) -> Result<u64, Failure> {
+/// Requests a membership change and returns its log slot.
+async fn change(operator: &OperatorArgs, action: MemberAction, replica: u8) -> Result<u64, CliError> {
     let request = v1::ChangeMembersRequest {
-        verb: verb.into(),
+        action: action.into(),
         replica: replica.into(),
-        author: how.signed.author.clone(),
-        reason: how.signed.reason.clone(),
+        author: operator.audit.author.clone(),
+        reason: operator.audit.reason.clone(),
     };
-    let reply = client::at_leader(&how.asked.endpoints, async |client| {
+    let reply = client::call_leader(&operator.client.endpoints, async |client| {
         client.coordinator.change_members(request.clone()).await
     });
     Ok(reply.await?.slot)
 }
 
-/// The leader's status.
-async fn leader(endpoints: &Endpoints) -> Result<v1::StatusReply, Failure> {
-    client::at_leader(endpoints, async |client| {
+/// Returns the leader's status.
+async fn leader(endpoints: &Endpoints) -> Result<v1::StatusResponse, CliError> {
+    client::call_leader(endpoints, async |client| {
         let reply = client.coordinator.status(v1::StatusRequest {}).await?;
         let status = reply.get_ref();
         if status.role == "leader" {
             return Ok(reply);
         }
-        let mut other = Status::unavailable("this replica does not lead");
+        let mut other = Status::unavailable("this replica is not the leader");
         let leader = status.members.iter().find(|one| one.replica == status.leader);
         if let Some(address) = leader.and_then(|one| one.address.parse().ok()) {
             other.metadata_mut().insert(LEADER_METADATA_KEY, address);
@@ -118,8 +128,8 @@ async fn leader(endpoints: &Endpoints) -> Result<v1::StatusReply, Failure> {
     .await
 }
 
-fn list(asked: &Asked) -> Result<Exit, Failure> {
-    let status = client::block_on(leader(&asked.endpoints))?;
+fn list(client_args: &ClientArgs) -> Result<ExitKind, CliError> {
+    let status = client::block_on(leader(&client_args.endpoints))?;
     let known_up_to = |one: &v1::MemberStatus| Some(one.decided_up_to).filter(|slot| *slot != 0);
     let member = |one: &v1::MemberStatus| {
         json!({
@@ -143,78 +153,80 @@ fn list(asked: &Asked) -> Result<Exit, Failure> {
         let replica = one.replica;
         match one.role.as_str() {
             "applicant" => text.push_str(&format!(
-                "replica {replica} asks to join: `synod member add {replica} {WORD}`\n"
+                "replica {replica} is waiting to join: `synod member add {replica} {AUDIT_FLAGS}`\n"
             )),
-            "refused" => text.push_str(&format!(
-                "replica {replica} asks to take part again: `synod member readmit {replica} {WORD}`\n"
+            "rejected" => text.push_str(&format!(
+                "replica {replica} is waiting to be readmitted: `synod member readmit {replica} \
+                 {AUDIT_FLAGS}`\n"
             )),
             _ => {}
         }
     }
     let found = status.members.iter().map(member).collect::<Value>();
-    asked.show(&found, &text)
+    client_args.show(&found, &text)
 }
 
-/// Each step begins from the cluster's present state, so that an interrupted call can be repeated.
-fn replace(old: u8, new: u8, how: &How) -> Result<Exit, Failure> {
+/// Replaces a replica. Each step is derived from the current membership, so an interrupted run can be
+/// repeated.
+fn replace(old: u8, new: u8, operator: &OperatorArgs) -> Result<ExitKind, CliError> {
     if old == new {
-        return Err(Failure::new(
-            Exit::Usage,
+        return Err(CliError::new(
+            ExitKind::Usage,
             format!(
-                "a replica cannot replace itself. To move replica {old} to another machine, start it there with an empty directory; \
-             `synod member readmit {old} {WORD}` lets it take part again"
+                "a replica cannot replace itself; to move replica {old} to another machine, start it \
+                 there with an empty data directory and run `synod member readmit {old} {AUDIT_FLAGS}`"
             ),
         ));
     }
     let slot = client::block_on(async {
-        let status = leader(&how.asked.endpoints).await?;
+        let status = leader(&operator.client.endpoints).await?;
         if let Some(text) = shrinks(&status.members, old, new) {
-            return Err(Failure::new(Exit::Failed, text));
+            return Err(CliError::new(ExitKind::Failed, text));
         }
         if !status.members.iter().any(|one| one.replica == u32::from(old)) {
-            // The replica was removed already, or never existed.
-            change(how, MemberVerb::Remove, old).await?;
+            // The replica was already removed, or never existed.
+            change(operator, MemberAction::Remove, old).await?;
         }
-        let mut told = String::new();
+        let mut last_progress = String::new();
         loop {
-            let status = leader(&how.asked.endpoints).await?;
+            let status = leader(&operator.client.endpoints).await?;
             let member = status.members.iter().find(|one| one.replica == u32::from(new));
             let progress = match member.map(|one| (one.role.as_str(), one.decided_up_to)) {
                 Some(("voter", _)) => break,
-                Some(("applicant" | "refused", _)) => {
-                    change(how, MemberVerb::Add, new).await?;
+                Some(("applicant" | "rejected", _)) => {
+                    change(operator, MemberAction::Add, new).await?;
                     continue;
                 }
-                Some((_, known)) if known != 0 && known + LAG_SLOTS_MAX >= status.decided_up_to => {
-                    change(how, MemberVerb::Promote, new).await?;
+                Some((_, known)) if known != 0 && known + MAX_LAG_SLOTS >= status.decided_up_to => {
+                    change(operator, MemberAction::Promote, new).await?;
                     continue;
                 }
-                Some((_, 0)) => format!("replica {new} is learning the log"),
+                Some((_, 0)) => format!("replica {new} is catching up"),
                 Some((_, known)) => format!(
-                    "replica {new} has learned the log up to slot {known} of {}",
+                    "replica {new} has caught up to slot {known} of {}",
                     status.decided_up_to
                 ),
-                None => format!("waiting until replica {new} runs and asks to join"),
+                None => format!("waiting for replica {new} to start and request to join"),
             };
-            if progress != told {
-                stderr::say(&format!("synod: {progress}"));
-                told = progress;
+            if progress != last_progress {
+                stderr::write_line(&format!("synod: {progress}"));
+                last_progress = progress;
             }
-            sleep(LOOK_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
-        change(how, MemberVerb::Remove, old).await
+        change(operator, MemberAction::Remove, old).await
     })?;
     let found = json!({ "replica": new, "replaced": old, "slot": slot });
     let text = format!(
-        "replica {new} has taken the place of replica {old}: stop that one, and delete its directory\n"
+        "replica {new} has replaced replica {old}; stop the old replica and delete its data directory\n"
     );
-    how.asked.show(&found, &text)
+    operator.client.show(&found, &text)
 }
 
-/// Why `new` cannot replace `old`: both have a vote. After an interrupted replacement they may, with an even number of
-/// voters.
+/// Returns an error message if `old` and `new` are both voters, so that the replacement would shrink the
+/// cluster. An even number of voters is allowed, since an interrupted replacement leaves that state.
 fn shrinks(members: &[v1::MemberStatus], old: u8, new: u8) -> Option<String> {
-    let has_vote = |one: &&v1::MemberStatus| ["voter", "refused"].contains(&&*one.role);
+    let has_vote = |one: &&v1::MemberStatus| ["voter", "rejected"].contains(&&*one.role);
     let voters: Vec<u32> = members.iter().filter(has_vote).map(|one| one.replica).collect();
     let both_vote = [old, new]
         .iter()
@@ -222,8 +234,8 @@ fn shrinks(members: &[v1::MemberStatus], old: u8, new: u8) -> Option<String> {
     let shrinks = both_vote && voters.len() % 2 == 1;
     shrinks.then(|| {
         format!(
-            "replica {new} has a vote already, and cannot replace another: without replica {old} there would be {} voters. If that is meant, \
-             `synod member remove {old} {WORD}` does it",
+            "replica {new} is already a voter and cannot replace another: without replica {old} there \
+             would be {} voters; if that is intended, run `synod member remove {old} {AUDIT_FLAGS}`",
             voters.len() - 1
         )
     })
@@ -235,7 +247,7 @@ mod tests {
     use synod_proto::v1::MemberStatus;
 
     #[test]
-    fn a_voter_takes_nobodys_place_unless_a_replacement_was_interrupted() {
+    fn voter_replaces_another_only_to_resume_a_replacement() {
         let voters = |count: u32| -> Vec<MemberStatus> {
             let voter = |replica| MemberStatus {
                 replica,
@@ -244,14 +256,14 @@ mod tests {
             };
             (1..=count).map(voter).collect()
         };
-        let text = shrinks(&voters(3), 1, 2).expect("it would leave two");
+        let text = shrinks(&voters(3), 1, 2).expect("only two voters would remain");
         assert!(text.contains("there would be 2 voters"), "{text}");
         assert_eq!(
             shrinks(&voters(4), 1, 4),
             None,
-            "it was promoted, and replica 1 is still there"
+            "replica 4 was promoted and replica 1 is not yet removed"
         );
-        assert_eq!(shrinks(&voters(3), 1, 4), None, "it is new");
-        assert_eq!(shrinks(&voters(3), 4, 1), None, "it was removed before");
+        assert_eq!(shrinks(&voters(3), 1, 4), None, "replica 4 is new");
+        assert_eq!(shrinks(&voters(3), 4, 1), None, "replica 4 was already removed");
     }
 }

@@ -1,6 +1,6 @@
-//! Writing to stdout: JSON, or a table for people.
+//! Output to stdout, as JSON or as human-readable tables.
 
-use super::exit::{Exit, Failure};
+use super::exit::{CliError, ExitKind};
 use serde_json::Value;
 use std::io::Write as _;
 use std::sync::{LazyLock, mpsc};
@@ -8,25 +8,25 @@ use std::thread;
 use synod_coordinator::stderr;
 use synod_proto::environment::WallClock;
 
-/// Writes text to stdout. It is no failure if the reader has ended, as in `synod txn list | head`.
-pub(super) fn print(text: &str) -> Result<(), Failure> {
+/// Writes text to stdout. A closed pipe, as in `synod txn list | head`, is not an error.
+pub(super) fn print(text: &str) -> Result<(), CliError> {
     print_bytes(text.as_bytes()).map(drop)
 }
 
-/// As [`print`], whatever the bytes are. Returns whether there is still a reader.
-pub(super) fn print_bytes(bytes: &[u8]) -> Result<bool, Failure> {
+/// Like [`print`], for arbitrary bytes. Returns `false` if the pipe is closed.
+pub(super) fn print_bytes(bytes: &[u8]) -> Result<bool, CliError> {
     let mut out = std::io::stdout().lock();
     match out.write_all(bytes).and_then(|()| out.flush()) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(false),
-        Err(error) => Err(Failure::new(
-            Exit::Failed,
+        Err(error) => Err(CliError::new(
+            ExitKind::Failed,
             format!("cannot write to stdout: {error}"),
         )),
     }
 }
 
-/// Writes a line to stdout from another thread, so that a replica does not wait for the reader.
+/// Writes a line to stdout from a background thread, so that a replica never blocks on the reader.
 pub(super) fn announce(line: String) {
     static LINES: LazyLock<mpsc::Sender<String>> = LazyLock::new(|| {
         let (lines, written) = mpsc::channel::<String>();
@@ -36,46 +36,46 @@ pub(super) fn announce(line: String) {
     let _ = LINES.send(line);
 }
 
-/// Writes what a verb has found or done: as JSON if `is_json`, else as text for people.
-pub(super) fn show(is_json: bool, found: &Value, text: &str) -> Result<Exit, Failure> {
+/// Prints a subcommand's result: as JSON if `is_json`, otherwise as text.
+pub(super) fn show(is_json: bool, found: &Value, text: &str) -> Result<ExitKind, CliError> {
     match is_json {
         true => print(&format!("{found:#}\n"))?,
         false => print(text)?,
     }
-    Ok(Exit::Success)
+    Ok(ExitKind::Success)
 }
 
-/// An empty text on the wire becomes null in JSON.
+/// Maps an empty wire string to `None`, which is null in JSON.
 pub(super) fn present(text: &str) -> Option<&str> {
     Some(text).filter(|text| !text.is_empty())
 }
 
-/// The longest page to ask for.
-const PAGE_COUNT_MAX: u32 = 500;
+/// Maximum number of rows requested per page.
+const MAX_PAGES: u32 = 500;
 
-/// The rows of a list that are shown.
+/// The rows of a paginated listing.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Listed<T> {
+pub(super) struct Listing<T> {
     pub(super) rows: Vec<T>,
     has_more: bool,
 }
 
-impl<T> Listed<T> {
-    /// Asks for pages until there are `count` rows, and one more, which tells whether any are left out. `page` gets the
-    /// place to go on from and the number of rows; it returns rows, and the next place unless the list has ended.
+impl<T> Listing<T> {
+    /// Fetches pages until there are `count` rows, plus one to detect truncation. `page` takes a cursor and a
+    /// row limit, and returns the rows and the next cursor, or `None` at the end of the list.
     pub(super) async fn collect<P>(
         count: usize,
-        mut place: P,
-        mut page: impl AsyncFnMut(P, u32) -> Result<(Vec<T>, Option<P>), Failure>,
-    ) -> Result<Self, Failure> {
+        mut cursor: P,
+        mut page: impl AsyncFnMut(P, u32) -> Result<(Vec<T>, Option<P>), CliError>,
+    ) -> Result<Self, CliError> {
         let mut rows = Vec::new();
         loop {
             let wanted = count.saturating_add(1) - rows.len();
-            let wanted = u32::try_from(wanted).unwrap_or(PAGE_COUNT_MAX);
-            let (more, next) = page(place, wanted.min(PAGE_COUNT_MAX)).await?;
+            let wanted = u32::try_from(wanted).unwrap_or(MAX_PAGES);
+            let (more, next) = page(cursor, wanted.min(MAX_PAGES)).await?;
             rows.extend(more);
             match next {
-                Some(next) if rows.len() <= count => place = next,
+                Some(next) if rows.len() <= count => cursor = next,
                 _ => break,
             }
         }
@@ -84,38 +84,44 @@ impl<T> Listed<T> {
         Ok(Self { rows, has_more })
     }
 
-    /// As [`show`]. Also says whether rows were left out: in JSON as `more`, and in text with an `--after` for the
-    /// rest.
+    /// Like [`show`], but also reports truncation: as `more` in JSON, and with an `--after` hint in text.
     pub(super) fn show(
         &self,
         is_json: bool,
         mut found: Value,
         text: &str,
         after: impl FnOnce(&T) -> Option<String>,
-    ) -> Result<Exit, Failure> {
+    ) -> Result<ExitKind, CliError> {
         found["more"] = self.has_more.into();
         let exit = show(is_json, &found, text)?;
         if self.has_more && !is_json {
             let after = self.rows.last().and_then(after);
-            let after = after.map_or_else(String::new, |place| {
-                format!("; `--after {place}` goes on behind them")
+            let after = after.map_or_else(String::new, |cursor| {
+                format!("; `--after {cursor}` continues the list")
             });
-            stderr::say(&format!(
-                "synod: there are more than these: `--count N` shows N of them{after}"
+            stderr::write_line(&format!(
+                "synod: the list is truncated: `--count N` shows N rows{after}"
             ));
         }
         Ok(exit)
     }
 }
 
-/// Replaces control characters: text from another program must not break a line or steer the terminal.
+/// Replaces control characters, so that text from another process cannot inject line breaks or terminal
+/// escape sequences.
 pub(super) fn printable(text: &str) -> String {
     text.chars()
-        .map(|letter| if letter.is_control() { '\u{fffd}' } else { letter })
+        .map(|character| {
+            if character.is_control() {
+                '\u{fffd}'
+            } else {
+                character
+            }
+        })
         .collect()
 }
 
-/// Lays out rows in columns, with every cell [`printable`].
+/// Formats rows as aligned columns, passing every cell through [`printable`].
 pub(super) fn table(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let rows: Vec<_> = rows.into_iter().collect();
     let mut widths: Vec<usize> = header.iter().map(|cell| cell.len()).collect();
@@ -140,7 +146,7 @@ pub(super) fn table(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>
     text
 }
 
-/// This machine's clock, in milliseconds since 1970.
+/// Returns the local wall-clock time in milliseconds since the Unix epoch.
 pub(super) fn now_unix_ms() -> u64 {
     WallClock::system().now().0
 }
@@ -150,7 +156,8 @@ pub(super) fn join(names: impl Iterator<Item = String>) -> String {
     names.collect::<Vec<_>>().join(", ")
 }
 
-/// How long ago something was, in the two largest units. 0 seconds if the other machine's clock is ahead of this one's.
+/// Formats the age of a timestamp in its two largest units. A timestamp in the future (clock skew) has an age
+/// of 0 s.
 pub(super) fn age(now_unix_ms: u64, then_unix_ms: u64) -> String {
     let seconds = now_unix_ms.saturating_sub(then_unix_ms) / 1000;
     let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
@@ -170,10 +177,10 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_was_left_out_is_known() {
+    async fn truncation_is_detected() {
         for (count, has_more) in [(0, true), (2, true), (3, false), (usize::MAX, false)] {
-            let page = async |place: usize, _| Ok((vec![place], Some(place + 1).filter(|next| *next < 3)));
-            let listed = Listed::collect(count, 0, page).await.expect("three pages");
+            let page = async |cursor: usize, _| Ok((vec![cursor], Some(cursor + 1).filter(|next| *next < 3)));
+            let listed = Listing::collect(count, 0, page).await.expect("three pages");
             assert_eq!((listed.rows.len(), listed.has_more), (count.min(3), has_more));
         }
     }

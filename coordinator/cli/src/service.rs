@@ -1,9 +1,10 @@
-//! What `synod outbox` and `synod inbox` share: they ask one service, and explain why it does not answer.
+//! Code shared by `synod outbox` and `synod inbox`: calls to a service's admin endpoint, and their error
+//! messages.
 
 use super::client::{self, REPLICA_TIMEOUT};
-use super::exit::{Exit, Failure};
+use super::exit::{CliError, ExitKind};
 use super::output::printable;
-use crate::answers;
+use crate::errors;
 use std::error::Error as _;
 use std::time::Duration;
 use synod_proto::environment::host_and_port;
@@ -12,78 +13,82 @@ use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-/// A page of messages, whose keys and reasons are bounded, fits.
-pub(super) const MESSAGE_BYTES_MAX: usize = 16 << 20;
+/// Maximum response size. A page of messages fits, since their keys and reasons are bounded.
+pub(super) const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
-/// The service to ask.
+/// Options that locate a service.
 #[derive(Debug, clap::Args)]
-pub(super) struct Service {
-    /// The service whose outbox or inbox it is, as HOST:PORT.
+pub(super) struct ServiceEndpointArgs {
+    /// Address of the service that owns the outbox or inbox, as HOST:PORT.
     #[arg(long = "service", value_name = "ADDR", value_parser = host_and_port)]
     address: String,
-    /// How long the service may take to answer, in milliseconds; a verb that reads all stored messages may need more.
+    /// Request timeout in milliseconds. Subcommands that scan all stored messages may need a longer one.
     #[arg(long, value_name = "MS", default_value_t = 10_000)]
     timeout_ms: u64,
-    /// Write JSON.
+    /// Print JSON.
     #[arg(long)]
     pub(super) json: bool,
 }
 
-/// An operator's name and reason.
+/// The author and reason of an operator action.
 #[derive(Debug, clap::Args)]
-pub(super) struct Signed {
-    /// Your name, for the records.
+pub(super) struct AuditInfoArgs {
+    /// Your name, for the audit log.
     #[arg(long)]
     pub(super) author: String,
-    /// Why.
+    /// The reason, for the audit log.
     #[arg(long)]
     pub(super) reason: String,
 }
 
-pub(super) async fn connect(service: &Service) -> Result<Channel, Failure> {
+pub(super) async fn connect(service: &ServiceEndpointArgs) -> Result<Channel, CliError> {
     let address = &service.address;
     let connected = client::connect(address, Duration::from_millis(service.timeout_ms)).await;
     connected.map_err(|_| {
-        let text = format!("no service answers at {address}: is it running, and is that its address?");
-        Failure::new(Exit::Unreachable, text)
+        let text = format!(
+            "cannot connect to a service at {address}; check the address and that the service is running"
+        );
+        CliError::new(ExitKind::Unreachable, text)
     })
 }
 
-/// The answer of the service's `part`, its outbox or its inbox.
-pub(super) async fn answered<T>(
-    service: &Service,
+/// Awaits a response from the admin service of `part`, which is the outbox or the inbox.
+pub(super) async fn await_response<T>(
+    service: &ServiceEndpointArgs,
     part: &str,
     call: impl Future<Output = Result<tonic::Response<T>, Status>>,
-) -> Result<T, Failure> {
+) -> Result<T, CliError> {
     let address = &service.address;
     match timeout(Duration::from_millis(service.timeout_ms), call).await {
         Ok(Ok(reply)) => Ok(reply.into_inner()),
         Ok(Err(status)) if status.code() == Code::Unimplemented => {
-            let text = if client::ask(address, REPLICA_TIMEOUT).await.is_ok() {
+            let text = if client::fetch_status(address, REPLICA_TIMEOUT).await.is_ok() {
                 format!(
-                    "{address} is a replica of the coordinator, which has no {part}: `--service` takes the address of the service \
-                     whose {part} it is"
+                    "{address} is a coordinator replica, which has no {part}; `--service` takes the \
+                     address of the service that owns the {part}"
                 )
             } else {
                 format!(
-                    "the service at {address} does not serve its {part}'s admin service: add it to its server"
+                    "the service at {address} does not expose its {part}'s admin service; add it to \
+                     the gRPC server"
                 )
             };
-            Err(Failure::new(Exit::Failed, text))
+            Err(CliError::new(ExitKind::Failed, text))
         }
         Ok(Err(status)) => {
-            // If no server has answered, the user needs the address.
-            let words = answers::words(&status);
+            // Include the address if no server responded.
+            let message = errors::format_status(&status);
             let text = match status.source() {
-                Some(_) => format!("{address}: {words}"),
-                None => words,
+                Some(_) => format!("{address}: {message}"),
+                None => message,
             };
-            Err(Failure::new(Exit::Failed, printable(&text)))
+            Err(CliError::new(ExitKind::Failed, printable(&text)))
         }
-        Err(_) => Err(Failure::new(
-            Exit::Unreachable,
+        Err(_) => Err(CliError::new(
+            ExitKind::Unreachable,
             format!(
-                "no answer from {address} within {} ms; whatever was asked for may be repeated, with a longer --timeout-ms",
+                "no response from {address} within {} ms; it is safe to retry with a longer \
+                 --timeout-ms",
                 service.timeout_ms
             ),
         )),
@@ -94,7 +99,7 @@ pub(super) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// An id as a UUID is written.
+/// Formats an id as a UUID.
 pub(super) fn uuid(bytes: &[u8]) -> String {
     <[u8; 16]>::try_from(bytes).map_or_else(|_| hex(bytes), |id| ResourceId(id).to_string())
 }

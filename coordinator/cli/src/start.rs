@@ -1,14 +1,14 @@
-//! `synod start`: one replica, configured by flags, a file, or both.
+//! `synod start`: runs one replica, configured by flags, a file, or both.
 
 use super::client::block_on;
-use super::exit::{Exit, Failure};
+use super::exit::{CliError, ExitKind};
+use super::logging;
 use super::output::announce;
-use super::trace;
-use crate::config::{Draft, flag};
+use crate::config::{RawConfig, flag};
 use std::io;
 use std::path::PathBuf;
 use std::process;
-use synod_coordinator::config::Settings;
+use synod_coordinator::config::ReplicaSettings;
 use synod_coordinator::listeners::Listeners;
 use synod_coordinator::server;
 use synod_coordinator::stderr;
@@ -18,70 +18,70 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 #[derive(Debug, clap::Args)]
-pub(super) struct Args {
+pub(super) struct StartArgs {
     /// The configuration file (TOML). Flags override it.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// The cluster's name, the same at every replica.
+    /// The cluster name, which must be the same on every replica.
     #[arg(long, value_name = "NAME")]
     cluster: Option<String>,
-    /// This replica's number.
+    /// This replica's id.
     #[arg(long, value_name = "N")]
     replica: Option<u64>,
-    /// This replica's own directory.
+    /// This replica's data directory.
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// The address to listen at; by default this replica's entry among the peers.
+    /// The listen address. Defaults to this replica's peer address.
     #[arg(long, value_name = "ADDRESS:PORT")]
     listen: Option<String>,
-    /// A replica and the address that others reach it at. Once for every replica, this one included.
+    /// A replica's id and advertised address. Repeat for every replica, including this one.
     #[arg(long = "peer", value_name = "ID=HOST:PORT")]
     peers: Vec<String>,
 }
 
-pub(super) fn run(args: Args, trace: Option<&str>) -> Result<Exit, Failure> {
-    let (settings, file_trace) = settings(args)?;
-    trace::init_trace(trace.or(file_trace.as_deref()).unwrap_or("info"))?;
+pub(super) fn run(args: StartArgs, log_filter: Option<&str>) -> Result<ExitKind, CliError> {
+    let (settings, file_log_filter) = settings(args)?;
+    logging::init_logging(log_filter.or(file_log_filter.as_deref()).unwrap_or("info"))?;
     block_on(serve(settings))
 }
 
-pub(super) fn settings(args: Args) -> Result<(Settings, Option<String>), Failure> {
-    let mut draft = match &args.config {
-        Some(file) => Draft::read(file)?,
-        None => Draft::default(),
+pub(super) fn settings(args: StartArgs) -> Result<(ReplicaSettings, Option<String>), CliError> {
+    let mut raw = match &args.config {
+        Some(file) => RawConfig::read(file)?,
+        None => RawConfig::default(),
     };
-    draft.cluster = args.cluster.map(flag).or(draft.cluster);
-    draft.replica = args.replica.map(flag).or(draft.replica);
-    draft.data = args.data.map(flag).or(draft.data);
-    draft.listen = args.listen.map(flag).or(draft.listen);
+    raw.cluster = args.cluster.map(flag).or(raw.cluster);
+    raw.replica = args.replica.map(flag).or(raw.replica);
+    raw.data = args.data.map(flag).or(raw.data);
+    raw.listen = args.listen.map(flag).or(raw.listen);
     if !args.peers.is_empty() {
-        draft.set_peers(&args.peers)?;
+        raw.set_peers(&args.peers)?;
     }
-    let trace = draft.trace.as_ref().map(|trace| trace.get_ref().clone());
-    Ok((draft.finish()?, trace))
+    let log_filter = raw.log.as_ref().map(|log_filter| log_filter.get_ref().clone());
+    Ok((raw.finish()?, log_filter))
 }
 
-async fn serve(settings: Settings) -> Result<Exit, Failure> {
+async fn serve(settings: ReplicaSettings) -> Result<ExitKind, CliError> {
     let listeners = Listeners::bind(&settings.listen)
         .await
         .map_err(|error| cannot_listen(&settings.listen, &error))?;
     let address = listeners.addresses().unwrap_or_else(|_| settings.listen.clone());
     let shutdown = CancellationToken::new();
-    end_on_signal(shutdown.clone())?;
+    shut_down_on_signal(shutdown.clone())?;
     tracing::info!(cluster = %settings.cluster, replica = %settings.replica, %address, data = %settings.data.display(), "starting");
-    // A script may wait for this line, so it comes once the replica is sure to run.
-    let opened = listeners.turn_away_until(server::open(settings)).await?;
+    // Scripts may wait for this line, so print it only once startup can no longer fail.
+    let opened = listeners.reject_connections_until(server::open(settings)).await?;
     announce(format!("listening {address}\n"));
     opened.run(listeners, reflection(), shutdown).await?;
-    Ok(Exit::Success)
+    Ok(ExitKind::Success)
 }
 
-/// gRPC reflection, by which tools such as `grpcurl` learn what a replica serves.
+/// Returns the gRPC reflection service, for tools such as `grpcurl`.
 pub(super) fn reflection() -> Routes {
     let reflection = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(v1::FILE_DESCRIPTOR_SET)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-        // The same files also describe services of participants, which no replica serves.
+        // The descriptors also contain participant services, which a replica does not serve.
         .with_service_name(v1::coordinator_server::SERVICE_NAME)
         .with_service_name(v1::locks_server::SERVICE_NAME)
         .with_service_name(tonic_health::pb::health_server::SERVICE_NAME)
@@ -89,26 +89,33 @@ pub(super) fn reflection() -> Routes {
     Routes::new(reflection.build_v1().expect("the compiled descriptors are valid"))
 }
 
-pub(super) fn cannot_listen(address: &str, error: &io::Error) -> Failure {
+pub(super) fn cannot_listen(address: &str, error: &io::Error) -> CliError {
     let advice = match error.kind() {
         io::ErrorKind::AddrInUse => {
-            "another process listens there: end it, or choose another port (`listen`, or `--ports` of `synod dev`)"
+            "another process is listening there; stop it or choose another port (`listen`, or \
+             `--ports` of `synod dev`)"
         }
         io::ErrorKind::AddrNotAvailable => {
-            "this machine has no such address: choose one of its own, or 0.0.0.0"
+            "the address is not local to this machine; choose a local address or 0.0.0.0"
         }
         _ => "check the address",
     };
-    Failure::new(
-        Exit::Address,
-        format!("cannot listen at {address}: {error}; {advice}"),
+    CliError::new(
+        ExitKind::Address,
+        format!("cannot listen on {address}: {error}; {advice}"),
     )
 }
 
-/// The first SIGTERM or SIGINT begins the shutdown. A second one ends the process at once, which does the log no harm.
-pub(super) fn end_on_signal(shutdown: CancellationToken) -> Result<(), Failure> {
+/// Installs signal handlers. The first SIGTERM or SIGINT starts a graceful shutdown. A second one exits
+/// immediately, which is safe for the replicated log.
+pub(super) fn shut_down_on_signal(shutdown: CancellationToken) -> Result<(), CliError> {
     let install = |kind| {
-        signal(kind).map_err(|error| Failure::new(Exit::Failed, format!("cannot take signals: {error}")))
+        signal(kind).map_err(|error| {
+            CliError::new(
+                ExitKind::Failed,
+                format!("cannot install signal handlers: {error}"),
+            )
+        })
     };
     let mut terminate = install(SignalKind::terminate())?;
     let mut interrupt = install(SignalKind::interrupt())?;
@@ -124,7 +131,7 @@ pub(super) fn end_on_signal(shutdown: CancellationToken) -> Result<(), Failure> 
             }
         }
         stderr::finish();
-        process::exit(i32::from(Exit::Failed as u8));
+        process::exit(i32::from(ExitKind::Failed as u8));
     });
     Ok(())
 }

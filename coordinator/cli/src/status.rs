@@ -1,58 +1,58 @@
-//! `synod status`: the status of every replica, side by side.
+//! `synod status`: prints the status of every replica in one table.
 
-use super::client::{self, Asked, REPLICA_TIMEOUT};
-use super::databases::{Named, Names};
-use super::exit::{Exit, Failure};
+use super::client::{self, ClientArgs, REPLICA_TIMEOUT};
+use super::databases::{DatabaseLabel, DatabaseNames};
+use super::exit::{CliError, ExitKind};
 use super::output::{present, table};
 use super::service::uuid;
 use serde_json::{Value, json};
-use synod_proto::v1::{DatabaseStatus, PeerStatus, StatusReply};
+use synod_proto::v1::{DatabaseStatus, PeerStatus, StatusResponse};
 
-/// What a replica answers, or why it does not.
-type Answer = Result<StatusReply, String>;
+/// A replica's status, or the reason why it is unreachable.
+type StatusResult = Result<StatusResponse, String>;
 
-/// Ends with 1 if replicas answer but none leads.
-pub(super) fn run(asked: &Asked) -> Result<Exit, Failure> {
-    let addresses = &asked.endpoints.list;
-    let answers: Vec<Answer> = client::block_on(async {
-        let within = asked.endpoints.timeout_or(REPLICA_TIMEOUT);
-        let answers = addresses
+/// Exits with 1 if replicas respond but none is the leader.
+pub(super) fn run(client_args: &ClientArgs) -> Result<ExitKind, CliError> {
+    let addresses = &client_args.endpoints.list;
+    let results: Vec<StatusResult> = client::block_on(async {
+        let within = client_args.endpoints.timeout_or(REPLICA_TIMEOUT);
+        let results = addresses
             .iter()
-            .map(|address| async move { Ok(client::ask(address, within).await?.1) });
-        Ok(futures::future::join_all(answers).await)
+            .map(|address| async move { Ok(client::fetch_status(address, within).await?.1) });
+        Ok(futures::future::join_all(results).await)
     })?;
-    let replicas: Vec<_> = addresses.iter().map(String::as_str).zip(answers).collect();
+    let replicas: Vec<_> = addresses.iter().map(String::as_str).zip(results).collect();
     let found = replicas
         .iter()
-        .map(|(address, answer)| replica(address, answer))
+        .map(|(address, result)| replica(address, result))
         .collect();
-    asked.show(&found, &people(&replicas))?;
-    let mut answers = replicas.iter().filter_map(|(_, answer)| answer.as_ref().ok());
-    if replicas.iter().all(|(_, answer)| answer.is_err()) {
+    client_args.show(&found, &render_text(&replicas))?;
+    let mut results = replicas.iter().filter_map(|(_, result)| result.as_ref().ok());
+    if replicas.iter().all(|(_, result)| result.is_err()) {
         let text = format!(
-            "no replica answers at {}: is the coordinator running?",
+            "no replica responded at {}; check that the coordinator is running",
             addresses.join(", ")
         );
-        return Err(Failure::new(Exit::Unreachable, text));
+        return Err(CliError::new(ExitKind::Unreachable, text));
     }
-    Ok(match answers.any(|status| status.role == "leader") {
-        true => Exit::Success,
-        false => Exit::Failed,
+    Ok(match results.any(|status| status.role == "leader") {
+        true => ExitKind::Success,
+        false => ExitKind::Failed,
     })
 }
 
-fn replica(address: &str, answer: &Answer) -> Value {
-    let mut replica = answer.as_ref().map_or_else(|_| json!({}), status);
+fn replica(address: &str, result: &StatusResult) -> Value {
+    let mut replica = result.as_ref().map_or_else(|_| json!({}), status);
     replica["address"] = json!(address);
-    replica["reachable"] = json!(answer.is_ok());
-    replica["error"] = json!(answer.as_ref().err());
+    replica["reachable"] = json!(result.is_ok());
+    replica["error"] = json!(result.as_ref().err());
     replica
 }
 
-/// A missing value becomes null, and not 0.
-fn status(reply: &StatusReply) -> Value {
-    // The stamp is 0 before the first entry.
-    let time = |unix_ms: u64| Some(unix_ms).filter(|_| reply.stamp_unix_ms != 0);
+/// Converts a status to JSON. Missing values become null rather than 0.
+fn status(reply: &StatusResponse) -> Value {
+    // The timestamp is 0 before the first entry.
+    let time = |unix_ms: u64| Some(unix_ms).filter(|_| reply.log_time_unix_ms != 0);
     let ballot = reply.ballot.unwrap_or_default();
     let peer = |peer: &PeerStatus| {
         json!({
@@ -74,7 +74,7 @@ fn status(reply: &StatusReply) -> Value {
         "cluster": reply.cluster,
         "replica": reply.replica,
         "incarnation": uuid(&reply.incarnation),
-        "lineage": present(&uuid(&reply.lineage)),
+        "cluster_id": present(&uuid(&reply.cluster_id)),
         "role": reply.role,
         "leader": Some(reply.leader).filter(|leader| *leader != 0),
         "ballot": {
@@ -84,7 +84,7 @@ fn status(reply: &StatusReply) -> Value {
         },
         "decided_up_to": reply.decided_up_to,
         "applied_up_to": reply.applied_up_to,
-        "stamp_unix_ms": time(reply.stamp_unix_ms),
+        "timestamp_unix_ms": time(reply.log_time_unix_ms),
         "watermark_unix_ms": time(reply.watermark_unix_ms),
         "outcome_count": reply.outcome_count,
         "unfinished_count": reply.unfinished_count,
@@ -105,12 +105,12 @@ fn status(reply: &StatusReply) -> Value {
     })
 }
 
-fn people_of_databases(status: &StatusReply) -> String {
-    let named: Vec<_> = status.databases.iter().map(Named::from).collect();
-    let names = Names::of(&named);
-    let row = |(database, named): (&DatabaseStatus, &Named)| {
+fn render_databases(status: &StatusResponse) -> String {
+    let named: Vec<_> = status.databases.iter().map(DatabaseLabel::from).collect();
+    let names = DatabaseNames::of(&named);
+    let row = |(database, named): (&DatabaseStatus, &DatabaseLabel)| {
         vec![
-            names.of_one(named),
+            names.label(named),
             database.session_count.to_string(),
             database.unacknowledged_count.to_string(),
             database.hazard_count.to_string(),
@@ -127,7 +127,7 @@ fn people_of_databases(status: &StatusReply) -> String {
     text
 }
 
-fn people(replicas: &[(&str, Answer)]) -> String {
+fn render_text(replicas: &[(&str, StatusResult)]) -> String {
     let header = [
         "ADDRESS",
         "REPLICA",
@@ -142,18 +142,18 @@ fn people(replicas: &[(&str, Answer)]) -> String {
         "SESSIONS",
         "STATE",
     ];
-    // Sentences stand below the table, which would be too wide with them.
-    let mut sentences = Vec::new();
+    // Messages go below the table, which they would make too wide.
+    let mut messages = Vec::new();
     let mut rows = Vec::new();
-    for (address, answer) in replicas {
-        let status = match answer {
+    for (address, result) in replicas {
+        let status = match result {
             Ok(status) => status,
             Err(error) => {
                 let mut row = vec!["-".to_owned(); header.len()];
                 row[0] = (*address).to_owned();
                 row[header.len() - 1] = "unreachable".to_owned();
                 rows.push(row);
-                sentences.push(format!("{address}: {error}\n"));
+                messages.push(format!("{address}: {error}\n"));
                 continue;
             }
         };
@@ -181,14 +181,14 @@ fn people(replicas: &[(&str, Answer)]) -> String {
         let texts = [&status.read_only, &status.admission_text];
         let texts = texts.into_iter().chain(&status.warnings);
         let texts = texts.filter_map(|text| present(text));
-        sentences.extend(texts.map(|text| format!("{address}: {text}\n")));
+        messages.extend(texts.map(|text| format!("{address}: {text}\n")));
     }
     let mut text = table(&header, rows);
-    text.extend(sentences);
-    for status in replicas.iter().filter_map(|(_, answer)| answer.as_ref().ok()) {
+    text.extend(messages);
+    for status in replicas.iter().filter_map(|(_, result)| result.as_ref().ok()) {
         if !status.databases.is_empty() {
             text.push('\n');
-            text.push_str(&people_of_databases(status));
+            text.push_str(&render_databases(status));
         }
     }
     text
@@ -199,8 +199,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sentences_stand_below_the_table() {
-        let good = StatusReply {
+    fn messages_are_printed_below_the_table() {
+        let good = StatusResponse {
             replica: 1,
             role: "leader".to_owned(),
             leader: 1,
@@ -214,7 +214,7 @@ mod tests {
             database_count: 3,
             ..Default::default()
         };
-        let pending = StatusReply {
+        let pending = StatusResponse {
             replica: 2,
             role: "follower".to_owned(),
             admission: "pending".to_owned(),
@@ -225,10 +225,10 @@ mod tests {
         let replicas = [
             ("a:1", Ok(good)),
             ("b:1", Ok(pending)),
-            ("c:1", Err("refused".to_owned())),
+            ("c:1", Err("connection refused".to_owned())),
         ];
         assert_eq!(
-            people(&replicas),
+            render_text(&replicas),
             "\
 ADDRESS  REPLICA  ROLE      LEADER  BALLOT  DECIDED  APPLIED  OUTCOMES  UNFINISHED  HAZARDS  SESSIONS  STATE
 a:1      1        leader    1       0.0.0   0        0        0         0           0        0         admitted
@@ -237,7 +237,7 @@ c:1      -        -         -       -       -        -        -         -       
 a:1: too many
 b:1: disk full
 b:1: waits
-c:1: refused
+c:1: connection refused
 
 DATABASE  SESSIONS  UNACKNOWLEDGED  HAZARDS
 wallets   2         0               0
@@ -247,25 +247,25 @@ and 2 more, with no more hazards or unacknowledged commits
     }
 
     #[test]
-    fn what_is_not_there_is_null() {
-        let json = status(&StatusReply::default());
+    fn missing_values_are_null() {
+        let json = status(&StatusResponse::default());
         for key in [
-            "lineage",
+            "cluster_id",
             "leader",
-            "stamp_unix_ms",
+            "timestamp_unix_ms",
             "watermark_unix_ms",
             "admission_text",
             "read_only",
         ] {
             assert_eq!(json[key], Value::Null, "{key}");
         }
-        let stamped = StatusReply {
-            stamp_unix_ms: 5,
+        let with_timestamp = StatusResponse {
+            log_time_unix_ms: 5,
             ..Default::default()
         };
-        let json = status(&stamped);
+        let json = status(&with_timestamp);
         assert_eq!(
-            (&json["stamp_unix_ms"], &json["watermark_unix_ms"]),
+            (&json["timestamp_unix_ms"], &json["watermark_unix_ms"]),
             (&5.into(), &0.into())
         );
     }

@@ -1,11 +1,11 @@
-//! `synod bench` against a real cluster.
+//! Tests of `synod bench` against a real cluster.
 
-use crate::cli::{ask, dev, directory};
+use crate::cli::{dev, directory, run_json};
 use std::time::Duration;
 
-/// Every transaction ends, none is aborted, and the leader has nothing left to tell any database.
+/// Every transaction completes, none aborts, and no delivery remains pending at the leader.
 #[tokio::test]
-async fn a_load_leaves_nothing_behind() {
+async fn bench_leaves_no_unfinished_transactions() {
     let data = directory();
     let (cluster, addresses) = dev(data.path()).await;
     for branches in ["0", "2"] {
@@ -19,15 +19,15 @@ async fn a_load_leaves_nothing_behind() {
             branches,
         ];
         let span = ["--seconds", "0.5", "--warm-up", "0.1"];
-        let measured = ask(&[&load[..], &span].concat(), &addresses).await;
+        let measured = run_json(&[&load[..], &span].concat(), &addresses).await;
         assert!(measured["transactions"].as_u64() > Some(0), "{measured}");
         let (aborted, resent) = (&measured["aborted"], &measured["resent"]);
         assert_eq!((aborted, resent), (&0.into(), &0.into()), "{measured}");
-        assert_eq!(measured["refused"], 0, "{measured}");
+        assert_eq!(measured["rejected"], 0, "{measured}");
     }
-    // The last acknowledgements are on their way through the log.
+    // The last acknowledgements are still being replicated.
     tokio::time::sleep(Duration::from_millis(500)).await;
-    let status = ask(&["status"], &addresses).await;
+    let status = run_json(&["status"], &addresses).await;
     for replica in status.as_array().expect("a list") {
         assert_eq!(replica["unfinished_count"], 0, "{status}");
     }

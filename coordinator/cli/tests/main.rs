@@ -1,11 +1,11 @@
-//! All tests of the program `synod`. They are one program, since each further program would compile and link its own
-//! copies of the shared code.
+//! Integration tests of the `synod` binary. They form one test binary, since each additional one would
+//! compile and link the shared code again.
 
 mod bench;
 mod cli;
 mod reflection;
+mod resource_exhaustion;
 mod restore;
-mod shortages;
 #[allow(dead_code, reason = "the coordinator's own tests use the rest")]
 #[path = "../../tests/support/mod.rs"]
 mod support;

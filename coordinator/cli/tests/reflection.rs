@@ -1,4 +1,4 @@
-//! Tools such as `grpcurl` can ask a replica what it serves.
+//! Tests of gRPC reflection, which tools such as `grpcurl` use.
 
 use crate::cli::{dev, directory};
 use tonic::transport::Endpoint;
@@ -14,15 +14,17 @@ async fn a_replica_lists_its_services() {
     let address = addresses.split(',').next().expect("an address");
     let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("an address");
     let mut reflection = ServerReflectionClient::new(endpoint.connect().await.expect("connects"));
-    let ask = ServerReflectionRequest {
+    let request = ServerReflectionRequest {
         host: String::new(),
         message_request: Some(MessageRequest::ListServices(String::new())),
     };
-    let answers = reflection.server_reflection_info(tokio_stream::once(ask)).await;
-    let answer = answers.expect("answers").into_inner().message().await;
-    let answer = answer.expect("no status").expect("an answer");
-    let Some(MessageResponse::ListServicesResponse(listed)) = answer.message_response else {
-        panic!("{answer:?}")
+    let responses = reflection
+        .server_reflection_info(tokio_stream::once(request))
+        .await;
+    let response = responses.expect("the call succeeds").into_inner().message().await;
+    let response = response.expect("no error status").expect("a response");
+    let Some(MessageResponse::ListServicesResponse(listed)) = response.message_response else {
+        panic!("{response:?}")
     };
     let mut names: Vec<_> = listed.service.into_iter().map(|service| service.name).collect();
     names.sort();

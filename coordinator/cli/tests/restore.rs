@@ -1,27 +1,33 @@
-//! The restore drill, with the commands that `coordinator/README.md` gives.
+//! A restore drill that runs the commands documented in `coordinator/docs/operations.md`.
 
-use crate::cli::{ask, dev, directory, json, run};
-use crate::support::{STEP, Session, client, commit_call, eventually, gtid, named, resource, within};
+use crate::cli::{dev, directory, json, run, run_json};
+use crate::support::{
+    RawSession, STEP_TIMEOUT, client, commit_call, eventually, gtid, named, resource, within,
+};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use synod_proto::ids::{BranchId, Gtid, Lineage, ResourceId};
-use synod_proto::session::{Answer, Outcome, Request, Response};
+use synod_proto::ids::{BranchId, ClusterId, Gtid, ResourceId};
+use synod_proto::session::{InquiryResult, Outcome, SessionRequest, SessionResponse};
 use synod_proto::v1;
 use synod_proto::v1::coordinator_client::CoordinatorClient;
 use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
 
-/// Runs the README's command that begins with `beginning`, with some words replaced and others added, until it
-/// succeeds: a new leader has to hear from services first.
-async fn documented(beginning: &str, replaced: &[(&str, &[&str])], added: &[&str]) -> std::process::Output {
-    let readme = include_str!("../../README.md");
-    let (_, section) = readme.split_once("## Backup and restore").expect("a section");
+/// Runs the documented command that starts with `beginning`, with some arguments replaced and others added.
+/// Retries until it succeeds, since a new leader must first receive the services' reports.
+async fn run_documented(
+    beginning: &str,
+    replaced: &[(&str, &[&str])],
+    added: &[&str],
+) -> std::process::Output {
+    let guide = include_str!("../../docs/operations.md");
+    let (_, section) = guide.split_once("## Backup and restore").expect("a section");
     let line = section.lines().find(|line| line.starts_with(beginning));
-    let line = line.unwrap_or_else(|| panic!("the README has no `{beginning}`"));
+    let line = line.unwrap_or_else(|| panic!("the operations guide has no `{beginning}`"));
     let mut words = Vec::new();
-    for (place, part) in line.split('"').enumerate() {
-        match place % 2 {
+    for (index, part) in line.split('"').enumerate() {
+        match index % 2 {
             0 => words.extend(part.split_whitespace()),
             _ => words.push(part),
         }
@@ -34,53 +40,56 @@ async fn documented(beginning: &str, replaced: &[(&str, &[&str])], added: &[&str
         }
     }
     arguments.extend(added);
-    let deadline = Instant::now() + STEP;
+    let deadline = Instant::now() + STEP_TIMEOUT;
     loop {
         let output = run(&arguments).await;
         if output.status.code() == Some(0) {
             return output;
         }
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(Instant::now() < deadline, "{arguments:?}: {said}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(Instant::now() < deadline, "{arguments:?}: {stderr}");
         sleep(Duration::from_millis(500)).await;
     }
 }
 
 async fn status_of(gtid: Gtid, addresses: &str) -> Value {
-    ask(&["txn", "get", &gtid.to_string()], addresses).await["status"].clone()
+    run_json(&["txn", "get", &gtid.to_string()], addresses).await["status"].clone()
 }
 
-/// The replica that leads, and its status.
-async fn leader(addresses: &str) -> (CoordinatorClient<Channel>, v1::StatusReply) {
+/// Returns a client for the leader, and the leader's status.
+async fn leader(addresses: &str) -> (CoordinatorClient<Channel>, v1::StatusResponse) {
     for address in addresses.split(',') {
         let mut one = client(address).await;
-        let status = one.status(v1::StatusRequest {}).await.expect("it runs");
+        let status = one
+            .status(v1::StatusRequest {})
+            .await
+            .expect("the replica is running");
         let status = status.into_inner();
         if status.role == "leader" {
             return (one, status);
         }
     }
-    panic!("it is ready")
+    panic!("no leader although the cluster is ready")
 }
 
-/// Waits until the database is asked for this transaction, and says that the branch has committed in it.
-async fn prove(session: &mut Session, branch: BranchId, resource: ResourceId) {
+/// Waits for a proof request that covers the branch's transaction, and reports the branch as committed.
+async fn prove(session: &mut RawSession, branch: BranchId, resource: ResourceId) {
     loop {
-        let Response::Prove { question, gtids, .. } = session.next().await else {
+        let SessionResponse::Prove { query_id, gtids, .. } = session.next().await else {
             continue;
         };
-        let is_asked = gtids.contains(&branch.gtid);
-        let committed = is_asked.then_some(Request::Acknowledge { branch, resource });
-        let answer = Request::Proved { resource, question };
-        session.send(committed.into_iter().chain([answer])).await;
-        if is_asked {
+        let is_requested = gtids.contains(&branch.gtid);
+        let committed = is_requested.then_some(SessionRequest::Acknowledge { branch, resource });
+        let proved = SessionRequest::Proved { resource, query_id };
+        session.send(committed.into_iter().chain([proved])).await;
+        if is_requested {
             return;
         }
     }
 }
 
 #[tokio::test]
-async fn a_restored_cluster_loses_nothing_that_the_backup_held_and_asks_for_the_rest() {
+async fn restore_keeps_backed_up_outcomes_and_recovers_later_ones() {
     within(async {
         let (old, new) = (directory(), directory());
         let (daemon, addresses) = dev(old.path()).await;
@@ -89,23 +98,23 @@ async fn a_restored_cluster_loses_nothing_that_the_backup_held_and_asks_for_the_
         let [before, behind, known, undone] = [gtid(), gtid(), gtid(), gtid()];
         let (stock, orders) = (named(7, resource(2)), named(8, resource(3)));
         let (mut at_leader, status) = leader(&addresses).await;
-        let lineage = Lineage(status.lineage[..].try_into().expect("16 bytes"));
-        let (session, _) = Session::attached(&mut at_leader, stock.resource).await;
+        let cluster_id = ClusterId(status.cluster_id[..].try_into().expect("16 bytes"));
+        let (session, _) = RawSession::attached(&mut at_leader, stock.resource).await;
         let branches = std::slice::from_ref(&stock);
         at_leader
-            .commit(commit_call(before, lineage, branches))
+            .commit(commit_call(before, cluster_id, branches))
             .await
             .expect("committed");
-        documented(
+        run_documented(
             "synod backup",
             &[("/backup/synod.state", &[file])],
             &["--endpoints", &addresses],
         )
         .await;
         let again = run(&["backup", "--to", file, "--endpoints", &addresses]).await;
-        assert_eq!(again.status.code(), Some(1), "a backup never replaces a file");
+        assert_eq!(again.status.code(), Some(1), "a backup never overwrites a file");
         at_leader
-            .commit(commit_call(behind, lineage, branches))
+            .commit(commit_call(behind, cluster_id, branches))
             .await
             .expect("committed");
         assert_eq!(status_of(behind, &addresses).await, "committed");
@@ -122,38 +131,39 @@ async fn a_restored_cluster_loses_nothing_that_the_backup_held_and_asks_for_the_
                 ("--config", &own),
                 ("/etc/synod.toml", &[]),
             ];
-            documented("synod restore directory", &replaced, &[]).await;
+            run_documented("synod restore directory", &replaced, &[]).await;
         }
         let (daemon, addresses) = dev(new.path()).await;
         assert_eq!(status_of(before, &addresses).await, "committed");
         assert_eq!(
             status_of(behind, &addresses).await,
             "undecided",
-            "nobody says that it was aborted"
+            "a lost outcome is not reported as aborted"
         );
 
-        // One database has committed `behind`, and only the operator knows of `known`. Another waits for all three.
+        // One database has committed `behind`, and only the operator knows that `known` committed. Another
+        // database is in doubt about all three.
         let (mut at_leader, status) = leader(&addresses).await;
         assert!(
             status.warnings.concat().contains("restored from a backup"),
             "{:?}",
             status.warnings
         );
-        let (mut session, same) = Session::attached(&mut at_leader, stock.resource).await;
-        assert_eq!(same, lineage);
-        let inquire = |gtid: Gtid| Request::Inquire {
+        let (mut session, same) = RawSession::attached(&mut at_leader, stock.resource).await;
+        assert_eq!(same, cluster_id);
+        let inquire = |gtid: Gtid| SessionRequest::Inquire {
             branch: stock.id(gtid),
             resource: stock.resource,
-            lineage,
+            cluster_id,
             deadline: gtid.began_at().plus(1),
         };
         session.send([behind, known, undone].map(inquire)).await;
-        let (mut proving, _) = Session::attached(&mut at_leader, orders.resource).await;
+        let (mut proving, _) = RawSession::attached(&mut at_leader, orders.resource).await;
         prove(&mut proving, orders.id(behind), orders.resource).await;
         let endpoints = ["--endpoints", &addresses];
         eventually("the commit is proven", async || {
             let added = [&endpoints[..], &["--json"]].concat();
-            let checked = json(&documented("synod restore check", &[], &added).await);
+            let checked = json(&run_documented("synod restore check", &[], &added).await);
             let transactions = checked["transactions"].as_array()?;
             let proven = transactions
                 .iter()
@@ -162,28 +172,28 @@ async fn a_restored_cluster_loses_nothing_that_the_backup_held_and_asks_for_the_
             (transactions.len() == 3 && committed_count == 1).then_some(())
         })
         .await;
-        let is_it = behind.to_string();
+        let gtid_text = behind.to_string();
         let abort = [
-            "txn", "resolve", &is_it, "--abort", "--author", "ada", "--reason", "no",
+            "txn", "resolve", &gtid_text, "--abort", "--author", "ada", "--reason", "no",
         ];
-        let refused = run(&[&abort[..], &endpoints].concat()).await;
-        assert_eq!(refused.status.code(), Some(1), "a database has committed it");
-        let is_it = known.to_string();
-        documented(
+        let rejected = run(&[&abort[..], &endpoints].concat()).await;
+        assert_eq!(rejected.status.code(), Some(1), "a database has committed it");
+        let gtid_text = known.to_string();
+        run_documented(
             "synod txn resolve GTID --commit",
-            &[("GTID", &[&is_it])],
+            &[("GTID", &[&gtid_text])],
             &endpoints,
         )
         .await;
         assert_eq!(status_of(known, &addresses).await, "committed");
-        let signed = ["restore", "release", "--author", "ada", "--reason", "checked"];
-        let refused = run(&[&signed[..], &endpoints].concat()).await;
+        let release = ["restore", "release", "--author", "ada", "--reason", "checked"];
+        let rejected = run(&[&release[..], &endpoints].concat()).await;
         assert_eq!(
-            refused.status.code(),
+            rejected.status.code(),
             Some(1),
-            "a database has not said what it knows"
+            "a database has not reported its proofs"
         );
-        documented(
+        run_documented(
             "synod restore release",
             &[],
             &[&endpoints[..], &["--yes"]].concat(),
@@ -194,13 +204,13 @@ async fn a_restored_cluster_loses_nothing_that_the_backup_held_and_asks_for_the_
         let (mut committed, mut is_aborted) = (BTreeSet::new(), false);
         while !([behind, known].iter().all(|gtid| committed.contains(gtid)) && is_aborted) {
             match session.next().await {
-                Response::Deliver {
+                SessionResponse::Deliver {
                     branch,
                     outcome: Outcome::Committed,
                     ..
                 } => drop(committed.insert(branch.gtid)),
-                Response::Answered { branch, answer } if branch == stock.id(undone) => {
-                    is_aborted |= answer == Answer::Aborted;
+                SessionResponse::InquiryResponse { branch, result } if branch == stock.id(undone) => {
+                    is_aborted |= result == InquiryResult::Aborted;
                 }
                 _ => {}
             }

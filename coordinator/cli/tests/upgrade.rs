@@ -5,7 +5,7 @@
 //! set the value `colour`, take a backup, restore it, abort another transaction, set `colour` to `green`, and stop the
 //! replica. After the first release, add a directory for each version and remove none.
 
-use crate::cli::{ask, directory, json, run, spawn};
+use crate::cli::{directory, json, run, run_json, spawn};
 use serde_json::Value;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -24,7 +24,7 @@ fn copy_of(name: &str, to: &Path) -> PathBuf {
         .join(name);
     let to = to.join(name);
     std::fs::create_dir(&to).expect("a new directory");
-    for entry in std::fs::read_dir(from).expect("it is there") {
+    for entry in std::fs::read_dir(from).expect("the fixture exists") {
         let entry = entry.expect("readable");
         std::fs::copy(entry.path(), to.join(entry.file_name())).expect("copied");
     }
@@ -39,7 +39,7 @@ async fn j9_a_data_directory_of_format_1_is_read() {
     let dump = json(&run(&["dump", "--data", data, "--json"]).await);
     let held = ["checkpoint_up_to", "applied_up_to", "applied_hash"].map(|name| &dump[name]);
     let expected: [Value; 3] = [CHECKPOINT_UP_TO.into(), APPLIED_UP_TO.into(), APPLIED_HASH.into()];
-    assert_eq!(held, expected.each_ref(), "the state is what it was");
+    assert_eq!(held, expected.each_ref(), "the state is unchanged");
     assert_eq!(
         (&dump["problems"], &dump["corrupt"]),
         (&Value::Array(vec![]), &Value::Array(vec![]))
@@ -54,7 +54,7 @@ async fn j9_a_data_directory_of_format_1_is_read() {
     let mut replica = spawn(&[&own[..], &["--data", data, "--peer", &peer]].concat());
     let address = replica.line("listening ").await;
     for gtid in ABORTED {
-        let got = ask(&["txn", "get", gtid], &address).await;
+        let got = run_json(&["txn", "get", gtid], &address).await;
         assert_eq!(got["status"], "aborted", "{got}");
     }
     let colour = run(&["value", "get", "colour", "--endpoints", &address]).await;

@@ -1,22 +1,23 @@
-//! How a replica is set up: who its peers are, its timers and its bounds.
+//! Replica configuration: peers, timers and limits.
 
-use crate::paxos::acceptor::PIPELINE_DEPTH_MAX;
+use crate::paxos::acceptor::MAX_PIPELINE_DEPTH;
 use crate::paxos::election::Timing;
 use alloc::collections::BTreeSet;
 use synod_proto::ids::{Incarnation, ReplicaId};
 use synod_proto::limits;
 use synod_proto::version::ProtocolVersion;
 
-/// How a replica is set up. The replicated state does not depend on it.
+/// Configuration of a replica. The replicated state does not depend on it.
 #[derive(Clone, Debug)]
 pub struct Config {
     pub replica: ReplicaId,
-    /// The replicas that this directory was made for, this one included. They vote until the log names others.
-    pub founders: BTreeSet<ReplicaId>,
+    /// The initial members that this data directory was created for, including this replica. They are the
+    /// voters until the log changes the membership.
+    pub initial_members: BTreeSet<ReplicaId>,
     pub incarnation: Incarnation,
     pub timing: Timing,
     pub limits: Limits,
-    /// How far the watermark trails the stamps, in milliseconds.
+    /// Lag of the watermark behind log time, in milliseconds.
     pub watermark_lag_ms: u64,
     /// The newest protocol version that this replica supports. Tests raise it to simulate a newer binary.
     pub newest_version: ProtocolVersion,
@@ -24,76 +25,77 @@ pub struct Config {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Limits {
-    /// Entries in flight. Two or more keep the disks busy while answers travel.
+    /// Maximum number of entries in flight. Two or more keep the disks busy while responses are in transit.
     pub pipeline_depth: usize,
-    /// Bytes of commands in one entry, unless a single command is larger.
-    pub entry_bytes_max: usize,
-    /// Commands that wait to enter the log; more are refused as overloaded.
-    pub queue_count_max: usize,
-    /// Bytes of commands that wait to enter the log.
-    pub queue_bytes_max: usize,
-    /// The most outcomes in the register. Beyond them, new gtids are refused as overloaded. A commit that waits for a
-    /// database counts as [`WHOLE_ROOM`](crate::machine::outcomes::WHOLE_ROOM) outcomes.
-    pub register_count_max: usize,
-    /// Attached databases.
-    pub resource_count_max: usize,
-    /// Bytes of decided values held in memory for replicas that lag; older ones are read from disk.
-    pub retained_bytes_max: usize,
-    /// The least growth of the log between two checkpoints, in bytes; the size of the last checkpoint, if that is
-    /// larger. So the log stays in proportion to the state, as does the time of a start, and a checkpoint costs no more
+    /// Maximum bytes of commands per entry, unless a single command is larger.
+    pub max_entry_bytes: usize,
+    /// Maximum number of commands queued for the log. Further commands are rejected as overloaded.
+    pub max_queued_commands: usize,
+    /// Maximum bytes of commands queued for the log.
+    pub max_queue_bytes: usize,
+    /// Maximum number of outcomes in the outcome table. Beyond it, new gtids are rejected as overloaded. A
+    /// commit that is waiting for a database counts as
+    /// [`UNCOMPRESSED_WEIGHT`](crate::state_machine::outcomes::UNCOMPRESSED_WEIGHT) outcomes.
+    pub max_outcomes: usize,
+    /// Maximum number of attached databases.
+    pub max_resources: usize,
+    /// Maximum bytes of decided values cached for lagging replicas. Older values are read from disk.
+    pub max_retained_bytes: usize,
+    /// Minimum log growth between two checkpoints, in bytes. The size of the last checkpoint applies if it is
+    /// larger. This keeps log size and startup time proportional to the state, and a checkpoint costs no more
     /// than the log that it replaces.
-    pub checkpoint_bytes_min: u64,
+    pub min_checkpoint_bytes: u64,
 }
 
 impl Default for Limits {
     fn default() -> Self {
         Self {
             pipeline_depth: 8,
-            entry_bytes_max: 256 << 10,
-            queue_count_max: 65_536,
-            queue_bytes_max: 64 << 20,
-            register_count_max: 72_000_000,
-            resource_count_max: 100_000,
-            retained_bytes_max: 8 << 20,
-            checkpoint_bytes_min: 64 << 20,
+            max_entry_bytes: 256 << 10,
+            max_queued_commands: 65_536,
+            max_queue_bytes: 64 << 20,
+            max_outcomes: 72_000_000,
+            max_resources: 100_000,
+            max_retained_bytes: 8 << 20,
+            min_checkpoint_bytes: 64 << 20,
         }
     }
 }
 
 impl Config {
     #[must_use]
-    pub fn new(replica: ReplicaId, founders: BTreeSet<ReplicaId>, incarnation: Incarnation) -> Self {
+    pub fn new(replica: ReplicaId, initial_members: BTreeSet<ReplicaId>, incarnation: Incarnation) -> Self {
         Self {
             replica,
-            founders,
+            initial_members,
             incarnation,
             timing: Timing::default(),
             limits: Limits::default(),
-            watermark_lag_ms: limits::WATERMARK_LAG_MS_DEFAULT,
+            watermark_lag_ms: limits::DEFAULT_WATERMARK_LAG_MS,
             newest_version: ProtocolVersion::NEWEST,
         }
     }
 
     pub(crate) fn check(&self) {
         assert!(
-            self.founders.contains(&self.replica),
-            "a directory is made for its own replica, too"
+            self.initial_members.contains(&self.replica),
+            "the initial members must include this replica"
         );
         assert!(
-            self.timing.heartbeat_us * 3 <= self.timing.election_timeout_us_min,
-            "two heartbeats may be lost"
+            self.timing.heartbeat_us * 3 <= self.timing.min_election_timeout_us,
+            "the election timeout must tolerate two lost heartbeats"
         );
         assert!(
-            self.timing.election_timeout_us_min < self.timing.election_timeout_us_max,
-            "timeouts must differ"
+            self.timing.min_election_timeout_us < self.timing.max_election_timeout_us,
+            "the minimum election timeout must be below the maximum"
         );
         assert!(
-            (1..=PIPELINE_DEPTH_MAX).contains(&self.limits.pipeline_depth),
-            "the pipeline is bounded"
+            (1..=MAX_PIPELINE_DEPTH).contains(&self.limits.pipeline_depth),
+            "the pipeline depth is out of range"
         );
         assert!(
-            self.watermark_lag_ms >= 2 * limits::DEADLINE_MS_MAX,
-            "the lag is twice the longest deadline"
+            self.watermark_lag_ms >= 2 * limits::MAX_DEADLINE_MS,
+            "the watermark lag must be at least twice the maximum deadline"
         );
     }
 }

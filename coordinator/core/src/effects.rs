@@ -1,19 +1,20 @@
-//! What a step asks its driver to do, and the gate that holds back what must wait for the disk.
+//! The outputs of a step, and the gate that enforces persist-before-send.
 //!
-//! | kind | holds | leaves |
+//! | kind | contents | released |
 //! |---|---|---|
-//! | [`early`](Effects::take_early) | requests that promise nothing: `Accept`, `Heartbeat`, ... | at once |
-//! | gated | `Prepare`, `Promise`, `Accepted` (to peers and itself, for counting), `HelloAnswer` | after the sync of all records so far |
-//! | told | answers and deliveries to sessions | at once: they follow from decided slots, which a quorum has synced |
-//! | fetches | reads of the log for lagging peers | with the gated messages: a value that was dropped from memory may not be on disk yet |
-//! | checkpoint tasks | work on checkpoints | with the gated messages: a peer with a checkpoint may ask for the records after it |
-//! | giving up | the removal of files that a checkpoint replaces | at once: that checkpoint is on disk |
+//! | [`early`](Effects::take_early) | requests that promise nothing: `Accept`, `Heartbeat`, ... | immediately |
+//! | gated | `Prepare`, `Promise`, `Accepted` (to peers, and to this replica for counting), `HelloResponse` | after all records so far are synced |
+//! | responses | responses and deliveries to sessions | immediately: they derive from decided slots, which a quorum has synced |
+//! | fetches | log reads for lagging peers | with the gated messages: a value evicted from memory may not be on disk yet |
+//! | checkpoint tasks | checkpoint I/O | with the gated messages: a peer that has a checkpoint may request the records after it |
+//! | compaction | removal of files that a checkpoint supersedes | immediately: that checkpoint is on disk |
 //!
-//! From `Effects<Unsynced>` nobody can take the gated messages. [`GroupCommit`] turns it into `Effects<Synced>` when
-//! the driver reports the sync, and merges the effects of the steps that arrive meanwhile into the next write: that is
-//! the group commit.
+//! `Effects<Unsynced>` gives no access to the gated messages. [`GroupCommit`] converts it to
+//! `Effects<Synced>` when the driver reports the sync, and merges the effects of the steps that run meanwhile
+//! into the next write (group commit).
 //!
-//! Gated messages leave only through the gate, and if there is something to write, after [`GroupCommit::on_synced`]:
+//! Gated messages are released only through the gate and, if there is anything to write, only after
+//! [`GroupCommit::on_synced`]:
 //!
 //! ```
 //! use synod_coordinator_core::effects::{Effects, GroupCommit, Synced, Unsynced};
@@ -25,8 +26,8 @@
 //! }
 //! ```
 //!
-//! What does not compile: taking gated messages or fetches before the sync, reading their field, passing off unsynced
-//! effects as synced, and building synced effects from parts.
+//! The following do not compile: taking gated messages or fetches before the sync, reading their field, using
+//! unsynced effects as synced ones, and constructing synced effects from parts.
 //!
 //! ```compile_fail,E0599
 //! # use synod_coordinator_core::effects::{Effects, Unsynced};
@@ -65,57 +66,59 @@
 //! }
 //! ```
 
-use crate::machine::Machine;
-use crate::paxos::durable::Batch;
-use crate::paxos::{Accepted, Envelope, Message, Piece, Place, Slot};
+use crate::paxos::durable::WriteBatch;
+use crate::paxos::{AcceptedValue, CheckpointChunk, CheckpointPosition, Envelope, PeerMessage, Slot};
+use crate::state_machine::StateMachine;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use bytes::Bytes;
 use core::hash::{Hash, Hasher};
 use core::marker::PhantomData;
 use synod_proto::ids::{ProcessNonce, ReplicaId, SessionId};
-use synod_proto::session::Response;
+use synod_proto::session::SessionResponse;
 
-/// The process and the step that effects come from. Effects may rest on the writes of earlier steps, so the effects of
-/// all steps must go through one gate, in order. By this id the gate notices a missing step.
+/// Identifies the process and step that produced a set of effects. Effects may depend on the writes of
+/// earlier steps, so those of all steps must pass through one gate, in order. The gate uses this id to detect
+/// a missing step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct StepId {
     pub(crate) replica: ReplicaId,
     pub(crate) process: ProcessNonce,
-    /// Counts the process's steps, from 1.
+    /// Sequence number of the step within the process, starting at 1.
     pub(crate) number: u64,
 }
 
-/// These effects rest on a write that may not be on disk yet.
+/// Marks effects that depend on a write that may not be durable yet.
 #[derive(Clone, Debug, Default)]
 pub struct Unsynced;
 
-/// All that these effects rest on is on disk.
+/// Marks effects whose writes are all durable.
 #[derive(Clone, Debug, Default)]
 pub struct Synced;
 
-/// A message to a session. Made only from applied state or as a refusal that promises nothing.
+/// A response addressed to a session. It derives from applied state or is a rejection that promises nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Told {
+pub struct OutgoingResponse {
     pub session: SessionId,
-    pub response: Response,
+    pub response: SessionResponse,
 }
 
-/// "Read these decided slots from the log and send them to this peer, as `Decided`." The values no longer lie in
-/// memory. The driver answers with [`Input::Fetched`](crate::replica::Input::Fetched).
+/// A request to read decided slots that are no longer in memory from the log and send them to a peer as
+/// `Decided`. The driver completes it with [`ReplicaInput::Fetched`](crate::replica::ReplicaInput::Fetched).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Fetch {
     pub to: ReplicaId,
     pub first: Slot,
     pub up_to: Slot,
-    /// Whether the peer has lost its own record of the slot ([`Recall`](crate::paxos::Message::Recall)). If this
-    /// replica has lost it, too, it neither answers nor asks others: two such replicas would ask each other for ever.
-    pub is_for_recall: bool,
+    /// Whether the peer is repairing a slot that it lost ([`Repair`](crate::paxos::PeerMessage::Repair)). If
+    /// this replica has lost it too, it neither responds nor asks others: two such replicas would query each
+    /// other forever.
+    pub is_for_repair: bool,
 }
 
 impl Fetch {
-    /// The slots before one that proved unreadable, which can still be sent. `None` if there are none: then the peer
-    /// gets no answer, and asks another replica. Unreadable is not empty.
+    /// Truncates the fetch to the slots before an unreadable one. Returns `None` if there are none; the peer
+    /// then gets no response and tries another replica. An unreadable slot is never reported as empty.
     #[must_use]
     pub fn before(self, unreadable: Slot) -> Option<Self> {
         let is_within = self.first < unreadable && unreadable <= self.up_to;
@@ -125,9 +128,10 @@ impl Fetch {
         })
     }
 
-    /// The values from the first slot on, up to the first gap in what was read; `None` if it does not begin there.
+    /// Returns the contiguous values in `read` from the first slot on, or `None` if `read` does not start
+    /// there.
     #[must_use]
-    pub fn unbroken(self, read: impl IntoIterator<Item = Accepted>) -> Option<Vec<Bytes>> {
+    pub fn contiguous_values(self, read: impl IntoIterator<Item = AcceptedValue>) -> Option<Vec<Bytes>> {
         let slots = (self.first.0..).map(Slot);
         let run = slots.zip(read).take_while(|(slot, one)| one.slot == *slot);
         let values: Vec<Bytes> = run.map(|(_, one)| one.value).collect();
@@ -135,100 +139,109 @@ impl Fetch {
     }
 }
 
-/// Work on checkpoints, which the driver does beside the writes of the log. It may take long.
+/// Checkpoint I/O that the driver performs concurrently with log writes. It may be slow.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum CheckpointTask {
-    /// "Write this state beside the log." Answered with [`Input::Checkpointed`](crate::replica::Input::Checkpointed).
-    Checkpoint(Box<Machine>),
-    /// "Remove the files that the newest checkpoint replaces." Not answered.
-    Forget,
-    /// "Check whether the checkpoints can be read." Answered with [`Input::Verified`](crate::replica::Input::Verified).
+    /// Write a checkpoint of this state. Completed by
+    /// [`ReplicaInput::Checkpointed`](crate::replica::ReplicaInput::Checkpointed).
+    Checkpoint(Box<StateMachine>),
+    /// Remove the files that the newest checkpoint supersedes. Has no completion.
+    Compact,
+    /// Verify that the checkpoints are readable. Completed by
+    /// [`ReplicaInput::Verified`](crate::replica::ReplicaInput::Verified).
     Verify,
-    /// "Read what follows at this place, or the newest checkpoint from its beginning, for this peer." Answered with
-    /// [`Input::PieceRead`](crate::replica::Input::PieceRead).
-    Read { to: ReplicaId, from: Option<Place> },
-    /// "Keep this piece of a peer's checkpoint. Behind the last one, make the whole this replica's own." Answered with
-    /// [`Input::Kept`](crate::replica::Input::Kept).
-    Keep(Piece),
+    /// Read the chunk at this position, or the first chunk of the newest checkpoint, for a peer. Completed by
+    /// [`ReplicaInput::ChunkRead`](crate::replica::ReplicaInput::ChunkRead).
+    Read {
+        to: ReplicaId,
+        from: Option<CheckpointPosition>,
+    },
+    /// Store this chunk of a peer's checkpoint, and install the checkpoint after the last chunk. Completed by
+    /// [`ReplicaInput::ChunkStored`](crate::replica::ReplicaInput::ChunkStored).
+    Store(CheckpointChunk),
 }
 
-/// Something worth a line in the trace. Decides nothing.
+/// An event for the driver to log. It does not affect the protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
-    /// This replica leads and serves.
+    /// This replica is the leader and is serving requests.
     Leading(crate::paxos::Ballot),
     SteppedDown {
         reason: &'static str,
     },
     Following(ReplicaId),
-    /// A majority knows nothing that contradicts this replica's directory: it takes part.
+    /// A majority found no contradiction in this replica's data directory, so it participates in consensus.
     Admitted,
-    /// Its directory contradicts what a peer knows: it learns, and neither promises nor accepts.
+    /// This replica's data directory contradicts what a peer knows. It learns, but neither promises nor
+    /// accepts.
     NotAdmitted {
         contradiction: alloc::string::String,
     },
-    /// A peer still has a link to another process of this replica. Until that has ended, this one takes no part.
-    KeptOut {
+    /// A peer is still connected to another process of this replica. This process does not participate until
+    /// that connection closes.
+    DuplicateProcess {
         by: ReplicaId,
     },
-    /// A second process claims to be a peer, but another one still has a link. The second was told to wait.
-    PeerKeptOut {
+    /// A second process claims to be a peer while the first is still connected. The second must wait.
+    DuplicatePeerProcess {
         peer: ReplicaId,
     },
-    /// A replica that is no member came: it is new, or was removed, and may be added.
-    NoMember {
+    /// A non-member replica connected. It is new or was removed, and can be added.
+    NonMemberConnected {
         peer: ReplicaId,
     },
-    /// A peer's directory contradicts what this replica knows of it. The peer was told. This replica's trace says so,
-    /// too: if two processes claim to be the peer, only the one at the peer's address hears the answer.
+    /// A peer's data directory contradicts what this replica knows, and the peer was notified. It is also
+    /// logged here: if two processes claim to be the peer, only the one at the peer's address receives the
+    /// response.
     PeerContradicted {
         contradiction: alloc::string::String,
     },
-    /// An entry that this program cannot read was decided: the replica stops applying and must be upgraded.
+    /// A decided entry cannot be decoded by this binary. The replica stops applying and must be upgraded.
     CannotApply {
         slot: Slot,
         text: alloc::string::String,
     },
-    /// Every member knows this version of the protocol. The log is about to reach it, and older programs then cannot
-    /// follow.
+    /// All members support this protocol version and the log is about to switch to it. Older binaries then
+    /// cannot follow.
     RaisingVersion(synod_proto::version::ProtocolVersion),
-    /// A peer's state after this slot differs from this replica's, and it is not known yet which one is right.
-    PeerDiffers {
+    /// A peer's state after this slot diverges from this replica's. It is not yet known which is correct.
+    PeerDiverged {
         peer: ReplicaId,
         slot: Slot,
     },
-    /// A command of an operator was applied.
+    /// An operator command was applied.
     Intervention {
         slot: Slot,
         text: alloc::string::String,
     },
-    /// A peer sent a second value for a slot and ballot, or for a decided slot in a later ballot: its disk or its
-    /// program is broken. Nothing was accepted.
+    /// A peer sent a second value for a slot and ballot, or for a decided slot in a later ballot: its disk or
+    /// binary is faulty. Nothing was accepted.
     Conflict {
         from: ReplicaId,
         slot: Slot,
         ballot: crate::paxos::Ballot,
     },
-    /// The record of a decided slot could not be read, and was written anew with what the peers have.
-    Restored {
+    /// The unreadable record of a decided slot was repaired from peers.
+    SlotRepaired {
         slot: Slot,
     },
-    /// A checkpoint on disk cannot be read, and another one is made.
-    CheckpointDamaged,
-    /// A peer's log no longer holds the slots that this replica lacks, so the peer sends its state after this slot.
-    TakingOver {
+    /// A checkpoint on disk is unreadable, and a new one is being written.
+    CheckpointCorrupt,
+    /// A peer has compacted the slots that this replica lacks, and is sending a snapshot of its state after
+    /// this slot.
+    ReceivingSnapshot {
         from: ReplicaId,
         slot: Slot,
     },
-    /// This replica has taken over the peer's state.
-    TookOver {
+    /// This replica installed the peer's snapshot.
+    SnapshotInstalled {
         slot: Slot,
     },
-    /// This machine's clock has leapt ahead while the process ran, and is not believed yet.
-    ClockLeapt {
+    /// This machine's clock jumped ahead while the process was running, and is not trusted yet.
+    ClockJumped {
         ahead_ms: u64,
     },
-    /// This machine's clock is so far ahead of the log that an operator has to confirm it.
+    /// This machine's clock is so far ahead of the log that an operator must confirm it.
     ClocksUnconfirmed {
         ahead_ms: u64,
     },
@@ -238,26 +251,26 @@ pub enum Notice {
     },
 }
 
-/// What one step, or several merged ones, ask for.
+/// The outputs of one step, or of several merged steps.
 #[derive(Clone, Debug, Default)]
 #[must_use]
 pub struct Effects<S> {
-    /// `None`: made by no step, and empty.
+    /// `None` for empty effects that no step produced.
     step: Option<StepId>,
-    batch: Option<Batch>,
+    batch: Option<WriteBatch>,
     early: Vec<Envelope>,
     gated: Vec<Envelope>,
-    told: Vec<Told>,
-    ended: Vec<SessionId>,
+    responses: Vec<OutgoingResponse>,
+    closed_sessions: Vec<SessionId>,
     fetches: Vec<Fetch>,
     checkpoint_tasks: Vec<CheckpointTask>,
-    gives_up: bool,
+    needs_compaction: bool,
     notices: Vec<Notice>,
     state: PhantomData<S>,
 }
 
-/// For checkers: only what waits for a sync, since the other effects have been taken by then. A message that waits twice
-/// counts once, as if the network had repeated it.
+/// For the model checker: hashes only the gated effects, since the others have already been taken. Duplicate
+/// messages count once, as if the network had duplicated them.
 impl<S> Hash for Effects<S> {
     fn hash<H: Hasher>(&self, state: &mut H) {
         for (index, envelope) in self.gated.iter().enumerate() {
@@ -270,25 +283,26 @@ impl<S> Hash for Effects<S> {
 }
 
 impl<S> Effects<S> {
-    /// Messages that promise nothing and may leave before any sync.
+    /// Takes the messages that promise nothing and may be sent before any sync.
     pub fn take_early(&mut self) -> Vec<Envelope> {
         core::mem::take(&mut self.early)
     }
 
-    /// [`CheckpointTask::Forget`], if files that the newest checkpoint replaces are to be removed. This waits for no write,
-    /// because a write may be waiting for the room that it frees.
-    pub fn take_giving_up(&mut self) -> Option<CheckpointTask> {
-        core::mem::take(&mut self.gives_up).then_some(CheckpointTask::Forget)
+    /// Returns [`CheckpointTask::Compact`] if files superseded by the newest checkpoint should be removed.
+    /// This is not gated, because a write may be waiting for the disk space that it frees.
+    pub fn take_compaction(&mut self) -> Option<CheckpointTask> {
+        core::mem::take(&mut self.needs_compaction).then_some(CheckpointTask::Compact)
     }
 
-    /// Answers and deliveries, in order. They follow from decided slots and wait for no write of this replica.
-    pub fn take_told(&mut self) -> Vec<Told> {
-        core::mem::take(&mut self.told)
+    /// Takes the responses and deliveries, in order. They derive from decided slots and do not wait for local
+    /// writes.
+    pub fn take_responses(&mut self) -> Vec<OutgoingResponse> {
+        core::mem::take(&mut self.responses)
     }
 
-    /// Sessions to end after their last answers: this replica no longer leads, and they belong at the new leader.
-    pub fn take_ended(&mut self) -> Vec<SessionId> {
-        core::mem::take(&mut self.ended)
+    /// Takes the sessions to close after their last responses, because this replica is no longer the leader.
+    pub fn take_closed_sessions(&mut self) -> Vec<SessionId> {
+        core::mem::take(&mut self.closed_sessions)
     }
 
     pub fn take_notices(&mut self) -> Vec<Notice> {
@@ -297,16 +311,16 @@ impl<S> Effects<S> {
 }
 
 impl Effects<Unsynced> {
-    /// `told` is an empty vector whose memory is used again.
-    pub(crate) fn of_step(step: StepId, told: Vec<Told>) -> Self {
+    /// `responses` is an empty vector whose allocation is reused.
+    pub(crate) fn of_step(step: StepId, responses: Vec<OutgoingResponse>) -> Self {
         Self {
             step: Some(step),
-            told,
+            responses,
             ..Self::default()
         }
     }
 
-    pub(crate) fn write(&mut self, batch: Batch) {
+    pub(crate) fn write(&mut self, batch: WriteBatch) {
         match &mut self.batch {
             None => self.batch = Some(batch),
             Some(earlier) => {
@@ -316,18 +330,18 @@ impl Effects<Unsynced> {
         }
     }
 
-    pub(crate) fn send_early(&mut self, to: ReplicaId, message: Message) {
+    pub(crate) fn send_early(&mut self, to: ReplicaId, message: PeerMessage) {
         let envelope = self.envelope(to, message);
         self.early.push(envelope);
     }
 
-    pub(crate) fn send_gated(&mut self, to: ReplicaId, message: Message) {
+    pub(crate) fn send_gated(&mut self, to: ReplicaId, message: PeerMessage) {
         let envelope = self.envelope(to, message);
         self.gated.push(envelope);
     }
 
-    fn envelope(&self, to: ReplicaId, message: Message) -> Envelope {
-        let sender = self.step.expect("only a step says anything");
+    fn envelope(&self, to: ReplicaId, message: PeerMessage) -> Envelope {
+        let sender = self.step.expect("only a step sends messages");
         Envelope {
             from: sender.replica,
             process: sender.process,
@@ -336,31 +350,31 @@ impl Effects<Unsynced> {
         }
     }
 
-    /// Drops what waits for a write that will never end.
+    /// Drops the effects that wait for a write that will never complete.
     pub(crate) fn drop_gated(&mut self) {
         self.gated.clear();
         self.fetches.clear();
         self.checkpoint_tasks.clear();
     }
 
-    pub(crate) fn tell(&mut self, session: SessionId, response: Response) {
-        self.told.push(Told { session, response });
+    pub(crate) fn respond(&mut self, session: SessionId, response: SessionResponse) {
+        self.responses.push(OutgoingResponse { session, response });
     }
 
-    pub(crate) fn end(&mut self, session: SessionId) {
-        self.ended.push(session);
+    pub(crate) fn close_session(&mut self, session: SessionId) {
+        self.closed_sessions.push(session);
     }
 
     pub(crate) fn fetch(&mut self, fetch: Fetch) {
         self.fetches.push(fetch);
     }
 
-    pub(crate) fn send_on(&mut self, task: CheckpointTask) {
+    pub(crate) fn push_checkpoint_task(&mut self, task: CheckpointTask) {
         self.checkpoint_tasks.push(task);
     }
 
-    pub(crate) fn give_up(&mut self) {
-        self.gives_up = true;
+    pub(crate) fn request_compaction(&mut self) {
+        self.needs_compaction = true;
     }
 
     pub(crate) fn notice(&mut self, notice: Notice) {
@@ -373,22 +387,22 @@ impl Effects<Unsynced> {
         }
         self.early.extend(later.early);
         self.gated.extend(later.gated);
-        self.told.extend(later.told);
-        self.ended.extend(later.ended);
+        self.responses.extend(later.responses);
+        self.closed_sessions.extend(later.closed_sessions);
         self.fetches.extend(later.fetches);
         self.checkpoint_tasks.extend(later.checkpoint_tasks);
-        self.gives_up |= later.gives_up;
+        self.needs_compaction |= later.needs_compaction;
         self.notices.extend(later.notices);
     }
 
-    /// What must be written before the gated messages may leave.
+    /// Returns the batch that must be synced before the gated messages are sent.
     #[must_use]
-    pub fn batch(&self) -> Option<&Batch> {
+    pub fn batch(&self) -> Option<&WriteBatch> {
         self.batch.as_ref()
     }
 
     #[cfg(test)]
-    pub(crate) fn pretend_process(&mut self, process: ProcessNonce) {
+    pub(crate) fn override_process(&mut self, process: ProcessNonce) {
         if let Some(step) = &mut self.step {
             step.process = process;
         }
@@ -407,11 +421,11 @@ impl Effects<Unsynced> {
             batch: None,
             early: self.early,
             gated: self.gated,
-            told: self.told,
-            ended: self.ended,
+            responses: self.responses,
+            closed_sessions: self.closed_sessions,
             fetches: self.fetches,
             checkpoint_tasks: self.checkpoint_tasks,
-            gives_up: self.gives_up,
+            needs_compaction: self.needs_compaction,
             notices: self.notices,
             state: PhantomData,
         }
@@ -419,68 +433,71 @@ impl Effects<Unsynced> {
 }
 
 impl Effects<Synced> {
-    /// Slots that the driver reads from the log. Fetches wait for the sync, too: until then the log may hold an older
-    /// record of a slot, from a ballot that lost, and that value would be sent as decided.
+    /// Takes the log reads for the driver to perform. Fetches are gated too: before the sync, the log may
+    /// hold an older record of a slot from a losing ballot, and that value would be sent as decided.
     pub fn take_fetches(&mut self) -> Vec<Fetch> {
         core::mem::take(&mut self.fetches)
     }
 
-    /// What is to be done with checkpoints, in order.
+    /// Takes the checkpoint tasks, in order.
     pub fn take_checkpoint_tasks(&mut self) -> Vec<CheckpointTask> {
         core::mem::take(&mut self.checkpoint_tasks)
     }
 
-    /// The messages that waited for the sync: to peers, and to this replica itself (feed those back into `step`).
+    /// Returns the gated messages. Those addressed to this replica must be fed back into `step`.
     #[must_use]
     pub fn into_gated(self) -> Vec<Envelope> {
         self.gated
     }
 }
 
-/// Queues the effects of steps for the disk. At most one write is under way, and the next one takes all that waits.
+/// Batches the effects of steps for the disk. At most one write is in flight, and the next one includes
+/// everything queued.
 ///
-/// The driver's loop: [`push`](Self::push) the effects of every step (after taking those that need no sync), start a write with
-/// [`next_write`](Self::next_write) whenever none is under way, and report it with [`on_synced`](Self::on_synced).
+/// The driver calls [`push`](Self::push) with the effects of every step (after taking those that need no
+/// sync), starts a write with [`next_write`](Self::next_write) whenever none is in flight, and reports its
+/// completion with [`on_synced`](Self::on_synced).
 ///
-/// Every process of a replica has exactly one `GroupCommit`, because effects without a batch rest on the batches before
-/// them. Steps are numbered, and [`push`](Self::push) panics when one is missing.
+/// Each replica process has exactly one `GroupCommit`, because effects without a batch depend on earlier
+/// batches. Steps are numbered, and [`push`](Self::push) panics if one is missing.
 ///
-/// A failed write is never reported here: the driver calls [`Input::WriteFailed`](crate::replica::Input::WriteFailed),
-/// and the effects that wait are dropped for ever. A write that found no room stays under way until it is done.
+/// A failed write is never reported here: the driver steps
+/// [`ReplicaInput::WriteFailed`](crate::replica::ReplicaInput::WriteFailed), and the queued effects are
+/// discarded. A write that ran out of disk space stays in flight until it completes.
 #[derive(Clone, Debug, Default)]
 pub struct GroupCommit {
-    under_way: Option<Effects<Unsynced>>,
+    in_flight: Option<Effects<Unsynced>>,
     waiting: Option<Effects<Unsynced>>,
     waiting_bytes: usize,
     pushed_up_to: Option<StepId>,
 }
 
-/// For checkers: what waits. The count of steps is no state of the protocol.
+/// For the model checker: hashes the queued effects. The step count is not protocol state.
 impl Hash for GroupCommit {
     fn hash<H: Hasher>(&self, state: &mut H) {
         let Self {
-            under_way,
+            in_flight,
             waiting,
             waiting_bytes: _,
             pushed_up_to: _,
         } = self;
-        (under_way, waiting).hash(state);
+        (in_flight, waiting).hash(state);
     }
 }
 
 impl GroupCommit {
-    /// Takes a step's effects. Returns them as synced at once if they rest on no write.
+    /// Queues a step's effects, or returns them as synced if they depend on no pending write.
     ///
     /// # Panics
-    /// A step is missing between these effects and the last ones pushed, so nobody knows whether what they rest on is
-    /// on disk. A bug in the driver.
+    /// Panics if a step is missing between these effects and the previous ones, so that their durability is
+    /// unknown. This is a bug in the driver.
     pub fn push(&mut self, effects: Effects<Unsynced>) -> Option<Effects<Synced>> {
         if let Some(step) = effects.step {
             let expected = self.pushed_up_to.map_or(1, |last| last.number + 1);
             let is_same_process = |last: StepId| (last.replica, last.process) == (step.replica, step.process);
             assert!(
                 step.number == expected && self.pushed_up_to.is_none_or(is_same_process),
-                "the effects of all steps of one process go through one gate, in order: {step:?} came after {:?}",
+                "effects must pass through one gate in step order: {step:?} came after {:?}",
                 self.pushed_up_to
             );
             self.pushed_up_to = Some(step);
@@ -497,44 +514,45 @@ impl GroupCommit {
         None
     }
 
-    /// The next batch to write and sync, if none is under way and there is one.
-    pub fn next_write(&mut self) -> Option<Batch> {
-        if self.under_way.is_some() {
+    /// Returns the next batch to write and sync, unless a write is in flight or nothing is queued.
+    pub fn next_write(&mut self) -> Option<WriteBatch> {
+        if self.in_flight.is_some() {
             return None;
         }
         let mut effects = self.waiting.take()?;
         let batch = effects
             .batch
             .take()
-            .expect("effects wait only for a batch that waits with them or before them");
-        self.under_way = Some(effects);
+            .expect("effects are queued only with or behind a batch");
+        self.in_flight = Some(effects);
         self.waiting_bytes = 0;
         Some(batch)
     }
 
-    /// The bytes of the values that wait until the write under way has ended.
+    /// Returns the bytes of values queued behind the write in flight.
     #[must_use]
     pub fn waiting_bytes(&self) -> usize {
         self.waiting_bytes
     }
 
-    /// The batch that [`next_write`](Self::next_write) gave is on disk. Returns what may leave now.
+    /// Reports that the batch from [`next_write`](Self::next_write) is durable, and returns the released
+    /// effects.
     ///
     /// # Panics
-    /// No write is under way: a bug in the driver.
+    /// Panics if no write is in flight. This is a bug in the driver.
     pub fn on_synced(&mut self) -> Vec<Effects<Synced>> {
-        let written = self.under_way.take();
-        let written = written.expect("a sync is reported only for the write under way");
-        // What waited without a batch of its own rested on the write that has just ended.
-        let rested = self.waiting.take_if(|waiting| waiting.batch.is_none());
+        let written = self.in_flight.take();
+        let written = written.expect("a sync is reported only for a write in flight");
+        // Queued effects without a batch depended only on the write that just completed.
+        let without_batch = self.waiting.take_if(|waiting| waiting.batch.is_none());
         [written]
             .into_iter()
-            .chain(rested)
+            .chain(without_batch)
             .map(Effects::into_synced)
             .collect()
     }
 
-    /// A gate that has taken every step before the one with these effects, and in which nothing waits.
+    /// Returns an idle gate that has seen every step before the one that produced `effects`.
     #[cfg(test)]
     pub(crate) fn just_before(effects: &Effects<Unsynced>) -> Self {
         let before = |step: StepId| StepId {
@@ -547,22 +565,22 @@ impl GroupCommit {
         }
     }
 
-    /// Whether nothing waits for the disk.
+    /// Returns whether no write is in flight or queued.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        self.under_way.is_none() && self.waiting.is_none()
+        self.in_flight.is_none() && self.waiting.is_none()
     }
 
     #[must_use]
     pub fn is_writing(&self) -> bool {
-        self.under_way.is_some()
+        self.in_flight.is_some()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::Fetch;
-    use crate::paxos::{Accepted, Ballot, Slot};
+    use crate::paxos::{AcceptedValue, Ballot, Slot};
     use alloc::vec;
     use alloc::vec::Vec;
     use bytes::Bytes;
@@ -572,25 +590,25 @@ mod tests {
         to: ReplicaId(2),
         first: Slot(3),
         up_to: Slot(6),
-        is_for_recall: false,
+        is_for_repair: false,
     };
 
-    fn unbroken(slots: &[u8]) -> Option<Vec<u8>> {
-        let read = slots.iter().map(|slot| Accepted {
+    fn contiguous_values(slots: &[u8]) -> Option<Vec<u8>> {
+        let read = slots.iter().map(|slot| AcceptedValue {
             slot: Slot(u64::from(*slot)),
             ballot: Ballot::ZERO,
             value: Bytes::from(vec![*slot]),
         });
-        let values = FETCH.unbroken(read)?;
+        let values = FETCH.contiguous_values(read)?;
         Some(values.iter().map(|value| value[0]).collect())
     }
 
     /// L3: a gap is not skipped, and an unreadable slot is not reported as empty.
     #[test]
-    fn l3_only_an_unbroken_run_is_told() {
-        assert_eq!(unbroken(&[3, 4, 6]), Some(vec![3, 4]));
-        assert_eq!(unbroken(&[4]), None);
-        assert_eq!(unbroken(&[]), None);
+    fn l3_fetch_returns_only_contiguous_slots() {
+        assert_eq!(contiguous_values(&[3, 4, 6]), Some(vec![3, 4]));
+        assert_eq!(contiguous_values(&[4]), None);
+        assert_eq!(contiguous_values(&[]), None);
         let left = |unreadable| {
             FETCH
                 .before(Slot(unreadable))
@@ -598,6 +616,6 @@ mod tests {
         };
         assert_eq!(left(5), Some((Slot(3), Slot(4))));
         assert_eq!(left(3), None);
-        assert_eq!(left(7), None, "it was not asked for");
+        assert_eq!(left(7), None, "the slot is outside the requested range");
     }
 }

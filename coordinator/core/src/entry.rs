@@ -1,10 +1,10 @@
-//! The value of one slot: a stamp, a watermark and the commands that were waiting when it was formed.
+//! Encoding of a log entry, the value of one slot: a timestamp, a watermark and a batch of commands.
 //!
 //! ```text
-//! version u8 = 1 | stamp u64 | watermark u64 | count u32 | count x (length u32 | command)
+//! version u8 = 1 | timestamp u64 | watermark u64 | count u32 | count x (length u32 | command)
 //! ```
-//! The commands are the bytes that their proposers encoded; they are copied, never encoded again. An empty value is a
-//! no-op, and moves neither stamp nor watermark.
+//! Commands are copied as their proposers encoded them and are never re-encoded. An empty value is a no-op,
+//! which changes neither log time nor the watermark.
 
 pub use crate::paxos::noop;
 
@@ -21,23 +21,23 @@ const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 1 + 8 + 8 + 4;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Entry {
-    /// The log's time when the entry was formed. Lower than an earlier stamp if clocks were ahead then.
-    pub stamp: UnixMillis,
+pub struct LogEntry {
+    /// Log time when the entry was created. It is lower than an earlier timestamp if clocks were ahead then.
+    pub timestamp: UnixMillis,
     /// Every transaction that began before this time is finished or expired.
     pub watermark: UnixMillis,
     pub commands: Vec<Command>,
 }
 
-/// A decided value that is not an entry. The replica must not go on.
+/// Error returned when a decided value cannot be applied. The replica must stop applying.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EntryError {
-    /// Too short or too long.
+    /// The value is truncated or has trailing bytes.
     Length,
     Version(u8),
-    /// A command that this program cannot read.
+    /// A command cannot be decoded by this binary.
     Command(CommandError),
-    /// The log goes on in a version of the protocol that this program does not know.
+    /// The log continues in a protocol version that this binary does not support.
     Newer {
         needed: ProtocolVersion,
         newest: ProtocolVersion,
@@ -47,13 +47,17 @@ pub enum EntryError {
 impl fmt::Display for EntryError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Length => f.write_str("the entry's bytes end early or go on too long"),
+            Self::Length => f.write_str("the entry is truncated or has trailing bytes"),
             Self::Version(version) => {
-                write!(f, "entry format {version} is unknown to this program: upgrade it")
+                write!(
+                    f,
+                    "entry format {version} is not supported by this binary; upgrade it"
+                )
             }
             Self::Command(error) => write!(
                 f,
-                "a command in the entry: {error}; if a newer program wrote it, upgrade"
+                "cannot decode a command in the entry: {error}; if a newer binary wrote it, upgrade \
+                 this one"
             ),
             Self::Newer { needed, newest } => f.write_str(&too_old(*needed, *newest)),
         }
@@ -62,20 +66,20 @@ impl fmt::Display for EntryError {
 
 impl core::error::Error for EntryError {}
 
-/// The error of a replica whose program is too old for the log.
+/// Returns the error message for a replica whose binary is too old for the log.
 pub(crate) fn too_old(needed: ProtocolVersion, newest: ProtocolVersion) -> String {
     format!(
-        "the log has reached version {needed} of the protocol, and this program knows version {newest}: install the program that the other \
-         replicas run, and start it on the same directory"
+        "the log requires protocol version {needed}, but this binary supports only version {newest}; \
+         install the binary that the other replicas run and restart on the same data directory"
     )
 }
 
 #[must_use]
-pub fn encode(stamp: UnixMillis, watermark: UnixMillis, commands: &[Bytes]) -> Bytes {
+pub fn encode(timestamp: UnixMillis, watermark: UnixMillis, commands: &[Bytes]) -> Bytes {
     let body: usize = commands.iter().map(|command| 4 + command.len()).sum();
     let mut out = BytesMut::with_capacity(HEADER_BYTES + body);
     out.put_u8(VERSION);
-    out.put_u64(stamp.0);
+    out.put_u64(timestamp.0);
     out.put_u64(watermark.0);
     out.put_u32(u32::try_from(commands.len()).expect("an entry holds far fewer than 2^32 commands"));
     for command in commands {
@@ -85,29 +89,32 @@ pub fn encode(stamp: UnixMillis, watermark: UnixMillis, commands: &[Bytes]) -> B
     out.freeze()
 }
 
-/// What stands before an entry's commands.
+/// The fields that precede an entry's commands.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Header {
-    pub(crate) stamp: UnixMillis,
+pub(crate) struct EntryHeader {
+    pub(crate) timestamp: UnixMillis,
     pub(crate) watermark: UnixMillis,
 }
 
-/// Decodes a value; `None` is the no-op.
+/// Decodes a slot's value. Returns `None` for a no-op.
 ///
 /// # Errors
-/// The bytes are not an entry that this program understands.
-pub fn decode(value: &Bytes) -> Result<Option<Entry>, EntryError> {
+/// Fails if the value is not an entry that this binary can decode.
+pub fn decode(value: &Bytes) -> Result<Option<LogEntry>, EntryError> {
     let mut commands = Vec::new();
     let header = decode_into(value, &mut commands)?;
-    Ok(header.map(|Header { stamp, watermark }| Entry {
-        stamp,
+    Ok(header.map(|EntryHeader { timestamp, watermark }| LogEntry {
+        timestamp,
         watermark,
         commands,
     }))
 }
 
-/// As `decode`, but appends the commands to the caller's empty vector. After an error the vector may hold some of them.
-pub(crate) fn decode_into(value: &Bytes, commands: &mut Vec<Command>) -> Result<Option<Header>, EntryError> {
+/// Like `decode`, but appends the commands to the caller's empty vector, which may be partly filled on error.
+pub(crate) fn decode_into(
+    value: &Bytes,
+    commands: &mut Vec<Command>,
+) -> Result<Option<EntryHeader>, EntryError> {
     let Some((version, mut rest)) = value.split_first() else {
         return Ok(None);
     };
@@ -115,8 +122,8 @@ pub(crate) fn decode_into(value: &Bytes, commands: &mut Vec<Command>) -> Result<
         return Err(EntryError::Version(*version));
     }
     let short = |_| EntryError::Length;
-    let header = Header {
-        stamp: UnixMillis(rest.try_get_u64().map_err(short)?),
+    let header = EntryHeader {
+        timestamp: UnixMillis(rest.try_get_u64().map_err(short)?),
         watermark: UnixMillis(rest.try_get_u64().map_err(short)?),
     };
     let count = rest.try_get_u32().map_err(short)? as usize;
@@ -138,29 +145,29 @@ mod tests {
     use alloc::vec;
     use bytes::Bytes;
     use synod_proto::command::Command;
-    use synod_proto::ids::{Lineage, UnixMillis};
+    use synod_proto::ids::{ClusterId, UnixMillis};
 
     #[test]
-    fn an_entry_reads_back_as_written() {
-        let commands = vec![Command::Noop, Command::Establish(Lineage([7; 16]))];
+    fn entry_round_trips() {
+        let commands = vec![Command::Noop, Command::Establish(ClusterId([7; 16]))];
         let encoded = commands.iter().map(Command::encode).collect::<vec::Vec<_>>();
         let value = encode(UnixMillis(9), UnixMillis(3), &encoded);
-        let entry = decode(&value).expect("decodes").expect("is no no-op");
+        let entry = decode(&value).expect("decodes").expect("not a no-op");
         assert_eq!(
-            (entry.stamp, entry.watermark, entry.commands),
+            (entry.timestamp, entry.watermark, entry.commands),
             (UnixMillis(9), UnixMillis(3), commands)
         );
     }
 
     #[test]
-    fn a_noop_is_empty_and_every_cut_of_an_entry_is_refused() {
+    fn noop_is_empty_and_truncated_entries_are_rejected() {
         assert_eq!(decode(&noop()), Ok(None));
         let value = encode(UnixMillis(9), UnixMillis(3), &[Command::Noop.encode()]);
         for cut in 1..value.len() {
             assert_eq!(
                 decode(&value.slice(..cut)),
                 Err(EntryError::Length),
-                "cut at {cut}"
+                "truncated at {cut}"
             );
         }
         assert_eq!(decode(&Bytes::from_static(&[2])), Err(EntryError::Version(2)));

@@ -1,42 +1,44 @@
-/// Why an input changed nothing. For tests and traces.
+/// The reason why an input was ignored. Used in tests and log output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
-pub enum Ignored {
-    /// The sender or the addressee is not a replica of this coordinator.
+pub enum IgnoreReason {
+    /// The sender or recipient is not a replica of this cluster.
     UnknownReplica,
-    /// The sender belongs to another cluster of the same name, or was started with other members.
+    /// The sender belongs to another cluster with the same name, or was started with different members.
     OtherCluster,
-    /// The sending process has not passed the handshake, and only a process that has may say this.
+    /// The message requires a handshake, which the sending process has not completed.
     UnknownProcess,
     NotAdmitted,
-    /// The log cannot be written, or has no room.
+    /// The log is not writable, or the disk is full.
     NotWritable,
-    /// The message belongs to a ballot that is over.
+    /// The message belongs to a superseded ballot.
     StaleBallot,
-    /// An answer to a question that an earlier attempt or process asked.
-    StaleAnswer,
+    /// A response to a request from an earlier attempt or process.
+    StaleResponse,
     /// The slot is decided, or not in flight.
     StaleSlot,
-    /// The slot lies too far above the decided prefix.
+    /// The slot is too far above the decided prefix.
     TooFarAhead,
-    /// The slot is decided, but its record is lost here. The replica learns the value, and accepts none.
+    /// The slot is decided, but its local record is lost. The replica learns the value instead of accepting
+    /// one.
     LostSlot,
-    /// No replica that follows the protocol could have sent it.
+    /// The message violates the protocol.
     Malformed,
-    /// The entry admits the sender on a new directory, so the sender's `Accepted` does not count for it.
-    OwnPlace,
-    /// The entry that admitted the sender is not applied here yet.
+    /// The entry admits the sender with a new data directory, so the sender's `Accepted` does not count
+    /// toward its quorum.
+    OwnAdmission,
+    /// The entry that admitted the sender has not been applied locally yet.
     NotApplied,
-    /// A second value in one ballot and slot.
+    /// A second value for the same ballot and slot.
     Conflict,
-    /// Decided values that do not continue the decided prefix.
+    /// The decided values are not contiguous with the decided prefix.
     Discontinuous,
-    /// The replica does not lead, and the message is for a leader.
+    /// The message is for the leader, and this replica is not the leader.
     NotLeading,
-    /// An acknowledgement or hazard of a branch that is not being delivered.
+    /// An acknowledgement or hazard report for a branch that is not being delivered.
     UnknownDelivery,
-    /// A vote that nobody waits for: late, repeated, or of another instance than was asked.
+    /// An unexpected vote: late, duplicate, or from a different instance than the one asked.
     UnknownVote,
-    /// An inquiry under another coordinator's lineage.
-    ForeignLineage,
+    /// An inquiry with another coordinator's cluster id.
+    ForeignClusterId,
 }

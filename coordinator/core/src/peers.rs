@@ -1,53 +1,55 @@
-//! What this process knows of the processes of the other replicas: links, and what they said. None of it is on disk.
+//! Volatile state about the processes of other replicas: their connections, acknowledgements and handshake
+//! results.
 
-use crate::paxos::durable::PeerSeen;
-use crate::paxos::members::Members;
-use crate::paxos::{Ballot, Finding, Slot};
+use crate::paxos::durable::PeerIdentity;
+use crate::paxos::members::Membership;
+use crate::paxos::{Ballot, HandshakeResult, Slot};
 use alloc::collections::{BTreeMap, BTreeSet};
 use synod_proto::ids::{ProcessNonce, ReplicaId};
 use synod_proto::version::ProtocolVersion;
 
-/// What a peer has acknowledged to this process. If the peer restarts, its directory must still know this.
+/// The highest ballot and slot that a peer acknowledged to this process. After a restart, its data directory
+/// must still contain them.
 #[derive(Clone, Copy, Debug, Default, Hash)]
-pub(crate) struct Acknowledged {
+pub(crate) struct PeerAck {
     pub(crate) ballot: Ballot,
     pub(crate) slot: Slot,
 }
 
 #[derive(Clone, Debug, Default, Hash)]
-pub(crate) struct Peers {
-    /// Processes with a link, each with the replica that it claims to be, and the version of the protocol on the link.
+pub(crate) struct PeerTable {
+    /// Connected processes, by claimed replica id, with the connection's protocol version.
     connected: BTreeMap<(ReplicaId, ProcessNonce), ProtocolVersion>,
-    acknowledged: BTreeMap<ReplicaId, Acknowledged>,
-    /// Processes with a link that have shown the coordinator's lineage.
-    kin: BTreeSet<(ReplicaId, ProcessNonce)>,
-    /// Refused processes that the log may admit.
-    applicants: BTreeMap<ReplicaId, PeerSeen>,
-    /// For each peer, the last process that came from another cluster. Only its `Hello` is read.
+    acknowledged: BTreeMap<ReplicaId, PeerAck>,
+    /// Connected processes that presented this cluster's id.
+    same_cluster: BTreeSet<(ReplicaId, ProcessNonce)>,
+    /// Rejected processes that the log may admit.
+    applicants: BTreeMap<ReplicaId, PeerIdentity>,
+    /// For each peer, the last process from another cluster. Only its `Hello` is handled.
     foreign: BTreeMap<ReplicaId, ProcessNonce>,
-    /// For each peer, the last process that was turned away, and why. So the trace names each case only once.
-    turned_away: BTreeMap<ReplicaId, (ProcessNonce, Finding)>,
+    /// For each peer, the last rejected process and the reason, so that each case is logged only once.
+    rejected: BTreeMap<ReplicaId, (ProcessNonce, HandshakeResult)>,
 }
 
-impl Peers {
+impl PeerTable {
     pub(crate) fn connect(&mut self, peer: ReplicaId, process: ProcessNonce, version: ProtocolVersion) {
         self.connected.insert((peer, process), version);
     }
 
     pub(crate) fn disconnect(&mut self, peer: ReplicaId, process: ProcessNonce) {
         self.connected.remove(&(peer, process));
-        self.kin.remove(&(peer, process));
+        self.same_cluster.remove(&(peer, process));
     }
 
-    /// The process belongs to this coordinator, whether or not its replica is known as a member.
-    pub(crate) fn note_kin(&mut self, peer: ReplicaId, process: ProcessNonce) {
+    /// Records that the process belongs to this cluster, whether or not its replica is a known member.
+    pub(crate) fn note_same_cluster(&mut self, peer: ReplicaId, process: ProcessNonce) {
         if self.is_connected(peer, process) {
-            self.kin.insert((peer, process));
+            self.same_cluster.insert((peer, process));
         }
     }
 
-    pub(crate) fn is_kin(&self, peer: ReplicaId, process: ProcessNonce) -> bool {
-        self.kin.contains(&(peer, process))
+    pub(crate) fn is_same_cluster(&self, peer: ReplicaId, process: ProcessNonce) -> bool {
+        self.same_cluster.contains(&(peer, process))
     }
 
     pub(crate) fn set_foreign(&mut self, peer: ReplicaId, process: ProcessNonce, is_foreign: bool) {
@@ -66,8 +68,8 @@ impl Peers {
         self.connected.contains_key(&(peer, process))
     }
 
-    /// Whether any process that claims to be this replica has a link.
-    pub(crate) fn has_link(&self, peer: ReplicaId) -> bool {
+    /// Returns whether any process that claims to be this replica is connected.
+    pub(crate) fn has_connection(&self, peer: ReplicaId) -> bool {
         self.connected().any(|one| one == peer)
     }
 
@@ -75,11 +77,11 @@ impl Peers {
         self.connected.keys().map(|(peer, _)| *peer)
     }
 
-    /// The newest version of the protocol that this replica and its peer both know, if the peer has a link. If two
-    /// processes claim to be the peer, the lower version counts.
+    /// Returns the newest protocol version shared with a connected peer. If two processes claim to be the
+    /// peer, the lower one applies.
     pub(crate) fn version(&self, peer: ReplicaId) -> Option<ProtocolVersion> {
-        let links = self.connected.iter().filter(|((replica, _), _)| *replica == peer);
-        links.map(|(_, version)| *version).min()
+        let connections = self.connected.iter().filter(|((replica, _), _)| *replica == peer);
+        connections.map(|(_, version)| *version).min()
     }
 
     pub(crate) fn acknowledge(&mut self, peer: ReplicaId, ballot: Ballot, slot: Slot) {
@@ -88,32 +90,32 @@ impl Peers {
         acknowledged.slot = acknowledged.slot.max(slot);
     }
 
-    /// The highest ballot and slot that the peer acknowledged to this process.
-    pub(crate) fn acknowledged(&self, peer: ReplicaId) -> Acknowledged {
+    /// Returns the highest ballot and slot that the peer acknowledged to this process.
+    pub(crate) fn acknowledged(&self, peer: ReplicaId) -> PeerAck {
         self.acknowledged.get(&peer).copied().unwrap_or_default()
     }
 
-    /// The replica goes on with a new directory, which does not know what the old one acknowledged.
+    /// Discards the acknowledgements of a replica that continues on a new data directory.
     pub(crate) fn forget_acknowledged(&mut self, peer: ReplicaId) {
         self.acknowledged.remove(&peer);
     }
 
-    /// A process says that it was refused and waits for the log to admit it. A late `Hello` of an earlier process must
-    /// not replace this record: the present process has its answer, and does not ask again.
-    pub(crate) fn note_applicant(&mut self, peer: ReplicaId, came: PeerSeen) {
-        if self.applicant(peer).is_none() || self.is_connected(peer, came.process) {
-            self.applicants.insert(peer, came);
+    /// Records that a rejected process awaits admission. A late `Hello` from an earlier process must not
+    /// replace the record: the current process has its response and does not ask again.
+    pub(crate) fn note_applicant(&mut self, peer: ReplicaId, identity: PeerIdentity) {
+        if self.applicant(peer).is_none() || self.is_connected(peer, identity.process) {
+            self.applicants.insert(peer, identity);
         }
     }
 
-    /// The log has removed the replica. Once the replica learns this, it applies again under another incarnation. The
-    /// present application is void.
+    /// Discards the application of a replica that the log removed. Once the replica learns of its removal, it
+    /// applies again under a new incarnation.
     pub(crate) fn forget_applicant(&mut self, peer: ReplicaId) {
         self.applicants.remove(&peer);
     }
 
-    /// The replicas that wait for the log to admit them.
-    pub(crate) fn applicants(&self, members: &Members) -> impl Iterator<Item = ReplicaId> {
+    /// Returns the replicas that await admission.
+    pub(crate) fn applicants(&self, members: &Membership) -> impl Iterator<Item = ReplicaId> {
         let all = self.applicants.keys().copied();
         all.filter(|replica| {
             let applicant = self.applicant(*replica).map(|one| one.incarnation);
@@ -121,16 +123,16 @@ impl Peers {
         })
     }
 
-    /// The process that the log may admit as this replica, while it has a link.
-    pub(crate) fn applicant(&self, replica: ReplicaId) -> Option<PeerSeen> {
+    /// Returns the connected process that the log may admit as this replica.
+    pub(crate) fn applicant(&self, replica: ReplicaId) -> Option<PeerIdentity> {
         let applicant = self.applicants.get(&replica).copied();
         applicant.filter(|one| self.is_connected(replica, one.process))
     }
 
-    /// A process was turned away. Returns whether that is news.
-    pub(crate) fn turn_away(&mut self, peer: ReplicaId, process: ProcessNonce, finding: Finding) -> bool {
-        let turned_away = (process, finding);
-        let before = self.turned_away.insert(peer, turned_away.clone());
-        before != Some(turned_away)
+    /// Records that a process was rejected. Returns whether this differs from the last rejection.
+    pub(crate) fn reject(&mut self, peer: ReplicaId, process: ProcessNonce, result: HandshakeResult) -> bool {
+        let rejected = (process, result);
+        let before = self.rejected.insert(peer, rejected.clone());
+        before != Some(rejected)
     }
 }

@@ -1,28 +1,30 @@
-//! The driver: the task that owns the replica's core, gives it input and carries out its effects. It decides nothing.
+//! The driver: the event loop that owns the replica's sans-I/O core, feeds it inputs and executes its
+//! effects. It makes no protocol decisions.
 //!
-//! Envelopes, requests, synced writes and the time go in; envelopes, answers and writes come out. Before each write the
-//! driver takes all input that has arrived, so that one sync serves it all: group commit without a timer. There is no
-//! lock around the replica: all other tasks reach it through bounded channels.
+//! The inputs are peer messages, client requests, write completions and the time; the outputs are peer
+//! messages, responses and log writes. Before each write, the driver drains all pending input so that one
+//! sync covers it all: group commit without a timer. The replica has no lock; other tasks reach it through
+//! bounded channels.
 
 mod reads;
 #[cfg(test)]
 mod tests;
 mod writes;
 
-use crate::error_text::chain;
+use crate::error_text::format_error;
 use crate::log::Storage;
-use crate::peer_transport::{LinkEvent, LinkSender, Peer, Sent};
-use crate::sessions::{SessionEvent, Sessions, shutting_down};
+use crate::peer_transport::{PeerEvent, PeerProcess, PeerSender, SendResult};
+use crate::sessions::{SessionEvent, SessionRegistry, shutting_down};
 use crate::status::{self, ReplicaStatus};
 use futures::stream::FuturesUnordered;
-use reads::Read;
+use reads::CompletedFetch;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
 use std::time::Duration;
 use synod_coordinator_core::effects::{Effects, GroupCommit, Notice, Synced, Unsynced};
 use synod_coordinator_core::paxos::Envelope;
-use synod_coordinator_core::replica::{Input, Replica, RoleName};
+use synod_coordinator_core::replica::{Replica, ReplicaInput, RoleName};
 use synod_proto::environment::{Clocks, WallClock};
 use synod_proto::ids::{ProcessNonce, ReplicaId};
 use tokio::sync::{mpsc, watch};
@@ -30,71 +32,71 @@ use tokio::time::{Instant, sleep_until};
 use tokio_stream::StreamExt as _;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
-use writes::{LogState, Writing, ended};
+use writes::{InFlightWrite, LogState, completion};
 
-/// The most inputs that the replica takes in one step. Bounds how long a flood of input delays a write.
-const INPUT_COUNT_MAX: usize = 8_192;
+/// Maximum number of inputs per step. Bounds how long a flood of input can delay a write.
+const MAX_INPUTS: usize = 8_192;
 
-/// The most processes that may be connected as one peer: the peer, its successor, and a copy or two of them.
-const CLAIMANT_COUNT_MAX: usize = 4;
+/// Maximum number of processes connected under one replica id: the peer, its successor, and a clone or two.
+const MAX_CLAIMANTS: usize = 4;
 
-/// If the timer fires later than this, the driver reads its connections before it tells the replica the time: a peer
-/// was not silent only because this process slept or was starting.
-const LATENESS_MAX: Duration = Duration::from_millis(50);
+/// If the timer fires later than this, the driver polls its connections before advancing the replica's time.
+/// Otherwise a peer could appear silent only because this process was paused or starting.
+const MAX_LATENESS: Duration = Duration::from_millis(50);
 
-/// How long a drain waits for the write that is under way.
+/// Time that a drain waits for the in-flight write.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(crate) struct Events {
-    pub(crate) links: mpsc::Receiver<LinkEvent>,
+pub(crate) struct DriverChannels {
+    pub(crate) peers: mpsc::Receiver<PeerEvent>,
     pub(crate) sessions: mpsc::Receiver<SessionEvent>,
 }
 
-/// Whether clients find a leader through this replica.
+/// Health status: whether clients can reach a leader through this replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Health {
-    /// The replica leads and serves, or follows a leader.
+pub(crate) enum ReplicaHealth {
+    /// The replica is a serving leader, or follows a leader.
     Serving,
     NotServing,
 }
 
-/// The log can no longer be written. The process must end.
+/// Fatal error: the log can no longer be written, and the process must exit.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct StorageBroken(pub(crate) String);
+pub(crate) struct StorageFailure(pub(crate) String);
 
 type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 pub(crate) struct Driver {
-    own: ReplicaId,
+    id: ReplicaId,
     replica: Replica,
     group: GroupCommit,
     storage: Storage,
-    writing: Option<Writing>,
-    reading: FuturesUnordered<BoxFuture<Read>>,
-    checkpoint_tasks: FuturesUnordered<BoxFuture<Option<Input>>>,
+    writing: Option<InFlightWrite>,
+    reading: FuturesUnordered<BoxFuture<CompletedFetch>>,
+    checkpoint_tasks: FuturesUnordered<BoxFuture<Option<ReplicaInput>>>,
     log_state: LogState,
     clock: Clocks,
-    links: BTreeMap<Peer, LinkSender>,
-    sessions: Sessions,
-    inputs: Vec<Input>,
-    /// Empty between steps. Each step swaps it with `inputs`, since a new buffer for each step would cost time.
-    stepped: Vec<Input>,
+    peer_connections: BTreeMap<PeerProcess, PeerSender>,
+    sessions: SessionRegistry,
+    inputs: Vec<ReplicaInput>,
+    /// Swapped with `inputs` at each step to avoid allocating a new buffer. Empty between steps.
+    stepped: Vec<ReplicaInput>,
     leader: Option<ReplicaId>,
-    /// Batches written and synced since the start.
+    /// Number of batches written and synced since startup.
     log_write_count: u64,
-    health: watch::Sender<Health>,
+    health: watch::Sender<ReplicaHealth>,
 }
 
 impl Driver {
     pub(crate) fn new(
-        own: ReplicaId,
+        id: ReplicaId,
         replica: Replica,
         storage: Storage,
         wall: WallClock,
-        health: watch::Sender<Health>,
+        health: watch::Sender<ReplicaHealth>,
     ) -> Self {
         Self {
-            own,
+            id,
             replica,
             group: GroupCommit::default(),
             storage,
@@ -103,8 +105,8 @@ impl Driver {
             checkpoint_tasks: FuturesUnordered::new(),
             log_state: LogState::Writable,
             clock: Clocks::new(wall),
-            links: BTreeMap::new(),
-            sessions: Sessions::default(),
+            peer_connections: BTreeMap::new(),
+            sessions: SessionRegistry::default(),
             inputs: Vec::new(),
             stepped: Vec::new(),
             leader: None,
@@ -113,15 +115,16 @@ impl Driver {
         }
     }
 
-    /// Runs until `shutdown`, or until the log breaks. Ends every session before it returns.
+    /// Runs until `shutdown` is cancelled or the log fails. Closes every session before returning.
     ///
     /// # Errors
-    /// The log cannot be written, for another reason than a full disk.
+    ///
+    /// Fails if a log write fails for a reason other than a full disk.
     pub(crate) async fn run(
         &mut self,
-        events: &mut Events,
+        events: &mut DriverChannels,
         shutdown: &CancellationToken,
-    ) -> Result<(), StorageBroken> {
+    ) -> Result<(), StorageFailure> {
         let started = self.replica.start(self.clock.now());
         self.route(started);
         self.advance();
@@ -133,23 +136,25 @@ impl Driver {
         result
     }
 
-    /// Closes the log. When this returns, nothing touches the directory any more.
+    /// Closes the log. Once this returns, the data directory is no longer accessed.
     ///
     /// # Errors
-    /// The last write failed. A failure that was reported before, such as a full disk, is not returned again.
-    pub(crate) async fn close(self) -> Result<(), StorageBroken> {
+    ///
+    /// Fails if the last write failed. A failure that was already reported, such as a full disk, is not
+    /// returned again.
+    pub(crate) async fn close(self) -> Result<(), StorageFailure> {
         let result = self.storage.stop().await;
         if self.log_state.has_failed() {
             return Ok(());
         }
-        result.map_err(|error| StorageBroken(chain(&error)))
+        result.map_err(|error| StorageFailure(format_error(&error)))
     }
 
     async fn serve(
         &mut self,
-        events: &mut Events,
+        events: &mut DriverChannels,
         shutdown: &CancellationToken,
-    ) -> Result<(), StorageBroken> {
+    ) -> Result<(), StorageFailure> {
         let timer = sleep_until(Instant::now());
         tokio::pin!(timer);
         loop {
@@ -162,66 +167,72 @@ impl Driver {
             tokio::select! {
                 biased;
                 () = shutdown.cancelled() => return Ok(()),
-                (batch, result) = ended(&mut self.writing) => self.on_written(batch, result)?,
+                (batch, result) = completion(&mut self.writing) => self.on_written(batch, result)?,
                 Some((fetch, read)) = self.reading.next() => self.on_read(fetch, read),
-                Some(told) = self.checkpoint_tasks.next() => self.inputs.extend(told),
-                Some(event) = events.links.recv() => self.on_link(event),
+                Some(input) = self.checkpoint_tasks.next() => self.inputs.extend(input),
+                Some(event) = events.peers.recv() => self.on_peer_event(event),
                 Some(event) = events.sessions.recv() => self.on_session(event),
                 () = &mut timer, if due.is_some() => {
-                    if timer.deadline().elapsed() > LATENESS_MAX {
-                        // Lets the links' tasks read their sockets, and hand over what has arrived.
+                    if timer.deadline().elapsed() > MAX_LATENESS {
+                        // Let the peer connection tasks read their sockets and forward what has arrived.
                         for _ in 0..3 {
                             tokio::task::yield_now().await;
                         }
                     }
                 }
             }
-            self.take_all(events);
+            self.drain_events(events);
             self.advance();
         }
     }
 
-    fn take_all(&mut self, events: &mut Events) {
-        while self.inputs.len() < INPUT_COUNT_MAX
-            && let Ok(event) = events.links.try_recv()
+    fn drain_events(&mut self, events: &mut DriverChannels) {
+        while self.inputs.len() < MAX_INPUTS
+            && let Ok(event) = events.peers.try_recv()
         {
-            self.on_link(event);
+            self.on_peer_event(event);
         }
-        while self.inputs.len() < INPUT_COUNT_MAX
+        while self.inputs.len() < MAX_INPUTS
             && let Ok(event) = events.sessions.try_recv()
         {
             self.on_session(event);
         }
     }
 
-    fn on_link(&mut self, event: LinkEvent) {
+    fn on_peer_event(&mut self, event: PeerEvent) {
         match event {
-            LinkEvent::Envelopes(envelopes) => self.inputs.extend(envelopes.into_iter().map(Input::Envelope)),
-            LinkEvent::Connected(peer, sender) => {
-                let Peer { replica, process } = peer;
-                if let Some(old) = self.links.remove(&peer) {
+            PeerEvent::Envelopes(envelopes) => self
+                .inputs
+                .extend(envelopes.into_iter().map(ReplicaInput::Envelope)),
+            PeerEvent::Connected(peer, sender) => {
+                let PeerProcess { replica, process } = peer;
+                if let Some(old) = self.peer_connections.remove(&peer) {
                     old.replace();
-                    self.inputs.push(Input::PeerDisconnected {
+                    self.inputs.push(ReplicaInput::PeerDisconnected {
                         peer: replica,
                         process,
                     });
                 }
-                if links_to(&self.links, replica).count() >= CLAIMANT_COUNT_MAX {
+                if connections_to(&self.peer_connections, replica).count() >= MAX_CLAIMANTS {
                     return sender.replace();
                 }
                 let version = sender.version();
-                self.links.insert(peer, sender);
-                self.inputs.push(Input::PeerConnected {
+                self.peer_connections.insert(peer, sender);
+                self.inputs.push(ReplicaInput::PeerConnected {
                     peer: replica,
                     process,
                     version,
                 });
             }
-            LinkEvent::Disconnected(peer, sender) => {
-                if self.links.get(&peer).is_some_and(|current| current.is(&sender)) {
-                    self.links.remove(&peer);
-                    let Peer { replica, process } = peer;
-                    self.inputs.push(Input::PeerDisconnected {
+            PeerEvent::Disconnected(peer, sender) => {
+                if self
+                    .peer_connections
+                    .get(&peer)
+                    .is_some_and(|current| current.is(&sender))
+                {
+                    self.peer_connections.remove(&peer);
+                    let PeerProcess { replica, process } = peer;
+                    self.inputs.push(ReplicaInput::PeerDisconnected {
                         peer: replica,
                         process,
                     });
@@ -234,48 +245,48 @@ impl Driver {
         match event {
             SessionEvent::Opened(session, sender) => self.sessions.open(session, sender),
             SessionEvent::Requests(session, requests) => {
-                let input = |request| Input::Request { session, request };
+                let input = |request| ReplicaInput::Request { session, request };
                 self.inputs.extend(requests.into_iter().map(input));
             }
             SessionEvent::Closed(session) => {
                 self.sessions.close(session);
-                self.inputs.push(Input::SessionClosed(session));
+                self.inputs.push(ReplicaInput::SessionClosed(session));
             }
-            SessionEvent::Status(answer) => {
+            SessionEvent::Status(responder) => {
                 let status = ReplicaStatus::new(&self.replica, self.sessions.count(), self.log_write_count);
-                // An error: nobody waits for it any more, and there is nothing to do.
-                let _ = answer.send(status);
+                // A send error only means that the requester has gone away.
+                let _ = responder.send(status);
             }
-            SessionEvent::State(answer) => {
+            SessionEvent::State(responder) => {
                 let state = match self.replica.status().role {
                     RoleName::Serving => Ok(self.replica.machine().clone()),
                     _ => Err(self.replica.leader()),
                 };
-                let _ = answer.send(state);
+                let _ = responder.send(state);
             }
         }
     }
 
-    /// Steps the replica until it has no more input, and starts a write if there is something to write.
+    /// Steps the replica until no input is left, and starts a write if one is pending.
     fn advance(&mut self) {
         loop {
             std::mem::swap(&mut self.inputs, &mut self.stepped);
             let effects = self.replica.step_many(self.clock.now(), self.stepped.drain(..));
-            self.stepped.shrink_to(INPUT_COUNT_MAX);
+            self.stepped.shrink_to(MAX_INPUTS);
             self.route(effects);
-            // The replica's envelopes to itself are its next input.
+            // Messages that the replica sent to itself are its next input.
             if !self.inputs.is_empty() {
                 continue;
             }
-            // The peers' envelopes leave before this replica writes, so that all disks work at the same time.
-            self.flush_links();
+            // Flush messages to the peers before the local write, so that all replicas write in parallel.
+            self.flush_peers();
             self.write();
             if !self.inputs.is_empty() {
                 continue;
             }
-            // A follower has written by now, and its answer can leave.
-            self.flush_links();
-            if !self.replica.has_postponed() {
+            // A follower has written synchronously, so its response can be sent now.
+            self.flush_peers();
+            if !self.replica.has_deferred_work() {
                 break;
             }
         }
@@ -290,31 +301,32 @@ impl Driver {
         for envelope in effects.take_early() {
             self.send(envelope);
         }
-        let mut told = effects.take_told();
-        for one in told.drain(..) {
-            self.sessions.tell(one);
+        let mut responses = effects.take_responses();
+        for one in responses.drain(..) {
+            self.sessions.send(one);
         }
-        self.replica.reuse_told(told);
+        self.replica.recycle_responses(responses);
         self.sessions.flush();
-        for session in effects.take_ended() {
+        for session in effects.take_closed_sessions() {
             let status = Status::unavailable(
-                "this replica no longer leads; the request may have taken effect or not: ask the leader again",
+                "this replica is no longer the leader and the request's result is unknown; retry it at \
+                 the leader",
             );
             self.sessions.end(session, status);
         }
-        if let Some(task) = effects.take_giving_up() {
+        if let Some(task) = effects.take_compaction() {
             self.checkpoint_tasks
                 .push(Box::pin(self.storage.run_checkpoint_task(task)));
         }
         let notices = effects.take_notices();
-        if self.log_state != LogState::Broken
+        if self.log_state != LogState::Failed
             && let Some(synced) = self.group.push(effects)
         {
             self.send_gated(synced);
         }
-        self.look_at_backlog();
+        self.check_backlog();
         if !notices.is_empty() {
-            notices.iter().for_each(|notice| self.trace(notice));
+            notices.iter().for_each(|notice| self.log_notice(notice));
             self.publish_health();
         }
     }
@@ -332,38 +344,38 @@ impl Driver {
         }
     }
 
-    fn flush_links(&self) {
-        self.links.values().for_each(LinkSender::flush);
+    fn flush_peers(&self) {
+        self.peer_connections.values().for_each(PeerSender::flush);
     }
 
     fn send(&mut self, envelope: Envelope) {
-        if envelope.to == self.own {
-            return self.inputs.push(Input::Envelope(envelope));
+        if envelope.to == self.id {
+            return self.inputs.push(ReplicaInput::Envelope(envelope));
         }
-        // Every process that claims to be the peer gets the envelope. Mostly there is only one.
-        let mut links = links_to(&self.links, envelope.to);
-        let Some(first) = links.next() else { return };
+        // Send to every process that claims the peer's id. Usually there is only one.
+        let mut connections = connections_to(&self.peer_connections, envelope.to);
+        let Some(first) = connections.next() else { return };
         let mut is_dropped = false;
-        for other in links {
-            is_dropped |= other.send(envelope.message.clone()) == Sent::Dropped;
+        for other in connections {
+            is_dropped |= other.send(envelope.message.clone()) == SendResult::Dropped;
         }
-        is_dropped |= first.send(envelope.message) == Sent::Dropped;
+        is_dropped |= first.send(envelope.message) == SendResult::Dropped;
         if is_dropped {
-            tracing::debug!(peer = %envelope.to, "dropped an envelope to a peer that is too far behind");
+            tracing::debug!(peer = %envelope.to, "dropped a message to a peer that is too far behind");
         }
     }
 
-    /// Resigns, waits for the write that is under way, and sends everything that waited for that write.
-    async fn drain(&mut self) -> Result<(), StorageBroken> {
-        tracing::info!(replica = %self.own, "draining");
-        self.inputs.push(Input::Drain);
+    /// Steps down, waits for the in-flight write, and sends the messages gated on it.
+    async fn drain(&mut self) -> Result<(), StorageFailure> {
+        tracing::info!(replica = %self.id, "draining");
+        self.inputs.push(ReplicaInput::Drain);
         self.advance();
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         while self.writing.is_some() && !self.log_state.has_failed() {
             tokio::select! {
-                (batch, result) = ended(&mut self.writing) => self.on_written(batch, result)?,
+                (batch, result) = completion(&mut self.writing) => self.on_written(batch, result)?,
                 () = sleep_until(deadline) => {
-                    tracing::warn!(replica = %self.own, "the disk did not finish its write in time");
+                    tracing::warn!(replica = %self.id, "timed out waiting for the in-flight log write");
                     return Ok(());
                 }
             }
@@ -380,75 +392,83 @@ impl Driver {
             RoleName::Candidate | RoleName::Leading => false,
         };
         let health = if is_serving && status.failure.is_none() {
-            Health::Serving
+            ReplicaHealth::Serving
         } else {
-            Health::NotServing
+            ReplicaHealth::NotServing
         };
         self.health
             .send_if_modified(|published| std::mem::replace(published, health) != health);
     }
 
-    fn trace(&self, notice: &Notice) {
-        let replica = self.own;
+    fn log_notice(&self, notice: &Notice) {
+        let replica = self.id;
         match notice {
             Notice::Leading(ballot) => tracing::info!(%replica, %ballot, "leading"),
             Notice::SteppedDown { reason } => tracing::info!(%replica, reason, "stepped down"),
             Notice::Following(leader) => tracing::info!(%replica, %leader, "following"),
-            Notice::TakingOver { from, slot } => {
-                tracing::info!(%replica, %from, %slot, "this replica is too far behind the log of its peers: taking over a checkpoint");
+            Notice::ReceivingSnapshot { from, slot } => {
+                tracing::info!(%replica, %from, %slot, "too far behind the peers' logs; installing a snapshot");
             }
-            Notice::CheckpointDamaged => {
-                tracing::warn!(%replica, "a checkpoint cannot be read, and is made anew: the disk may be failing");
+            Notice::CheckpointCorrupt => {
+                tracing::warn!(%replica, "a checkpoint is unreadable and will be rewritten; the disk may be failing");
             }
-            Notice::TookOver { slot } => tracing::info!(%replica, %slot, "took over a checkpoint"),
-            Notice::Admitted => tracing::info!(%replica, "admitted: nothing contradicts the data directory"),
+            Notice::SnapshotInstalled { slot } => tracing::info!(%replica, %slot, "installed a snapshot"),
+            Notice::Admitted => {
+                tracing::info!(%replica, "admitted: the data directory is consistent with the peers' records");
+            }
             Notice::NotAdmitted { contradiction } => {
                 let advice = status::advice(&self.replica.status(), replica);
-                let advice = advice.unwrap_or_else(|| "give this replica its own directory".to_owned());
+                let advice = advice.unwrap_or_else(|| "give this replica its own data directory".to_owned());
                 tracing::error!(
                     %replica,
                     %contradiction,
                     %advice,
-                    "not admitted: this replica only learns"
+                    "not admitted: this replica is only a learner"
                 );
             }
-            Notice::KeptOut { by } => tracing::warn!(
+            Notice::DuplicateProcess { by } => tracing::warn!(
                 %replica,
                 peer = %by,
-                "not admitted: the peer still hears another process of this replica; if two run, stop one; if the other has just \
-                 ended, the peer will notice within seconds"
+                "not admitted: the peer is still connected to another process of this replica; if two \
+                 are running, stop one; if the other has just exited, the peer will detect that within \
+                 seconds"
             ),
-            Notice::PeerKeptOut { peer } => tracing::warn!(
+            Notice::DuplicatePeerProcess { peer } => tracing::warn!(
                 %replica,
                 %peer,
-                "a second process claims to be this peer, whose first process is still connected: the second has to wait, and changes nothing"
+                "a second process claims this peer's id while the first is still connected; the second \
+                 must wait and has no effect"
             ),
-            Notice::NoMember { peer } => tracing::info!(
+            Notice::NonMemberConnected { peer } => tracing::info!(
                 %replica,
                 %peer,
-                "a replica that is no member has connected: `synod member add {peer} --author WHO --reason WHY` has it join"
+                "a non-member replica has connected; to add it, run `synod member add {peer} --author \
+                 WHO --reason WHY`"
             ),
             Notice::PeerContradicted { contradiction } => tracing::error!(
                 %replica,
                 %contradiction,
-                "a peer takes no part: see `contradiction`"
+                "a peer is not admitted; see `contradiction`"
             ),
             Notice::CannotApply { slot, text } => {
-                tracing::error!(%replica, %slot, %text, "this replica cannot go on with the log: see `text`");
+                tracing::error!(%replica, %slot, %text, "cannot apply the next log entry; see `text`");
             }
             Notice::RaisingVersion(version) => tracing::info!(
                 %replica,
                 %version,
-                "all replicas know this version of the protocol, and the log uses it from now on: an older program cannot be put back any more"
+                "all replicas support this protocol version and the log now uses it; downgrading is no \
+                 longer possible"
             ),
-            Notice::PeerDiffers { peer, slot } => tracing::error!(
+            Notice::PeerDiverged { peer, slot } => tracing::error!(
                 %replica,
                 %peer,
                 %slot,
-                "a peer has come to another state with the same log: was a directory put back from a copy? A replica that differs from most says so itself"
+                "a peer's state diverges from this replica's for the same log; check whether a data \
+                 directory was restored from a copy; a replica that differs from the majority reports \
+                 this itself"
             ),
             Notice::Intervention { slot, text } => {
-                tracing::info!(%replica, %slot, %text, "an operator intervened");
+                tracing::info!(%replica, %slot, %text, "operator action applied");
             }
             Notice::Conflict { from, slot, ballot } => {
                 tracing::error!(
@@ -456,32 +476,37 @@ impl Driver {
                     peer = %from,
                     %slot,
                     %ballot,
-                    "refused a second value for a slot: the peer's disk or program is broken; stop it"
+                    "rejected a conflicting value for a slot: the peer's disk or software is faulty; \
+                     stop the peer"
                 );
             }
-            Notice::Restored { slot } => {
-                tracing::warn!(%replica, %slot, "wrote a record anew that could not be read: the disk may be failing");
+            Notice::SlotRepaired { slot } => {
+                tracing::warn!(%replica, %slot, "repaired an unreadable log record; the disk may be failing");
             }
-            Notice::ClockLeapt { ahead_ms } => tracing::warn!(
+            Notice::ClockJumped { ahead_ms } => tracing::warn!(
                 %replica,
                 ahead_ms,
-                "this machine's clock has leapt ahead of the time that passed, and is not believed for an hour: see `synod status`"
+                "the local clock jumped forward and is distrusted for an hour; see `synod status`"
             ),
             Notice::ClocksUnconfirmed { ahead_ms } => tracing::error!(
                 %replica,
                 ahead_ms,
-                "the clocks are too far ahead of the log to be believed: set them right, or confirm them with `synod clock confirm`"
+                "the clocks are implausibly far ahead of log time; correct them, or confirm them with \
+                 `synod clock confirm`"
             ),
             Notice::Hazard { branch, text } => {
-                tracing::warn!(%replica, %branch, %text, "a participant's store lost or settled a branch");
+                tracing::warn!(%replica, %branch, %text, "heuristic hazard: a participant's database lost a branch or completed it unilaterally");
             }
         }
     }
 }
 
-/// The links to every process that claims to be this replica.
-fn links_to(links: &BTreeMap<Peer, LinkSender>, replica: ReplicaId) -> impl Iterator<Item = &LinkSender> {
-    let claimed_by = |process| Peer { replica, process };
+/// Returns the connections to every process that claims this replica id.
+fn connections_to(
+    connections: &BTreeMap<PeerProcess, PeerSender>,
+    replica: ReplicaId,
+) -> impl Iterator<Item = &PeerSender> {
+    let claimed_by = |process| PeerProcess { replica, process };
     let all = claimed_by(ProcessNonce(0))..=claimed_by(ProcessNonce(u64::MAX));
-    links.range(all).map(|(_, link)| link)
+    connections.range(all).map(|(_, connection)| connection)
 }

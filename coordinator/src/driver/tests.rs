@@ -1,58 +1,59 @@
-//! The driver on a sound disk, and on disks that are full or fail (L9).
+//! Tests of the driver on healthy, full and failing disks (L9).
 
 use super::*;
-use crate::log::{self, Log, MemoryDisk, Opened, Options};
-use crate::sessions::{Responses, response_queue};
+use crate::log::{self, Log, LogOptions, MemoryDisk, OpenedLog};
+use crate::sessions::{ResponseReceiver, response_queue};
 use bytes::Bytes;
 use std::io;
 use std::sync::Arc;
 use synod_coordinator_core::replica::Config;
 use synod_proto::command::{Decide, Proposal};
-use synod_proto::ids::{Gtid, Incarnation, Lineage, ProcessNonce, RequestId, SessionId, UnixMillis};
-use synod_proto::session::{AbortCause, AbortKind, Decision, Refusal, Request, Response};
+use synod_proto::ids::{ClusterId, Gtid, Incarnation, ProcessNonce, RequestId, SessionId, UnixMillis};
+use synod_proto::session::{AbortCause, AbortKind, Decision, Rejection, SessionRequest, SessionResponse};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tonic::Code;
 
-const STEP: Duration = Duration::from_secs(10);
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A coordinator of one replica, so that its own disk is all that counts.
-struct Alone {
+/// A single-replica cluster, whose progress depends only on its own disk.
+struct SingleReplica {
     disk: Arc<MemoryDisk>,
     events: mpsc::Sender<SessionEvent>,
-    health: watch::Receiver<Health>,
+    health: watch::Receiver<ReplicaHealth>,
     shutdown: CancellationToken,
-    running: JoinHandle<Result<(), StorageBroken>>,
-    _links: mpsc::Sender<LinkEvent>,
+    running: JoinHandle<Result<(), StorageFailure>>,
+    _peer_events: mpsc::Sender<PeerEvent>,
 }
 
-impl Alone {
+impl SingleReplica {
     fn start() -> Self {
         let disk = Arc::new(MemoryDisk::default());
         let (own, incarnation) = (ReplicaId(1), Incarnation([7; 16]));
-        let identity = log::Identity {
-            cluster: "test".parse().expect("a cluster id"),
+        let identity = log::LogIdentity {
+            cluster: "test".parse().expect("a valid cluster name"),
             replica: own,
             incarnation,
         };
-        let options = Options {
+        let options = LogOptions {
             segment_bytes: 64 << 10,
-            ..Options::default()
+            ..LogOptions::default()
         };
         Log::create(&disk, &identity, options).expect("a new log");
-        let Opened { log, recovered, .. } = Log::open(disk.clone(), identity, options).expect("an empty log");
+        let OpenedLog { log, recovered, .. } =
+            Log::open(disk.clone(), identity, options).expect("an empty log");
         let config = Config::new(own, [own].into(), incarnation);
         let replica = Replica::new(config, recovered, ProcessNonce(42), 42);
-        let (published, health) = watch::channel(Health::NotServing);
+        let (published, health) = watch::channel(ReplicaHealth::NotServing);
         let storage = Storage::start(log).expect("a thread");
         let (events, sessions) = mpsc::channel(16);
-        let (link_events, links) = mpsc::channel(1);
+        let (peer_events, peers) = mpsc::channel(1);
         let shutdown = CancellationToken::new();
         let stop = shutdown.clone();
         let running = tokio::spawn(async move {
             let mut driver = Driver::new(own, replica, storage, WallClock::system(), published);
-            let mut events = Events { links, sessions };
+            let mut events = DriverChannels { peers, sessions };
             let result = driver.run(&mut events, &stop).await;
             result.and(driver.close().await)
         });
@@ -62,19 +63,19 @@ impl Alone {
             health,
             shutdown,
             running,
-            _links: link_events,
+            _peer_events: peer_events,
         }
     }
 
-    async fn healthy(&mut self, wanted: Health) {
+    async fn wait_for_health(&mut self, wanted: ReplicaHealth) {
         let changed = self.health.wait_for(|health| *health == wanted);
-        timeout(STEP, changed)
+        timeout(STEP_TIMEOUT, changed)
             .await
             .expect("in time")
             .expect("the driver runs");
     }
 
-    async fn open(&self, session: u64) -> Responses {
+    async fn open(&self, session: u64) -> ResponseReceiver {
         let (sender, responses) = response_queue();
         self.events
             .send(SessionEvent::Opened(SessionId(session), sender))
@@ -83,20 +84,20 @@ impl Alone {
         responses
     }
 
-    async fn lineage(&self) -> Lineage {
-        let (answer, status) = oneshot::channel();
+    async fn cluster_id(&self) -> ClusterId {
+        let (responder, status) = oneshot::channel();
         self.events
-            .send(SessionEvent::Status(answer))
+            .send(SessionEvent::Status(responder))
             .await
             .expect("the driver runs");
         status
             .await
-            .expect("an answer")
-            .lineage()
-            .expect("a serving leader has one")
+            .expect("a response")
+            .cluster_id()
+            .expect("a serving leader has a cluster id")
     }
 
-    async fn abort(&self, session: u64, request: u64, lineage: Lineage) {
+    async fn abort(&self, session: u64, request: u64, cluster_id: ClusterId) {
         let gtid = Gtid::new(self.clock(), [u8::try_from(request % 251).unwrap_or(0); 10]);
         let cause = AbortCause::new(AbortKind::Requested, "x".repeat(500));
         let proposal = Proposal::Abort {
@@ -104,14 +105,14 @@ impl Alone {
             branches: Vec::new(),
         };
         let decide = Decide {
-            lineage,
+            cluster_id,
             gtid,
             deadline: gtid.began_at().plus(1_000),
             proposal,
             guards: Vec::new(),
         };
         let command: Bytes = decide.encode();
-        let request = Request::Decide {
+        let request = SessionRequest::Decide {
             request: RequestId(request),
             command,
         };
@@ -125,110 +126,111 @@ impl Alone {
         WallClock::system().now()
     }
 
-    async fn end(self) -> Result<(), StorageBroken> {
-        timeout(STEP, self.running)
+    async fn end(self) -> Result<(), StorageFailure> {
+        timeout(STEP_TIMEOUT, self.running)
             .await
             .expect("in time")
             .expect("no panic")
     }
 }
 
-async fn next(responses: &mut Responses) -> Option<Response> {
-    timeout(STEP, responses.next()).await.expect("in time")
+async fn next(responses: &mut ResponseReceiver) -> Option<SessionResponse> {
+    timeout(STEP_TIMEOUT, responses.next()).await.expect("in time")
 }
 
-/// An orderly end tells the open sessions, and closes the log.
+/// A graceful shutdown notifies the open sessions and closes the log.
 #[tokio::test]
-async fn one_replica_leads_itself_and_ends_in_good_order() {
-    let mut alone = Alone::start();
-    alone.healthy(Health::Serving).await;
-    let mut responses = alone.open(1).await;
-    let lineage = alone.lineage().await;
-    alone.abort(1, 1, lineage).await;
-    let Some(Response::Recorded {
+async fn single_replica_elects_itself_and_shuts_down_gracefully() {
+    let mut replica = SingleReplica::start();
+    replica.wait_for_health(ReplicaHealth::Serving).await;
+    let mut responses = replica.open(1).await;
+    let cluster_id = replica.cluster_id().await;
+    replica.abort(1, 1, cluster_id).await;
+    let Some(SessionResponse::Recorded {
         request: RequestId(1),
         decision: Decision::Aborted(_),
     }) = next(&mut responses).await
     else {
         panic!("not aborted")
     };
-    alone.shutdown.cancel();
+    replica.shutdown.cancel();
     let shutdown = next(&mut responses).await;
     assert_eq!(
-        (shutdown, responses.closing().expect("a reason").code()),
+        (shutdown, responses.close_reason().expect("a reason").code()),
         (None, Code::Unavailable)
     );
-    assert_eq!(alone.end().await, Ok(()));
+    assert_eq!(replica.end().await, Ok(()));
 }
 
-/// L9: a full disk leaves the replica up and read-only, and the replica says so. It acknowledges nothing that it cannot
-/// write. Once there is room it goes on.
+/// L9: on a full disk the replica stays up, becomes read-only and reports it. It acknowledges nothing that it
+/// cannot write, and resumes once space is available.
 #[tokio::test]
-async fn a_full_disk_leaves_the_replica_up_and_read_only_until_there_is_room() {
-    let mut alone = Alone::start();
-    alone.healthy(Health::Serving).await;
-    let mut responses = alone.open(1).await;
-    let lineage = alone.lineage().await;
-    alone.disk.limit(Some(0));
-    // The current segment is allocated and takes some more; the next one cannot be made.
+async fn l9_full_disk_makes_the_replica_read_only_until_space_is_freed() {
+    let mut replica = SingleReplica::start();
+    replica.wait_for_health(ReplicaHealth::Serving).await;
+    let mut responses = replica.open(1).await;
+    let cluster_id = replica.cluster_id().await;
+    replica.disk.limit(Some(0));
+    // The current segment is preallocated and accepts more writes; creating the next one fails.
     let mut request = 0;
     loop {
         request += 1;
-        alone.abort(1, request, lineage).await;
+        replica.abort(1, request, cluster_id).await;
         match next(&mut responses).await {
-            Some(Response::Recorded { .. }) => {}
-            // The request that waited for the full disk is refused, or its session ends.
+            Some(SessionResponse::Recorded { .. }) => {}
+            // The request that was waiting on the full disk is rejected, or its session is closed.
             None
-            | Some(Response::Refused {
-                refusal: Refusal::NotLeader { leader: None },
+            | Some(SessionResponse::Rejected {
+                rejection: Rejection::NotLeader { leader: None },
                 ..
             }) => break,
             other => panic!("{other:?}"),
         }
         assert!(request < 10_000, "the disk never became full");
     }
-    let mut responses = alone.open(2).await;
-    alone.abort(2, 1_000_000, lineage).await;
-    let refused = next(&mut responses).await;
-    let Some(Response::Refused {
-        refusal: Refusal::ReadOnly { text },
+    let mut responses = replica.open(2).await;
+    replica.abort(2, 1_000_000, cluster_id).await;
+    let rejected = next(&mut responses).await;
+    let Some(SessionResponse::Rejected {
+        rejection: Rejection::ReadOnly { text },
         ..
-    }) = refused
+    }) = rejected
     else {
-        panic!("{refused:?}")
+        panic!("{rejected:?}")
     };
-    assert!(text.contains("make room"), "{text}");
-    alone.healthy(Health::NotServing).await;
-    alone.disk.limit(None);
-    alone.healthy(Health::Serving).await;
-    let mut responses = alone.open(3).await;
-    alone.abort(3, 2_000_000, lineage).await;
+    assert!(text.contains("free disk space"), "{text}");
+    replica.wait_for_health(ReplicaHealth::NotServing).await;
+    replica.disk.limit(None);
+    replica.wait_for_health(ReplicaHealth::Serving).await;
+    let mut responses = replica.open(3).await;
+    replica.abort(3, 2_000_000, cluster_id).await;
     assert!(matches!(
         next(&mut responses).await,
-        Some(Response::Recorded { .. })
+        Some(SessionResponse::Recorded { .. })
     ));
-    alone.shutdown.cancel();
-    assert_eq!(alone.end().await, Ok(()));
+    replica.shutdown.cancel();
+    assert_eq!(replica.end().await, Ok(()));
 }
 
-/// L9, A11: after a failed write nothing is acknowledged, sessions end, and the replica ends with the disk's error.
+/// L9, A11: after a failed write, nothing is acknowledged, sessions are closed, and the replica exits with
+/// the disk's error.
 #[tokio::test]
-async fn a_failed_write_ends_the_replica() {
-    let mut alone = Alone::start();
-    alone.healthy(Health::Serving).await;
-    let mut responses = alone.open(1).await;
-    let lineage = alone.lineage().await;
-    // Many operations fail, since the first failures may only concern the segment that is being made ahead of need.
+async fn l9_failed_write_stops_the_replica() {
+    let mut replica = SingleReplica::start();
+    replica.wait_for_health(ReplicaHealth::Serving).await;
+    let mut responses = replica.open(1).await;
+    let cluster_id = replica.cluster_id().await;
+    // Fail many operations, since the first failures may hit only the segment being preallocated.
     for after in 0..1_000 {
-        alone.disk.fail(after, io::ErrorKind::Other);
+        replica.disk.fail(after, io::ErrorKind::Other);
     }
-    alone.abort(1, 1, lineage).await;
+    replica.abort(1, 1, cluster_id).await;
     match next(&mut responses).await {
         None => {}
-        // A refusal says that nothing was done, and nothing was.
-        Some(Response::Refused { .. }) => assert_eq!(next(&mut responses).await, None),
+        // A rejection is accurate here: the request had no effect.
+        Some(SessionResponse::Rejected { .. }) => assert_eq!(next(&mut responses).await, None),
         Some(other) => panic!("acknowledged: {other:?}"),
     }
-    let StorageBroken(text) = alone.end().await.expect_err("the log is broken");
+    let StorageFailure(text) = replica.end().await.expect_err("the log has failed");
     assert!(text.contains("the disk failed to write"), "{text}");
 }

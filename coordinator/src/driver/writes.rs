@@ -1,143 +1,146 @@
-//! The driver's writes to the log, one at a time: when one begins, what waits for it, and what happens if it fails.
+//! The driver's log writes, issued one at a time: scheduling, release of gated messages, and failure
+//! handling.
 
-use super::{BoxFuture, Driver, StorageBroken};
-use crate::error_text::chain;
+use super::{BoxFuture, Driver, StorageFailure};
+use crate::error_text::format_error;
 use crate::log::LogError;
 use std::sync::Arc;
 use std::time::Duration;
-use synod_coordinator_core::durable::Batch;
+use synod_coordinator_core::durable::WriteBatch;
 use synod_coordinator_core::effects::GroupCommit;
-use synod_coordinator_core::replica::{Input, WriteFailure};
+use synod_coordinator_core::replica::{ReplicaInput, WriteFailure};
 
-/// The pause before a write that found no room is tried again. Each try asks the file system for a whole segment.
-const ROOM_PAUSE: Duration = Duration::from_secs(1);
+/// Delay before retrying a write that failed on a full disk. Each attempt allocates a whole segment.
+const DISK_FULL_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The most bytes of values that may wait behind a write: what 100,000 transactions a second bring in twelve seconds.
-const BACKLOG_BYTES_MAX: usize = 64 << 20;
+/// Maximum bytes of values queued behind a write: 12 s of load at 100,000 transactions per second.
+const MAX_BACKLOG_BYTES: usize = 64 << 20;
 
-/// A write that is under way. The batch is kept for another try, should there be no room for it.
-pub(super) struct Writing {
-    batch: Arc<Batch>,
-    ended: BoxFuture<Result<(), LogError>>,
+/// An in-flight write. The batch is kept for a retry in case the disk is full.
+pub(super) struct InFlightWrite {
+    batch: Arc<WriteBatch>,
+    completion: BoxFuture<Result<(), LogError>>,
 }
 
-/// Whether the log can be written.
+/// Write availability of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LogState {
     Writable,
-    /// The write under way waits for room.
+    /// The in-flight write is waiting for disk space.
     Full,
-    /// The write under way takes very long.
+    /// The in-flight write is stalled.
     Slow,
-    /// Nothing is written any more, and nothing is sent that waits for a write.
-    Broken,
+    /// A write failed. Nothing more is written, and no gated message is sent.
+    Failed,
 }
 
 impl LogState {
-    /// Whether a write has failed, which is reported at once.
+    /// Returns whether a write has failed. Such a failure is reported when it occurs.
     pub(super) fn has_failed(self) -> bool {
-        matches!(self, Self::Full | Self::Broken)
+        matches!(self, Self::Full | Self::Failed)
     }
 }
 
 impl Driver {
-    /// Starts the next write, if there is one and the disk is free. A follower writes on the driver's own thread, and
-    /// waits: it only appends, syncs and acknowledges, and its sockets meanwhile gather the next batch. A leader goes
-    /// on serving.
+    /// Starts the next write, if one is pending and none is in flight. A follower writes synchronously on the
+    /// driver's thread: it only appends, syncs and acknowledges, while its socket buffers collect the next
+    /// batch. A leader writes asynchronously and keeps serving.
     pub(super) fn write(&mut self) {
-        if self.log_state == LogState::Broken || self.writing.is_some() {
+        if self.log_state == LogState::Failed || self.writing.is_some() {
             return;
         }
         let Some(batch) = self.group.next_write() else {
             return;
         };
-        let is_following = self.replica.leader().is_some_and(|leader| leader != self.own);
+        let is_following = self.replica.leader().is_some_and(|leader| leader != self.id);
         let written = is_following.then(|| self.storage.append_now(&batch)).flatten();
         if let Some(Ok(())) = written {
             return self.on_synced();
         }
         let batch = Arc::new(batch);
-        let ended: BoxFuture<_> = match written {
+        let completion: BoxFuture<_> = match written {
             Some(failed) => Box::pin(std::future::ready(failed)),
             None => Box::pin(self.storage.append(batch.clone())),
         };
-        self.writing = Some(Writing { batch, ended });
+        self.writing = Some(InFlightWrite { batch, completion });
     }
 
     pub(super) fn on_written(
         &mut self,
-        batch: Arc<Batch>,
+        batch: Arc<WriteBatch>,
         result: Result<(), LogError>,
-    ) -> Result<(), StorageBroken> {
+    ) -> Result<(), StorageFailure> {
         match result {
             Ok(()) => {
                 if matches!(self.log_state, LogState::Full | LogState::Slow) {
                     self.log_state = LogState::Writable;
-                    tracing::info!(replica = %self.own, "the log can be written again; this replica goes on");
-                    self.inputs.push(Input::RoomAgain);
+                    tracing::info!(replica = %self.id, "the log is writable again; resuming");
+                    self.inputs.push(ReplicaInput::WritesResumed);
                 }
                 self.on_synced();
                 Ok(())
             }
             Err(error) if error.is_full() => {
                 self.on_full(&error);
-                let ended = Box::pin(self.storage.append_after(ROOM_PAUSE, batch.clone()));
-                self.writing = Some(Writing { batch, ended });
+                let completion = Box::pin(self.storage.append_after(DISK_FULL_RETRY_DELAY, batch.clone()));
+                self.writing = Some(InFlightWrite { batch, completion });
                 Ok(())
             }
             Err(error) => {
-                let text = chain(&error);
-                tracing::error!(replica = %self.own, %text, "the log cannot be written; this replica acknowledges nothing more");
-                self.log_state = LogState::Broken;
-                // Nobody can know whether the batch is on disk, so nothing that waits for a write may ever be sent.
+                let text = format_error(&error);
+                tracing::error!(replica = %self.id, %text, "log write failed; this replica stops acknowledging");
+                self.log_state = LogState::Failed;
+                // It is unknown whether the batch is durable, so no gated message may ever be sent.
                 self.group = GroupCommit::default();
-                self.inputs.push(Input::WriteFailed {
+                self.inputs.push(ReplicaInput::WriteFailed {
                     text: text.clone(),
                     kind: WriteFailure::Broken,
                 });
                 self.advance();
-                Err(StorageBroken(text))
+                Err(StorageFailure(text))
             }
         }
     }
 
-    /// The disk is full: nothing was written, so nothing is lost, and the write is tried again.
+    /// Handles a full disk. Nothing was written, so nothing is lost, and the write is retried.
     fn on_full(&mut self, error: &LogError) {
         if self.log_state == LogState::Full {
             return;
         }
         self.log_state = LogState::Full;
         let text = format!(
-            "{}; {}, and this replica goes on by itself",
-            chain(error),
-            error.remedy()
+            "{}; {}, and this replica resumes automatically",
+            format_error(error),
+            error.advice()
         );
-        tracing::error!(replica = %self.own, %text, "read-only: the log has no room");
-        self.inputs.push(Input::WriteFailed {
+        tracing::error!(replica = %self.id, %text, "read-only: no space for the log");
+        self.inputs.push(ReplicaInput::WriteFailed {
             text,
             kind: WriteFailure::Full,
         });
     }
 
-    /// If the disk hangs, the replica becomes read-only: its memory must not fill, and it must not go on leading.
-    pub(super) fn look_at_backlog(&mut self) {
-        let is_behind = self.writing.is_some() && self.group.waiting_bytes() >= BACKLOG_BYTES_MAX;
+    /// Makes the replica read-only if the disk hangs, so that it neither exhausts its memory nor remains the
+    /// leader.
+    pub(super) fn check_backlog(&mut self) {
+        let is_behind = self.writing.is_some() && self.group.waiting_bytes() >= MAX_BACKLOG_BYTES;
         if self.log_state != LogState::Writable || !is_behind {
             return;
         }
         self.log_state = LogState::Slow;
         let text = format!(
-            "a write to the log has not ended, and {} MiB more wait: find out whether the disk hangs. Once it writes, this replica goes on by itself",
-            BACKLOG_BYTES_MAX >> 20
+            "a log write has not completed, and {} MiB more are queued; check whether the disk hangs. \
+             This replica resumes automatically once the write completes",
+            MAX_BACKLOG_BYTES >> 20
         );
-        tracing::error!(replica = %self.own, %text, "read-only: the log's disk is too slow");
-        self.inputs.push(Input::WriteFailed {
+        tracing::error!(replica = %self.id, %text, "read-only: the log's disk is too slow");
+        self.inputs.push(ReplicaInput::WriteFailed {
             text,
             kind: WriteFailure::Full,
         });
     }
 
-    /// Sends everything that waited for the write that has just ended.
+    /// Sends the messages that were gated on the completed write.
     fn on_synced(&mut self) {
         self.log_write_count += 1;
         for synced in self.group.on_synced() {
@@ -146,12 +149,14 @@ impl Driver {
     }
 }
 
-/// Resolves when the write under way has ended. While there is none, never resolves.
-pub(super) async fn ended(writing: &mut Option<Writing>) -> (Arc<Batch>, Result<(), LogError>) {
+/// Resolves when the in-flight write completes. Stays pending if there is none.
+pub(super) async fn completion(
+    writing: &mut Option<InFlightWrite>,
+) -> (Arc<WriteBatch>, Result<(), LogError>) {
     let Some(write) = writing else {
         return std::future::pending().await;
     };
-    let result = (&mut write.ended).await;
+    let result = (&mut write.completion).await;
     let batch = write.batch.clone();
     *writing = None;
     (batch, result)

@@ -1,54 +1,55 @@
-//! What a crash leaves of writes that were not synced.
+//! Models of which unsynced writes survive a crash.
 
 use serde::{Deserialize, Serialize};
 use synod_proto::random::Random;
 
-/// What a crash leaves of the unsynced writes. For other cases, [`crash`](super::MemoryDisk::crash) lets the caller
-/// decide for every sector.
+/// A predefined choice of the unsynced writes that survive a crash. For other cases,
+/// [`crash`](super::MemoryDisk::crash) lets the caller decide for each sector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CrashImage {
-    /// No unsynced sector arrived, and no unsynced name.
+    /// No unsynced sector or name persisted.
     Nothing,
-    /// Everything arrived, though no sync has said so.
+    /// Every unsynced write persisted.
     Everything,
-    /// A random part of the sectors and names arrived; where one was written twice, any of its contents.
+    /// A random subset of the sectors and names persisted. A sector that was written twice may have any of
+    /// its versions.
     Subset(u64),
-    /// The sectors arrived in order up to one that was torn; the rest is as it was before. Unsynced names arrived.
+    /// The sectors persisted in order up to a torn one, and the rest are unchanged. Unsynced names persisted.
     Torn(u64),
 }
 
-pub(super) trait Survival {
-    /// Whether a creation or removal of a name arrived.
-    fn has_name(&mut self) -> bool;
+pub(super) trait CrashModel {
+    /// Returns whether the creation or removal of a name persisted.
+    fn persists_name(&mut self) -> bool;
 
-    /// Turns the content of a sector on the platter into what is there after the crash.
-    fn sector(&mut self, platter: &mut [u8], written: &[Vec<u8>]);
+    /// Updates a sector's durable contents to their state after the crash.
+    fn sector(&mut self, durable: &mut [u8], written: &[Vec<u8>]);
 }
 
-/// The caller decides.
-pub(super) struct Chosen<F>(pub(super) F);
+/// A crash model in which a callback makes each choice.
+pub(super) struct CallbackCrashModel<F>(pub(super) F);
 
-impl<F: FnMut(usize) -> usize> Survival for Chosen<F> {
-    fn has_name(&mut self) -> bool {
+impl<F: FnMut(usize) -> usize> CrashModel for CallbackCrashModel<F> {
+    fn persists_name(&mut self) -> bool {
         self.0(2) == 1
     }
 
-    fn sector(&mut self, platter: &mut [u8], written: &[Vec<u8>]) {
+    fn sector(&mut self, durable: &mut [u8], written: &[Vec<u8>]) {
         if let Some(picked) = self.0(written.len() + 1).checked_sub(1) {
-            platter.copy_from_slice(&written[picked]);
+            durable.copy_from_slice(&written[picked]);
         }
     }
 }
 
-pub(super) struct Imaged {
+pub(super) struct ImageCrashModel {
     image: CrashImage,
     random: Random,
-    /// Of a torn write: how many sectors arrive whole before the torn one.
-    whole_count: usize,
+    /// For a torn write, the number of sectors that persist intact before the torn one.
+    intact_count: usize,
 }
 
-impl Imaged {
+impl ImageCrashModel {
     pub(super) fn new(image: CrashImage, sector_count: usize) -> Self {
         let seed = match image {
             CrashImage::Subset(seed) | CrashImage::Torn(seed) => seed,
@@ -57,19 +58,19 @@ impl Imaged {
         let mut own = Self {
             image,
             random: Random::new(seed),
-            whole_count: 0,
+            intact_count: 0,
         };
-        own.whole_count = own.below(sector_count.max(1));
+        own.intact_count = own.below(sector_count.max(1));
         own
     }
 
     fn below(&mut self, bound: usize) -> usize {
-        usize::try_from(self.random.next_u64() % bound as u64).expect("below a usize")
+        usize::try_from(self.random.next_u64() % bound as u64).expect("the result fits in a usize")
     }
 }
 
-impl Survival for Imaged {
-    fn has_name(&mut self) -> bool {
+impl CrashModel for ImageCrashModel {
+    fn persists_name(&mut self) -> bool {
         match self.image {
             CrashImage::Nothing => false,
             CrashImage::Everything | CrashImage::Torn(_) => true,
@@ -77,25 +78,25 @@ impl Survival for Imaged {
         }
     }
 
-    fn sector(&mut self, platter: &mut [u8], written: &[Vec<u8>]) {
+    fn sector(&mut self, durable: &mut [u8], written: &[Vec<u8>]) {
         let Some(newest) = written.last() else { return };
         match self.image {
             CrashImage::Nothing => {}
-            CrashImage::Everything => platter.copy_from_slice(newest),
+            CrashImage::Everything => durable.copy_from_slice(newest),
             CrashImage::Subset(_) => {
                 if let Some(picked) = self.below(written.len() + 1).checked_sub(1) {
-                    platter.copy_from_slice(&written[picked]);
+                    durable.copy_from_slice(&written[picked]);
                 }
             }
             CrashImage::Torn(_) => {
-                let arrived = match self.whole_count {
-                    0 => self.below(platter.len()),
-                    _ => platter.len(),
+                let arrived = match self.intact_count {
+                    0 => self.below(durable.len()),
+                    _ => durable.len(),
                 };
-                platter[..arrived].copy_from_slice(&newest[..arrived]);
-                // Behind the torn sector nothing arrives.
-                match self.whole_count.checked_sub(1) {
-                    Some(left) => self.whole_count = left,
+                durable[..arrived].copy_from_slice(&newest[..arrived]);
+                // Nothing after the torn sector persists.
+                match self.intact_count.checked_sub(1) {
+                    Some(left) => self.intact_count = left,
                     None => self.image = CrashImage::Nothing,
                 }
             }

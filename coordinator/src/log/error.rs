@@ -1,81 +1,84 @@
-//! The log's errors: what happened, and what to do next.
+//! Errors of the on-disk log.
 
 use rustix::io::Errno;
 use std::io;
 use std::sync::Arc;
 use synod_coordinator_core::paxos::Slot;
 
-/// Opening the log or writing to it failed. Cloneable, because after the first failed write every further one answers
-/// with the same error.
+/// Error returned when opening or writing the log fails. It is `Clone` because every write after the first
+/// failure returns the same error.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LogError {
-    /// There is no room for the next segment. Segments are made before use, so no batch was cut in two. The replica
-    /// stays up, read-only, until there is room.
-    #[error("log segment {segment} cannot be made")]
+    /// There is no space for the next segment. Segments are preallocated, so no batch was partially written.
+    /// The replica stays up, read-only, until space is available.
+    #[error("cannot create log segment {segment}")]
     Full {
         /// The segment that could not be created.
         segment: u64,
         source: Arc<io::Error>,
     },
-    /// A write, sync or read of the disk failed. The process must end: the page cache may no longer show what is on
+    /// A disk write, sync or read failed. The process must exit, since the page cache may no longer match the
     /// disk.
-    #[error("the disk failed to {action}: check it before restarting this replica")]
-    Broken { action: String, source: Arc<io::Error> },
-    /// The directory holds no segment at all.
+    #[error("the disk failed to {action}; check it before restarting this replica")]
+    Io { action: String, source: Arc<io::Error> },
+    /// The directory contains no segment.
     #[error(
-        "the log has no segment, though its directory has an identity: give this replica an empty directory, and have it take part again \
-         (`synod member readmit`)"
+        "the data directory has an identity but no log segment; give this replica an empty directory \
+         and readmit it (`synod member readmit`)"
     )]
     NoSegments,
-    /// A segment was written by another replica, cluster or directory, or under another name.
-    #[error("`{name}` does not belong to this log: it is {found}, not {expected}; put back the right file")]
-    Foreign {
+    /// A segment belongs to another replica, cluster or data directory, or was renamed.
+    #[error("`{name}` does not belong to this log: it is {found}, not {expected}; restore the correct file")]
+    ForeignSegment {
         name: String,
         found: String,
         expected: String,
     },
-    /// A segment was written by a version of Synod whose format this one does not know.
+    /// A segment has a format that this version of Synod does not support.
     #[error(
-        "`{name}` has log format {found}; this program reads format {known}: use the version that wrote it"
+        "`{name}` has log format {found}, but this binary reads format {known}; use the version that \
+         wrote it"
     )]
     UnknownFormat { name: String, found: u32, known: u32 },
-    /// More is unreadable at the log's end than one interrupted write explains: this replica's last promise may be
-    /// lost, and with it the right to promise and accept.
+    /// More of the log's tail is unreadable than one torn write can explain. The replica may have lost its
+    /// latest promise, so it must not promise or accept.
     #[error(
-        "the end of the log is lost ({reason} in segment {segment}): this replica may have forgotten a promise; \
-         give it an empty directory, and have it take part again (`synod member readmit`)"
+        "the end of the log is lost ({reason} in segment {segment}), so this replica may have \
+         forgotten a promise; give it an empty data directory and readmit it (`synod member readmit`)"
     )]
-    EndLost {
-        /// The first segment of which the content is not known.
+    TailLost {
+        /// The first segment whose contents are unknown.
         segment: u64,
         reason: &'static str,
     },
-    /// The log begins far above its first slot, and no checkpoint leads up to there.
+    /// The log's prefix was compacted, and no checkpoint covers it.
     #[error(
-        "the log begins in segment {segment}, and the checkpoints that lead up to it (`checkpoint-….state`) are gone: give this replica an \
-         empty directory, and have it take part again (`synod member readmit`)"
+        "the log starts in segment {segment}, and the checkpoints that cover earlier slots \
+         (`checkpoint-….state`) are missing; give this replica an empty data directory and readmit it \
+         (`synod member readmit`)"
     )]
-    BeginningLost { segment: u64 },
-    /// A batch is larger than [`BATCH_BYTES_MAX`](super::BATCH_BYTES_MAX). Nothing was written.
-    #[error("a batch of {bytes} bytes is larger than the log takes at once")]
+    PrefixLost { segment: u64 },
+    /// A batch is larger than [`MAX_BATCH_BYTES`](super::MAX_BATCH_BYTES). Nothing was written.
+    #[error("a batch of {bytes} bytes exceeds the log's maximum batch size")]
     TooLarge { bytes: u64 },
-    /// The storage thread has ended, orderly or by a panic: nothing more is written.
-    #[error("the storage thread has ended: restart this replica")]
+    /// The storage thread has stopped or panicked, so nothing more is written.
+    #[error("the storage thread has stopped; restart this replica")]
     Stopped,
 }
 
 impl LogError {
-    pub(crate) fn broken(action: impl Into<String>, source: io::Error) -> Self {
-        Self::Broken {
+    pub(crate) fn io(action: impl Into<String>, source: io::Error) -> Self {
+        Self::Io {
             action: action.into(),
             source: Arc::new(source),
         }
     }
 
-    /// Tells a full disk from a broken one. This is possible only when a segment is created: no batch is half written
-    /// then, and the next try begins with a new file. A lack of file descriptors counts as a full disk.
-    pub(crate) fn creating(segment: u64, source: io::Error) -> Self {
+    /// Classifies an error from creating a segment as a full disk or an I/O failure. Only here is a full disk
+    /// recoverable: no batch is partially written, and a retry starts with a new file. Running out of file
+    /// descriptors is treated like a full disk.
+    pub(crate) fn from_create_error(segment: u64, source: io::Error) -> Self {
         let is_full = matches!(
             source.kind(),
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
@@ -86,23 +89,24 @@ impl LogError {
                 source: Arc::new(source),
             }
         } else {
-            Self::broken(format!("create log segment {segment}"), source)
+            Self::io(format!("create log segment {segment}"), source)
         }
     }
 
-    /// Whether the disk is full, rather than broken: the replica may stay up and answer from what it has.
+    /// Returns whether the disk is full rather than failed, in which case the replica may stay up and serve
+    /// reads.
     #[must_use]
     pub fn is_full(&self) -> bool {
         matches!(self, Self::Full { .. })
     }
 
-    /// What helps where the log [has no room](Self::is_full).
-    pub(crate) fn remedy(&self) -> &'static str {
+    /// Returns the operator's fix for a [full disk](Self::is_full).
+    pub(crate) fn advice(&self) -> &'static str {
         match self {
             Self::Full { source, .. } if lacks_descriptors(source) => {
-                "let this process open more files (`LimitNOFILE=` in its systemd unit)"
+                "raise the limit on open files (`LimitNOFILE=` in the systemd unit)"
             }
-            _ => "make room",
+            _ => "free disk space",
         }
     }
 }
@@ -112,19 +116,19 @@ fn lacks_descriptors(error: &io::Error) -> bool {
     codes.contains(&error.raw_os_error())
 }
 
-/// A value cannot be read. That does not mean that its slot is empty.
+/// Error returned when a slot's value cannot be read. It does not mean that the slot is empty.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
-    /// The log knew at start that the latest record of this slot is, or may be, lost.
-    #[error("slot {slot} was found unreadable at start")]
+    /// Recovery found that the slot's latest record is, or may be, lost.
+    #[error("slot {slot} was found unreadable at startup")]
     Unreadable { slot: Slot },
-    /// The record's bytes are not those that were written.
+    /// The record does not match its checksum.
     #[error("slot {slot} is corrupt on disk (segment {segment}, offset {offset})")]
     Corrupt {
         slot: Slot,
         segment: u64,
-        /// Where its value begins in the segment, in bytes.
+        /// Byte offset of the value in the segment.
         offset: u64,
     },
     #[error("slot {slot} cannot be read from segment {segment}")]
@@ -133,15 +137,15 @@ pub enum ReadError {
         segment: u64,
         source: io::Error,
     },
-    /// Too many reads wait already; ask again.
-    #[error("too many reads of the log wait already")]
+    /// Too many reads are queued; retry later.
+    #[error("too many log reads are queued")]
     Busy,
-    #[error("the storage thread has ended")]
+    #[error("the storage thread has stopped")]
     Stopped,
 }
 
 impl ReadError {
-    /// The slot that could not be read; `None` if none was tried.
+    /// Returns the slot that could not be read, or `None` if no read was attempted.
     #[must_use]
     pub fn slot(&self) -> Option<Slot> {
         match self {

@@ -1,8 +1,8 @@
-//! The real disk: a directory of files.
+//! The production disk: a directory on a file system.
 //!
-//! Where the file system allows, batches are written past the page cache and made durable in the same request
-//! (`O_DIRECT` with `RWF_DSYNC`): one system call a batch, and no dirty page that could be read back as if it were
-//! durable after a failed sync. Elsewhere: a write and `fdatasync`.
+//! Where the file system supports it, a batch bypasses the page cache and is made durable by the same request
+//! (`O_DIRECT` with `RWF_DSYNC`). This takes one system call per batch, and leaves no dirty page that could
+//! be mistaken for durable data after a failed sync. Otherwise a batch takes a write and an `fdatasync`.
 
 use super::disk::{AlignedBuffer, BLOCK_BYTES, Disk, DiskFile};
 use std::fs::{self, File, OpenOptions, TryLockError};
@@ -12,34 +12,35 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
-/// How many zeros are written at once to a new file. A batch may wait for one such piece of each replica on the disk:
-/// with 1 MiB, at 280 MB/s from each of three replicas, one request in a hundred took 12 ms.
+/// Size of each write that zero-fills a new file. A batch may have to wait for one such write from each
+/// replica that shares the disk: with 1 MiB, at 280 MB/s from each of three replicas, 1% of the requests took
+/// 12 ms.
 const ZERO_BYTES: usize = 64 << 10;
 
 /// A directory on a file system. Clones share it.
 #[derive(Clone, Debug)]
 pub struct FileDisk {
     path: PathBuf,
-    /// Held for as long as anything can reach the files, so that a second process stays locked out until the last
-    /// thread has let go.
+    /// Held while any handle can reach the files, so that a second process stays locked out until the last
+    /// thread has finished.
     _lock: Option<Arc<DirectoryLock>>,
     is_read_only: bool,
 }
 
-/// A locked file. Dropping it unlocks it explicitly: closing the file would not unlock it while a child process that is
-/// just being started has a copy of the handle.
+/// A file lock. It is released explicitly on drop, since closing the file would not release it while a newly
+/// forked child still has a copy of the descriptor.
 #[derive(Debug)]
 pub(crate) struct DirectoryLock(File);
 
 impl DirectoryLock {
-    /// Locks `file`, or says that somebody else has.
-    pub(crate) fn take(file: File) -> Result<Self, TryLockError> {
+    /// Acquires an exclusive lock on `file`, or fails if it is already locked.
+    pub(crate) fn exclusive(file: File) -> Result<Self, TryLockError> {
         file.try_lock()?;
         Ok(Self(file))
     }
 
-    /// Shares `file` with others that call this, and keeps out those that call [`take`](Self::take).
-    pub(crate) fn share(file: File) -> Result<Self, TryLockError> {
+    /// Acquires a shared lock on `file`, which excludes callers of [`exclusive`](Self::exclusive).
+    pub(crate) fn shared(file: File) -> Result<Self, TryLockError> {
         file.try_lock_shared()?;
         Ok(Self(file))
     }
@@ -53,18 +54,18 @@ impl Drop for DirectoryLock {
 
 #[derive(Debug)]
 pub struct OpenFile {
-    /// The path by which the file was opened. A new file has its direct handle before it is renamed.
+    /// The path by which the file was opened. A new file gets its direct handle before it is renamed.
     path: PathBuf,
     file: File,
-    /// Opened at the first write past the cache; `None` inside if direct IO does not work.
+    /// The direct I/O handle, opened at the first direct write. Contains `None` if direct I/O is unsupported.
     direct: OnceLock<Option<File>>,
-    /// The file system opens and reads files with direct I/O, but does not write them.
-    is_direct_refused: AtomicBool,
+    /// Set if the file system supports direct reads but rejects direct writes.
+    is_direct_rejected: AtomicBool,
 }
 
 impl FileDisk {
-    /// The files of the directory at `path`, which must exist. Does not lock it: see
-    /// [`Directory`](crate::data_dir::Directory).
+    /// Creates a disk for the existing directory at `path`. Does not lock it; see
+    /// [`DataDir`](crate::data_dir::DataDir).
     #[must_use]
     pub fn new(path: impl Into<PathBuf>) -> Self {
         Self {
@@ -74,7 +75,7 @@ impl FileDisk {
         }
     }
 
-    /// As [`new`](Self::new), and keeps `lock` open for as long as the disk or a clone of it lives.
+    /// Like [`new`](Self::new), but holds `lock` until the disk and all its clones are dropped.
     pub(crate) fn locked(path: PathBuf, lock: DirectoryLock) -> Self {
         Self {
             _lock: Some(Arc::new(lock)),
@@ -82,7 +83,7 @@ impl FileDisk {
         }
     }
 
-    /// As [`locked`](Self::locked), and every operation that would change a file or a name answers an error.
+    /// Like [`locked`](Self::locked), but every operation that would modify a file or the directory fails.
     pub(crate) fn read_only(path: PathBuf, lock: Option<DirectoryLock>) -> Self {
         Self {
             _lock: lock.map(Arc::new),
@@ -95,7 +96,7 @@ impl FileDisk {
         &self.path
     }
 
-    fn may_change(&self) -> io::Result<()> {
+    fn check_writable(&self) -> io::Result<()> {
         match self.is_read_only {
             true => Err(io::ErrorKind::ReadOnlyFilesystem.into()),
             false => Ok(()),
@@ -108,7 +109,7 @@ impl FileDisk {
             path,
             file,
             direct: OnceLock::new(),
-            is_direct_refused: AtomicBool::new(false),
+            is_direct_rejected: AtomicBool::new(false),
         })
     }
 }
@@ -119,7 +120,7 @@ impl Disk for FileDisk {
     fn list(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in fs::read_dir(&self.path)? {
-            // A name that is not UTF-8 is none of ours.
+            // Skip names that are not UTF-8; Synod creates none.
             names.extend(entry?.file_name().into_string());
         }
         names.sort_unstable();
@@ -132,7 +133,7 @@ impl Disk for FileDisk {
     }
 
     fn create(&self, name: &str, length: u64) -> io::Result<OpenFile> {
-        self.may_change()?;
+        self.check_writable()?;
         let path = self.path.join(name);
         let open = Self::open_file(path.clone(), OpenOptions::new().write(true).create_new(true))?;
         let fill = || {
@@ -143,7 +144,7 @@ impl Disk for FileDisk {
         match fill() {
             Ok(()) => Ok(open),
             Err(error) => {
-                // On a full disk a half-made segment would hold the very space that is missing.
+                // On a full disk, a partial segment would occupy the space that is needed.
                 fs::remove_file(path).ok();
                 Err(error)
             }
@@ -151,9 +152,9 @@ impl Disk for FileDisk {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.may_change()?;
+        self.check_writable()?;
         let to = self.path.join(to);
-        // Nobody else makes names here while the directory is locked, so nothing comes in between.
+        // The check cannot race, since no other process creates files while the directory is locked.
         match fs::symlink_metadata(&to) {
             Ok(_) => Err(io::ErrorKind::AlreadyExists.into()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => fs::rename(self.path.join(from), to),
@@ -162,7 +163,7 @@ impl Disk for FileDisk {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.may_change()?;
+        self.check_writable()?;
         fs::remove_file(self.path.join(name))
     }
 
@@ -178,10 +179,10 @@ impl OpenFile {
         let mut offset = 0;
         while offset < length {
             let count = usize::try_from(length - offset).map_or(ZERO_BYTES, |rest| rest.min(ZERO_BYTES));
-            // Through the same handle that the batches will use: no page of zeros is left in the cache to be thrown out
-            // by every later write.
+            // Use the same handle as the batches, so that no zero pages stay cached for later writes to
+            // invalidate.
             let zeros = &zeros[..count];
-            if !self.write_past_cache(zeros, offset, |direct| direct.write_all_at(zeros, offset))? {
+            if !self.try_write_direct(zeros, offset, |direct| direct.write_all_at(zeros, offset))? {
                 self.file.write_all_at(zeros, offset)?;
             }
             offset += count as u64;
@@ -189,8 +190,9 @@ impl OpenFile {
         Ok(())
     }
 
-    /// Returns `false` if direct IO does not work here: the caller then writes all of `data` in another way.
-    fn write_past_cache(
+    /// Writes with direct I/O. Returns `false` if that is unsupported, in which case the caller must write
+    /// all of `data` another way.
+    fn try_write_direct(
         &self,
         data: &[u8],
         offset: u64,
@@ -200,14 +202,14 @@ impl OpenFile {
             return Ok(false);
         };
         match write(direct) {
-            // The file system does not support such a request; the disk has not failed.
+            // The file system does not support this request; the disk has not failed.
             Err(error)
                 if matches!(
                     error.kind(),
                     io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported
                 ) =>
             {
-                self.is_direct_refused.store(true, Ordering::Relaxed);
+                self.is_direct_rejected.store(true, Ordering::Relaxed);
                 Ok(false)
             }
             result => result.map(|()| true),
@@ -216,7 +218,7 @@ impl OpenFile {
 
     fn direct(&self) -> Option<&File> {
         let direct = self.direct.get_or_init(|| open_direct(&self.path)).as_ref();
-        direct.filter(|_| !self.is_direct_refused.load(Ordering::Relaxed))
+        direct.filter(|_| !self.is_direct_rejected.load(Ordering::Relaxed))
     }
 }
 
@@ -231,7 +233,7 @@ impl DiskFile for OpenFile {
 
     #[cfg(target_os = "linux")]
     fn drop_cached(&self) {
-        // Only a hint: if the kernel refuses it, the next reads may come from memory.
+        // Only a hint: if the kernel rejects it, subsequent reads may come from the cache.
         rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::DontNeed).ok();
     }
 
@@ -244,7 +246,7 @@ impl DiskFile for OpenFile {
         let mut buffer = AlignedBuffer::default();
         let aligned = buffer.take(data.len());
         aligned.copy_from_slice(data);
-        if self.write_past_cache(aligned, offset, |direct| direct.write_all_at(aligned, offset))? {
+        if self.try_write_direct(aligned, offset, |direct| direct.write_all_at(aligned, offset))? {
             return Ok(());
         }
         self.file.write_all_at(data, offset)?;
@@ -260,7 +262,7 @@ impl DiskFile for OpenFile {
     }
 
     fn write_synced_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
-        if self.write_past_cache(data, offset, |direct| write_direct(direct, data, offset))? {
+        if self.try_write_direct(data, offset, |direct| write_direct(direct, data, offset))? {
             return Ok(());
         }
         self.write_at(data, offset)?;
@@ -274,7 +276,7 @@ fn is_aligned(data: &[u8], offset: u64) -> bool {
         && offset.is_multiple_of(BLOCK_BYTES as u64)
 }
 
-/// Takes the space before the zeros are written, so that a full disk says so at once and with nothing to clean up.
+/// Allocates the space before zero-filling, so that a full disk is reported immediately.
 #[cfg(target_os = "linux")]
 fn reserve(file: &File, length: u64) -> io::Result<()> {
     use rustix::io::Errno;
@@ -282,7 +284,7 @@ fn reserve(file: &File, length: u64) -> io::Result<()> {
         return Ok(());
     }
     match rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, length) {
-        // Not every file system can; writing the zeros then takes the space.
+        // Without `fallocate`, zero-filling allocates the space.
         Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
         Err(error) => Err(error.into()),
     }
@@ -293,8 +295,8 @@ fn reserve(_: &File, _: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Opens `path` for direct IO, if a block can be read that way: some file systems take the flag and refuse the IO, or
-/// have larger sectors than a block.
+/// Opens `path` for direct I/O, if a test read succeeds. Some file systems accept the flag but reject the
+/// I/O, or have sectors larger than a block.
 #[cfg(target_os = "linux")]
 fn open_direct(path: &Path) -> Option<File> {
     use std::os::unix::fs::OpenOptionsExt;
@@ -344,9 +346,9 @@ fn write_direct(file: &File, data: &[u8], offset: u64) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// Rot is on the disk, and not in the copy that lies in memory since the file was written.
+    /// Detecting corruption requires reading from the disk, not from the page cache.
     #[test]
-    fn what_is_dropped_is_read_from_the_disk_again() {
+    fn drop_cached_evicts_the_page_cache() {
         use rustix::io::{Errno, ReadWriteFlags, preadv2};
         let folder = tempfile::tempdir().expect("a temporary directory");
         let disk = FileDisk::new(folder.path());
@@ -360,9 +362,9 @@ mod tests {
         };
         let before = from_memory();
         file.drop_cached();
-        // Some file systems cannot tell what is cached, and one in memory has nothing but the cache.
-        let is_told = before == Ok(BLOCK_BYTES) && !folder.path().starts_with("/dev/shm");
-        if is_told {
+        // Some file systems cannot report what is cached, and an in-memory one has only the cache.
+        let reports_cache_state = before == Ok(BLOCK_BYTES) && !folder.path().starts_with("/dev/shm");
+        if reports_cache_state {
             assert_eq!(from_memory(), Err(Errno::AGAIN));
         }
         let mut block = [0; BLOCK_BYTES];
@@ -370,30 +372,32 @@ mod tests {
         assert_eq!(block, [7; BLOCK_BYTES]);
     }
 
-    /// Direct IO may be impossible from the start, or fail at the first write.
+    /// Direct I/O may be unavailable at open, or fail at the first write.
     #[test]
-    fn where_direct_writes_are_refused_batches_are_written_and_synced() {
+    fn rejected_direct_writes_fall_back_to_write_and_sync() {
         let folder = tempfile::tempdir().expect("a temporary directory");
-        // It takes no write with flags, nor anything but a number.
-        let refusing = || {
+        // This file rejects writes with flags, and accepts only a number.
+        let rejecting = || {
             OpenOptions::new()
                 .write(true)
                 .open("/proc/self/coredump_filter")
-                .expect("this process has one")
+                .expect("the file exists")
         };
-        for (name, direct) in [("none", None), ("refusing", Some(refusing()))] {
+        for (name, direct) in [("none", None), ("rejecting", Some(rejecting()))] {
             let disk = FileDisk::new(folder.path());
             let plain = File::create(folder.path().join(name)).expect("a new file");
-            plain.set_len(4 * BLOCK_BYTES as u64).expect("has room");
-            let mut file = disk.open(name).expect("it is there");
+            plain
+                .set_len(4 * BLOCK_BYTES as u64)
+                .expect("there is disk space");
+            let mut file = disk.open(name).expect("the file exists");
             file.direct = OnceLock::from(direct);
             let mut buffer = AlignedBuffer::default();
             for (block, byte) in [(1, 7), (2, 8)] {
                 let batch = buffer.take(BLOCK_BYTES);
                 batch.fill(byte);
                 file.write_synced_at(batch, (block * BLOCK_BYTES) as u64)
-                    .expect("it is written");
-                assert!(file.direct().is_none(), "{name}: it is not tried again");
+                    .expect("the write succeeds");
+                assert!(file.direct().is_none(), "{name}: direct I/O is not retried");
             }
             let bytes = fs::read(folder.path().join(name)).expect("readable");
             let first_of = |block: usize| bytes[block * BLOCK_BYTES];

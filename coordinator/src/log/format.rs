@@ -1,4 +1,4 @@
-//! The bytes of a segment, format 1. Little-endian throughout; pinned by golden bytes in the tests.
+//! The on-disk format of a segment. All integers are little-endian. Golden bytes in the tests pin the format.
 //!
 //! ```text
 //! segment  = header block (4096) · batch · batch · … · zeros
@@ -9,33 +9,35 @@
 //!          · zeros up to a multiple of 4096
 //! meta     = promised ballot · start u64 · decided_up_to u64 · accepted_up_to u64 · peer count u16
 //!          · (replica u8 · incarnation [16] · start u64 · process u64)*
-//!            replica 0 is there if this directory was refused: its new incarnation, then zeros
+//!            replica 0 is present if this directory was rejected: its new incarnation, then zeros
 //! record   = slot u64 · ballot · value length u32 · crc u32
 //! ballot   = round u64 · replica u8 · start u64
 //! ```
 //!
-//! The records' slots and ballots stand together in the header, so a rotten value costs its own slot and no other. Each
-//! batch's header and each value has a CRC32C. They are salted with the directory's incarnation and the segment's
-//! number: bytes of another segment, another directory or a user's value are never taken for a batch.
+//! The slots and ballots of a batch's records are stored together in its header, so a corrupt value affects
+//! only its own slot. Each batch header and each value has a CRC32C, salted with the directory's incarnation
+//! and the segment number, so that bytes from another segment, another directory or a user's value are never
+//! mistaken for a batch.
 
-use super::Identity;
+use super::LogIdentity;
 use super::disk::{BLOCK_BYTES, round_up};
 use bytes::{Buf as _, BufMut, Bytes, TryGetError};
-use synod_coordinator_core::durable::{Batch, Meta, PeerSeen};
-use synod_coordinator_core::paxos::{Accepted, Ballot, Slot};
+use synod_coordinator_core::durable::{DurableMeta, PeerIdentity, WriteBatch};
+use synod_coordinator_core::paxos::{AcceptedValue, Ballot, Slot};
 use synod_proto::ids::{Incarnation, ProcessNonce, ReplicaId};
 
-/// The format that this program writes.
+/// The segment format version that this binary writes.
 pub const FORMAT: u32 = 1;
-/// Where the first batch of a segment begins, in bytes: behind the header's block.
+/// Byte offset of a segment's first batch, after the header block.
 pub(crate) const DATA_START: u64 = BLOCK_BYTES as u64;
-/// The longest batch, padding included, in bytes. Far above what a driver merges; lengths are 32 bits wide on disk.
-pub const BATCH_BYTES_MAX: u64 = 1 << 30;
+/// Maximum size of a batch including padding, in bytes. It is far above what the driver merges; lengths are
+/// 32 bits wide on disk.
+pub const MAX_BATCH_BYTES: u64 = 1 << 30;
 
-/// What a segment's name ends in until its file is whole.
+/// File name suffix of a segment that is still being created.
 const UNFINISHED_SUFFIX: &str = ".new";
-/// No replica has this number.
-const NOBODY: ReplicaId = ReplicaId(0);
+/// A reserved id that no replica has.
+const NO_REPLICA: ReplicaId = ReplicaId(0);
 
 const SEGMENT_MAGIC: &[u8; 8] = b"SYNODLOG";
 const BATCH_MAGIC: &[u8; 8] = b"SYNODBAT";
@@ -48,35 +50,36 @@ const PEER_BYTES: usize = 1 + 16 + 8 + 8;
 const RECORD_BYTES: usize = 8 + BALLOT_BYTES + 4 + 4;
 
 const _: () = assert!(SEGMENT_HEADER_BYTES <= BLOCK_BYTES);
-const _: () = assert!(BATCH_BYTES_MAX < u32::MAX as u64, "lengths are 32 bits wide");
+const _: () = assert!(MAX_BATCH_BYTES < u32::MAX as u64, "lengths are 32 bits wide");
 
-/// A segment's file name. Ten digits keep names sorted for 160 PB of segments of 16 MiB.
+/// Returns a segment's file name. Ten digits keep the names sorted for 160 PB of 16 MiB segments.
 pub(crate) fn segment_name(segment: u64) -> String {
     format!("segment-{segment:010}.log")
 }
 
-/// The name of a segment's file while it is being made. It never holds an acknowledged record.
+/// Returns the temporary name of a segment that is being created. Such a file never holds an acknowledged
+/// record.
 pub(crate) fn unfinished_name(segment: u64) -> String {
     format!("{}{UNFINISHED_SUFFIX}", segment_name(segment))
 }
 
-/// The numbers of the segments among these files, in their order.
+/// Returns the numbers of the segments among these file names, in the same order.
 pub(crate) fn segment_numbers(names: &[String]) -> Vec<u64> {
     names.iter().filter_map(|name| segment_number(name)).collect()
 }
 
-/// The unfinished segments among these files.
+/// Returns the names of the partially created segments among these file names.
 pub(crate) fn unfinished_names(names: &[String]) -> Vec<String> {
     let unfinished = names.iter().filter(|name| unfinished_number(name).is_some());
     unfinished.cloned().collect()
 }
 
-/// The number of the segment that was being made under this name, or `None` for any other name.
+/// Parses the number of a partially created segment from its name. Returns `None` for any other name.
 pub(crate) fn unfinished_number(name: &str) -> Option<u64> {
     segment_number(name.strip_suffix(UNFINISHED_SUFFIX)?)
 }
 
-/// The number in a segment's file name, or `None` for any other name.
+/// Parses a segment's number from its file name. Returns `None` for any other name.
 pub(crate) fn segment_number(name: &str) -> Option<u64> {
     let number = name
         .strip_prefix("segment-")?
@@ -86,9 +89,9 @@ pub(crate) fn segment_number(name: &str) -> Option<u64> {
     (number > 0 && segment_name(number) == name).then_some(number)
 }
 
-/// A place between two batches.
+/// A batch boundary in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Position {
+pub(crate) struct LogPosition {
     pub(crate) segment: u64,
     pub(crate) offset: u64,
 }
@@ -98,7 +101,7 @@ pub(crate) struct Position {
 pub(crate) struct Salt(u32);
 
 impl Salt {
-    pub(crate) fn new(identity: &Identity, segment: u64) -> Self {
+    pub(crate) fn new(identity: &LogIdentity, segment: u64) -> Self {
         let salt = crc32c::crc32c(&identity.incarnation.0);
         let salt = crc32c::crc32c_append(salt, &[identity.replica.0]);
         let salt = crc32c::crc32c_append(salt, identity.cluster.as_str().as_bytes());
@@ -109,7 +112,8 @@ impl Salt {
         crc32c::crc32c_append(self.0, bytes)
     }
 
-    /// The checksum of a slot's value. The slot takes part, so that no value stands in for another.
+    /// Returns the checksum of a slot's value. It covers the slot number, so that one slot's value cannot
+    /// pass for another's.
     pub(crate) fn value(self, slot: Slot, value: &[u8]) -> u32 {
         crc32c::crc32c_append(crc32c::crc32c_append(self.0, &slot.0.to_le_bytes()), value)
     }
@@ -126,7 +130,7 @@ pub(crate) struct SegmentHeader {
 }
 
 /// Writes a segment's header into its first block.
-pub(crate) fn encode_segment_header(identity: &Identity, segment: u64, length: u64, block: &mut [u8]) {
+pub(crate) fn encode_segment_header(identity: &LogIdentity, segment: u64, length: u64, block: &mut [u8]) {
     block.fill(0);
     let (covered, rest) = block.split_at_mut(SEGMENT_HEADER_BYTES - 4);
     let mut writer = &mut *covered;
@@ -138,13 +142,13 @@ pub(crate) fn encode_segment_header(identity: &Identity, segment: u64, length: u
     writer.put_slice(&identity.incarnation.0);
     writer.put_u8(identity.replica.0);
     let cluster = identity.cluster.as_str().as_bytes();
-    writer.put_u8(u8::try_from(cluster.len()).expect("a cluster id has at most 40 bytes"));
+    writer.put_u8(u8::try_from(cluster.len()).expect("a cluster name has at most 40 bytes"));
     writer.put_slice(cluster);
     rest[..4].copy_from_slice(&crc32c::crc32c(covered).to_le_bytes());
 }
 
-/// Reads a segment's header, or `None` if these bytes are not one. Unsalted: even in a foreign directory, it must say
-/// to whom it belongs.
+/// Decodes a segment header, or returns `None` if the bytes are not one. Its checksum is unsalted, so that a
+/// segment's owner can be identified even in another replica's directory.
 pub(crate) fn decode_segment_header(bytes: &[u8]) -> Option<SegmentHeader> {
     let bytes = bytes.get(..SEGMENT_HEADER_BYTES)?;
     let (covered, checksum) = bytes.split_at(SEGMENT_HEADER_BYTES - 4);
@@ -170,9 +174,9 @@ pub(crate) fn decode_segment_header(bytes: &[u8]) -> Option<SegmentHeader> {
     })
 }
 
-/// Whether these bytes are this segment's header with at most one damaged byte, for a file of this `length`. Then the
-/// file is whole, and nothing that the header says is lost.
-pub(crate) fn is_mendable_header(bytes: &[u8], identity: &Identity, segment: u64, length: u64) -> bool {
+/// Returns whether the bytes differ in at most one byte from the expected header of this segment with this
+/// `length`. If so, the file has its full length and no header information is lost.
+pub(crate) fn is_repairable_header(bytes: &[u8], identity: &LogIdentity, segment: u64, length: u64) -> bool {
     let mut expected = vec![0; BLOCK_BYTES];
     encode_segment_header(identity, segment, length, &mut expected);
     bytes.get(..BLOCK_BYTES).is_some_and(|block| {
@@ -181,9 +185,9 @@ pub(crate) fn is_mendable_header(bytes: &[u8], identity: &Identity, segment: u64
     })
 }
 
-/// Where a value lies, and how to check it.
+/// The ballot, location and checksum of a stored value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Record {
+pub(crate) struct IndexEntry {
     pub(crate) ballot: Ballot,
     pub(crate) segment: u64,
     pub(crate) offset: u64,
@@ -191,19 +195,19 @@ pub(crate) struct Record {
     pub(crate) checksum: u32,
 }
 
-/// A batch's header, with where it lies.
+/// A decoded batch header and its location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct BatchHeader {
-    pub(crate) at: Position,
-    /// Behind the batch and its padding.
-    pub(crate) end: Position,
+    pub(crate) at: LogPosition,
+    /// The position after the batch and its padding.
+    pub(crate) end: LogPosition,
     pub(crate) sequence: u64,
-    pub(crate) previous_end: Position,
-    pub(crate) meta: Meta,
-    pub(crate) records: Vec<(Slot, Record)>,
+    pub(crate) previous_end: LogPosition,
+    pub(crate) meta: DurableMeta,
+    pub(crate) records: Vec<(Slot, IndexEntry)>,
 }
 
-/// How many bytes a batch takes: its header, all of it, and all of it with the padding.
+/// The size of a batch in bytes: header only, total, and total with padding.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BatchSize {
     header: usize,
@@ -212,7 +216,7 @@ pub(crate) struct BatchSize {
 }
 
 impl BatchSize {
-    pub(crate) fn of(batch: &Batch) -> Self {
+    pub(crate) fn of(batch: &WriteBatch) -> Self {
         let header = BATCH_FIXED_BYTES
             + META_FIXED_BYTES
             + PEER_BYTES * peer_count(&batch.meta)
@@ -233,33 +237,34 @@ impl BatchSize {
     }
 }
 
-/// How many rows a meta has for directories.
-fn peer_count(meta: &Meta) -> usize {
+/// Returns the number of peer rows in the encoded metadata.
+fn peer_count(meta: &DurableMeta) -> usize {
     meta.peers.len() + usize::from(meta.renewed.is_some())
 }
 
-/// A batch's place in the log.
+/// A batch's sequence number and position, and the end of its predecessor.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Link {
+pub(crate) struct BatchLink {
     pub(crate) sequence: u64,
-    pub(crate) at: Position,
-    pub(crate) previous_end: Position,
+    pub(crate) at: LogPosition,
+    pub(crate) previous_end: LogPosition,
 }
 
-/// Encodes a batch into `bytes`, which has the batch's padded size. Returns where its values will lie.
+/// Encodes a batch into `bytes`, which must have the batch's padded size. Returns the locations of its
+/// values.
 pub(crate) fn encode_batch(
-    batch: &Batch,
+    batch: &WriteBatch,
     size: BatchSize,
-    link: Link,
+    link: BatchLink,
     salt: Salt,
     bytes: &mut [u8],
-) -> Vec<(Slot, Record)> {
-    let Link {
+) -> Vec<(Slot, IndexEntry)> {
+    let BatchLink {
         sequence,
         at,
         previous_end,
     } = link;
-    let narrow = |length: usize| u32::try_from(length).expect("BATCH_BYTES_MAX was checked");
+    let narrow = |length: usize| u32::try_from(length).expect("MAX_BATCH_BYTES was checked");
     let (header, mut values) = bytes.split_at_mut(size.header);
     let (covered, checksum) = header.split_at_mut(size.header - 4);
     let mut writer = &mut *covered;
@@ -275,7 +280,7 @@ pub(crate) fn encode_batch(
     let mut records = Vec::with_capacity(batch.accepted.len());
     let mut offset = at.offset + size.header as u64;
     for accepted in &batch.accepted {
-        let Accepted { slot, ballot, value } = accepted;
+        let AcceptedValue { slot, ballot, value } = accepted;
         let length = narrow(value.len());
         let checksum = salt.value(*slot, value);
         writer.put_u64_le(slot.0);
@@ -284,7 +289,7 @@ pub(crate) fn encode_batch(
         writer.put_u32_le(checksum);
         records.push((
             *slot,
-            Record {
+            IndexEntry {
                 ballot: *ballot,
                 segment: at.segment,
                 offset,
@@ -298,20 +303,20 @@ pub(crate) fn encode_batch(
     for accepted in &batch.accepted {
         values.put_slice(&accepted.value);
     }
-    // The padding.
+    // Zero the padding.
     values.fill(0);
     records
 }
 
-/// Reads the batch header at `at`, given the segment's bytes from there to its end. `None` if there is none: the
-/// checksum fails, or it names another place than this.
-pub(crate) fn decode_batch_header(bytes: &[u8], salt: Salt, at: Position) -> Option<BatchHeader> {
-    let (covered, length) = whole_header(bytes, salt)?;
-    // The checksum is right. What follows checks that the header lies where it belongs.
+/// Decodes the batch header at `at`, given the segment's bytes from there on. Returns `None` if the checksum
+/// fails or the header belongs at another position.
+pub(crate) fn decode_batch_header(bytes: &[u8], salt: Salt, at: LogPosition) -> Option<BatchHeader> {
+    let (covered, length) = verified_header(bytes, salt)?;
+    // The checksum is valid. Now verify that the header is at its intended position.
     let mut reader = covered.get(16..)?;
     let segment = reader.try_get_u64_le().ok()?;
     let sequence = reader.try_get_u64_le().ok()?;
-    let previous_end = Position {
+    let previous_end = LogPosition {
         segment: reader.try_get_u64_le().ok()?,
         offset: reader.try_get_u64_le().ok()?,
     };
@@ -326,7 +331,7 @@ pub(crate) fn decode_batch_header(bytes: &[u8], salt: Salt, at: Position) -> Opt
         let checksum = reader.try_get_u32_le().ok()?;
         records.push((
             slot,
-            Record {
+            IndexEntry {
                 ballot,
                 segment,
                 offset: at.offset + offset,
@@ -336,7 +341,7 @@ pub(crate) fn decode_batch_header(bytes: &[u8], salt: Salt, at: Position) -> Opt
         ));
         offset += u64::from(length);
     }
-    let end = Position {
+    let end = LogPosition {
         segment,
         offset: at.offset + round_up(length),
     };
@@ -355,8 +360,9 @@ pub(crate) fn decode_batch_header(bytes: &[u8], salt: Salt, at: Position) -> Opt
     })
 }
 
-/// The header at the beginning of `bytes`, without its checksum, if that is right; and the length of its batch.
-fn whole_header(bytes: &[u8], salt: Salt) -> Option<(&[u8], u64)> {
+/// Verifies the checksum of the header at the start of `bytes`. Returns the header without its checksum, and
+/// the length of its batch.
+fn verified_header(bytes: &[u8], salt: Salt) -> Option<(&[u8], u64)> {
     let mut reader = bytes.strip_prefix(BATCH_MAGIC)?;
     let header_length = reader.try_get_u32_le().ok()? as usize;
     let length = u64::from(reader.try_get_u32_le().ok()?);
@@ -365,8 +371,8 @@ fn whole_header(bytes: &[u8], salt: Salt) -> Option<(&[u8], u64)> {
     (checksum == salt.header(covered).to_le_bytes()).then_some((covered, length))
 }
 
-/// Whether a batch at `at` is the next one behind `previous_end`.
-fn follows(previous_end: Position, at: Position) -> bool {
+/// Returns whether a batch at `at` directly follows `previous_end`.
+fn follows(previous_end: LogPosition, at: LogPosition) -> bool {
     if previous_end.segment == at.segment {
         previous_end.offset == at.offset
     } else {
@@ -374,18 +380,20 @@ fn follows(previous_end: Position, at: Position) -> bool {
     }
 }
 
-/// How many writes explain this block, which begins no readable batch. 0 if it does not begin like a header of this
-/// segment. 1 if its header belongs here, or to a torn write: then the checksum is wrong, and the header has the
-/// expected `sequence` or breaks off before its place. 2 if its header belongs elsewhere: no single flipped bit makes a
-/// torn header look like that.
-pub(crate) fn count_headers(bytes: &[u8], salt: Salt, at: Position, sequence: u64) -> u64 {
-    let field = |place: usize| {
-        let bytes = bytes.get(place..place + 8);
+/// Returns the number of writes needed to explain a block that does not start a readable batch:
+///
+/// - 0 if it does not start like a header of this segment.
+/// - 1 if its header belongs here or could be torn. A torn header has a bad checksum, and either has the
+///   expected `sequence` or ends before its position fields.
+/// - 2 if its header belongs elsewhere. No single bit flip makes a torn header look like that.
+pub(crate) fn count_headers(bytes: &[u8], salt: Salt, at: LogPosition, sequence: u64) -> u64 {
+    let field = |offset: usize| {
+        let bytes = bytes.get(offset..offset + 8);
         bytes.map_or(0, |bytes| {
             u64::from_le_bytes(bytes.try_into().expect("eight bytes"))
         })
     };
-    let previous_end = Position {
+    let previous_end = LogPosition {
         segment: field(32),
         offset: field(40),
     };
@@ -393,15 +401,20 @@ pub(crate) fn count_headers(bytes: &[u8], salt: Salt, at: Position, sequence: u6
     match bytes.starts_with(BATCH_MAGIC) && field(16) == at.segment {
         false => 0,
         true if follows(previous_end, at) => 1,
-        true if may_be_torn() && whole_header(bytes, salt).is_none() => 1,
+        true if may_be_torn() && verified_header(bytes, salt).is_none() => 1,
         true => 2,
     }
 }
 
-/// Checks a value that was read and makes it an [`Accepted`].
-pub(crate) fn checked_value(slot: Slot, record: &Record, salt: Salt, value: Bytes) -> Option<Accepted> {
+/// Verifies the checksum of a value that was read, and returns it as an [`AcceptedValue`].
+pub(crate) fn checked_value(
+    slot: Slot,
+    record: &IndexEntry,
+    salt: Salt,
+    value: Bytes,
+) -> Option<AcceptedValue> {
     let is_intact = salt.value(slot, &value) == record.checksum;
-    is_intact.then_some(Accepted {
+    is_intact.then_some(AcceptedValue {
         slot,
         ballot: record.ballot,
         value,
@@ -422,18 +435,18 @@ fn get_ballot(reader: &mut &[u8]) -> Result<Ballot, TryGetError> {
     })
 }
 
-fn put_meta(writer: &mut impl BufMut, meta: &Meta) {
+fn put_meta(writer: &mut impl BufMut, meta: &DurableMeta) {
     put_ballot(writer, meta.promised);
     writer.put_u64_le(meta.start);
     writer.put_u64_le(meta.decided_up_to.0);
     writer.put_u64_le(meta.accepted_up_to.0);
     writer.put_u16_le(u16::try_from(peer_count(meta)).expect("there are at most 256 replica ids"));
-    let renewed = meta.renewed.map(|incarnation| PeerSeen {
+    let renewed = meta.renewed.map(|incarnation| PeerIdentity {
         incarnation,
         start: 0,
         process: ProcessNonce(0),
     });
-    let renewed = renewed.iter().map(|renewed| (&NOBODY, renewed));
+    let renewed = renewed.iter().map(|renewed| (&NO_REPLICA, renewed));
     for (replica, seen) in renewed.chain(&meta.peers) {
         writer.put_u8(replica.0);
         writer.put_slice(&seen.incarnation.0);
@@ -442,48 +455,48 @@ fn put_meta(writer: &mut impl BufMut, meta: &Meta) {
     }
 }
 
-fn get_meta(reader: &mut &[u8]) -> Result<Meta, TryGetError> {
-    let mut meta = Meta {
+fn get_meta(reader: &mut &[u8]) -> Result<DurableMeta, TryGetError> {
+    let mut meta = DurableMeta {
         promised: get_ballot(reader)?,
         start: reader.try_get_u64_le()?,
         decided_up_to: Slot(reader.try_get_u64_le()?),
         accepted_up_to: Slot(reader.try_get_u64_le()?),
-        ..Meta::default()
+        ..DurableMeta::default()
     };
     for _ in 0..reader.try_get_u16_le()? {
         let replica = ReplicaId(reader.try_get_u8()?);
         let mut incarnation = Incarnation([0; 16]);
         reader.try_copy_to_slice(&mut incarnation.0)?;
-        let seen = PeerSeen {
+        let seen = PeerIdentity {
             incarnation,
             start: reader.try_get_u64_le()?,
             process: ProcessNonce(reader.try_get_u64_le()?),
         };
         meta.peers.insert(replica, seen);
     }
-    meta.renewed = meta.peers.remove(&NOBODY).map(|seen| seen.incarnation);
+    meta.renewed = meta.peers.remove(&NO_REPLICA).map(|seen| seen.incarnation);
     Ok(meta)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{BATCH_MAGIC, Position, Salt, count_headers};
+    use super::{BATCH_MAGIC, LogPosition, Salt, count_headers};
 
-    /// L7: a write that is torn within its header leaves a header without a place, which is not taken for that of
-    /// another batch. (Found by the simulator, `torn-header-names-no-place.plan`.)
+    /// L7: a write torn within its header leaves a header without a position, which must not be mistaken for
+    /// another batch's. Found by the simulator (`torn-header-without-offset.plan`).
     #[test]
-    fn l7_a_header_that_ends_before_its_place_is_of_one_write() {
-        let at = Position {
+    fn l7_header_torn_before_its_position_counts_as_one_write() {
+        let at = LogPosition {
             segment: 3,
             offset: 8_192,
         };
-        let count_if = |is_whole: bool, fields: &[(usize, u64)]| {
+        let count_if = |is_intact: bool, fields: &[(usize, u64)]| {
             let mut block = vec![0; 4_096];
             block[..BATCH_MAGIC.len()].copy_from_slice(&BATCH_MAGIC[..]);
-            for (place, value) in fields {
-                block[*place..*place + 8].copy_from_slice(&value.to_le_bytes());
+            for (offset, value) in fields {
+                block[*offset..*offset + 8].copy_from_slice(&value.to_le_bytes());
             }
-            if is_whole {
+            if is_intact {
                 block[8..12].copy_from_slice(&64_u32.to_le_bytes());
                 let checksum = Salt(5).header(&block[..60]);
                 block[60..64].copy_from_slice(&checksum.to_le_bytes());
@@ -491,27 +504,27 @@ mod tests {
             count_headers(&block, Salt(5), at, 7)
         };
         let count = |fields: &[(usize, u64)]| count_if(false, fields);
-        assert_eq!(count(&[(16, 2)]), 0, "of another segment");
-        assert_eq!(count(&[(16, 3)]), 1, "torn behind its segment");
+        assert_eq!(count(&[(16, 2)]), 0, "header of another segment");
+        assert_eq!(count(&[(16, 3)]), 1, "torn after the segment number");
         assert_eq!(
             count(&[(16, 3), (24, 7), (32, 3), (40, 4_096)]),
             1,
-            "its own number"
+            "expected sequence number"
         );
         assert_eq!(
             count(&[(16, 3), (24, 5), (32, 3), (40, 8_192)]),
             1,
-            "its own place"
+            "expected position"
         );
         assert_eq!(
             count(&[(16, 3), (24, 5), (32, 3), (40, 4_096)]),
             2,
-            "of another place"
+            "header of another position"
         );
         assert_eq!(
             count_if(true, &[(16, 3), (24, 7), (32, 3), (40, 4_096)]),
             2,
-            "whole, and not where it was written"
+            "intact header at the wrong position"
         );
     }
 }

@@ -1,92 +1,96 @@
-//! Reads a log without changing it: cuts, repairs and writes nothing. Whatever is damaged, it reads the rest; only a
-//! directory that cannot be listed stops it.
+//! Read-only inspection of a log: nothing is truncated, repaired or written. Corrupt parts are skipped, and
+//! only a directory that cannot be listed is an error.
 
 use super::disk::{BLOCK_BYTES, Disk, DiskFile};
-use super::format::{Record, decode_segment_header, segment_name, segment_numbers, unfinished_names};
-use super::recover::{Base, Scan};
-use super::report::OpenReport;
-use super::{Identity, ReadError, Reader};
-use crate::error_text::chain;
+use super::format::{IndexEntry, decode_segment_header, segment_name, segment_numbers, unfinished_names};
+use super::recover::{CheckpointBase, LogScan};
+use super::report::RecoveryReport;
+use super::{LogIdentity, ReadError, SegmentReader};
+use crate::error_text::format_error;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
-use synod_coordinator_core::durable::Meta;
-use synod_coordinator_core::machine::Machine;
-use synod_coordinator_core::paxos::{Accepted, Ballot, Slot};
+use synod_coordinator_core::durable::DurableMeta;
+use synod_coordinator_core::paxos::{AcceptedValue, Ballot, Slot};
+use synod_coordinator_core::state_machine::StateMachine;
 use synod_proto::version::ProtocolVersion;
 
 #[derive(Debug)]
-pub struct Inspection<D: Disk> {
-    /// The state as of the last readable batch.
-    pub meta: Meta,
-    /// Slots of which the latest record is lost.
+pub struct LogInspection<D: Disk> {
+    /// The metadata of the last readable batch.
+    pub meta: DurableMeta,
+    /// Slots whose latest record is lost.
     pub unreadable: BTreeSet<Slot>,
     /// The state in the newest readable checkpoint.
-    pub machine: Option<Machine>,
-    /// Torn tail, damaged places, and the segments whose making was interrupted.
-    pub report: OpenReport,
-    /// Why segments or the log's end cannot be read, one sentence each.
+    pub machine: Option<StateMachine>,
+    /// The torn tail, corrupt ranges and partially created segments.
+    pub report: RecoveryReport,
+    /// One message for each error in reading a segment or the log's tail.
     pub problems: Vec<String>,
-    index: BTreeMap<Slot, Record>,
-    reader: Reader<D>,
+    index: BTreeMap<Slot, IndexEntry>,
+    reader: SegmentReader<D>,
 }
 
-/// Reads the log of `identity` on `disk`, as far as it can be read. Reads the whole log.
+/// Scans the whole log of `identity` on `disk`, as far as it is readable.
 ///
 /// # Errors
-/// The directory cannot be listed.
-pub fn inspect<D: Disk>(disk: &Arc<D>, identity: &Identity) -> io::Result<Inspection<D>> {
+///
+/// Fails if the directory cannot be listed.
+pub fn inspect<D: Disk>(disk: &Arc<D>, identity: &LogIdentity) -> io::Result<LogInspection<D>> {
     let names = disk.list()?;
-    let Base {
+    let CheckpointBase {
         newest,
         machine,
         mut problems,
         ..
-    } = Base::find(&**disk, &names, identity, ProtocolVersion::NEWEST);
-    let mut scan = Scan::new(&newest);
-    let mut founds = Vec::new();
+    } = CheckpointBase::find(&**disk, &names, identity, ProtocolVersion::NEWEST);
+    let mut scan = LogScan::new(&newest);
+    let mut segments = Vec::new();
     scan.report.unfinished = unfinished_names(&names);
     let numbers = segment_numbers(&names).into_iter();
     for number in numbers.filter(|number| *number >= newest.first_segment) {
-        if let Err(error) = scan.read(&**disk, identity, number, &mut founds) {
-            problems.push(chain(&error));
+        if let Err(error) = scan.read(&**disk, identity, number, &mut segments) {
+            problems.push(format_error(&error));
         }
     }
-    if let Err(error) = scan.judge_end(&founds) {
-        problems.push(chain(&error));
+    if let Err(error) = scan.check_tail(&segments) {
+        problems.push(format_error(&error));
     }
-    Ok(Inspection {
+    Ok(LogInspection {
         meta: scan.last.meta,
         unreadable: scan.lost,
         machine,
         report: scan.report,
         problems,
         index: scan.index,
-        reader: Reader::new(disk, identity),
+        reader: SegmentReader::new(disk, identity),
     })
 }
 
-impl<D: Disk> Inspection<D> {
-    /// The slots that have a readable record, ascending, each with the ballot that it was accepted in.
+impl<D: Disk> LogInspection<D> {
+    /// Returns the slots that have a readable record, in ascending order, each with the ballot in which it
+    /// was accepted.
     pub fn slots(&self) -> impl Iterator<Item = (Slot, Ballot)> {
         self.index.iter().map(|(slot, record)| (*slot, record.ballot))
     }
 
-    /// The value accepted last in a slot; `None` if there is no readable record of it.
+    /// Returns the value last accepted in a slot, or `None` if the slot has no readable record.
     ///
     /// # Errors
-    /// It cannot be read any more.
-    pub fn read(&mut self, slot: Slot) -> Result<Option<Accepted>, ReadError> {
+    ///
+    /// Fails if the record has become unreadable since the scan.
+    pub fn read(&mut self, slot: Slot) -> Result<Option<AcceptedValue>, ReadError> {
         let record = self.index.get(&slot).copied();
         record.map(|record| self.reader.read(slot, &record)).transpose()
     }
 }
 
-/// The identity that the segments' headers name, for a directory that has lost its identity file.
+/// Recovers the identity from the segment headers, for a directory that has lost its identity file.
 ///
 /// # Errors
-/// The directory cannot be listed.
-pub fn identity_of_segments(disk: &impl Disk) -> io::Result<Option<Identity>> {
+///
+/// Fails if the directory cannot be listed.
+pub fn identity_of_segments(disk: &impl Disk) -> io::Result<Option<LogIdentity>> {
     for number in segment_numbers(&disk.list()?) {
         let mut block = vec![0; BLOCK_BYTES];
         let read = disk
@@ -96,7 +100,7 @@ pub fn identity_of_segments(disk: &impl Disk) -> io::Result<Option<Identity>> {
         if let Some(header) = header
             && let Ok(cluster) = header.cluster.parse()
         {
-            return Ok(Some(Identity {
+            return Ok(Some(LogIdentity {
                 cluster,
                 replica: header.replica,
                 incarnation: header.incarnation,

@@ -1,24 +1,24 @@
-//! A disk in memory that fails as disks do: for tests and for the simulator, which run the log's own code on it.
+//! An in-memory disk with fault injection. Tests and the simulator run the production log code on it.
 //!
-//! It keeps what a running process sees, what is on the platter, and the unsynced writes between the two. A
-//! [`crash`](MemoryDisk::crash) leaves any subset of the unsynced sectors, chosen by the caller. A failed sync behaves
-//! as with Linux's page cache: the unsynced data stays visible, is not on the platter, and no later sync writes it
-//! there.
+//! It tracks the contents visible to a running process, the durable contents, and the unsynced writes in
+//! between. A [`crash`](MemoryDisk::crash) persists a caller-chosen subset of the unsynced sectors. A failed
+//! sync behaves like Linux's page cache: the unsynced data stays visible but is not durable, and no later
+//! sync makes it so.
 
 pub use super::crash_image::CrashImage;
 
-use super::crash_image::Survival;
+use super::crash_image::CrashModel;
 use super::disk::{Disk, DiskFile};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-/// What a disk writes as a whole, in bytes: a torn write leaves whole sectors.
+/// The unit of atomic writes, in bytes. A torn write persists only whole sectors.
 pub const SECTOR_BYTES: usize = 512;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Operation {
+pub enum DiskOperation {
     Write,
     Sync,
     Create,
@@ -27,107 +27,106 @@ pub enum Operation {
     SyncDirectory,
 }
 
-/// Clones share it.
+/// An in-memory disk. Clones share its state.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryDisk {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<SimulatedDiskState>>,
 }
 
 #[derive(Debug)]
 pub struct MemoryFile {
     disk: MemoryDisk,
-    /// The file's identity: it outlives a removal of the name, as an open file does.
+    /// The file's inode number. As with a real open file, it stays valid after the name is removed.
     id: u64,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    files: BTreeMap<u64, Contents>,
+struct SimulatedDiskState {
+    files: BTreeMap<u64, FileContents>,
     names: BTreeMap<String, u64>,
     durable_names: BTreeMap<String, u64>,
-    /// The names that were added or removed since the last good sync of the directory.
+    /// Names added or removed since the last successful directory sync.
     changed_names: BTreeSet<String>,
     next_id: u64,
-    /// The most bytes that files may have together.
+    /// Maximum total size of all files, in bytes.
     capacity: Option<u64>,
-    /// Counts writes, syncs, creations, renamings, removals and directory syncs.
+    /// Number of writes, syncs, creations, renames, removals and directory syncs.
     operation_count: u64,
-    counts: BTreeMap<Operation, u64>,
+    counts: BTreeMap<DiskOperation, u64>,
     faults: BTreeMap<u64, io::ErrorKind>,
-    /// Faults by kind: the operation, and which of its kind.
-    faults_of: BTreeMap<(Operation, u64), io::ErrorKind>,
+    /// Scheduled faults, keyed by operation kind and the index among operations of that kind.
+    faults_of: BTreeMap<(DiskOperation, u64), io::ErrorKind>,
     halts_at: Option<u64>,
-    /// The operation at which the machine stopped, once it has.
-    halted_in: Option<Operation>,
-    /// How many operations failed because they were told to.
+    /// The operation during which the machine halted, if it has.
+    halted_in: Option<DiskOperation>,
+    /// Number of injected failures that have occurred.
     failed_count: u64,
-    /// The last write that took place: file and range.
+    /// File and byte range of the last write.
     last_write: Option<(u64, Range<usize>)>,
-    /// Sectors that cannot be read: file name, index of the sector.
+    /// Unreadable sectors, as file name and sector index.
     unreadable: BTreeSet<(String, u64)>,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Contents {
-    /// What a running process reads.
+struct FileContents {
+    /// The bytes visible to a running process.
     visible: Vec<u8>,
-    /// What is on the platter.
+    /// The bytes on stable storage.
     durable: Vec<u8>,
-    /// Sectors written since the last good sync, each with every content it may have after a crash but the durable one.
+    /// Sectors written since the last successful sync, each with the versions other than the durable one that
+    /// may survive a crash.
     unsynced: BTreeMap<usize, Vec<Vec<u8>>>,
 }
 
 impl MemoryDisk {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state
-            .lock()
-            .expect("no thread panics while it holds a disk's state")
+    fn state(&self) -> MutexGuard<'_, SimulatedDiskState> {
+        self.state.lock().expect("the disk's lock is not poisoned")
     }
 
-    /// How many operations that change the disk were tried so far. Reads do not count.
+    /// Returns the number of mutating operations attempted so far. Reads are not counted.
     #[must_use]
     pub fn operation_count(&self) -> u64 {
         self.state().operation_count
     }
 
-    /// Lets one operation fail: the `after`-th from now, counted from 0. A failed write writes nothing; a failed sync
-    /// loses what it was to make durable, though it stays visible.
+    /// Schedules a failure of the `after`-th operation from now, counting from 0. A failed write writes
+    /// nothing; after a failed sync, the data stays visible but never becomes durable.
     pub fn fail(&self, after: u64, kind: io::ErrorKind) {
         let mut state = self.state();
         let at = state.operation_count + after;
         state.faults.insert(at, kind);
     }
 
-    /// Lets one operation of a kind fail: the `after`-th from now, counted from 0. A creation fails only by its effect:
-    /// no file is left behind.
-    pub fn fail_of(&self, operation: Operation, after: u64, kind: io::ErrorKind) {
+    /// Schedules a failure of the `after`-th operation of one kind from now, counting from 0. A failed
+    /// creation leaves no file behind.
+    pub fn fail_of(&self, operation: DiskOperation, after: u64, kind: io::ErrorKind) {
         let mut state = self.state();
         let at = state.counts.get(&operation).copied().unwrap_or_default() + after;
         state.faults_of.insert((operation, at), kind);
     }
 
-    /// How many operations have failed because [`fail`](Self::fail), [`fail_of`](Self::fail_of) or
-    /// [`limit`](Self::limit) told them to.
+    /// Returns the number of failures caused by [`fail`](Self::fail), [`fail_of`](Self::fail_of) or
+    /// [`limit`](Self::limit).
     #[must_use]
     pub fn failed_count(&self) -> u64 {
         self.state().failed_count
     }
 
-    /// The operation at which the machine stopped, if it has: see [`halt`](Self::halt).
+    /// Returns the operation during which the machine halted, if it has. See [`halt`](Self::halt).
     #[must_use]
-    pub fn halted_in(&self) -> Option<Operation> {
+    pub fn halted_in(&self) -> Option<DiskOperation> {
         self.state().halted_in
     }
 
-    /// Whether an operation is still to fail, or there is a limit to what files may have.
+    /// Returns whether a failure is scheduled or a capacity limit is set.
     #[must_use]
     pub fn has_faults(&self) -> bool {
         let state = self.state();
         !state.faults.is_empty() || !state.faults_of.is_empty() || state.capacity.is_some()
     }
 
-    /// Cancels all planned faults, as if the disk were repaired. Its contents stay, in the cache and on the platter.
-    pub fn mend(&self) {
+    /// Clears all scheduled faults, as if the disk were repaired. Cached and durable contents are unchanged.
+    pub fn clear_faults(&self) {
         let mut state = self.state();
         state.faults.clear();
         state.faults_of.clear();
@@ -136,115 +135,120 @@ impl MemoryDisk {
         state.capacity = None;
     }
 
-    /// Where the last write went that took place.
+    /// Returns the file name and byte range of the last write.
     #[must_use]
     pub fn last_write(&self) -> Option<(String, Range<usize>)> {
         let state = self.state();
         let (id, range) = state.last_write.clone()?;
-        // The file that was made last is the likeliest, and has the highest name.
+        // Search backwards: the newest file is the likeliest match and has the highest name.
         let (name, _) = state.names.iter().rev().find(|(_, named)| **named == id)?;
         Some((name.clone(), range))
     }
 
-    /// The bytes that all files have together.
+    /// Returns the total size of all files, in bytes.
     #[must_use]
     pub fn used(&self) -> u64 {
         self.state().used()
     }
 
-    /// Lets the machine stop at the `after`-th operation from now, counted from 0: that one may still take effect in
-    /// part (its sectors are among the unsynced ones), all later ones fail.
+    /// Halts the machine at the `after`-th operation from now, counting from 0. That operation may partially
+    /// take effect (its sectors count as unsynced), and all later ones fail.
     pub fn halt(&self, after: u64) {
         let mut state = self.state();
         state.halts_at = Some(state.operation_count + after);
     }
 
-    /// Limits the bytes that all files may have together.
+    /// Limits the total size of all files, in bytes.
     pub fn limit(&self, capacity: Option<u64>) {
         self.state().capacity = capacity;
     }
 
-    /// Changes what is on the platter and what is read.
+    /// Applies a corruption to both the durable and the visible contents of a file.
     ///
     /// # Panics
-    /// There is no such file.
-    fn damage(&self, name: &str, damage: impl Fn(&mut Vec<u8>)) {
+    ///
+    /// Panics if the file does not exist.
+    fn corrupt(&self, name: &str, corruption: impl Fn(&mut Vec<u8>)) {
         let mut state = self.state();
         let id = state.names[name];
-        let contents = state.files.get_mut(&id).expect("a name has a file");
-        damage(&mut contents.visible);
-        damage(&mut contents.durable);
+        let contents = state.files.get_mut(&id).expect("every name refers to a file");
+        corruption(&mut contents.visible);
+        corruption(&mut contents.durable);
     }
 
-    /// Flips one bit of a file, on the platter and in what is read.
+    /// Flips one bit in a file's durable and visible contents.
     ///
     /// # Panics
-    /// There is no such file, or it is shorter.
+    ///
+    /// Panics if the file does not exist or is too short.
     pub fn flip(&self, name: &str, byte: usize, bit: u8) {
-        self.damage(name, |bytes| bytes[byte] ^= 1 << bit);
+        self.corrupt(name, |bytes| bytes[byte] ^= 1 << bit);
     }
 
-    /// Overwrites part of a file, on the platter and in what is read.
+    /// Fills a range of a file's durable and visible contents with one byte.
     ///
     /// # Panics
-    /// There is no such file, or it is shorter.
+    ///
+    /// Panics if the file does not exist or is too short.
     pub fn overwrite(&self, name: &str, range: Range<usize>, byte: u8) {
-        self.damage(name, |bytes| bytes[range.clone()].fill(byte));
+        self.corrupt(name, |bytes| bytes[range.clone()].fill(byte));
     }
 
-    /// Overwrites part of a file, on the platter and in what is read: a write that was meant for another place.
+    /// Simulates a misdirected write by overwriting part of a file's durable and visible contents.
     ///
     /// # Panics
-    /// There is no such file, or it is shorter.
-    pub fn paste(&self, name: &str, offset: usize, data: &[u8]) {
-        self.damage(name, |bytes| {
+    ///
+    /// Panics if the file does not exist or is too short.
+    pub fn misdirect_write(&self, name: &str, offset: usize, data: &[u8]) {
+        self.corrupt(name, |bytes| {
             bytes[offset..offset + data.len()].copy_from_slice(data);
         });
     }
 
-    /// Cuts a file short. What was not synced of it is lost.
+    /// Truncates a file. Its unsynced writes will not become durable.
     ///
     /// # Panics
-    /// There is no such file.
+    ///
+    /// Panics if the file does not exist.
     pub fn truncate(&self, name: &str, length: usize) {
         let mut state = self.state();
         let id = state.names[name];
-        let contents = state.files.get_mut(&id).expect("a name has a file");
+        let contents = state.files.get_mut(&id).expect("every name refers to a file");
         contents.truncate(length);
     }
 
-    /// Makes the sector at this byte of a file unreadable.
-    pub fn spoil(&self, name: &str, byte: usize) {
+    /// Makes the sector that contains this byte unreadable.
+    pub fn make_unreadable(&self, name: &str, byte: usize) {
         self.state()
             .unreadable
             .insert((name.to_owned(), (byte / SECTOR_BYTES) as u64));
     }
 
-    /// What a running process reads of a file, or `None` if there is none.
+    /// Returns a file's visible contents, or `None` if it does not exist.
     #[must_use]
     pub fn contents(&self, name: &str) -> Option<Vec<u8>> {
         let state = self.state();
         Some(state.files[state.names.get(name)?].visible.clone())
     }
 
-    /// A part of what a running process reads of a file, or `None` where there is none.
+    /// Returns a range of a file's visible contents, or `None` if the file or the range does not exist.
     #[must_use]
-    pub fn part(&self, name: &str, range: Range<usize>) -> Option<Vec<u8>> {
+    pub fn contents_in(&self, name: &str, range: Range<usize>) -> Option<Vec<u8>> {
         let state = self.state();
         let contents = &state.files[state.names.get(name)?];
         contents.visible.get(range).map(<[u8]>::to_vec)
     }
 
-    /// A disk with the same visible content, all of it synced, and no faults planned.
+    /// Returns a copy with the same visible contents, fully synced and with no scheduled faults.
     #[must_use]
     pub fn fork(&self) -> Self {
         let state = self.state();
-        let contents = |contents: &Contents| Contents {
+        let contents = |contents: &FileContents| FileContents {
             visible: contents.visible.clone(),
             durable: contents.visible.clone(),
             unsynced: BTreeMap::new(),
         };
-        let forked = State {
+        let forked = SimulatedDiskState {
             files: state
                 .files
                 .iter()
@@ -254,43 +258,43 @@ impl MemoryDisk {
             durable_names: state.names.clone(),
             next_id: state.next_id,
             last_write: state.last_write.clone(),
-            ..State::default()
+            ..SimulatedDiskState::default()
         };
         Self {
             state: Arc::new(Mutex::new(forked)),
         }
     }
 
-    /// The disk as it is found after a power cut now. `choose(n)` returns a number below `n`. For every unsynced sector
-    /// it chooses one of the contents written since the last sync, 0 being the old one. For every name whose creation
-    /// or removal was not synced, it chooses whether that happened (1) or not (0). A renaming is both: after a crash
-    /// the file may be found under either name, under both or under none.
+    /// Returns the disk as it would be after a power failure now. `choose(n)` must return a number below `n`.
+    /// For each unsynced sector, it selects one of the versions written since the last sync, with 0 for the
+    /// old contents. For each unsynced creation or removal of a name, it selects whether that persisted (1)
+    /// or not (0). A rename counts as both, so the file may be found under either name, both or neither.
     #[must_use]
     pub fn crash(&self, choose: impl FnMut(usize) -> usize) -> Self {
-        self.survive(super::crash_image::Chosen(choose))
+        self.after_crash(super::crash_image::CallbackCrashModel(choose))
     }
 
-    /// The disk as it is found after a power cut now, with one of the prepared images.
+    /// Returns the disk as it would be after a power failure now, according to a predefined [`CrashImage`].
     #[must_use]
     pub fn crash_to(&self, image: CrashImage) -> Self {
         let sector_count = self.state().unsynced_sector_count();
-        self.survive(super::crash_image::Imaged::new(image, sector_count))
+        self.after_crash(super::crash_image::ImageCrashModel::new(image, sector_count))
     }
 
-    fn survive(&self, mut survival: impl Survival) -> Self {
+    fn after_crash(&self, mut model: impl CrashModel) -> Self {
         let state = self.state();
         let mut names = state.durable_names.clone();
         for name in &state.changed_names {
             if let Some(id) = state.names.get(name)
                 && state.durable_names.get(name) != Some(id)
-                && survival.has_name()
+                && model.persists_name()
             {
                 names.insert(name.clone(), *id);
             }
         }
         for name in &state.changed_names {
             let is_removed = state.durable_names.contains_key(name) && !state.names.contains_key(name);
-            if is_removed && survival.has_name() {
+            if is_removed && model.persists_name() {
                 names.remove(name);
             }
         }
@@ -301,23 +305,23 @@ impl MemoryDisk {
             for (sector, written) in &contents.unsynced {
                 let start = sector * SECTOR_BYTES;
                 let end = (start + SECTOR_BYTES).min(durable.len());
-                survival.sector(&mut durable[start..end], written);
+                model.sector(&mut durable[start..end], written);
             }
             files.insert(
                 *id,
-                Contents {
+                FileContents {
                     visible: durable.clone(),
                     durable,
                     unsynced: BTreeMap::new(),
                 },
             );
         }
-        let crashed = State {
+        let crashed = SimulatedDiskState {
             files,
             durable_names: names.clone(),
             names,
             next_id: state.next_id,
-            ..State::default()
+            ..SimulatedDiskState::default()
         };
         Self {
             state: Arc::new(Mutex::new(crashed)),
@@ -325,7 +329,7 @@ impl MemoryDisk {
     }
 }
 
-impl State {
+impl SimulatedDiskState {
     fn name(&mut self, name: &str, file: Option<u64>) {
         self.changed_names.insert(name.to_owned());
         match file {
@@ -334,8 +338,8 @@ impl State {
         };
     }
 
-    /// Counts an operation and says whether it takes place.
-    fn operation(&mut self, operation: Operation) -> io::Result<()> {
+    /// Counts an operation, and returns an error if it is scheduled to fail.
+    fn operation(&mut self, operation: DiskOperation) -> io::Result<()> {
         let index = self.operation_count;
         self.operation_count += 1;
         let of_kind = self.counts.entry(operation).or_default();
@@ -343,7 +347,7 @@ impl State {
         *of_kind += 1;
         if self.halts_at.is_some_and(|at| index >= at) {
             self.halted_in.get_or_insert(operation);
-            return Err(io::Error::other("the machine has stopped"));
+            return Err(io::Error::other("the machine has halted"));
         }
         match self.faults.remove(&index).or(fault_of) {
             Some(kind) => {
@@ -361,20 +365,20 @@ impl State {
             .sum()
     }
 
-    /// The sectors that may be on the platter or not.
+    /// Returns the number of sectors that may or may not be durable.
     fn unsynced_sector_count(&self) -> usize {
         let files = self.names.values().map(|id| &self.files[id]);
         let sectors = files.flat_map(|file| file.unsynced.values());
         sectors.filter(|written| !written.is_empty()).count()
     }
 
-    /// Whether the operation that is about to be counted is the one at which the machine stops.
+    /// Returns whether the machine halts at the next operation.
     fn is_halting(&self) -> bool {
         self.halts_at == Some(self.operation_count)
     }
 }
 
-impl Contents {
+impl FileContents {
     fn truncate(&mut self, length: usize) {
         self.visible.truncate(length);
         self.durable.truncate(length);
@@ -388,16 +392,16 @@ impl Contents {
             let end = (start + SECTOR_BYTES).min(self.visible.len());
             let content = self.visible[start..end].to_vec();
             let written = self.unsynced.entry(sector).or_default();
-            // A sector that reads as it is on the platter already cannot be torn.
+            // A write that does not change the sector adds no crash state.
             if written.last().map_or(&self.durable[start..end], Vec::as_slice) != content {
                 written.push(content);
             }
         }
     }
 
-    /// Brings what was written since the last sync to the platter, and nothing else: what a failed sync has dropped is
-    /// clean in the cache, so that no later sync writes it.
-    fn settle(&mut self) {
+    /// Makes the writes since the last sync durable, and only those. Pages dropped by a failed sync are clean
+    /// in the cache, so no later sync writes them.
+    fn persist(&mut self) {
         for sector in core::mem::take(&mut self.unsynced).into_keys() {
             let start = sector * SECTOR_BYTES;
             let end = (start + SECTOR_BYTES).min(self.visible.len());
@@ -427,7 +431,7 @@ impl Disk for MemoryDisk {
         if state.names.contains_key(name) {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
-        let done = state.operation(Operation::Create);
+        let done = state.operation(DiskOperation::Create);
         if !is_halting {
             done?;
         }
@@ -440,13 +444,13 @@ impl Disk for MemoryDisk {
         }
         let id = state.next_id;
         state.next_id += 1;
-        // A machine that stops meanwhile leaves a file of half the length.
+        // A halt during creation leaves a file of half the length.
         let length =
             usize::try_from(if is_halting { length / 2 } else { length }).map_err(io::Error::other)?;
         let zeros = vec![0; length];
         state.files.insert(
             id,
-            Contents {
+            FileContents {
                 visible: zeros.clone(),
                 durable: zeros,
                 unsynced: BTreeMap::new(),
@@ -454,7 +458,7 @@ impl Disk for MemoryDisk {
         );
         state.name(name, Some(id));
         if is_halting {
-            return Err(io::Error::other("the machine has stopped"));
+            return Err(io::Error::other("the machine has halted"));
         }
         Ok(MemoryFile {
             disk: self.clone(),
@@ -468,7 +472,7 @@ impl Disk for MemoryDisk {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
         let is_halting = state.is_halting();
-        let done = state.operation(Operation::Rename);
+        let done = state.operation(DiskOperation::Rename);
         if done.is_ok() || is_halting {
             let id = *state.names.get(from).ok_or(io::ErrorKind::NotFound)?;
             state.name(from, None);
@@ -480,7 +484,7 @@ impl Disk for MemoryDisk {
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut state = self.state();
         let is_halting = state.is_halting();
-        let done = state.operation(Operation::Remove);
+        let done = state.operation(DiskOperation::Remove);
         if done.is_ok() || is_halting {
             state.names.get(name).ok_or(io::ErrorKind::NotFound)?;
             state.name(name, None);
@@ -490,7 +494,7 @@ impl Disk for MemoryDisk {
 
     fn sync_directory(&self) -> io::Result<()> {
         let mut state = self.state();
-        state.operation(Operation::SyncDirectory)?;
+        state.operation(DiskOperation::SyncDirectory)?;
         for name in core::mem::take(&mut state.changed_names) {
             match state.names.get(&name).copied() {
                 Some(id) => state.durable_names.insert(name, id),
@@ -502,12 +506,12 @@ impl Disk for MemoryDisk {
 }
 
 impl MemoryFile {
-    fn with<R>(&self, change: impl FnOnce(&mut State, &mut Contents) -> R) -> R {
+    fn with<R>(&self, change: impl FnOnce(&mut SimulatedDiskState, &mut FileContents) -> R) -> R {
         let mut state = self.disk.state();
         let mut contents = state
             .files
             .remove(&self.id)
-            .expect("a file's content outlives its name");
+            .expect("a file's contents outlive its name");
         let result = change(&mut state, &mut contents);
         state.files.insert(self.id, contents);
         result
@@ -531,7 +535,7 @@ impl DiskFile for MemoryFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         self.with(|state, contents| {
             let range = range(contents.visible.len(), offset, buffer.len())?;
-            let is_spoiled = state.unreadable.iter().any(|(name, sector)| {
+            let is_unreadable = state.unreadable.iter().any(|(name, sector)| {
                 let start = usize::try_from(*sector)
                     .unwrap_or(usize::MAX)
                     .saturating_mul(SECTOR_BYTES);
@@ -539,8 +543,8 @@ impl DiskFile for MemoryFile {
                     && start < range.end
                     && range.start < start + SECTOR_BYTES
             });
-            if is_spoiled {
-                return Err(io::Error::other("a sector cannot be read"));
+            if is_unreadable {
+                return Err(io::Error::other("unreadable sector"));
             }
             buffer.copy_from_slice(&contents.visible[range]);
             Ok(())
@@ -552,7 +556,7 @@ impl DiskFile for MemoryFile {
         self.with(|state, contents| {
             let range = range(contents.visible.len(), offset, data.len())?;
             let is_halting = state.is_halting();
-            let done = state.operation(Operation::Write);
+            let done = state.operation(DiskOperation::Write);
             if done.is_ok() || is_halting {
                 contents.write(data, range.start);
                 state.last_write = Some((id, range));
@@ -561,11 +565,11 @@ impl DiskFile for MemoryFile {
         })
     }
 
-    /// After a crash the file may have its new length, with any part of what was written.
+    /// After a crash, the file may have its new length with any subset of the written data.
     fn append(&self, data: &[u8]) -> io::Result<()> {
         let mut state = self.disk.state();
         let is_halting = state.is_halting();
-        let done = state.operation(Operation::Write);
+        let done = state.operation(DiskOperation::Write);
         let is_full = state
             .capacity
             .is_some_and(|capacity| state.used() + data.len() as u64 > capacity);
@@ -575,7 +579,7 @@ impl DiskFile for MemoryFile {
         }
         if done.is_ok() || is_halting {
             let contents = state.files.get_mut(&self.id);
-            let contents = contents.expect("a file's content outlives its name");
+            let contents = contents.expect("a file's contents outlive its name");
             let offset = contents.visible.len();
             contents.visible.resize(offset + data.len(), 0);
             contents.durable.resize(offset + data.len(), 0);
@@ -589,7 +593,7 @@ impl DiskFile for MemoryFile {
         let length = usize::try_from(length).map_err(io::Error::other)?;
         self.with(|state, contents| {
             let is_halting = state.is_halting();
-            let done = state.operation(Operation::Remove);
+            let done = state.operation(DiskOperation::Remove);
             if done.is_ok() || is_halting {
                 contents.truncate(length);
             }
@@ -600,11 +604,11 @@ impl DiskFile for MemoryFile {
     fn sync(&self) -> io::Result<()> {
         self.with(|state, contents| {
             let is_halting = state.is_halting();
-            let done = state.operation(Operation::Sync);
+            let done = state.operation(DiskOperation::Sync);
             if done.is_ok() {
-                contents.settle();
+                contents.persist();
             } else if !is_halting {
-                // The kernel has dropped the dirty pages: clean in the cache, never on the platter.
+                // The kernel dropped the dirty pages: they are clean in the cache and never become durable.
                 contents.unsynced.clear();
             }
             done

@@ -1,26 +1,27 @@
-//! The replicated log on one replica's disk: it makes promises and accepted values outlive the process.
+//! The write-ahead log: one replica's durable copy of the replicated log, holding its promises and accepted
+//! values.
 //!
-//! A transaction commits (step 4) once a quorum has [appended](Log::append) its outcome. Segments of fixed size are
-//! allocated and zeroed before use, so that a batch costs one write and one sync, and no metadata. Each batch begins at
-//! a new block, so that synced bytes are never overwritten with others. Each batch names the end of the one before, so
-//! that a lost batch is noticed.
+//! A transaction commits once a quorum has [appended](Log::append) its outcome. Fixed-size segments are
+//! preallocated and zero-filled, so a batch costs one write and one sync, with no metadata update. Each batch
+//! starts at a block boundary, so synced bytes are never overwritten with different ones. Each batch records
+//! the end of its predecessor, so a lost batch is detected.
 //!
-//! | file | holds |
+//! | module | contents |
 //! |---|---|
-//! | [`mod@format`] | the bytes of a segment |
-//! | `recover` | reads the log at a start, and tells a torn tail from corruption |
-//! | [`report`] | what a start has found, for the trace |
-//! | [`inspect`] | reads a log without changing it |
-//! | `segment` | makes segments before they are needed |
-//! | [`checkpoints`] | files that hold the state, and replace the beginning of the log |
-//! | [`storage`] | the one thread that owns the log |
-//! | [`disk`], [`file_disk`], `memory_disk` | the disk: real, and faulty for tests (feature `simulation`) |
+//! | [`mod@format`] | the on-disk format of a segment |
+//! | `recover` | recovery at startup, which distinguishes a torn tail from corruption |
+//! | [`report`] | the recovery report, for logging |
+//! | [`inspect`] | read-only inspection |
+//! | `segment` | segment preallocation |
+//! | [`checkpoints`] | snapshots of the state that replace a prefix of the log |
+//! | [`storage`] | the storage thread, which owns the log |
+//! | [`disk`], [`file_disk`], `memory_disk` | the disk trait, its real implementation, and one with fault injection (feature `simulation`) |
 //!
-//! **Invariants.** A batch is acknowledged only after its sync. After the first failed write, nothing is acknowledged
-//! any more. A batch for which there is no room is not written at all, and may be tried again. An acknowledged record
-//! is later readable, or reported as unreadable. One exception: if the last synced batch of a crashed replica rots, the
-//! next start takes that batch for an unfinished write and removes it. An orderly stop closes that gap (see
-//! [`Log::close`]).
+//! **Invariants.** A batch is acknowledged only after it is synced. After the first failed write, nothing
+//! more is acknowledged. A batch for which there is no space is not written at all, and may be retried. An
+//! acknowledged record is later either readable or reported as unreadable. There is one exception: if the
+//! last synced batch of a crashed replica is corrupted, recovery takes it for a torn write and discards it. A
+//! graceful shutdown closes that gap (see [`Log::close`]).
 
 pub mod checkpoints;
 #[cfg(feature = "simulation")]
@@ -41,53 +42,55 @@ pub use checkpoints::CheckpointTasks;
 pub use disk::{BLOCK_BYTES, Disk, DiskFile};
 pub use error::{LogError, ReadError};
 pub use file_disk::FileDisk;
-pub use format::BATCH_BYTES_MAX;
+pub use format::MAX_BATCH_BYTES;
 #[cfg(feature = "simulation")]
-pub use memory_disk::{CrashImage, MemoryDisk, Operation, SECTOR_BYTES};
-pub use report::OpenReport;
+pub use memory_disk::{CrashImage, DiskOperation, MemoryDisk, SECTOR_BYTES};
+pub use report::RecoveryReport;
 pub use storage::Storage;
 
 use bytes::Bytes;
-use checkpoints::{Checkpoint, Sealed};
+use checkpoints::{CheckpointFile, SealedSegments};
 use disk::AlignedBuffer;
 use format::{
-    BatchSize, DATA_START, Link, Position, Record, Salt, checked_value, encode_batch, segment_name,
+    BatchLink, BatchSize, DATA_START, IndexEntry, LogPosition, Salt, checked_value, encode_batch,
+    segment_name,
 };
-use segment::{Preparation, Segment};
+use segment::{Preallocation, Segment};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use synod_coordinator_core::durable::{Batch, Meta, Recovered};
-use synod_coordinator_core::machine::Machine;
-use synod_coordinator_core::paxos::{Accepted, Ballot, Slot};
-use synod_proto::ids::{ClusterId, Incarnation, ReplicaId};
+use synod_coordinator_core::durable::{DurableMeta, RecoveredState, WriteBatch};
+use synod_coordinator_core::paxos::{AcceptedValue, Ballot, Slot};
+use synod_coordinator_core::state_machine::StateMachine;
+use synod_proto::ids::{ClusterName, Incarnation, ReplicaId};
 use synod_proto::version::ProtocolVersion;
 
-/// To whom the log belongs. Every segment names it, and a log of another replica, cluster or directory is refused.
+/// The owner of a log. Every segment records it, and a log of another replica, cluster or data directory is
+/// rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Identity {
-    pub cluster: ClusterId,
+pub struct LogIdentity {
+    pub cluster: ClusterName,
     pub replica: ReplicaId,
     pub incarnation: Incarnation,
 }
 
-/// How the log lays out its files.
+/// File layout options of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Options {
-    /// The length of a new segment in bytes, rounded up to [`BLOCK_BYTES`]. May differ from start to start.
+pub struct LogOptions {
+    /// Size of a new segment in bytes, rounded up to [`BLOCK_BYTES`]. It may change between runs.
     pub segment_bytes: u64,
     /// The newest protocol version whose checkpoints are readable. Only tests of upgrades change it.
     pub newest_version: ProtocolVersion,
 }
 
-impl Options {
-    /// The shortest segment: its header and one batch.
-    pub const SEGMENT_BYTES_MIN: u64 = 2 * BLOCK_BYTES as u64;
+impl LogOptions {
+    /// Minimum segment size: the header and one batch.
+    pub const MIN_SEGMENT_BYTES: u64 = 2 * BLOCK_BYTES as u64;
 }
 
-impl Default for Options {
-    /// Segments of 16 MiB: long enough that the next one is ready before this one is full, short enough that giving
-    /// one back matters.
+impl Default for LogOptions {
+    /// Uses 16 MiB segments: large enough for the next one to be ready in time, and small enough for
+    /// compaction to reclaim space promptly.
     fn default() -> Self {
         Self {
             segment_bytes: 16 << 20,
@@ -97,88 +100,92 @@ impl Default for Options {
 }
 
 #[derive(Debug)]
-pub struct Opened<D: Disk> {
+pub struct OpenedLog<D: Disk> {
     pub log: Log<D>,
-    /// What the replica's core starts from.
-    pub recovered: Recovered,
+    /// The recovered state from which the replica's core starts.
+    pub recovered: RecoveredState,
     /// The state in the newest readable checkpoint.
-    pub machine: Option<Machine>,
-    /// For the trace.
-    pub report: OpenReport,
+    pub machine: Option<StateMachine>,
+    /// The recovery report, for logging.
+    pub report: RecoveryReport,
 }
 
-impl<D: Disk> Opened<D> {
-    /// Whether the replica has never taken part with this directory.
+impl<D: Disk> OpenedLog<D> {
+    /// Returns whether the replica has never participated in the protocol with this data directory.
     #[must_use]
-    pub fn is_untouched(&self) -> bool {
+    pub fn is_pristine(&self) -> bool {
         let (meta, own) = (&self.recovered.meta, &self.log.identity);
-        let was_admitted = meta.was_admitted(own.replica, meta.goes_by(own.incarnation));
+        let was_admitted = meta.was_admitted(own.replica, meta.current_incarnation(own.incarnation));
         let has_voted = meta.promised != Ballot::ZERO || was_admitted;
         let has_learned = meta.accepted_up_to != Slot::ZERO || self.machine.is_some();
         !has_voted && !has_learned && self.recovered.unreadable.is_empty()
     }
 }
 
-/// The log of one replica. One thread owns it.
+/// The write-ahead log of one replica, owned by a single thread.
 #[derive(Debug)]
 pub struct Log<D: Disk> {
     disk: Arc<D>,
-    identity: Identity,
-    options: Options,
+    identity: LogIdentity,
+    options: LogOptions,
     current: Segment<D::File>,
-    /// The next segment, if it has been prepared.
+    /// The next segment, if it has been preallocated.
     next: Option<Segment<D::File>>,
-    /// Behind the last batch.
-    end: Position,
-    /// The last batch's sequence; 0 before the first.
+    /// The position after the last batch.
+    end: LogPosition,
+    /// Sequence number of the last batch, or 0 before the first.
     sequence: u64,
-    meta: Meta,
-    /// Where each slot's latest record lies.
-    index: BTreeMap<Slot, Record>,
-    /// Slots whose latest record is lost. A new record heals a slot.
+    meta: DurableMeta,
+    /// Location of each slot's latest record.
+    index: BTreeMap<Slot, IndexEntry>,
+    /// Slots whose latest record is lost. Writing a new record repairs a slot.
     unreadable: BTreeSet<Slot>,
-    /// The segments before the present one.
-    sealed: Sealed,
-    /// The last checkpoint, and the one before it.
-    checkpoints: Vec<Checkpoint>,
-    /// The slot of the newest checkpoint that can be read.
+    /// The segments before the current one.
+    sealed: SealedSegments,
+    /// The newest checkpoint and its predecessor.
+    checkpoints: Vec<CheckpointFile>,
+    /// Slot of the newest readable checkpoint.
     state_at: Slot,
     buffer: AlignedBuffer,
     failed: Option<LogError>,
 }
 
 impl<D: Disk> Log<D> {
-    /// Makes a new, empty log: its first segment. When this has returned, [`open`](Self::open) finds it.
+    /// Creates an empty log by writing its first segment, after which [`open`](Self::open) can open it.
     ///
     /// # Errors
-    /// [`LogError::Full`] or [`LogError::Broken`]; nothing was acknowledged, so the caller may remove what there is and
-    /// begin again.
-    pub fn create(disk: &Arc<D>, identity: &Identity, options: Options) -> Result<(), LogError> {
-        Preparation::new(disk, identity, 1, options.segment_bytes)
+    ///
+    /// Returns [`LogError::Full`] or [`LogError::Io`]. Nothing was acknowledged, so the caller may remove
+    /// the files and start over.
+    pub fn create(disk: &Arc<D>, identity: &LogIdentity, options: LogOptions) -> Result<(), LogError> {
+        Preallocation::new(disk, identity, 1, options.segment_bytes)
             .run()
             .map(drop)
     }
 
-    /// Reads the log of `identity` on `disk`, cuts a torn tail, and makes sure that what it reports is on disk: the
-    /// last batch is written once more, since a crashed process may have left it in the page cache only.
+    /// Recovers the log of `identity` on `disk` and truncates a torn tail. The recovered state is durable:
+    /// the last batch is rewritten, since a crashed process may have left it only in the page cache.
     ///
     /// # Errors
-    /// Each [`LogError`] says what to do. Corruption is no error: it is reported in [`Recovered::unreadable`].
-    pub fn open(disk: Arc<D>, identity: Identity, options: Options) -> Result<Opened<D>, LogError> {
+    ///
+    /// See [`LogError`]. Corruption is not an error; it is reported in [`RecoveredState::unreadable`].
+    pub fn open(disk: Arc<D>, identity: LogIdentity, options: LogOptions) -> Result<OpenedLog<D>, LogError> {
         recover::open(disk, identity, options)
     }
 
-    /// Writes a batch and syncs it. When this returns `Ok`, the batch outlives a crash.
+    /// Writes and syncs a batch. The batch is durable once this returns `Ok`.
     ///
     /// # Errors
-    /// [`LogError::Full`]: nothing was written. The same batch may be tried again, and no other one before it. All
-    /// others: the next start may find the batch or not, so nothing that depends on it may be sent. Every further call
-    /// returns the same error, and leaves the disk alone.
+    ///
+    /// After [`LogError::Full`], nothing was written. The same batch may be retried, and no other may precede
+    /// it. After any other error, the batch may or may not be durable, so nothing that depends on it may be
+    /// sent, and every later call returns the same error without touching the disk.
     ///
     /// # Panics
-    /// `meta` contradicts the batch or an earlier one: a bug in the core that must not reach the disk, because
-    /// what is reported of lost batches rests on it.
-    pub fn append(&mut self, batch: &Batch) -> Result<(), LogError> {
+    ///
+    /// Panics if `meta` is inconsistent with this batch or an earlier one. That is a bug in the core and must
+    /// not reach the disk, because recovery relies on `meta` to report which slots a lost batch held.
+    pub fn append(&mut self, batch: &WriteBatch) -> Result<(), LogError> {
         if let Some(error) = &self.failed {
             return Err(error.clone());
         }
@@ -190,9 +197,9 @@ impl<D: Disk> Log<D> {
         })
     }
 
-    fn try_append(&mut self, batch: &Batch) -> Result<(), LogError> {
+    fn try_append(&mut self, batch: &WriteBatch) -> Result<(), LogError> {
         let size = BatchSize::of(batch);
-        if size.padded > BATCH_BYTES_MAX {
+        if size.padded > MAX_BATCH_BYTES {
             return Err(LogError::TooLarge { bytes: size.padded });
         }
         let previous_end = self.end;
@@ -202,13 +209,13 @@ impl<D: Disk> Log<D> {
         let at = self.end;
         let bytes = self
             .buffer
-            .take(usize::try_from(size.padded).expect("BATCH_BYTES_MAX fits"));
+            .take(usize::try_from(size.padded).expect("MAX_BATCH_BYTES fits"));
         let salt = Salt::new(&self.identity, at.segment);
         let sequence = self.sequence + 1;
         let records = encode_batch(
             batch,
             size,
-            Link {
+            BatchLink {
                 sequence,
                 at,
                 previous_end,
@@ -219,13 +226,13 @@ impl<D: Disk> Log<D> {
         self.current
             .file
             .write_synced_at(bytes, at.offset)
-            .map_err(|error| LogError::broken(format!("write to log segment {}", at.segment), error))?;
+            .map_err(|error| LogError::io(format!("write to log segment {}", at.segment), error))?;
         for (slot, record) in records {
             self.index.insert(slot, record);
             self.unreadable.remove(&slot);
         }
         self.sequence = sequence;
-        self.end = Position {
+        self.end = LogPosition {
             segment: at.segment,
             offset: at.offset + size.padded,
         };
@@ -233,17 +240,20 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    fn check(&self, batch: &Batch) {
+    fn check(&self, batch: &WriteBatch) {
         let (new, old) = (&batch.meta, &self.meta);
-        assert!(new.promised >= old.promised, "a promise never falls");
-        assert!(new.start >= old.start, "the count of starts never falls");
+        assert!(
+            new.promised >= old.promised,
+            "the promised ballot never decreases"
+        );
+        assert!(new.start >= old.start, "the start counter never decreases");
         assert!(
             new.decided_up_to >= old.decided_up_to,
             "the decided prefix never shrinks"
         );
         assert!(
             new.accepted_up_to >= old.accepted_up_to,
-            "the highest accepted slot never falls"
+            "the highest accepted slot never decreases"
         );
         for accepted in &batch.accepted {
             assert!(
@@ -257,14 +267,14 @@ impl<D: Disk> Log<D> {
         self.end.offset + size.padded > self.current.length
     }
 
-    /// Whether appending `batch` begins a new segment.
-    pub(crate) fn rolls_for(&self, batch: &Batch) -> bool {
+    /// Returns whether appending `batch` starts a new segment.
+    pub(crate) fn rolls_for(&self, batch: &WriteBatch) -> bool {
         self.failed.is_none() && self.must_roll(BatchSize::of(batch))
     }
 
-    /// Goes to the next segment: the one prepared, or one made now. A batch that no segment of the usual length holds
-    /// gets a longer one. The segment left behind needs no mark: it is sealed by the first batch of a later one, which
-    /// names its end.
+    /// Switches to the next segment, creating it now unless it was preallocated. A batch that exceeds the
+    /// usual segment size gets a larger segment. The old segment needs no marker: it is sealed by the first
+    /// batch of a later one, which records its end.
     fn roll(&mut self, size: BatchSize) -> Result<(), LogError> {
         let number = self.current.number + 1;
         let needed = DATA_START + size.padded;
@@ -274,14 +284,14 @@ impl<D: Disk> Log<D> {
                 if too_short.is_some() {
                     let removed = self.disk.remove(&segment_name(number));
                     removed.map_err(|error| {
-                        LogError::broken(format!("remove the unused log segment {number}"), error)
+                        LogError::io(format!("remove the unused log segment {number}"), error)
                     })?;
                 }
                 let length = self.options.segment_bytes.max(needed);
-                Preparation::new(&self.disk, &self.identity, number, length).run()?
+                Preallocation::new(&self.disk, &self.identity, number, length).run()?
             }
         };
-        self.end = Position {
+        self.end = LogPosition {
             segment: next.number,
             offset: DATA_START,
         };
@@ -290,13 +300,14 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    /// The work that makes the next segment, once the current one is a quarter full. A thread off the hot path runs it,
-    /// and [`adopt`](Self::adopt) takes the result. An idle replica keeps to one segment.
-    pub(crate) fn preparation(&self) -> Option<Preparation<D>> {
+    /// Returns the job that preallocates the next segment, once the current one is a quarter full. A
+    /// background thread runs it and passes the result to [`adopt`](Self::adopt). An idle replica thus keeps
+    /// only one segment.
+    pub(crate) fn preallocation(&self) -> Option<Preallocation<D>> {
         let is_due =
             self.next.is_none() && self.failed.is_none() && self.end.offset >= self.current.length / 4;
         is_due.then(|| {
-            Preparation::new(
+            Preallocation::new(
                 &self.disk,
                 &self.identity,
                 self.current.number + 1,
@@ -305,32 +316,36 @@ impl<D: Disk> Log<D> {
         })
     }
 
-    /// Takes the segment that a [`preparation`](Self::preparation) made.
+    /// Installs the segment that a [`preallocation`](Self::preallocation) created.
     pub(crate) fn adopt(&mut self, next: Segment<D::File>) {
         assert_eq!(
             next.number,
             self.current.number + 1,
-            "at most one preparation is under way, and it ends before a roll"
+            "at most one preallocation runs at a time, and it completes before a roll"
         );
         self.next = Some(next);
     }
 
-    /// Makes the next segment now, if it is due: for a caller that does not use the storage thread.
+    /// Preallocates the next segment synchronously if it is due. For callers that do not use the storage
+    /// thread.
     ///
     /// # Errors
-    /// The segment could not be made. The log goes on: its creation is tried once more when it is needed.
-    pub fn make_next_segment(&mut self) -> Result<(), LogError> {
-        if let Some(preparation) = self.preparation() {
-            let next = preparation.run()?;
+    ///
+    /// Fails if the segment cannot be created. The log remains usable, and creation is retried when the
+    /// segment is needed.
+    pub fn preallocate_next_segment(&mut self) -> Result<(), LogError> {
+        if let Some(preallocation) = self.preallocation() {
+            let next = preallocation.run()?;
             self.adopt(next);
         }
         Ok(())
     }
 
-    /// Marks an orderly end by one more batch, without records. If the last batch with records rots later, the readable
-    /// batch behind it tells the damage from a torn write. Acknowledges nothing.
+    /// Marks a graceful shutdown by appending an empty batch. If the last batch with records is later
+    /// corrupted, this readable successor distinguishes the corruption from a torn write. The empty batch
+    /// acknowledges nothing.
     pub fn close(mut self) -> Result<(), LogError> {
-        let batch = Batch {
+        let batch = WriteBatch {
             meta: self.meta.clone(),
             accepted: Vec::new(),
         };
@@ -338,96 +353,99 @@ impl<D: Disk> Log<D> {
     }
 
     #[must_use]
-    pub fn identity(&self) -> &Identity {
+    pub fn identity(&self) -> &LogIdentity {
         &self.identity
     }
 
-    /// The state as of the last batch.
+    /// Returns the metadata of the last batch.
     #[must_use]
-    pub fn meta(&self) -> &Meta {
+    pub fn meta(&self) -> &DurableMeta {
         &self.meta
     }
 
-    /// The value accepted last in `slot`, or `None` if there never was one.
+    /// Returns the value last accepted in `slot`, or `None` if there never was one.
     ///
     /// # Errors
-    /// The slot has, or may have, a value that cannot be read: that is not the same as no value.
-    pub fn read(&self, slot: Slot) -> Result<Option<Accepted>, ReadError> {
+    ///
+    /// Fails if the slot has, or may have, an unreadable value. An unreadable slot is not an empty one.
+    pub fn read(&self, slot: Slot) -> Result<Option<AcceptedValue>, ReadError> {
         Ok(self.plan_read(slot..=slot, usize::MAX)?.run()?.pop())
     }
 
-    /// The values of the slots of `range` that have one, ascending, until they exceed `bytes_max` together (but at
-    /// least one). A caller that needs every slot looks for gaps.
+    /// Returns the values in `range` in slot order, up to `max_bytes` in total but at least one. Empty slots
+    /// are skipped, so a caller that needs every slot must check for gaps.
     ///
     /// # Errors
-    /// One of them cannot be read.
+    ///
+    /// Fails if one of the values is unreadable.
     pub fn read_range(
         &self,
         range: RangeInclusive<Slot>,
-        bytes_max: usize,
-    ) -> Result<Vec<Accepted>, ReadError> {
-        self.plan_read(range, bytes_max)?.run()
+        max_bytes: usize,
+    ) -> Result<Vec<AcceptedValue>, ReadError> {
+        self.plan_read(range, max_bytes)?.run()
     }
 
-    /// Passes every readable value above slot `above` to `load`, ascending by slot, at a start. Leaves out the slots
-    /// that are known to be unreadable: [`Recovered::unreadable`] names them.
+    /// Passes every readable value above slot `above` to `load`, in slot order, at startup. Skips the slots
+    /// listed in [`RecoveredState::unreadable`].
     ///
     /// # Errors
-    /// A value that [`open`](Self::open) could read cannot be read any more.
-    pub fn load(&self, above: Slot, mut load: impl FnMut(Accepted)) -> Result<(), ReadError> {
-        let mut reader = Reader::new(&self.disk, &self.identity);
+    ///
+    /// Fails if a value that [`open`](Self::open) could read has become unreadable.
+    pub fn load(&self, above: Slot, mut load: impl FnMut(AcceptedValue)) -> Result<(), ReadError> {
+        let mut reader = SegmentReader::new(&self.disk, &self.identity);
         for (slot, record) in self.index.range(above.next()..) {
             load(reader.read(*slot, record)?);
         }
         Ok(())
     }
 
-    /// Looks up what a read needs, so that another thread can do it while appends go on: what the index names is synced
-    /// and never changes.
+    /// Resolves a read in the index, so that another thread can execute it while appends continue. Indexed
+    /// records are synced and immutable.
     pub(crate) fn plan_read(
         &self,
         range: RangeInclusive<Slot>,
-        bytes_max: usize,
+        max_bytes: usize,
     ) -> Result<ReadPlan<D>, ReadError> {
         if range.is_empty() {
             return Ok(ReadPlan {
-                reader: Reader::new(&self.disk, &self.identity),
+                reader: SegmentReader::new(&self.disk, &self.identity),
                 wanted: Vec::new(),
             });
         }
-        let mut wanted: Vec<(Slot, Record)> = Vec::new();
+        let mut wanted: Vec<(Slot, IndexEntry)> = Vec::new();
         let mut bytes = 0usize;
         let mut up_to = *range.end();
         for (slot, record) in self.index.range(range.clone()) {
             bytes = bytes.saturating_add(record.length as usize);
             if let Some((last, _)) = wanted.last()
-                && bytes > bytes_max
+                && bytes > max_bytes
             {
                 up_to = *last;
                 break;
             }
             wanted.push((*slot, *record));
         }
-        // An unreadable slot among these is an error. One behind them is left to the next read.
+        // An unreadable slot within the selected range is an error. A later one is left to the next read.
         if let Some(slot) = self.unreadable.range(*range.start()..=up_to).next() {
             return Err(ReadError::Unreadable { slot: *slot });
         }
         Ok(ReadPlan {
-            reader: Reader::new(&self.disk, &self.identity),
+            reader: SegmentReader::new(&self.disk, &self.identity),
             wanted,
         })
     }
 }
 
-/// A read that has been looked up and is to be done.
+/// A read that has been resolved in the index but not yet executed.
 #[derive(Debug)]
 pub(crate) struct ReadPlan<D: Disk> {
-    reader: Reader<D>,
-    wanted: Vec<(Slot, Record)>,
+    reader: SegmentReader<D>,
+    wanted: Vec<(Slot, IndexEntry)>,
 }
 
 impl<D: Disk> ReadPlan<D> {
-    pub(crate) fn run(mut self) -> Result<Vec<Accepted>, ReadError> {
+    pub(crate) fn run(mut self) -> Result<Vec<AcceptedValue>, ReadError> {
         self.wanted
             .iter()
             .map(|(slot, record)| self.reader.read(*slot, record))
@@ -435,28 +453,28 @@ impl<D: Disk> ReadPlan<D> {
     }
 }
 
-/// Reads values, and keeps the last segment open, since neighbouring slots mostly lie in the same one. (All segments of
-/// a long log would use up the process's file descriptors.)
+/// Reads values from segments. It keeps only the last segment open: adjacent slots usually share one, and
+/// opening all segments of a long log would exhaust the file descriptors.
 #[derive(Debug)]
-struct Reader<D: Disk> {
+struct SegmentReader<D: Disk> {
     disk: Arc<D>,
-    identity: Identity,
+    identity: LogIdentity,
     open: Option<(u64, Salt, D::File)>,
-    /// Whether to drop a segment's cached pages first, so that the disk itself is read.
-    drops_cached: bool,
+    /// Whether to evict a segment from the page cache first, so that the read reaches the disk.
+    bypass_cache: bool,
 }
 
-impl<D: Disk> Reader<D> {
-    fn new(disk: &Arc<D>, identity: &Identity) -> Self {
+impl<D: Disk> SegmentReader<D> {
+    fn new(disk: &Arc<D>, identity: &LogIdentity) -> Self {
         Self {
             disk: Arc::clone(disk),
             identity: identity.clone(),
             open: None,
-            drops_cached: false,
+            bypass_cache: false,
         }
     }
 
-    fn read(&mut self, slot: Slot, record: &Record) -> Result<Accepted, ReadError> {
+    fn read(&mut self, slot: Slot, record: &IndexEntry) -> Result<AcceptedValue, ReadError> {
         let io = |source| ReadError::Io {
             slot,
             segment: record.segment,
@@ -470,7 +488,7 @@ impl<D: Disk> Reader<D> {
             Some(open) => open,
             None => {
                 let file = self.disk.open(&segment_name(record.segment)).map_err(io)?;
-                if self.drops_cached {
+                if self.bypass_cache {
                     file.drop_cached();
                 }
                 (record.segment, Salt::new(&self.identity, record.segment), file)

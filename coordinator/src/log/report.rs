@@ -1,4 +1,4 @@
-//! What a start found, for the trace. It decides nothing.
+//! The findings of log recovery. They are only logged, and affect no decision.
 
 use serde::Serialize;
 use std::collections::BTreeSet;
@@ -6,87 +6,91 @@ use std::fmt;
 use synod_coordinator_core::paxos::Slot;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct OpenReport {
+pub struct RecoveryReport {
     pub segment_count: u64,
     pub batch_count: u64,
-    /// The interrupted write that was cut off.
-    pub torn: Option<Torn>,
-    /// Damage to what was synced once, in the order of the log.
-    pub corrupt: Vec<CorruptPlace>,
-    /// Why checkpoints cannot be read. What they held is in the checkpoint before, or comes from a peer.
+    /// The torn write that was truncated.
+    pub torn: Option<TornTail>,
+    /// Corruption of previously synced data, in log order.
+    pub corrupt: Vec<LogCorruption>,
+    /// Errors encountered while reading checkpoints. Their state is recovered from the previous checkpoint or
+    /// from a peer.
     pub checkpoint_problems: Vec<String>,
-    /// Files of segments whose making was interrupted. No batch was ever in them; a start removes them.
+    /// Names of partially created segments. They never held a batch, and recovery removes them.
     pub unfinished: Vec<String>,
 }
 
-/// A tail that was cut.
+/// A torn write at the end of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct Torn {
+pub struct TornTail {
     pub segment: u64,
-    /// The first damaged byte, from the segment's beginning.
+    /// Offset of the first invalid byte in the segment.
     pub offset: u64,
-    /// The length of what was cut, in bytes.
+    /// Length of the truncated range, in bytes.
     pub bytes: u64,
 }
 
-/// Damage to what was synced once.
+/// The location and kind of a corruption of previously synced data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CorruptPlace {
+pub struct LogCorruption {
     pub segment: u64,
-    /// The first damaged byte, from the segment's beginning.
+    /// Offset of the first corrupt byte in the segment.
     pub offset: u64,
-    pub damage: Damage,
+    pub kind: LogCorruptionKind,
 }
 
-/// What was damaged, and what it costs.
+/// The kind of data that is corrupt, and the slots affected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Damage {
+pub enum LogCorruptionKind {
     /// A segment's header. No value is lost.
     SegmentHeader,
-    /// Bytes that belong to no batch: the chain of batches shows that none is missing.
+    /// Bytes outside any batch. The chain of batches shows that none is missing.
     Unused,
     Value {
         slot: Slot,
     },
     Batches {
         count: u64,
-        /// The first slot that they may have held the latest record of.
+        /// The first slot whose latest record may have been in the lost batches.
         first: Slot,
         /// The last such slot, inclusive.
         up_to: Slot,
     },
 }
 
-impl OpenReport {
-    /// Writes the report to the trace: a line in all, and a warning for each damaged place.
-    pub fn trace(&self) {
+impl RecoveryReport {
+    /// Logs the report: one summary line, and a warning for each corruption.
+    pub fn log(&self) {
         tracing::info!(
             segments = self.segment_count,
             batches = self.batch_count,
             "log opened"
         );
         if let Some(torn) = self.torn {
-            tracing::info!(?torn, "cut the write that the last stop interrupted");
+            tracing::info!(?torn, "truncated a torn write left by the previous run");
         }
         for problem in &self.checkpoint_problems {
-            tracing::warn!(problem, "a checkpoint is damaged");
+            tracing::warn!(problem, "a checkpoint is corrupt");
         }
         for name in &self.unfinished {
-            tracing::info!(name, "removed a segment whose making the last stop interrupted");
+            tracing::info!(
+                name,
+                "removed a partially created segment left by the previous run"
+            );
         }
-        for CorruptPlace {
+        for LogCorruption {
             segment,
             offset,
-            damage,
+            kind,
         } in &self.corrupt
         {
-            tracing::warn!(segment, offset, %damage, "the log is corrupt here");
+            tracing::warn!(segment, offset, %kind, "found corruption in the log");
         }
     }
 }
 
-impl fmt::Display for Damage {
+impl fmt::Display for LogCorruptionKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::SegmentHeader => f.write_str("the segment's header; no value is lost"),
@@ -102,8 +106,8 @@ impl fmt::Display for Damage {
     }
 }
 
-impl Damage {
-    /// Leaves out slots that a later record healed.
+impl LogCorruptionKind {
+    /// Narrows the slot range to exclude slots that a later record repaired.
     pub(super) fn narrow(&mut self, lost: &BTreeSet<Slot>) {
         if let Self::Batches { first, up_to, .. } = self
             && first <= up_to

@@ -1,19 +1,19 @@
-//! Makes segments before they are needed.
+//! Segment preallocation.
 //!
-//! A segment's file gets its name only when it is whole. So if a file of such a name is too short, or has no header, it
-//! was damaged, and may have held acknowledged records.
+//! A segment's file gets its final name only once it is complete. A file with such a name that is too short
+//! or has no header is therefore corrupt, and may have held acknowledged records.
 //!
-//! | a crash after | leaves | at the next start |
+//! | crash after | leaves | next startup |
 //! |---|---|---|
-//! | nothing, or the creation | nothing, or `….log.new` of any length | it is removed |
-//! | the writing of the header | `….log.new` with or without it | it is removed |
-//! | its sync | `….log.new`, whole | it is removed |
-//! | the renaming | `….log.new` or `….log`, both or neither, whole | the first is removed, the second used |
-//! | the sync of the directory | `….log`, whole | it is used |
+//! | nothing, or creating the file | nothing, or `….log.new` of any length | removes it |
+//! | writing the header | `….log.new`, with or without the header | removes it |
+//! | syncing the header | a complete `….log.new` | removes it |
+//! | the rename | a complete `….log.new` or `….log`, both or neither | removes the first, uses the second |
+//! | syncing the directory | a complete `….log` | uses it |
 
 use super::disk::{AlignedBuffer, BLOCK_BYTES, Disk, DiskFile, round_up};
 use super::format::{encode_segment_header, segment_name, unfinished_name};
-use super::{Identity, LogError, Options};
+use super::{LogError, LogIdentity, LogOptions};
 use std::io;
 use std::sync::Arc;
 
@@ -25,18 +25,18 @@ pub(crate) struct Segment<F> {
     pub(crate) file: F,
 }
 
-/// The creation of one segment, as a value: the storage thread gives it to another thread, a simulator runs it itself.
+/// A job that creates one segment. The storage thread runs it on another thread; a simulator runs it inline.
 #[derive(Debug)]
-pub(crate) struct Preparation<D> {
+pub(crate) struct Preallocation<D> {
     disk: Arc<D>,
-    identity: Identity,
+    identity: LogIdentity,
     number: u64,
     length: u64,
 }
 
-impl<D: Disk> Preparation<D> {
-    pub(crate) fn new(disk: &Arc<D>, identity: &Identity, number: u64, length: u64) -> Self {
-        let length = round_up(length.max(Options::SEGMENT_BYTES_MIN));
+impl<D: Disk> Preallocation<D> {
+    pub(crate) fn new(disk: &Arc<D>, identity: &LogIdentity, number: u64, length: u64) -> Self {
+        let length = round_up(length.max(LogOptions::MIN_SEGMENT_BYTES));
         Self {
             disk: Arc::clone(disk),
             identity: identity.clone(),
@@ -45,11 +45,12 @@ impl<D: Disk> Preparation<D> {
         }
     }
 
-    /// Allocates and zeroes the file, writes its header, gives it its name and syncs the name, in this order. So a name
-    /// means that the whole file is there, and no batch is written to a file that a crash could take away.
+    /// Allocates and zero-fills the file, writes its header, renames it and syncs the directory, in that
+    /// order. The final name thus implies a complete file, and no batch is written to a file that a crash
+    /// could remove.
     pub(crate) fn run(self) -> Result<Segment<D::File>, LogError> {
         let (unfinished, name) = (unfinished_name(self.number), segment_name(self.number));
-        let creating = |error| LogError::creating(self.number, error);
+        let creating = |error| LogError::from_create_error(self.number, error);
         let file = self.create(&unfinished).map_err(creating)?;
         let mut buffer = AlignedBuffer::default();
         let block = buffer.take(BLOCK_BYTES);
@@ -57,7 +58,8 @@ impl<D: Disk> Preparation<D> {
         let named = file
             .write_synced_at(block, 0)
             .and_then(|()| self.disk.rename(&unfinished, &name));
-        // If this fails, the file never held a batch. If its removal fails too, the next start removes or uses it.
+        // On failure, the file has never held a batch. If its removal fails too, the next startup removes or
+        // uses it.
         named.map_err(|error| {
             self.disk.remove(&unfinished).ok();
             creating(error)
@@ -73,7 +75,7 @@ impl<D: Disk> Preparation<D> {
         })
     }
 
-    /// An earlier try that failed may have left its file behind.
+    /// Creates the file, replacing one that a failed earlier attempt may have left.
     fn create(&self, unfinished: &str) -> io::Result<D::File> {
         match self.disk.create(unfinished, self.length) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {

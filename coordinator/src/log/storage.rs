@@ -1,21 +1,22 @@
 //! The storage thread, which owns a replica's log.
 //!
-//! It writes batches, with one write and one sync for each. It also looks up reads, and a second thread carries them
-//! out, so that a peer's catch-up delays no acknowledgement. A third, short-lived thread makes the next segment. A
-//! fourth runs the core's [checkpoint tasks](super::checkpoints::CheckpointTasks), and starts threads that write, verify or remove
-//! checkpoints. The driver sends it commands by a channel; the answer to an append means that the batch is synced.
+//! It appends batches, with one write and one sync each. It also resolves reads, which a second thread
+//! executes so that a peer's catch-up does not delay acknowledgements. A third, short-lived thread
+//! preallocates the next segment. A fourth runs the core's [checkpoint
+//! tasks](super::checkpoints::CheckpointTasks), and spawns threads to write, verify or remove checkpoints.
+//! The driver sends commands over a channel; the response to an append means that the batch is synced.
 //!
-//! While this thread is idle, a caller that has nothing else to do may write in its own thread
-//! ([`Storage::append_now`]), which saves two hand-offs.
+//! While the storage thread is idle, a caller with nothing else to do may write on its own thread
+//! ([`Storage::append_now`]), which saves two thread handoffs.
 //!
-//! The thread starts before the replica. Stopping it waits until nothing writes any more: only then may another one
+//! The thread starts before the replica. Stopping it waits for all writes to finish; only then may another
 //! start on the same directory.
 
-use super::checkpoints::Lender;
+use super::checkpoints::LogAccess;
 use super::disk::Disk;
 use super::segment::Segment;
 use super::{CheckpointTasks, Log, LogError, ReadError, ReadPlan};
-use crate::error_text::chain;
+use crate::error_text::format_error;
 use std::cell::Cell;
 use std::fmt;
 use std::io;
@@ -24,27 +25,27 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
-use synod_coordinator_core::durable::Batch;
+use synod_coordinator_core::durable::WriteBatch;
 use synod_coordinator_core::effects::CheckpointTask;
-use synod_coordinator_core::paxos::{Accepted, Slot};
-use synod_coordinator_core::replica::{Input, Kept};
+use synod_coordinator_core::paxos::{AcceptedValue, Slot};
+use synod_coordinator_core::replica::{ReplicaInput, StoreChunkResult};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
-/// The most reads that wait. A read that is refused is a peer's catch-up, and the peer asks again.
-const READ_COUNT_MAX: usize = 64;
-/// How long to wait after a failed preparation of a segment before the next try, while the current one has room.
-const PREPARE_RETRY: Duration = Duration::from_secs(1);
+/// Maximum number of queued reads. A rejected read is a peer's catch-up request, which the peer retries.
+const MAX_READS: usize = 64;
+/// Delay before retrying a failed segment preallocation, while the current segment still has space.
+const PREALLOCATION_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The longest pause between two pieces of a checkpoint: with it, the largest checkpoint takes a minute.
-const PIECE_PAUSE_MAX: Duration = Duration::from_millis(8);
+/// Maximum delay between two chunks of a checkpoint. At this rate, the largest checkpoint takes a minute.
+const MAX_CHUNK_DELAY: Duration = Duration::from_millis(8);
 
 /// See [`Storage::SLOW_WRITE`].
-const SLOW_PAUSE: Duration = Duration::from_secs(1);
+const SLOW_WRITE_COOLDOWN: Duration = Duration::from_secs(1);
 
-/// A running storage thread. Dropping it stops the thread, and waits until it has ended.
+/// Handle to the storage thread. Dropping it stops the thread and waits for it to exit.
 pub struct Storage {
-    to: To,
+    executor: StorageExecutor,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -54,95 +55,96 @@ impl fmt::Debug for Storage {
     }
 }
 
-type AppendNow = Arc<dyn Fn(&Batch) -> Option<Result<(), LogError>> + Send + Sync>;
+type AppendNow = Arc<dyn Fn(&WriteBatch) -> Option<Result<(), LogError>> + Send + Sync>;
 
-/// Where the commands are carried out.
+/// The executor of storage commands.
 #[derive(Clone)]
-enum To {
+enum StorageExecutor {
     Thread {
-        commands: mpsc::Sender<Command>,
-        /// Appends on their way to the thread or being done by it.
+        commands: mpsc::Sender<StorageCommand>,
+        /// Number of appends queued for the thread or in progress on it.
         append_count: Arc<AtomicUsize>,
         append_now: AppendNow,
     },
-    /// The task that waits for the answer, after this latency.
-    Caller(Arc<dyn Fn(Command) + Send + Sync>, Duration),
+    /// Commands run on the awaiting task, after the given latency.
+    Inline(Arc<dyn Fn(StorageCommand) + Send + Sync>, Duration),
 }
 
-/// A command that is not carried out drops its `answer`.
-enum Command {
+/// A request to the storage thread. A command that is not executed drops its `responder`.
+enum StorageCommand {
     Append {
-        batch: Arc<Batch>,
-        answer: oneshot::Sender<Result<(), LogError>>,
+        batch: Arc<WriteBatch>,
+        responder: oneshot::Sender<Result<(), LogError>>,
     },
     Read {
         range: RangeInclusive<Slot>,
-        bytes_max: usize,
+        max_bytes: usize,
         is_scrub: bool,
-        answer: oneshot::Sender<ReadAnswer>,
+        responder: oneshot::Sender<ReadResult>,
     },
-    CheckpointTask(Sent),
+    CheckpointTask(CheckpointRequest),
     Stop {
-        answer: Option<oneshot::Sender<Result<(), LogError>>>,
+        responder: Option<oneshot::Sender<Result<(), LogError>>>,
     },
 }
 
-/// A checkpoint task, and the channel for its result.
-type Sent = (CheckpointTask, oneshot::Sender<Option<Input>>);
-type ReadAnswer = Result<Vec<Accepted>, ReadError>;
-type Preparing<F> = JoinHandle<Result<Segment<F>, LogError>>;
+/// A checkpoint task and the channel for its result.
+type CheckpointRequest = (CheckpointTask, oneshot::Sender<Option<ReplicaInput>>);
+type ReadResult = Result<Vec<AcceptedValue>, ReadError>;
+type PreallocationHandle<F> = JoinHandle<Result<Segment<F>, LogError>>;
 
 impl Storage {
-    /// If a write in the caller's thread took longer than this, the next ones go to the storage thread for a second: a
-    /// disk that stalls must not hold up the caller again and again.
+    /// If a write on the caller's thread takes longer than this, writes go to the storage thread for the next
+    /// second, so that a stalling disk does not block the caller repeatedly.
     pub const SLOW_WRITE: Duration = Duration::from_millis(20);
 
-    /// Starts the thread.
+    /// Starts the storage thread.
     ///
     /// # Errors
-    /// The operating system gives no thread.
+    ///
+    /// Fails if a thread cannot be spawned.
     pub fn start<D: Disk>(log: Log<D>) -> io::Result<Self> {
         let (commands, receiver) = mpsc::channel();
-        let (reads, reads_receiver) = mpsc::sync_channel(READ_COUNT_MAX);
+        let (reads, reads_receiver) = mpsc::sync_channel(MAX_READS);
         let reader = spawn("synod-log-read", move || run_reads::<D>(&reads_receiver))?;
         let own_checkpoint_tasks = CheckpointTasks::new(&log);
-        let shared = Arc::new(Shared(Mutex::new(Some(Worker {
+        let shared = Arc::new(SharedWorker(Mutex::new(Some(StorageWorker {
             log,
             reads,
-            preparing: None,
-            prepare_after: None,
+            preallocating: None,
+            preallocate_after: None,
             slow_until: None,
         }))));
         let (checkpoint_tasks, checkpoint_tasks_receiver) = mpsc::channel();
         let is_stopping = Arc::new(AtomicBool::new(false));
-        let (lender, may_end) = (shared.clone(), is_stopping.clone());
+        let (log_access, stop_flag) = (shared.clone(), is_stopping.clone());
         let runner = spawn("synod-tasks", move || {
             run_checkpoint_tasks(
                 &checkpoint_tasks_receiver,
                 own_checkpoint_tasks,
-                &lender,
-                &may_end,
+                &log_access,
+                &stop_flag,
             );
         })?;
         let append_count = Arc::new(AtomicUsize::new(0));
         let (worker, counted) = (shared.clone(), append_count.clone());
         let thread = spawn("synod-log", move || {
-            let answer = worker.run(&receiver, &counted, &checkpoint_tasks);
+            let responder = worker.run(&receiver, &counted, &checkpoint_tasks);
             is_stopping.store(true, Ordering::Release);
             drop(checkpoint_tasks);
             runner.join().ok();
-            // The log is closed, and its files are released, before the caller of `stop` gets the answer.
+            // Close the log and release its files before responding to the caller of `stop`.
             let result = worker
                 .lock()
                 .take()
-                .map_or(Err(LogError::Stopped), Worker::finish);
+                .map_or(Err(LogError::Stopped), StorageWorker::finish);
             reader.join().ok();
-            if let Some(answer) = answer {
-                answer.send(result).ok();
+            if let Some(responder) = responder {
+                responder.send(result).ok();
             }
         })?;
         Ok(Self {
-            to: To::Thread {
+            executor: StorageExecutor::Thread {
                 commands,
                 append_count,
                 append_now: Arc::new(move |batch| shared.0.try_lock().ok()?.as_mut()?.append_now(batch)),
@@ -151,136 +153,150 @@ impl Storage {
         })
     }
 
-    /// Without a thread: each batch is written by the task that awaits it, after `latency` of tokio's time. For a
-    /// simulation, whose virtual time would run ahead of a thread. A write whose future is dropped is lost, as by a
-    /// crash.
+    /// Creates a storage without threads: each batch is written by the task that awaits it, after `latency`
+    /// of tokio time. This is for simulations, whose virtual time would outrun a thread. Dropping a write's
+    /// future loses the write, as a crash would.
     pub fn inline<D: Disk>(log: Log<D>, latency: Duration) -> Self {
         let checkpoint_tasks = CheckpointTasks::new(&log);
         let open = Mutex::new(Some((log, checkpoint_tasks)));
         let run = move |command| {
-            // If a command panicked half way, the log is used as it is.
+            // If a command panicked midway, the log is used as it is.
             let mut open = open.lock().unwrap_or_else(PoisonError::into_inner);
             let Some((log, checkpoint_tasks)) = &mut *open else {
                 return;
             };
             match command {
-                Command::Append { batch, answer } => drop(answer.send(log.append(&batch))),
-                Command::Read {
+                StorageCommand::Append { batch, responder } => drop(responder.send(log.append(&batch))),
+                StorageCommand::Read {
                     range,
-                    bytes_max,
+                    max_bytes,
                     is_scrub: _,
-                    answer,
-                } => drop(answer.send(log.read_range(range, bytes_max))),
-                Command::CheckpointTask((task, answer)) => drop(answer.send(checkpoint_tasks.run(task, log))),
-                Command::Stop { answer } => {
+                    responder,
+                } => drop(responder.send(log.read_range(range, max_bytes))),
+                StorageCommand::CheckpointTask((task, responder)) => {
+                    drop(responder.send(checkpoint_tasks.run(task, log)));
+                }
+                StorageCommand::Stop { responder } => {
                     let closed = open.take().map_or(Err(LogError::Stopped), |(log, _)| log.close());
-                    drop(answer.map(|answer| answer.send(closed)));
+                    drop(responder.map(|responder| responder.send(closed)));
                 }
             }
         };
         Self {
-            to: To::Caller(Arc::new(run), latency),
+            executor: StorageExecutor::Inline(Arc::new(run), latency),
             thread: None,
         }
     }
 
-    /// Writes and syncs a batch. The future may be dropped; the write goes on. Batches are written in the order of the
-    /// calls.
+    /// Writes and syncs a batch. Dropping the future does not cancel the write. Batches are written in call
+    /// order.
     ///
     /// # Errors
-    /// As [`Log::append`]; [`LogError::Stopped`] also after a panic: the batch may be on disk or not.
+    ///
+    /// The same as for [`Log::append`]. [`LogError::Stopped`] is also returned after a panic, in which case
+    /// the batch may or may not be durable.
     pub fn append(
         &self,
-        batch: Arc<Batch>,
+        batch: Arc<WriteBatch>,
     ) -> impl Future<Output = Result<(), LogError>> + Send + 'static + use<> {
-        self.to.append(batch)
+        self.executor.append(batch)
     }
 
-    /// Appends after a pause, for a batch that found no room.
+    /// Appends after a delay. Used to retry a batch after the disk was full.
     pub fn append_after(
         &self,
         pause: Duration,
-        batch: Arc<Batch>,
+        batch: Arc<WriteBatch>,
     ) -> impl Future<Output = Result<(), LogError>> + Send + 'static + use<> {
-        let to = self.to.clone();
+        let executor = self.executor.clone();
         async move {
             sleep(pause).await;
-            to.append(batch).await
+            executor.append(batch).await
         }
     }
 
-    /// Writes and syncs a batch in the caller's thread, and blocks it meanwhile. Returns `None`, and does nothing, if
-    /// the write would wait for another one or for a new segment, or if the disk was slow lately. For a follower: all
-    /// that it could do meanwhile waits for this very sync.
-    pub fn append_now(&self, batch: &Batch) -> Option<Result<(), LogError>> {
-        match &self.to {
-            To::Thread {
+    /// Writes and syncs a batch on the caller's thread, blocking it. Returns `None` without writing if the
+    /// write would have to wait for another write or a new segment, or if the disk was recently slow.
+    /// Intended for followers, whose other work all depends on this sync.
+    pub fn append_now(&self, batch: &WriteBatch) -> Option<Result<(), LogError>> {
+        match &self.executor {
+            StorageExecutor::Thread {
                 append_now,
                 append_count,
                 ..
             } if append_count.load(Ordering::Acquire) == 0 => append_now(batch),
-            To::Thread { .. } | To::Caller(..) => None,
+            StorageExecutor::Thread { .. } | StorageExecutor::Inline(..) => None,
         }
     }
 
-    /// As [`Log::read_range`], while writes go on. A scrub looks for rot, so it reads from the disk and not from the
+    /// Like [`Log::read_range`], concurrently with writes. A scrub checks for corruption, so it bypasses the
     /// page cache.
     ///
     /// # Errors
-    /// A value cannot be read, or too many reads wait.
+    ///
+    /// Fails if a value is unreadable or too many reads are queued.
     pub fn read_range(
         &self,
         range: RangeInclusive<Slot>,
-        bytes_max: usize,
+        max_bytes: usize,
         is_scrub: bool,
-    ) -> impl Future<Output = Result<Vec<Accepted>, ReadError>> + Send + 'static + use<> {
-        let (answer, answered) = oneshot::channel();
-        let command = Command::Read {
+    ) -> impl Future<Output = Result<Vec<AcceptedValue>, ReadError>> + Send + 'static + use<> {
+        let (responder, response) = oneshot::channel();
+        let command = StorageCommand::Read {
             range,
-            bytes_max,
+            max_bytes,
             is_scrub,
-            answer,
+            responder,
         };
-        let answered = self.to.give(command, answered);
-        async move { answered.await.unwrap_or(Err(ReadError::Stopped)) }
+        let response = self.executor.submit(command, response);
+        async move { response.await.unwrap_or(Err(ReadError::Stopped)) }
     }
 
-    /// Runs a checkpoint task while writes go on. Resolves to the input that the core gets from it, if any.
+    /// Runs a checkpoint task concurrently with writes. Resolves to the resulting input for the core, if any.
     pub fn run_checkpoint_task(
         &self,
         task: CheckpointTask,
-    ) -> impl Future<Output = Option<Input>> + Send + 'static + use<> {
-        // The core waits for the answer to these checkpoint tasks, so it gets one even if a thread panicked or could not start.
-        let unanswered = match &task {
-            CheckpointTask::Checkpoint(_) => {
-                Some(Input::Checkpointed(Err("no thread has written it".to_owned())))
-            }
-            CheckpointTask::Keep(_) => Some(Input::Kept(Kept::Nothing)),
-            CheckpointTask::Verify => Some(Input::Verified(true)),
-            CheckpointTask::Forget | CheckpointTask::Read { .. } => None,
+    ) -> impl Future<Output = Option<ReplicaInput>> + Send + 'static + use<> {
+        // The core waits for the results of these tasks, so it must get one even if a thread panicked or
+        // failed to spawn.
+        let fallback = match &task {
+            CheckpointTask::Checkpoint(_) => Some(ReplicaInput::Checkpointed(Err(
+                "the checkpoint thread did not complete".to_owned(),
+            ))),
+            CheckpointTask::Store(_) => Some(ReplicaInput::ChunkStored(StoreChunkResult::Failed)),
+            CheckpointTask::Verify => Some(ReplicaInput::Verified(true)),
+            CheckpointTask::Compact | CheckpointTask::Read { .. } => None,
         };
-        let (answer, answered) = oneshot::channel();
-        let answered = self.to.give(Command::CheckpointTask((task, answer)), answered);
-        async move { answered.await.unwrap_or(unanswered) }
+        let (responder, response) = oneshot::channel();
+        let response = self
+            .executor
+            .submit(StorageCommand::CheckpointTask((task, responder)), response);
+        async move { response.await.unwrap_or(fallback) }
     }
 
-    /// Finishes all writes, marks the orderly end ([`Log::close`]) and stops the thread. Closes every file before it
-    /// returns.
+    /// Completes all writes, marks the graceful shutdown ([`Log::close`]) and stops the thread. All files are
+    /// closed when this returns.
     ///
     /// # Errors
-    /// The log failed, now or earlier.
+    ///
+    /// Fails if the log has failed, now or earlier.
     pub async fn stop(mut self) -> Result<(), LogError> {
-        let (answer, answered) = oneshot::channel();
-        let answered = self.to.give(Command::Stop { answer: Some(answer) }, answered);
-        let result = answered.await.unwrap_or(Err(LogError::Stopped));
-        // The thread has sent its last answer, or has panicked: this does not block for long.
+        let (responder, response) = oneshot::channel();
+        let response = self.executor.submit(
+            StorageCommand::Stop {
+                responder: Some(responder),
+            },
+            response,
+        );
+        let result = response.await.unwrap_or(Err(LogError::Stopped));
+        // The thread has sent its last response or panicked, so this does not block for long.
         self.join();
         result
     }
 
     fn join(&mut self) {
         if let Some(thread) = self.thread.take() {
-            // A panic was told to whoever waited for an answer, and is printed by the panic hook.
+            // A panic has already reached any waiting caller as an error, and the panic hook prints it.
             thread.join().ok();
         }
     }
@@ -288,28 +304,28 @@ impl Storage {
 
 impl Drop for Storage {
     fn drop(&mut self) {
-        if let To::Thread { commands, .. } = &self.to {
-            commands.send(Command::Stop { answer: None }).ok();
+        if let StorageExecutor::Thread { commands, .. } = &self.executor {
+            commands.send(StorageCommand::Stop { responder: None }).ok();
         }
         self.join();
     }
 }
 
-impl To {
+impl StorageExecutor {
     fn append(
         &self,
-        batch: Arc<Batch>,
+        batch: Arc<WriteBatch>,
     ) -> impl Future<Output = Result<(), LogError>> + Send + 'static + use<> {
-        let (answer, answered) = oneshot::channel();
-        let answered = self.give(Command::Append { batch, answer }, answered);
-        async move { answered.await.unwrap_or(Err(LogError::Stopped)) }
+        let (responder, response) = oneshot::channel();
+        let response = self.submit(StorageCommand::Append { batch, responder }, response);
+        async move { response.await.unwrap_or(Err(LogError::Stopped)) }
     }
 
-    /// Has a command carried out. Resolves to its answer, or to `None` if nobody has carried it out.
-    fn give<T: Send + 'static>(
+    /// Submits a command. Resolves to its response, or to `None` if it was not executed.
+    fn submit<T: Send + 'static>(
         &self,
-        command: Command,
-        answered: oneshot::Receiver<T>,
+        command: StorageCommand,
+        response: oneshot::Receiver<T>,
     ) -> impl Future<Output = Option<T>> + Send + 'static + use<T> {
         let later = match self {
             Self::Thread {
@@ -317,20 +333,20 @@ impl To {
                 append_count,
                 ..
             } => {
-                if matches!(command, Command::Append { .. }) {
+                if matches!(command, StorageCommand::Append { .. }) {
                     append_count.fetch_add(1, Ordering::AcqRel);
                 }
                 commands.send(command).ok();
                 None
             }
-            Self::Caller(run, latency) => Some((run.clone(), *latency, command)),
+            Self::Inline(run, latency) => Some((run.clone(), *latency, command)),
         };
         async move {
             if let Some((run, latency, command)) = later {
                 sleep(latency).await;
                 run(command);
             }
-            answered.await.ok()
+            response.await.ok()
         }
     }
 }
@@ -343,83 +359,85 @@ fn spawn<R: Send + 'static>(
 }
 
 #[derive(Debug)]
-struct Worker<D: Disk> {
+struct StorageWorker<D: Disk> {
     log: Log<D>,
-    reads: mpsc::SyncSender<(ReadPlan<D>, oneshot::Sender<ReadAnswer>)>,
-    preparing: Option<Preparing<D::File>>,
-    /// Set after a try that failed.
-    prepare_after: Option<Instant>,
+    reads: mpsc::SyncSender<(ReadPlan<D>, oneshot::Sender<ReadResult>)>,
+    preallocating: Option<PreallocationHandle<D::File>>,
+    /// Earliest time of the next preallocation, set after a failed attempt.
+    preallocate_after: Option<Instant>,
     slow_until: Option<Instant>,
 }
 
-type StopAnswer = Option<oneshot::Sender<Result<(), LogError>>>;
+type StopResponder = Option<oneshot::Sender<Result<(), LogError>>>;
 
-/// The worker, shared by the storage thread and the driver's; `None` once it has stopped. Both need it at the same time
-/// only while a peer's catch-up is looked up.
+/// The worker, shared by the storage thread and the driver's thread; `None` once stopped. The lock is
+/// contended only while a catch-up read is resolved.
 #[derive(Debug)]
-struct Shared<D: Disk>(Mutex<Option<Worker<D>>>);
+struct SharedWorker<D: Disk>(Mutex<Option<StorageWorker<D>>>);
 
-impl<D: Disk> Shared<D> {
-    /// A panic under this lock ends the storage thread or the replica, so nobody takes a half-done write for a success.
-    fn lock(&self) -> MutexGuard<'_, Option<Worker<D>>> {
+impl<D: Disk> SharedWorker<D> {
+    /// Ignores poisoning: a panic under this lock stops the storage thread or the replica, so a partial write
+    /// is never reported as a success.
+    fn lock(&self) -> MutexGuard<'_, Option<StorageWorker<D>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Carries out commands until one says stop.
+    /// Executes commands until it receives `Stop`.
     fn run(
         &self,
-        receiver: &mpsc::Receiver<Command>,
+        receiver: &mpsc::Receiver<StorageCommand>,
         append_count: &AtomicUsize,
-        checkpoint_tasks: &mpsc::Sender<Sent>,
-    ) -> StopAnswer {
-        // `Storage` sends `Stop` when it is dropped. If the channel closes without that, nobody waits for an answer.
+        checkpoint_tasks: &mpsc::Sender<CheckpointRequest>,
+    ) -> StopResponder {
+        // `Storage` sends `Stop` when dropped. If the channel closes without it, no caller is waiting.
         while let Ok(command) = receiver.recv() {
             match command {
-                Command::Stop { answer } => return answer,
-                Command::CheckpointTask(sent) => drop(checkpoint_tasks.send(sent)),
-                Command::Append { batch, answer } => {
+                StorageCommand::Stop { responder } => return responder,
+                StorageCommand::CheckpointTask(sent) => drop(checkpoint_tasks.send(sent)),
+                StorageCommand::Append { batch, responder } => {
                     let mut worker = self.lock();
                     let worker = worker.as_mut()?;
                     let result = worker.append(&batch);
                     append_count.fetch_sub(1, Ordering::AcqRel);
-                    // A driver that has gone away needs no answer.
-                    answer.send(result).ok();
-                    worker.prepare();
+                    // Ignore the error if the driver has gone away.
+                    responder.send(result).ok();
+                    worker.start_preallocation();
                 }
-                Command::Read {
+                StorageCommand::Read {
                     range,
-                    bytes_max,
+                    max_bytes,
                     is_scrub,
-                    answer,
-                } => self.lock().as_ref()?.read(range, bytes_max, is_scrub, answer),
+                    responder,
+                } => self.lock().as_ref()?.read(range, max_bytes, is_scrub, responder),
             }
         }
         None
     }
 }
 
-impl<D: Disk> Lender<D> for Arc<Shared<D>> {
-    fn lend<R>(&self, look: impl FnOnce(&mut Log<D>) -> R) -> Option<R> {
-        self.lock().as_mut().map(|worker| look(&mut worker.log))
+impl<D: Disk> LogAccess<D> for Arc<SharedWorker<D>> {
+    fn with_log<R>(&self, f: impl FnOnce(&mut Log<D>) -> R) -> Option<R> {
+        self.lock().as_mut().map(|worker| f(&mut worker.log))
     }
 }
 
-impl<D: Disk> Worker<D> {
-    fn append_now(&mut self, batch: &Batch) -> Option<Result<(), LogError>> {
-        let begun = Instant::now();
-        if self.log.rolls_for(batch) || self.slow_until.is_some_and(|until| begun < until) {
+impl<D: Disk> StorageWorker<D> {
+    fn append_now(&mut self, batch: &WriteBatch) -> Option<Result<(), LogError>> {
+        let started_at = Instant::now();
+        if self.log.rolls_for(batch) || self.slow_until.is_some_and(|until| started_at < until) {
             return None;
         }
         let result = self.append(batch);
-        self.prepare();
-        self.slow_until = (begun.elapsed() > Storage::SLOW_WRITE).then(|| begun + SLOW_PAUSE);
+        self.start_preallocation();
+        self.slow_until =
+            (started_at.elapsed() > Storage::SLOW_WRITE).then(|| started_at + SLOW_WRITE_COOLDOWN);
         Some(result)
     }
 
-    fn append(&mut self, batch: &Batch) -> Result<(), LogError> {
-        let is_ready = self.preparing.as_ref().is_some_and(JoinHandle::is_finished);
+    fn append(&mut self, batch: &WriteBatch) -> Result<(), LogError> {
+        let is_ready = self.preallocating.as_ref().is_some_and(JoinHandle::is_finished);
         if is_ready || self.log.rolls_for(batch) {
-            self.await_preparation();
+            self.await_preallocation();
         }
         self.log.append(batch)
     }
@@ -427,84 +445,87 @@ impl<D: Disk> Worker<D> {
     fn read(
         &self,
         range: RangeInclusive<Slot>,
-        bytes_max: usize,
+        max_bytes: usize,
         is_scrub: bool,
-        answer: oneshot::Sender<ReadAnswer>,
+        responder: oneshot::Sender<ReadResult>,
     ) {
-        let refused = match self.log.plan_read(range, bytes_max) {
+        let rejected = match self.log.plan_read(range, max_bytes) {
             Ok(mut plan) => {
-                plan.reader.drops_cached = is_scrub;
-                match self.reads.try_send((plan, answer)) {
+                plan.reader.bypass_cache = is_scrub;
+                match self.reads.try_send((plan, responder)) {
                     Ok(()) => return,
-                    Err(mpsc::TrySendError::Full((_, answer))) => (answer, ReadError::Busy),
-                    Err(mpsc::TrySendError::Disconnected((_, answer))) => (answer, ReadError::Stopped),
+                    Err(mpsc::TrySendError::Full((_, responder))) => (responder, ReadError::Busy),
+                    Err(mpsc::TrySendError::Disconnected((_, responder))) => (responder, ReadError::Stopped),
                 }
             }
-            Err(error) => (answer, error),
+            Err(error) => (responder, error),
         };
-        let (answer, error) = refused;
-        answer.send(Err(error)).ok();
+        let (responder, error) = rejected;
+        responder.send(Err(error)).ok();
     }
 
-    /// Starts preparing the next segment, if it is time.
-    fn prepare(&mut self) {
-        let is_waiting =
-            self.preparing.is_some() || self.prepare_after.is_some_and(|after| Instant::now() < after);
+    /// Starts preallocating the next segment if it is due.
+    fn start_preallocation(&mut self) {
+        let is_waiting = self.preallocating.is_some()
+            || self.preallocate_after.is_some_and(|after| Instant::now() < after);
         if is_waiting {
             return;
         }
-        if let Some(preparation) = self.log.preparation() {
-            // Without a thread the segment is made when it is needed: slower, not wrong.
-            self.preparing = spawn("synod-log-next", move || preparation.run()).ok();
+        if let Some(preallocation) = self.log.preallocation() {
+            // If no thread can be spawned, the segment is created on demand, which is slower but correct.
+            self.preallocating = spawn("synod-log-next", move || preallocation.run()).ok();
         }
     }
 
-    /// Waits for the segment that is being prepared, if one is.
-    fn await_preparation(&mut self) {
-        let Some(preparing) = self.preparing.take() else {
+    /// Waits for a running preallocation, if there is one.
+    fn await_preallocation(&mut self) {
+        let Some(preallocating) = self.preallocating.take() else {
             return;
         };
-        match preparing.join().unwrap_or(Err(LogError::Stopped)) {
+        match preallocating.join().unwrap_or(Err(LogError::Stopped)) {
             Ok(segment) => {
-                self.prepare_after = None;
+                self.preallocate_after = None;
                 self.log.adopt(segment);
             }
             Err(error) => {
-                // Not yet a failure of the log: nothing was written that anybody waits for. When the segment is
-                // needed, its creation is tried once more, and that answer counts.
-                if self.prepare_after.is_none() {
+                // The log has not failed yet, since no write depends on this segment. Creation is retried
+                // when the segment is needed, and that result is final.
+                if self.preallocate_after.is_none() {
                     tracing::warn!(
-                        error = chain(&error),
-                        "the next log segment cannot be made: free space in the data directory before the present one is full"
+                        error = format_error(&error),
+                        "cannot create the next log segment; free space in the data directory before \
+                         the current segment is full"
                     );
                 }
-                self.prepare_after = Some(Instant::now() + PREPARE_RETRY);
+                self.preallocate_after = Some(Instant::now() + PREALLOCATION_RETRY_DELAY);
             }
         }
     }
 
     fn finish(mut self) -> Result<(), LogError> {
-        self.await_preparation();
+        self.await_preallocation();
         self.log.close()
     }
 }
 
-/// The thread that runs checkpoint tasks. Those that take long run in further threads: peers may ask for pieces meanwhile.
+/// Body of the thread that runs checkpoint tasks. Slow tasks get their own threads, so that peers can fetch
+/// chunks meanwhile.
 fn run_checkpoint_tasks<D: Disk>(
-    receiver: &mpsc::Receiver<Sent>,
+    receiver: &mpsc::Receiver<CheckpointRequest>,
     mut checkpoint_tasks: CheckpointTasks<D>,
-    log: &Arc<Shared<D>>,
+    log: &Arc<SharedWorker<D>>,
     is_stopping: &Arc<AtomicBool>,
 ) {
-    // A new checkpoint does not wait while those on disk are verified, which may take minutes.
+    // Separate threads, so that a new checkpoint does not wait for verification, which may take minutes.
     let [mut writing, mut verifying]: [Option<JoinHandle<()>>; 2] = [None, None];
-    while let Ok((task, answer)) = receiver.recv() {
+    while let Ok((task, responder)) = receiver.recv() {
         if is_stopping.load(Ordering::Acquire) {
             break;
         }
-        if matches!(task, CheckpointTask::Read { .. } | CheckpointTask::Keep(_)) {
-            let told = checkpoint_tasks.run_beside(task, log, &|| !is_stopping.load(Ordering::Acquire));
-            answer.send(told).ok();
+        if matches!(task, CheckpointTask::Read { .. } | CheckpointTask::Store(_)) {
+            let input =
+                checkpoint_tasks.run_concurrently(task, log, &|| !is_stopping.load(Ordering::Acquire));
+            responder.send(input).ok();
             continue;
         }
         let is_verifying = matches!(task, CheckpointTask::Verify);
@@ -514,46 +535,50 @@ fn run_checkpoint_tasks<D: Disk>(
             &mut writing
         };
         match running.take() {
-            // The core gave up waiting for this thread while the disk was full. The new checkpoint task counts as done.
+            // The core stopped waiting for this thread while the disk was full. Treat the new task as
+            // completed.
             Some(thread) if is_verifying && !thread.is_finished() => {
                 *running = Some(thread);
                 continue;
             }
-            // The core asks for a checkpoint, and after its answer for the removal of what it replaces: one at a time.
+            // The core requests a checkpoint and only then the removal of what it replaces, so these run one
+            // at a time.
             Some(thread) => drop(thread.join()),
             None => {}
         }
         let (log, is_stopping) = (log.clone(), is_stopping.clone());
-        let Some(mut checkpoint_tasks) = log.lend(|log| CheckpointTasks::new(log)) else {
+        let Some(mut checkpoint_tasks) = log.with_log(|log| CheckpointTasks::new(log)) else {
             break;
         };
-        // Done here: the new thread has the lowest priority, and must not hold the lock that writes wait for.
-        let useless = match task {
-            CheckpointTask::Forget => log.lend(Log::give_up),
+        // Compact here: the new thread has the lowest priority, and must not hold the lock that writes need.
+        let obsolete = match task {
+            CheckpointTask::Compact => log.with_log(Log::compact),
             _ => None,
         };
-        // If no thread can start, the answer's sender is dropped, as by a panic: there is no checkpoint.
+        // If the thread cannot be spawned, the response sender is dropped as in a panic, and no checkpoint is
+        // written.
         *running = spawn("synod-checkpoint", move || {
-            yield_to_others();
+            lower_priority();
             let resumed_at = Cell::new(Instant::now());
-            let may_go_on = || {
-                let is_free = || !is_stopping.load(Ordering::Acquire);
+            let should_continue = || {
+                let is_running = || !is_stopping.load(Ordering::Acquire);
                 if is_verifying {
-                    return is_free() && pause_while(is_free);
+                    return is_running() && throttle_verification(is_running);
                 }
-                // Pauses twice as long as it wrote, 8 ms at most, so that the disk is mostly free for the log.
-                std::thread::sleep((2 * resumed_at.get().elapsed()).min(PIECE_PAUSE_MAX));
+                // Sleep twice as long as the write took, up to 8 ms, so that the disk is mostly available to
+                // the log.
+                std::thread::sleep((2 * resumed_at.get().elapsed()).min(MAX_CHUNK_DELAY));
                 resumed_at.set(Instant::now());
-                is_free()
+                is_running()
             };
-            let told = match useless {
-                Some(useless) => {
-                    checkpoint_tasks.remove(useless, &may_go_on);
+            let input = match obsolete {
+                Some(obsolete) => {
+                    checkpoint_tasks.remove(obsolete, &should_continue);
                     None
                 }
-                None => checkpoint_tasks.run_beside(task, &log, &may_go_on),
+                None => checkpoint_tasks.run_concurrently(task, &log, &should_continue),
             };
-            answer.send(told).ok();
+            responder.send(input).ok();
         })
         .ok();
     }
@@ -562,29 +587,29 @@ fn run_checkpoint_tasks<D: Disk>(
     }
 }
 
-/// Pauses for a second before each megabyte of a checkpoint that is verified, so that this reads at most 86 GB a day.
-/// Ends early if the replica stops.
-fn pause_while(is_free: impl Fn() -> bool) -> bool {
+/// Sleeps for a second before each megabyte of verification, which limits it to 86 GB per day. Returns
+/// `false` early if the replica is stopping.
+fn throttle_verification(is_running: impl Fn() -> bool) -> bool {
     (0..20).all(|_| {
         std::thread::sleep(Duration::from_millis(50));
-        is_free()
+        is_running()
     })
 }
 
-/// Gives this thread the lowest priority: a checkpoint must not hold up decisions.
+/// Gives the current thread the lowest priority, so that checkpoints do not delay decisions.
 #[cfg(target_os = "linux")]
-fn yield_to_others() {
-    const LEAST_URGENT: i32 = 19;
-    // Linux has a priority for each thread. Without it the work is the same.
-    rustix::process::setpriority_process(Some(rustix::thread::gettid()), LEAST_URGENT).ok();
+fn lower_priority() {
+    const LOWEST_PRIORITY: i32 = 19;
+    // Linux priorities are per thread. A failure affects only scheduling.
+    rustix::process::setpriority_process(Some(rustix::thread::gettid()), LOWEST_PRIORITY).ok();
 }
 
 #[cfg(not(target_os = "linux"))]
-fn yield_to_others() {}
+fn lower_priority() {}
 
-/// The thread that reads: ends when the storage thread has dropped its end of the channel.
-fn run_reads<D: Disk>(receiver: &mpsc::Receiver<(ReadPlan<D>, oneshot::Sender<ReadAnswer>)>) {
-    while let Ok((plan, answer)) = receiver.recv() {
-        answer.send(plan.run()).ok();
+/// Body of the reader thread. Exits when the storage thread drops its end of the channel.
+fn run_reads<D: Disk>(receiver: &mpsc::Receiver<(ReadPlan<D>, oneshot::Sender<ReadResult>)>) {
+    while let Ok((plan, responder)) = receiver.recv() {
+        responder.send(plan.run()).ok();
     }
 }

@@ -1,11 +1,11 @@
-//! A link after both greetings, when both sides may send.
+//! An established peer connection, after the handshake.
 //!
-//! The driver writes to the socket itself, so that its envelopes leave before it begins to write to its disk. The
-//! connection's own task sends only the bytes that the socket did not take at once.
+//! The driver writes to the socket directly, so that its messages leave before its own disk write starts. The
+//! connection's task sends only the bytes that the socket did not accept immediately.
 
-use super::frames::{Frames, KEPT_BYTES_MAX, put_frame};
-use super::message::LinkMessage;
-use super::{Greeted, LINK_MESSAGE_BYTES_MAX, LinkEvent, Links, Peer};
+use super::frames::{FrameReader, MAX_RETAINED_BYTES, put_frame};
+use super::message::TransportMessage;
+use super::{HandshakeInfo, MAX_PEER_MESSAGE_BYTES, PeerEvent, PeerProcess, PeerTransport};
 use bytes::{Buf as _, BytesMut};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
-use synod_coordinator_core::paxos::{Envelope, Message};
+use synod_coordinator_core::paxos::{Envelope, PeerMessage};
 use synod_proto::environment::Io;
 use synod_proto::ids::ReplicaId;
 use synod_proto::version::ProtocolVersion;
@@ -24,114 +24,114 @@ use tokio::io::{AsyncWrite as _, ReadHalf, WriteHalf};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-/// The most bytes that wait for one peer. A peer that is this far behind catches up.
-const QUEUE_BYTES_MAX: usize = 64 << 20;
+/// Maximum bytes queued for one peer. A peer that falls further behind recovers through catch-up.
+const MAX_QUEUE_BYTES: usize = 64 << 20;
 
-/// The most messages that the driver gets at a time.
-const BATCH_COUNT_MAX: usize = 1_024;
+/// Maximum number of messages passed to the driver at once.
+const MAX_BATCHES: usize = 1_024;
 
-/// How often each side sends [`LinkMessage::Alive`].
-const ALIVE_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which each side sends [`TransportMessage::KeepAlive`].
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The link ends after this number of intervals without a message.
-const UNHEARD_COUNT_MAX: u32 = 3;
+/// Number of intervals without traffic after which the connection is closed.
+const MAX_SILENT_INTERVALS: u32 = 3;
 
-/// How long sending the reason for the end may take.
-const LAST_WORD_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for sending the reason for closing the connection.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The driver's end of one link. Lives as long as the connection.
+/// The driver's handle for sending on one peer connection.
 #[derive(Clone)]
-pub(crate) struct LinkSender(Arc<Outgoing>);
+pub(crate) struct PeerSender(Arc<PeerSenderState>);
 
-impl fmt::Debug for LinkSender {
+impl fmt::Debug for PeerSender {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("LinkSender")
+        f.write_str("PeerSender")
     }
 }
 
-struct Outgoing {
-    queue: Mutex<Queue>,
+struct PeerSenderState {
+    queue: Mutex<SendQueue>,
     version: ProtocolVersion,
-    /// The socket did not take all bytes.
-    is_left: Notify,
-    /// The peer has another connection.
+    /// Notified when the socket did not accept all queued bytes.
+    has_backlog: Notify,
+    /// Notified when a newer connection replaces this one.
     is_replaced: Notify,
 }
 
-struct Queue {
+struct SendQueue {
     socket: WriteHalf<Box<dyn Io>>,
-    /// Whole frames, except that the socket may have taken a part of the first one.
+    /// Encoded frames. The first may have been partially written.
     unsent: BytesMut,
-    /// The connection's task sends the rest, and waits for room. Meanwhile the driver leaves the socket alone, which
-    /// wakes only the task that asked last.
-    is_with_task: bool,
+    /// Whether the connection's task is waiting for the socket to become writable. The driver must not poll
+    /// the socket meanwhile, since it wakes only the task that polled it last.
+    is_task_writing: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Sent {
+pub(crate) enum SendResult {
     Queued,
     Dropped,
-    /// The peer's program is too old to know such messages.
-    Withheld,
+    /// The peer's protocol version does not support this message.
+    Unsupported,
 }
 
-impl LinkSender {
+impl PeerSender {
     fn new(socket: WriteHalf<Box<dyn Io>>, version: ProtocolVersion) -> Self {
-        let queue = Queue {
+        let queue = SendQueue {
             socket,
             unsent: BytesMut::new(),
-            is_with_task: false,
+            is_task_writing: false,
         };
-        Self(Arc::new(Outgoing {
+        Self(Arc::new(PeerSenderState {
             queue: Mutex::new(queue),
             version,
-            is_left: Notify::new(),
+            has_backlog: Notify::new(),
             is_replaced: Notify::new(),
         }))
     }
 
-    /// The newest version of the protocol that both sides know.
+    /// Returns the negotiated protocol version.
     pub(crate) fn version(&self) -> ProtocolVersion {
         self.0.version
     }
 
     /// Queues a message until the next [`flush`](Self::flush), or drops it if the peer is too far behind.
-    pub(crate) fn send(&self, message: Message) -> Sent {
-        let message = LinkMessage::Paxos(message);
+    pub(crate) fn send(&self, message: PeerMessage) -> SendResult {
+        let message = TransportMessage::Paxos(message);
         if message.since() > self.0.version {
-            return Sent::Withheld;
+            return SendResult::Unsupported;
         }
         let mut queue = self.lock();
         let queued = queue.unsent.len();
         put_frame(&message, &mut queue.unsent);
-        // An empty queue takes a message of any size: otherwise a large promise could never leave.
-        if queued > 0 && queue.unsent.len() > QUEUE_BYTES_MAX {
+        // An empty queue accepts a message of any size; otherwise a large promise could never be sent.
+        if queued > 0 && queue.unsent.len() > MAX_QUEUE_BYTES {
             queue.unsent.truncate(queued);
-            return Sent::Dropped;
+            return SendResult::Dropped;
         }
-        Sent::Queued
+        SendResult::Queued
     }
 
-    /// Sends as much of the queue as the socket takes. The connection's task sends the rest.
+    /// Writes as much of the queue as the socket accepts. The connection's task sends the rest.
     pub(crate) fn flush(&self) {
         let mut queue = self.lock();
-        if queue.unsent.is_empty() || queue.is_with_task {
+        if queue.unsent.is_empty() || queue.is_task_writing {
             return;
         }
-        let mut nobody = Context::from_waker(Waker::noop());
-        if !matches!(queue.poll_send(&mut nobody), Poll::Ready(Ok(()))) {
-            // If this is an error, the connection's task gets the same one, and ends.
-            queue.is_with_task = true;
-            self.0.is_left.notify_one();
+        let mut noop_context = Context::from_waker(Waker::noop());
+        if !matches!(queue.poll_send(&mut noop_context), Poll::Ready(Ok(()))) {
+            // On an error, the connection's task gets the same error and exits.
+            queue.is_task_writing = true;
+            self.0.has_backlog.notify_one();
         }
     }
 
-    /// Ends the connection, since the peer has another one. A caller that is alive notices, and calls again.
+    /// Closes the connection because the peer has another one. A live dialer detects this and reconnects.
     pub(crate) fn replace(&self) {
         self.0.is_replaced.notify_one();
     }
 
-    /// Whether both are the same connection.
+    /// Returns whether both handles refer to the same connection.
     pub(crate) fn is(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
@@ -139,40 +139,40 @@ impl LinkSender {
     async fn send_all(&self) -> io::Result<()> {
         poll_fn(|cx| {
             let mut queue = self.lock();
-            queue.is_with_task = true;
+            queue.is_task_writing = true;
             let sent = ready!(queue.poll_send(cx));
-            queue.is_with_task = false;
+            queue.is_task_writing = false;
             Poll::Ready(sent)
         })
         .await
     }
 
-    /// Sends the bytes that the driver could not, until the connection breaks.
+    /// Sends the bytes that the driver could not, until the connection fails.
     async fn send_rest(&self) -> io::Error {
         loop {
-            self.0.is_left.notified().await;
+            self.0.has_backlog.notified().await;
             if let Err(error) = self.send_all().await {
                 return error;
             }
         }
     }
 
-    /// Tells the peer why the link ends, if it still listens.
-    async fn refuse(&self, reason: String) {
-        put_frame(&LinkMessage::Refused(reason), &mut self.lock().unsent);
+    /// Sends the peer the reason for closing the connection, on a best-effort basis.
+    async fn reject(&self, reason: String) {
+        put_frame(&TransportMessage::Rejected(reason), &mut self.lock().unsent);
         let last = async {
             self.send_all().await?;
             poll_fn(|cx| Pin::new(&mut self.lock().socket).poll_shutdown(cx)).await
         };
-        let _ = timeout(LAST_WORD_TIMEOUT, last).await;
+        let _ = timeout(CLOSE_TIMEOUT, last).await;
     }
 
-    fn lock(&self) -> MutexGuard<'_, Queue> {
+    fn lock(&self) -> MutexGuard<'_, SendQueue> {
         self.0.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Queue {
+impl SendQueue {
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.unsent.is_empty() {
             let count = ready!(Pin::new(&mut self.socket).poll_write(cx, &self.unsent))?;
@@ -181,7 +181,7 @@ impl Queue {
             }
             self.unsent.advance(count);
         }
-        if self.unsent.capacity() > KEPT_BYTES_MAX {
+        if self.unsent.capacity() > MAX_RETAINED_BYTES {
             self.unsent = BytesMut::new();
         }
         Pin::new(&mut self.socket).poll_flush(cx)
@@ -189,67 +189,69 @@ impl Queue {
 }
 
 #[derive(Debug)]
-pub(super) enum End {
-    /// The driver is gone.
-    Own,
-    /// The connection broke, or the peer closed it, perhaps with a reason.
+pub(super) enum CloseReason {
+    /// The driver has stopped.
+    Local,
+    /// The connection failed, or the peer closed it, possibly with a reason.
     Peer(String),
-    /// The peer sent bytes that no replica sends.
+    /// The peer violated the wire protocol.
     Malformed(String),
 }
 
-/// What this replica knows of the replicas in its configuration, and of those that have connected.
+/// Addresses and connection state of the replicas that are configured or have connected.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Linked(Arc<Mutex<BTreeMap<ReplicaId, Known>>>);
+pub(crate) struct PeerRegistry(Arc<Mutex<BTreeMap<ReplicaId, PeerEntry>>>);
 
 #[derive(Clone, Debug, Default)]
-struct Known {
-    /// Connections to it.
+struct PeerEntry {
+    /// Number of open connections.
     count: usize,
-    /// From this replica's configuration, or else from the peer itself. Empty if unknown.
+    /// The address from this replica's configuration, or else the one that the peer advertised. Empty if
+    /// unknown.
     address: String,
     is_configured: bool,
-    /// Whether the peer connects by itself.
-    calls: bool,
+    /// Whether the peer dials this replica.
+    dials: bool,
 }
 
-impl Linked {
-    /// Before any greeting: assumes that all peers have this replica's configuration, and connect by themselves.
+impl PeerRegistry {
+    /// Creates the registry. Until a handshake shows otherwise, each peer is assumed to share this replica's
+    /// configuration and to dial it.
     pub(crate) fn new(peers: &BTreeMap<ReplicaId, String>) -> Self {
         let known = |(replica, address): (&ReplicaId, &String)| {
-            let known = Known {
+            let known = PeerEntry {
                 count: 0,
                 address: address.clone(),
                 is_configured: true,
-                calls: true,
+                dials: true,
             };
             (*replica, known)
         };
         Self(Arc::new(Mutex::new(peers.iter().map(known).collect())))
     }
 
-    /// The address at which clients and other replicas reach `replica`.
+    /// Returns the address at which clients and other replicas reach `replica`.
     pub(crate) fn address(&self, replica: ReplicaId) -> Option<String> {
         let known = self.lock();
         let known = known.get(&replica).filter(|known| !known.address.is_empty());
         known.map(|known| known.address.clone())
     }
 
-    /// The address of each replica that is configured or has connected.
+    /// Returns the address of each replica that is configured or has connected.
     pub(crate) fn addresses(&self) -> BTreeMap<ReplicaId, String> {
         let known = self.lock();
-        let address = |(replica, known): (&ReplicaId, &Known)| (*replica, known.address.clone());
+        let address = |(replica, known): (&ReplicaId, &PeerEntry)| (*replica, known.address.clone());
         known.iter().map(address).collect()
     }
 
-    /// Counts a connection to a replica that has greeted, until the result is dropped.
-    fn meet(&self, greeted: Greeted) -> Standing {
-        let replica = greeted.peer.replica;
+    /// Registers a connection that has completed its handshake, until the returned guard is dropped.
+    fn register(&self, handshake: HandshakeInfo) -> ConnectionGuard {
+        let replica = handshake.peer.replica;
         let mut known = self.lock();
         let known = known.entry(replica).or_default();
-        known.calls = greeted.calls;
+        known.dials = handshake.dials;
         known.count += 1;
-        Standing(self.clone(), replica)
+        ConnectionGuard(self.clone(), replica)
     }
 
     fn note_address(&self, peer: ReplicaId, address: String) {
@@ -263,18 +265,18 @@ impl Linked {
         self.lock().get(&peer).is_some_and(|known| known.count > 0)
     }
 
-    pub(super) fn is_calling(&self, peer: ReplicaId) -> bool {
-        self.lock().get(&peer).is_some_and(|known| known.calls)
+    pub(super) fn is_dialer(&self, peer: ReplicaId) -> bool {
+        self.lock().get(&peer).is_some_and(|known| known.dials)
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<ReplicaId, Known>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<ReplicaId, PeerEntry>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-struct Standing(Linked, ReplicaId);
+struct ConnectionGuard(PeerRegistry, ReplicaId);
 
-impl Drop for Standing {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         if let Some(known) = self.0.lock().get_mut(&self.1) {
             known.count -= 1;
@@ -282,91 +284,93 @@ impl Drop for Standing {
     }
 }
 
-/// A link after both greetings.
-pub(super) struct Connection {
-    pub(super) greeted: Greeted,
-    pub(super) frames: Frames<ReadHalf<Box<dyn Io>>>,
+/// A peer connection that has completed its handshake.
+pub(super) struct PeerConnection {
+    pub(super) handshake: HandshakeInfo,
+    pub(super) frames: FrameReader<ReadHalf<Box<dyn Io>>>,
     pub(super) socket: WriteHalf<Box<dyn Io>>,
 }
 
-impl Links {
-    /// Hands the driver the peer's envelopes, and a sender for its own, until the driver or the peer is gone.
-    pub(super) async fn carry(&self, connection: Connection) -> End {
-        let Connection {
-            greeted,
+impl PeerTransport {
+    /// Runs a connection: gives the driver a sender and forwards the peer's messages, until the driver stops
+    /// or the connection closes.
+    pub(super) async fn run_connection(&self, connection: PeerConnection) -> CloseReason {
+        let PeerConnection {
+            handshake,
             mut frames,
             socket,
         } = connection;
-        let peer = greeted.peer;
-        let _standing = self.linked.meet(greeted);
-        let sender = LinkSender::new(socket, greeted.version);
-        let address = LinkMessage::Address(self.identity.address.clone());
+        let peer = handshake.peer;
+        let _guard = self.peers.register(handshake);
+        let sender = PeerSender::new(socket, handshake.version);
+        let address = TransportMessage::Address(self.identity.address.clone());
         put_frame(&address, &mut sender.lock().unsent);
-        let connected = LinkEvent::Connected(peer, sender.clone());
+        let connected = PeerEvent::Connected(peer, sender.clone());
         if self.events.send(connected).await.is_err() {
-            return End::Own;
+            return CloseReason::Local;
         }
-        let was_heard = frames.was_heard.clone();
+        let received_data = frames.received_data.clone();
         let end = tokio::select! {
             biased;
-            // Reads first: a peer that refuses sends its reason, and then reads no more.
+            // Read first: a peer that rejects the connection sends its reason and then stops reading.
             end = self.read(peer, &mut frames) => end,
-            error = sender.send_rest() => End::Peer(error.to_string()),
-            () = sender.0.is_replaced.notified() => End::Peer("the peer has another connection".to_owned()),
-            () = keep_alive(&sender, &was_heard) => {
-                End::Peer(format!("silent for {} s", (ALIVE_INTERVAL * UNHEARD_COUNT_MAX).as_secs()))
+            error = sender.send_rest() => CloseReason::Peer(error.to_string()),
+            () = sender.0.is_replaced.notified() => CloseReason::Peer("replaced by another connection to the peer".to_owned()),
+            () = keep_alive(&sender, &received_data) => {
+                CloseReason::Peer(format!("no data received for {} s", (KEEP_ALIVE_INTERVAL * MAX_SILENT_INTERVALS).as_secs()))
             }
         };
-        if let End::Malformed(reason) = &end {
-            sender.refuse(reason.clone()).await;
+        if let CloseReason::Malformed(reason) = &end {
+            sender.reject(reason.clone()).await;
         }
-        match self.events.send(LinkEvent::Disconnected(peer, sender)).await {
+        match self.events.send(PeerEvent::Disconnected(peer, sender)).await {
             Ok(()) => end,
-            Err(_) => End::Own,
+            Err(_) => CloseReason::Local,
         }
     }
 
-    async fn read(&self, peer: Peer, frames: &mut Frames<ReadHalf<Box<dyn Io>>>) -> End {
+    async fn read(&self, peer: PeerProcess, frames: &mut FrameReader<ReadHalf<Box<dyn Io>>>) -> CloseReason {
         loop {
             let envelopes = match self.next(peer, frames).await {
                 Ok(envelopes) => envelopes,
                 Err(end) => return end,
             };
-            // Waits while the driver is behind. The socket fills, then the peer's queue; then the peer drops envelopes.
-            if !envelopes.is_empty() && self.events.send(LinkEvent::Envelopes(envelopes)).await.is_err() {
-                return End::Own;
+            // Backpressure: while the driver is behind, the socket fills, then the peer's queue, and then the
+            // peer drops messages.
+            if !envelopes.is_empty() && self.events.send(PeerEvent::Envelopes(envelopes)).await.is_err() {
+                return CloseReason::Local;
             }
         }
     }
 
-    /// The messages that have arrived, at least one.
+    /// Waits for at least one message, and returns those that have arrived.
     async fn next(
         &self,
-        peer: Peer,
-        frames: &mut Frames<ReadHalf<Box<dyn Io>>>,
-    ) -> Result<Vec<Envelope>, End> {
-        let Some(first) = frames.next(LINK_MESSAGE_BYTES_MAX).await? else {
-            return Err(End::Peer("closed by the peer".to_owned()));
+        peer: PeerProcess,
+        frames: &mut FrameReader<ReadHalf<Box<dyn Io>>>,
+    ) -> Result<Vec<Envelope>, CloseReason> {
+        let Some(first) = frames.next(MAX_PEER_MESSAGE_BYTES).await? else {
+            return Err(CloseReason::Peer("closed by the peer".to_owned()));
         };
         let mut envelopes = Vec::new();
         let mut arrived = Some(first);
         while let Some(message) = arrived {
             match message {
-                LinkMessage::Paxos(message) => envelopes.push(Envelope {
+                TransportMessage::Paxos(message) => envelopes.push(Envelope {
                     from: peer.replica,
                     process: peer.process,
                     to: self.identity.replica,
                     message,
                 }),
-                LinkMessage::Alive => {}
-                LinkMessage::Address(address) => self.linked.note_address(peer.replica, address),
-                LinkMessage::Refused(reason) => return Err(End::Peer(reason)),
-                LinkMessage::Greeting(_) => {
-                    return Err(End::Malformed("a second greeting".to_owned()));
+                TransportMessage::KeepAlive => {}
+                TransportMessage::Address(address) => self.peers.note_address(peer.replica, address),
+                TransportMessage::Rejected(reason) => return Err(CloseReason::Peer(reason)),
+                TransportMessage::Handshake(_) => {
+                    return Err(CloseReason::Malformed("duplicate handshake".to_owned()));
                 }
             }
-            arrived = match envelopes.len() < BATCH_COUNT_MAX {
-                true => frames.arrived(LINK_MESSAGE_BYTES_MAX)?,
+            arrived = match envelopes.len() < MAX_BATCHES {
+                true => frames.try_next(MAX_PEER_MESSAGE_BYTES)?,
                 false => None,
             };
         }
@@ -374,26 +378,26 @@ impl Links {
     }
 }
 
-/// Sends [`LinkMessage::Alive`] each second, until the peer has been silent for too long.
-async fn keep_alive(sender: &LinkSender, was_heard: &AtomicBool) {
-    let mut unheard_count = 0;
-    while unheard_count < UNHEARD_COUNT_MAX {
-        sleep(ALIVE_INTERVAL).await;
-        unheard_count = match was_heard.swap(false, Ordering::Relaxed) {
+/// Sends [`TransportMessage::KeepAlive`] every second. Returns when the peer has been silent for too long.
+async fn keep_alive(sender: &PeerSender, received_data: &AtomicBool) {
+    let mut silent_intervals = 0;
+    while silent_intervals < MAX_SILENT_INTERVALS {
+        sleep(KEEP_ALIVE_INTERVAL).await;
+        silent_intervals = match received_data.swap(false, Ordering::Relaxed) {
             true => 0,
-            false => unheard_count + 1,
+            false => silent_intervals + 1,
         };
         let mut queue = sender.lock();
-        // Bytes that wait already will show the peer that this side is alive.
+        // Bytes that are already queued serve as a keep-alive.
         if queue.unsent.is_empty() {
-            put_frame(&LinkMessage::Alive, &mut queue.unsent);
+            put_frame(&TransportMessage::KeepAlive, &mut queue.unsent);
         }
         drop(queue);
         sender.flush();
     }
 }
 
-impl From<io::Error> for End {
+impl From<io::Error> for CloseReason {
     fn from(error: io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::InvalidData => Self::Malformed(error.to_string()),
@@ -409,22 +413,22 @@ mod tests {
     use synod_coordinator_core::paxos::{Ballot, Slot};
     use tokio::io::DuplexStream;
 
-    fn link(socket_bytes: usize) -> (LinkSender, Frames<DuplexStream>) {
-        link_with_version(socket_bytes, ProtocolVersion::FIRST)
+    fn connection(socket_bytes: usize) -> (PeerSender, FrameReader<DuplexStream>) {
+        connection_with_version(socket_bytes, ProtocolVersion::FIRST)
     }
 
-    fn link_with_version(
+    fn connection_with_version(
         socket_bytes: usize,
         version: ProtocolVersion,
-    ) -> (LinkSender, Frames<DuplexStream>) {
+    ) -> (PeerSender, FrameReader<DuplexStream>) {
         let (near, far) = tokio::io::duplex(socket_bytes);
         let near: Box<dyn Io> = Box::new(near);
         let (_, socket) = tokio::io::split(near);
-        (LinkSender::new(socket, version), Frames::new(far))
+        (PeerSender::new(socket, version), FrameReader::new(far))
     }
 
-    fn accept(slot: u64, bytes: usize) -> Message {
-        Message::Accept {
+    fn accept(slot: u64, bytes: usize) -> PeerMessage {
+        PeerMessage::Accept {
             ballot: Ballot::ZERO,
             slot: Slot(slot),
             value: Bytes::from(vec![7; bytes]),
@@ -432,18 +436,18 @@ mod tests {
         }
     }
 
-    /// Queued messages arrive in order, however little the socket takes at a time.
+    /// Queued messages arrive in order, however few bytes the socket accepts at a time.
     #[tokio::test]
-    async fn what_the_socket_does_not_take_follows_by_itself() {
-        let (sender, mut frames) = link(1_000);
+    async fn task_sends_what_the_socket_did_not_accept() {
+        let (sender, mut frames) = connection(1_000);
         for slot in 1..=100 {
-            assert_eq!(sender.send(accept(slot, 100)), Sent::Queued);
+            assert_eq!(sender.send(accept(slot, 100)), SendResult::Queued);
         }
         sender.flush();
         let read = async {
             for slot in 1..=100 {
                 let message = frames.next(1_000).await.expect("whole");
-                assert_eq!(message, Some(LinkMessage::Paxos(accept(slot, 100))));
+                assert_eq!(message, Some(TransportMessage::Paxos(accept(slot, 100))));
             }
         };
         tokio::select! {
@@ -453,45 +457,48 @@ mod tests {
         assert!(sender.lock().unsent.is_empty());
     }
 
-    /// A socket wakes only the task that asked last: a later flush must not replace the task that waits for room.
+    /// A socket wakes only the task that polled it last, so a later flush must not displace the waiting
+    /// task's waker.
     #[tokio::test]
-    async fn a_driver_that_sends_on_does_not_stop_the_rest() {
-        let (sender, mut frames) = link(1_000);
+    async fn flush_does_not_displace_the_waiting_task() {
+        let (sender, mut frames) = connection(1_000);
         let rest = sender.clone();
         let task = tokio::spawn(async move { rest.send_rest().await });
         for slot in 1..=100 {
             sender.send(accept(slot, 100));
             sender.flush();
-            // The task begins to wait for room, and the next flush comes meanwhile.
+            // Let the task start waiting on the socket before the next flush.
             tokio::task::yield_now().await;
         }
         for _ in 1..=100 {
             let next = timeout(Duration::from_secs(10), frames.next(1_000)).await;
-            next.expect("nothing stops").expect("whole").expect("a frame");
+            next.expect("sending does not stall")
+                .expect("whole")
+                .expect("a frame");
         }
         task.abort();
     }
 
-    /// J9: an older program would take an unknown message for damage, and end the link.
+    /// J9: an older version would treat an unknown message as corruption and close the connection.
     #[tokio::test]
-    async fn an_older_program_is_not_sent_what_it_does_not_know() {
+    async fn j9_unsupported_messages_are_not_sent_to_an_older_peer() {
         let version = accept(1, 1).since();
-        let (older, _frames) = link_with_version(1_000, version.before());
-        assert_eq!(older.send(accept(1, 1)), Sent::Withheld);
+        let (older, _frames) = connection_with_version(1_000, version.before());
+        assert_eq!(older.send(accept(1, 1)), SendResult::Unsupported);
         assert!(older.lock().unsent.is_empty());
-        let (sender, mut frames) = link_with_version(1_000, version);
-        assert_eq!(sender.send(accept(1, 1)), Sent::Queued);
+        let (sender, mut frames) = connection_with_version(1_000, version);
+        assert_eq!(sender.send(accept(1, 1)), SendResult::Queued);
         sender.flush();
         let first = frames.next(1_000).await.expect("whole");
-        assert_eq!(first, Some(LinkMessage::Paxos(accept(1, 1))));
+        assert_eq!(first, Some(TransportMessage::Paxos(accept(1, 1))));
     }
 
-    /// A20: a peer that does not read costs a bounded amount of memory; a single large message still fits.
+    /// A20: a peer that does not read uses bounded memory; a single large message still fits.
     #[tokio::test]
-    async fn a_full_queue_drops_what_comes_next() {
-        let (sender, _frames) = link(1_000);
-        assert_eq!(sender.send(accept(1, QUEUE_BYTES_MAX + 1)), Sent::Queued);
+    async fn a20_full_queue_drops_new_messages() {
+        let (sender, _frames) = connection(1_000);
+        assert_eq!(sender.send(accept(1, MAX_QUEUE_BYTES + 1)), SendResult::Queued);
         sender.flush();
-        assert_eq!(sender.send(accept(2, 1_000)), Sent::Dropped);
+        assert_eq!(sender.send(accept(2, 1_000)), SendResult::Dropped);
     }
 }

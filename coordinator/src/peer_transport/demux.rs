@@ -1,8 +1,8 @@
-//! One port for links and gRPC: the first bytes of a connection tell them apart.
+//! Demultiplexes peer connections and gRPC on one port, by the first bytes of each connection.
 
-use super::Links;
-use super::frames::FIRST_BYTES;
-use crate::connection_limit::{Place, Places};
+use super::PeerTransport;
+use super::frames::PREFACE;
+use crate::connection_limit::{ConnectionLimiter, ConnectionPermit};
 use futures::StreamExt as _;
 use std::future::ready;
 use std::io;
@@ -18,86 +18,92 @@ use tokio_stream::Stream;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Connected;
 
-/// How long a caller may take to send its first bytes.
+/// Timeout for a new connection's first bytes.
 const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The same while no further connection can be taken, since so many are silent. Clients and peers send their first bytes
-/// as soon as they are connected.
-const CROWDED_TIMEOUT: Duration = Duration::from_millis(100);
+/// The same timeout while the limit on silent connections is reached. Real clients and peers send their first
+/// bytes immediately after connecting.
+const OVERLOAD_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Gives the connections of peers to `links`, which serves them until `shutdown`. Returns all others, with all their
-/// bytes, or closes them if no place is free. A link needs no place, so that clients cannot keep a peer out.
-pub(crate) fn without_links<I, S>(
+/// Passes peer connections to `transport`, which serves them until `shutdown`. Yields all other connections with
+/// their bytes intact, or closes them if no permit is available. A connection from a peer needs no permit, so
+/// clients cannot lock out replicas.
+pub(crate) fn demultiplex<I, S>(
     connections: I,
-    links: Links,
-    places: Places,
+    transport: PeerTransport,
+    limiter: ConnectionLimiter,
     shutdown: CancellationToken,
-) -> impl Stream<Item = io::Result<Begun<S>>> + Send
+) -> impl Stream<Item = io::Result<PeekedStream<S>>> + Send
 where
     I: Stream<Item = io::Result<S>> + Send,
     S: Io + 'static,
 {
-    let silent_count_max = places.silent_count_max();
-    let silent = Arc::new(Semaphore::new(silent_count_max));
+    let max_silent = limiter.max_silent();
+    let silent = Arc::new(Semaphore::new(max_silent));
     let begin = move |accepted: io::Result<S>| {
-        let (links, places, shutdown) = (links.clone(), places.clone(), shutdown.clone());
+        let (transport, limiter, shutdown) = (transport.clone(), limiter.clone(), shutdown.clone());
         let silent = silent.clone();
         async move {
-            let mut begun = match accepted {
-                Ok(connection) => first_bytes(connection, &silent, &places).await?,
+            let mut peeked = match accepted {
+                Ok(connection) => first_bytes(connection, &silent, &limiter).await?,
                 Err(error) => return Some(Err(error)),
             };
-            if begun.unread == FIRST_BYTES {
-                let serving = links.serve(Box::new(begun.connection));
+            if peeked.unread == PREFACE {
+                let serving = transport.serve(Box::new(peeked.connection));
                 tokio::spawn(shutdown.run_until_cancelled_owned(serving));
                 return None;
             }
-            begun.place = places.take();
-            if begun.place.is_none() {
-                places.tell_shortage();
+            peeked.permit = limiter.try_acquire();
+            if peeked.permit.is_none() {
+                limiter.log_exhaustion();
                 return None;
             }
-            Some(Ok(begun))
+            Some(Ok(peeked))
         }
     };
-    let begun = connections.map(begin).buffer_unordered(silent_count_max);
-    begun.filter_map(ready)
+    let peeked = connections.map(begin).buffer_unordered(max_silent);
+    peeked.filter_map(ready)
 }
 
-/// `None` if the caller went away, or was silent for too long. `silent` has a permit for each connection that may wait here.
-async fn first_bytes<S: Io>(connection: S, silent: &Semaphore, places: &Places) -> Option<Begun<S>> {
+/// Reads a connection's first bytes. Returns `None` if it closes or stays silent for too long. `silent` has
+/// one permit for each connection that may wait here.
+async fn first_bytes<S: Io>(
+    connection: S,
+    silent: &Semaphore,
+    limiter: &ConnectionLimiter,
+) -> Option<PeekedStream<S>> {
     let _permit = silent.try_acquire();
-    let crowded = async {
-        sleep(CROWDED_TIMEOUT).await;
+    let overloaded = async {
+        sleep(OVERLOAD_TIMEOUT).await;
         while silent.available_permits() > 0 {
-            sleep(CROWDED_TIMEOUT).await;
+            sleep(OVERLOAD_TIMEOUT).await;
         }
     };
     tokio::select! {
         biased;
-        begun = timeout(FIRST_BYTES_TIMEOUT, Begun::read(connection)) => begun.ok()?.ok(),
-        () = crowded => {
-            places.tell_silence();
+        peeked = timeout(FIRST_BYTES_TIMEOUT, PeekedStream::read(connection)) => peeked.ok()?.ok(),
+        () = overloaded => {
+            limiter.log_silent_connections();
             None
         }
     }
 }
 
-/// A connection whose first bytes were read.
+/// A connection whose first bytes have been read, and are replayed to its reader.
 #[derive(Debug)]
-pub(crate) struct Begun<S> {
-    /// The first bytes, which told the kind of connection. Its owner has yet to read them.
+pub(crate) struct PeekedStream<S> {
+    /// The bytes read to identify the protocol that the owner has not yet consumed.
     unread: Vec<u8>,
     connection: S,
-    /// Kept for as long as the connection, so that its place counts as taken.
-    place: Option<Place>,
+    /// The connection's permit, held for as long as the connection is open.
+    permit: Option<ConnectionPermit>,
 }
 
-impl<S: Io> Begun<S> {
+impl<S: Io> PeekedStream<S> {
     async fn read(mut connection: S) -> io::Result<Self> {
-        let mut unread = Vec::with_capacity(FIRST_BYTES.len());
-        while unread.len() < FIRST_BYTES.len() && FIRST_BYTES.starts_with(&unread) {
-            let missing = FIRST_BYTES.len() - unread.len();
+        let mut unread = Vec::with_capacity(PREFACE.len());
+        while unread.len() < PREFACE.len() && PREFACE.starts_with(&unread) {
+            let missing = PREFACE.len() - unread.len();
             if (&mut connection)
                 .take(missing as u64)
                 .read_buf(&mut unread)
@@ -110,12 +116,12 @@ impl<S: Io> Begun<S> {
         Ok(Self {
             unread,
             connection,
-            place: None,
+            permit: None,
         })
     }
 }
 
-impl<S: Io> AsyncRead for Begun<S> {
+impl<S: Io> AsyncRead for PeekedStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -131,7 +137,7 @@ impl<S: Io> AsyncRead for Begun<S> {
     }
 }
 
-impl<S: Io> AsyncWrite for Begun<S> {
+impl<S: Io> AsyncWrite for PeekedStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.connection).poll_write(cx, bytes)
     }
@@ -157,7 +163,7 @@ impl<S: Io> AsyncWrite for Begun<S> {
     }
 }
 
-impl<S: Connected> Connected for Begun<S> {
+impl<S: Connected> Connected for PeekedStream<S> {
     type ConnectInfo = S::ConnectInfo;
 
     fn connect_info(&self) -> S::ConnectInfo {

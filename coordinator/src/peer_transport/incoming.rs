@@ -1,55 +1,57 @@
-//! The side of a link that accepts the connection.
+//! The accepting side of a peer connection.
 
-use super::connection::{Connection, End};
-use super::frames::{Frames, GREETING_BYTES_MAX, put_frame};
-use super::message::LinkMessage;
-use super::{Links, Refused};
+use super::connection::{CloseReason, PeerConnection};
+use super::frames::{FrameReader, MAX_HANDSHAKE_BYTES, put_frame};
+use super::message::TransportMessage;
+use super::{HandshakeError, PeerTransport};
 use bytes::BytesMut;
 use std::time::Duration;
 use synod_proto::environment::Io;
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout;
 
-/// How long both greetings may take together.
-const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for the whole handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Links {
-    /// Serves a link until the peer, this replica, or the connection ends.
+impl PeerTransport {
+    /// Serves an incoming connection until either side stops or the connection fails.
     pub(super) async fn serve(self, io: Box<dyn Io>) {
-        let Ok(Some(connection)) = timeout(GREETING_TIMEOUT, self.answer(io)).await else {
+        let Ok(Some(connection)) = timeout(HANDSHAKE_TIMEOUT, self.accept_handshake(io)).await else {
             return;
         };
-        let peer = connection.greeted.peer.replica;
-        match self.carry(connection).await {
-            End::Own => {}
-            End::Peer(reason) => tracing::info!(%peer, %reason, "lost the connection to a peer"),
-            End::Malformed(reason) => tracing::warn!(%peer, %reason, "closed a link"),
+        let peer = connection.handshake.peer.replica;
+        match self.run_connection(connection).await {
+            CloseReason::Local => {}
+            CloseReason::Peer(reason) => tracing::info!(%peer, %reason, "lost the connection to a peer"),
+            CloseReason::Malformed(reason) => tracing::warn!(%peer, %reason, "closed a peer connection"),
         }
     }
 
-    async fn answer(&self, io: Box<dyn Io>) -> Option<Connection> {
+    async fn accept_handshake(&self, io: Box<dyn Io>) -> Option<PeerConnection> {
         let (reader, mut socket) = tokio::io::split(io);
-        let mut frames = Frames::new(reader);
-        let greeting = frames.next(GREETING_BYTES_MAX).await.ok()?;
-        let checked = self.identity.check(greeting, None);
-        let answer = match &checked {
-            Ok(greeted) => self.identity.greeting(greeted.peer.replica, greeted.version),
-            Err(refused) => LinkMessage::Refused(refused.to_string()),
+        let mut frames = FrameReader::new(reader);
+        let first_message = frames.next(MAX_HANDSHAKE_BYTES).await.ok()?;
+        let checked = self.identity.check(first_message, None);
+        let response = match &checked {
+            Ok(handshake) => self.identity.handshake(handshake.peer.replica, handshake.version),
+            Err(rejected) => TransportMessage::Rejected(rejected.to_string()),
         };
         let mut bytes = BytesMut::new();
-        put_frame(&answer, &mut bytes);
+        put_frame(&response, &mut bytes);
         socket.write_all(&bytes).await.ok()?;
         match checked {
-            Ok(greeted) => Some(Connection {
-                greeted,
+            Ok(handshake) => Some(PeerConnection {
+                handshake,
                 frames,
                 socket,
             }),
-            Err(refused) => {
-                match refused {
-                    // Not a problem yet: a newer program tries an older version next.
-                    Refused::Version { .. } => tracing::info!(reason = %refused, "refused a link"),
-                    _ => tracing::warn!(reason = %refused, "refused a link"),
+            Err(rejected) => {
+                match rejected {
+                    // Not yet a problem: a newer peer retries with an older version.
+                    HandshakeError::UnsupportedVersion { .. } => {
+                        tracing::info!(reason = %rejected, "rejected a peer connection");
+                    }
+                    _ => tracing::warn!(reason = %rejected, "rejected a peer connection"),
                 }
                 let _ = socket.shutdown().await;
                 None

@@ -1,42 +1,45 @@
-//! The messages on a link, and their byte form.
+//! The messages of a peer connection and their encoding.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use synod_coordinator_core::paxos::Message;
+use synod_coordinator_core::paxos::PeerMessage;
 use synod_proto::ids::{ProcessNonce, ReplicaId};
 use synod_proto::version::ProtocolVersion;
 
-/// The order of kinds and fields makes the byte form: it never changes, and a new kind comes last.
+/// A message on a peer connection. The order of variants and fields defines the encoding: never change it,
+/// and add new variants last.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum LinkMessage {
-    /// The caller's first message, and the callee's.
-    Greeting(Greeting),
-    /// Why the link ends, in words for the operator. The last message.
-    Refused(String),
-    /// Sent every second, so that the peer notices a broken connection.
-    Alive,
-    Paxos(Message),
-    /// The sender's address, which the other side may not have in its configuration.
+pub(super) enum TransportMessage {
+    /// The first message from each side.
+    Handshake(Handshake),
+    /// The human-readable reason for closing the connection. Always the last message.
+    Rejected(String),
+    /// A keep-alive, sent every second so that the peer detects a broken connection.
+    KeepAlive,
+    Paxos(PeerMessage),
+    /// The sender's address, which may be missing from the receiver's configuration.
     Address(String),
 }
 
-impl LinkMessage {
-    /// The version of the protocol that brought this kind.
+impl TransportMessage {
+    /// Returns the protocol version that introduced this message.
     pub(super) const fn since(&self) -> ProtocolVersion {
         match self {
-            Self::Greeting(_) | Self::Refused(_) | Self::Alive | Self::Address(_) => ProtocolVersion::FIRST,
+            Self::Handshake(_) | Self::Rejected(_) | Self::KeepAlive | Self::Address(_) => {
+                ProtocolVersion::FIRST
+            }
             Self::Paxos(message) => message.since(),
         }
     }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Greeting {
+pub(super) struct Handshake {
     pub(super) protocol_version: ProtocolVersion,
     pub(super) cluster: String,
     pub(super) replica: ReplicaId,
     pub(super) to: ReplicaId,
-    /// If a directory was copied, two processes claim to be one replica: this number tells them apart.
+    /// Distinguishes two processes that claim the same replica id because a data directory was copied.
     pub(super) process: ProcessNonce,
     /// The replicas whose addresses the sender knows.
     pub(super) peers: BTreeSet<ReplicaId>,
@@ -48,116 +51,123 @@ mod tests {
     use bytes::Bytes;
     use proptest::prelude::*;
     use std::collections::BTreeMap;
-    use synod_coordinator_core::paxos::{Accepted, Ballot, Claim, Descent, Finding, Piece, Place, Slot};
+    use synod_coordinator_core::paxos::{
+        AcceptedValue, AdmissionClaim, Ballot, CheckpointChunk, CheckpointPosition, ClusterIdentity,
+        HandshakeResult, Slot,
+    };
     use synod_proto::codec;
-    use synod_proto::ids::{Incarnation, Lineage, UnixMillis};
+    use synod_proto::ids::{ClusterId, Incarnation, UnixMillis};
 
-    /// One of each kind, so that the bytes of all are pinned.
-    fn messages() -> Vec<LinkMessage> {
+    /// Returns one message of each kind, so that all encodings are pinned.
+    fn messages() -> Vec<TransportMessage> {
         let ballot = Ballot {
             round: 300,
             replica: ReplicaId(2),
             start: 4,
         };
         let (slot, process, value) = (Slot(500), ProcessNonce(1 << 60), Bytes::from_static(b"entry"));
-        let place = Place { slot, offset: 300 };
-        let accepted = Accepted {
+        let position = CheckpointPosition { slot, offset: 300 };
+        let accepted = AcceptedValue {
             slot,
             ballot,
             value: value.clone(),
         };
-        let mut all: Vec<_> = [Claim::First, Claim::Admitted(slot), Claim::Refused]
-            .map(|claim| Message::Hello {
-                incarnation: Incarnation([7; 16]),
-                claim,
-                descent: Descent {
-                    founders: [1, 2].map(ReplicaId).into(),
-                    lineage: Some(Lineage([8; 16])),
-                    was_admitted: true,
-                },
-                start: 4,
-                process,
-                promised: ballot,
-                accepted_up_to: slot,
-            })
-            .into();
-        let findings = [
-            Finding::Consistent,
-            Finding::KeptOut,
-            Finding::Outlives(3),
-            Finding::Applies,
-            Finding::AppliesAnew,
-            Finding::Contradiction("older".to_owned()),
-        ];
-        all.extend(findings.map(|finding| Message::HelloAnswer {
+        let mut all: Vec<_> = [
+            AdmissionClaim::First,
+            AdmissionClaim::Admitted(slot),
+            AdmissionClaim::Rejected,
+        ]
+        .map(|claim| PeerMessage::Hello {
+            incarnation: Incarnation([7; 16]),
+            claim,
+            cluster_identity: ClusterIdentity {
+                initial_members: [1, 2].map(ReplicaId).into(),
+                cluster_id: Some(ClusterId([8; 16])),
+                was_admitted: true,
+            },
             start: 4,
             process,
-            finding,
+            promised: ballot,
+            accepted_up_to: slot,
+        })
+        .into();
+        let findings = [
+            HandshakeResult::Consistent,
+            HandshakeResult::DuplicateProcess,
+            HandshakeResult::StartCounterBehind(3),
+            HandshakeResult::AwaitsReadmission,
+            HandshakeResult::AwaitsAdmission,
+            HandshakeResult::Contradiction("older".to_owned()),
+        ];
+        all.extend(findings.map(|result| PeerMessage::HelloResponse {
+            start: 4,
+            process,
+            result,
             ballot,
             slot,
             promised: Ballot::ZERO,
         }));
         all.extend([
-            Message::PreVote { attempt: 6 },
-            Message::PreVoteAnswer {
+            PeerMessage::PreVote { attempt: 6 },
+            PeerMessage::PreVoteResponse {
                 attempt: 6,
                 granted: true,
                 round: 300,
                 decided_up_to: slot,
             },
-            Message::Prepare { ballot, above: slot },
-            Message::Promise {
+            PeerMessage::Prepare { ballot, above: slot },
+            PeerMessage::Promise {
                 ballot,
                 decided_up_to: slot,
                 first_retained: Slot(1),
                 accepted: vec![accepted],
                 unreadable: vec![slot],
             },
-            Message::Accept {
+            PeerMessage::Accept {
                 ballot,
                 slot,
                 value: value.clone(),
                 decided_up_to: Slot(499),
             },
-            Message::Accepted { ballot, slot },
-            Message::Nack {
+            PeerMessage::Accepted { ballot, slot },
+            PeerMessage::Nack {
                 ballot,
                 promised: Ballot::DECIDED,
             },
-            Message::Heartbeat {
+            PeerMessage::Heartbeat {
                 ballot,
                 decided_up_to: slot,
                 sequence: 8,
                 has_quorum: true,
             },
-            Message::HeartbeatAnswer {
+            PeerMessage::HeartbeatResponse {
                 ballot,
                 sequence: 8,
                 wall: UnixMillis(1_645_557_742_000),
                 decided_up_to: slot,
             },
-            Message::CatchUp { above: slot },
-            Message::Decided {
+            PeerMessage::CatchUp { above: slot },
+            PeerMessage::Decided {
                 first: slot,
                 values: vec![value.clone(), Bytes::new()],
                 decided_up_to: Slot(501),
             },
-            Message::Recall { slot },
-            Message::Recalled { slot, accepted: None },
-            Message::Recalled {
+            PeerMessage::Repair { slot },
+            PeerMessage::RepairResponse { slot, accepted: None },
+            PeerMessage::RepairResponse {
                 slot,
                 accepted: Some((ballot, value)),
             },
-            Message::State { slot, digest: 300 },
-            Message::Piece(Piece {
-                at: place,
+            PeerMessage::StateDigest { slot, digest: 300 },
+            PeerMessage::Chunk(CheckpointChunk {
+                at: position,
                 length: 700,
                 bytes: Bytes::from_static(b"state"),
             }),
-            Message::NextPiece(place),
-            Message::TooOld(ProtocolVersion(300)),
+            PeerMessage::NextChunk(position),
+            PeerMessage::TooOld(ProtocolVersion(300)),
         ]);
-        let greeting = LinkMessage::Greeting(Greeting {
+        let handshake = TransportMessage::Handshake(Handshake {
             protocol_version: ProtocolVersion::FIRST,
             cluster: "orders".to_owned(),
             replica: ReplicaId(1),
@@ -165,19 +175,19 @@ mod tests {
             process,
             peers: [1, 2, 3].map(ReplicaId).into(),
         });
-        let refused = LinkMessage::Refused("no".to_owned());
-        let paxos = all.into_iter().map(LinkMessage::Paxos);
-        let address = LinkMessage::Address("r1:7401".to_owned());
-        [greeting, refused, LinkMessage::Alive, address]
+        let rejected = TransportMessage::Rejected("no".to_owned());
+        let paxos = all.into_iter().map(TransportMessage::Paxos);
+        let address = TransportMessage::Address("r1:7401".to_owned());
+        [handshake, rejected, TransportMessage::KeepAlive, address]
             .into_iter()
             .chain(paxos)
             .collect()
     }
 
-    /// J9: during an upgrade, replicas of two versions are connected. The messages of a version keep their bytes for
-    /// ever; a new kind of message belongs to the next version.
+    /// J9: replicas of two versions are connected during an upgrade, so a version's encoding never changes. A
+    /// new kind of message requires a new version.
     #[test]
-    fn the_bytes_of_each_version_are_pinned() {
+    fn j9_encoding_of_each_version_is_pinned() {
         let mut bytes: BTreeMap<ProtocolVersion, Vec<u8>> = BTreeMap::new();
         for message in messages() {
             let encoded = codec::encode(&message);
@@ -188,22 +198,25 @@ mod tests {
             .iter()
             .map(|(version, bytes)| (version.0, crc32c::crc32c(bytes)));
         assert_eq!(pinned.collect::<Vec<_>>(), [(1, 3_105_599_364)]);
-        let said = |message| codec::encode(&message).to_vec();
-        assert_eq!(said(LinkMessage::Refused("no".to_owned())), [1, 2, b'n', b'o']);
+        let encode = |message| codec::encode(&message).to_vec();
         assert_eq!(
-            said(messages().remove(0))[..9],
+            encode(TransportMessage::Rejected("no".to_owned())),
+            [1, 2, b'n', b'o']
+        );
+        assert_eq!(
+            encode(messages().remove(0))[..9],
             [0, 1, 6, b'o', b'r', b'd', b'e', b'r', b's']
         );
     }
 
     proptest! {
-        /// A20: whatever a stranger sends is a message or an error, and no panic.
+        /// A20: arbitrary input decodes to a message or an error, and never panics.
         #[test]
-        fn arbitrary_bytes_are_refused_or_read(mut bytes in proptest::collection::vec(any::<u8>(), 2..200)) {
-            // Most kinds of messages are Paxos messages.
+        fn a20_arbitrary_bytes_never_panic(mut bytes in proptest::collection::vec(any::<u8>(), 2..200)) {
+            // Most message kinds are Paxos messages.
             bytes[0] %= 6;
             bytes[1] %= 20;
-            if let Ok(message) = codec::decode::<LinkMessage>(&bytes) {
+            if let Ok(message) = codec::decode::<TransportMessage>(&bytes) {
                 prop_assert_eq!(codec::decode(&codec::encode(&message)), Ok(message));
             }
         }

@@ -1,13 +1,14 @@
-//! Links between replicas: one long-lived connection for each pair, which carries the envelopes of both.
+//! The peer transport: one long-lived, bidirectional connection per pair of replicas.
 //!
-//! The replica with the lower number connects ([`Links::keep`]); the other one connects only if no call comes. Links
-//! arrive on the same port as gRPC ([`without_links`]). Queued envelopes leave as [frames] in one write, without
-//! timers. A full queue drops the next envelope, and a broken connection loses its queue: Paxos tolerates loss, and the
-//! core repeats what matters. This module decides nothing: a new replica connects to all that its own `peers` name, and
-//! the log says who is a member.
+//! The replica with the lower id dials ([`PeerTransport::maintain`]); the other dials only if no connection
+//! arrives. Peer connections share the gRPC port ([`demultiplex`]). Queued messages are sent as [frames] in
+//! one write, without timers. A full queue drops new messages, and a broken connection loses its queue: Paxos
+//! tolerates message loss, and the core retransmits. This module does not decide membership. A new replica
+//! connects to every replica in its `peers` setting, and the log determines which are members.
 //!
-//! A link uses the newest [version](synod_proto::version) of the protocol that both programs know. The caller offers
-//! its newest one first, and after each refusal the one before. All versions greet in the same form, so this works.
+//! A connection uses the newest protocol [version](synod_proto::version) that both sides support. The dialer
+//! offers its newest version first, and the next older one after each rejection. The handshake has the same
+//! encoding in every version.
 
 mod connection;
 mod demux;
@@ -16,63 +17,63 @@ mod incoming;
 mod message;
 mod outgoing;
 
-pub(crate) use connection::{LinkSender, Linked, Sent};
-pub(crate) use demux::without_links;
+pub(crate) use connection::{PeerRegistry, PeerSender, SendResult};
+pub(crate) use demux::demultiplex;
 
-use message::{Greeting, LinkMessage};
+use message::{Handshake, TransportMessage};
 use std::collections::BTreeSet;
 use synod_coordinator_core::paxos::Envelope;
-use synod_proto::ids::{ClusterId, ProcessNonce, ReplicaId};
+use synod_proto::ids::{ClusterName, ProcessNonce, ReplicaId};
 use synod_proto::version::ProtocolVersion;
 use tokio::sync::mpsc;
 
-/// The longest message on a link, in bytes. Catch-up and promises carry many entries, so it is far above what a client
-/// may send.
-const LINK_MESSAGE_BYTES_MAX: usize = 64 << 20;
+/// Maximum size of a peer message, in bytes. It is far above the client limit, since catch-up messages and
+/// promises carry many entries.
+const MAX_PEER_MESSAGE_BYTES: usize = 64 << 20;
 
-/// The process at the other end of a link. If a directory was copied, two processes claim to be one replica; the core
-/// decides which of them counts.
+/// The process at the other end of a peer connection. If a data directory was copied, two processes claim the
+/// same replica id, and the core decides which one counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Peer {
+pub(crate) struct PeerProcess {
     pub(crate) replica: ReplicaId,
     pub(crate) process: ProcessNonce,
 }
 
-/// What the links tell the driver.
+/// An event that the peer transport reports to the driver.
 #[derive(Debug)]
-pub(crate) enum LinkEvent {
-    /// Envelopes of one peer, in the order in which the peer sent them.
+pub(crate) enum PeerEvent {
+    /// Messages from one peer, in the order sent.
     Envelopes(Vec<Envelope>),
-    /// A new connection to this peer. It replaces an earlier one to the same process, whose end may not have been
-    /// noticed.
-    Connected(Peer, LinkSender),
-    Disconnected(Peer, LinkSender),
+    /// A new connection to a peer. It replaces any earlier one to the same process, whose failure may have
+    /// gone undetected.
+    Connected(PeerProcess, PeerSender),
+    Disconnected(PeerProcess, PeerSender),
 }
 
-/// This replica's end of all links.
+/// This replica's endpoint for all peer connections.
 #[derive(Clone, Debug)]
-pub(crate) struct Links {
-    pub(crate) identity: Identity,
-    pub(crate) linked: Linked,
-    pub(crate) events: mpsc::Sender<LinkEvent>,
+pub(crate) struct PeerTransport {
+    pub(crate) identity: LocalIdentity,
+    pub(crate) peers: PeerRegistry,
+    pub(crate) events: mpsc::Sender<PeerEvent>,
 }
 
-/// This replica, as it introduces itself.
+/// The identity that this replica presents in handshakes.
 #[derive(Clone, Debug)]
-pub(crate) struct Identity {
-    pub(crate) cluster: ClusterId,
+pub(crate) struct LocalIdentity {
+    pub(crate) cluster: ClusterName,
     pub(crate) replica: ReplicaId,
     pub(crate) process: ProcessNonce,
-    /// The address at which other replicas reach this one.
+    /// This replica's advertised address.
     pub(crate) address: String,
-    /// The replicas whose addresses this one knows.
+    /// The replicas whose addresses this replica knows.
     pub(crate) peers: BTreeSet<ReplicaId>,
     pub(crate) newest_version: ProtocolVersion,
 }
 
-impl Identity {
-    fn greeting(&self, to: ReplicaId, version: ProtocolVersion) -> LinkMessage {
-        LinkMessage::Greeting(Greeting {
+impl LocalIdentity {
+    fn handshake(&self, to: ReplicaId, version: ProtocolVersion) -> TransportMessage {
+        TransportMessage::Handshake(Handshake {
             protocol_version: version,
             cluster: self.cluster.to_string(),
             replica: self.replica,
@@ -82,88 +83,97 @@ impl Identity {
         })
     }
 
-    /// Checks the other side's greeting. `expected` is the replica that this side called.
-    fn check(&self, message: Option<LinkMessage>, expected: Option<ReplicaId>) -> Result<Greeted, Refused> {
-        let Some(LinkMessage::Greeting(greeting)) = message else {
-            return Err(Refused::NoGreeting);
+    /// Validates the peer's handshake. `expected` is the replica that this side dialed, if any.
+    fn check(
+        &self,
+        message: Option<TransportMessage>,
+        expected: Option<ReplicaId>,
+    ) -> Result<HandshakeInfo, HandshakeError> {
+        let Some(TransportMessage::Handshake(handshake)) = message else {
+            return Err(HandshakeError::Missing);
         };
-        let Greeting {
+        let Handshake {
             protocol_version: version,
             cluster,
             replica: from,
             to,
             process,
             peers,
-        } = greeting;
+        } = handshake;
         if !(ProtocolVersion::OLDEST..=self.newest_version).contains(&version) {
-            return Err(Refused::Version {
+            return Err(HandshakeError::UnsupportedVersion {
                 theirs: version,
                 newest: self.newest_version,
             });
         }
         if cluster != self.cluster.as_str() {
-            return Err(Refused::Cluster {
+            return Err(HandshakeError::WrongCluster {
                 theirs: cluster.chars().take(64).collect(),
                 ours: self.cluster.clone(),
             });
         }
-        if let Some(meant) = expected.filter(|meant| *meant != from) {
-            return Err(Refused::OtherReplica { meant, is: from });
+        if let Some(expected) = expected.filter(|expected| *expected != from) {
+            return Err(HandshakeError::WrongReplica {
+                expected,
+                found: from,
+            });
         }
         if from == self.replica {
-            return Err(Refused::SameReplica(from));
+            return Err(HandshakeError::DuplicateReplica(from));
         }
         if to != self.replica {
-            return Err(Refused::OtherReplica {
-                meant: to,
-                is: self.replica,
+            return Err(HandshakeError::WrongReplica {
+                expected: to,
+                found: self.replica,
             });
         }
         let replica = from;
-        Ok(Greeted {
-            peer: Peer { replica, process },
-            calls: peers.contains(&self.replica),
+        Ok(HandshakeInfo {
+            peer: PeerProcess { replica, process },
+            dials: peers.contains(&self.replica),
             version,
         })
     }
 }
 
-/// What a greeting says.
+/// The result of a successful handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Greeted {
-    peer: Peer,
-    /// Whether the peer knows an address of this replica, and so connects by itself.
-    calls: bool,
-    /// The version that the link uses from now on.
+pub(crate) struct HandshakeInfo {
+    peer: PeerProcess,
+    /// Whether the peer knows this replica's address and will therefore dial it.
+    dials: bool,
+    /// The negotiated protocol version.
     version: ProtocolVersion,
 }
 
-/// Why a greeting was refused, and so what to mend.
+/// The reason why a handshake was rejected. Each message says what to fix.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Refused {
-    #[error("the other side did not introduce itself: it is still starting, or no replica of Synod")]
-    NoGreeting,
+pub(crate) enum HandshakeError {
+    #[error("no handshake received: the other side is still starting, or is not a Synod replica")]
+    Missing,
     #[error(
-        "the other replica speaks version {theirs} of the protocol, this one {} to {newest}: run the same program on all",
+        "the other replica uses protocol version {theirs}, but this one supports {} to {newest}; run \
+         the same version on all replicas",
         ProtocolVersion::OLDEST
     )]
-    Version {
+    UnsupportedVersion {
         theirs: ProtocolVersion,
         newest: ProtocolVersion,
     },
     #[error(
-        "wrong cluster: that replica belongs to `{theirs}`, this one to `{ours}`: check the addresses under `peers`"
+        "wrong cluster: the other replica belongs to `{theirs}`, this one to `{ours}`; check the \
+         addresses in `peers`"
     )]
-    Cluster { theirs: String, ours: ClusterId },
+    WrongCluster { theirs: String, ours: ClusterName },
     #[error(
-        "meant for replica {meant}, but replica {is} is at this address: check the addresses under `peers`"
+        "expected replica {expected}, but replica {found} is at this address; check the addresses in `peers`"
     )]
-    OtherReplica { meant: ReplicaId, is: ReplicaId },
-    #[error("two processes claim to be replica {0}: give each its own number, directory and address")]
-    SameReplica(ReplicaId),
+    WrongReplica { expected: ReplicaId, found: ReplicaId },
+    #[error("two processes claim to be replica {0}; give each its own id, data directory and address")]
+    DuplicateReplica(ReplicaId),
 }
 
-/// Joins replicas as in `1, 2, 3`.
+/// Formats replica ids as in `1, 2, 3`.
 pub(crate) fn list<T: ToString>(replicas: impl IntoIterator<Item = T>) -> String {
     let replicas: Vec<_> = replicas.into_iter().map(|replica| replica.to_string()).collect();
     replicas.join(", ")
@@ -171,15 +181,15 @@ pub(crate) fn list<T: ToString>(replicas: impl IntoIterator<Item = T>) -> String
 
 #[cfg(test)]
 mod tests {
-    use super::frames::FIRST_BYTES;
+    use super::frames::PREFACE;
     use super::*;
     use std::future::ready;
     use synod_proto::environment::Connector;
     use tokio::io::AsyncReadExt as _;
 
-    fn identity(cluster: &str, replica: u8, peers: &[u8]) -> Identity {
-        Identity {
-            cluster: cluster.parse().expect("a cluster id"),
+    fn identity(cluster: &str, replica: u8, peers: &[u8]) -> LocalIdentity {
+        LocalIdentity {
+            cluster: cluster.parse().expect("a valid cluster name"),
             replica: ReplicaId(replica),
             process: ProcessNonce(u64::from(replica)),
             address: format!("r{replica}:7401"),
@@ -189,102 +199,105 @@ mod tests {
     }
 
     #[test]
-    fn each_mismatch_is_told_by_name() {
+    fn each_handshake_mismatch_has_its_own_error() {
         let me = identity("orders", 1, &[1, 2, 3]);
-        let greet = |from: Identity, to: u8| {
-            let greeting = from.greeting(ReplicaId(to), from.newest_version);
-            me.check(Some(greeting), None)
+        let check_handshake = |from: LocalIdentity, to: u8| {
+            let handshake = from.handshake(ReplicaId(to), from.newest_version);
+            me.check(Some(handshake), None)
         };
-        let greeted = |replica, calls| Greeted {
-            peer: Peer {
+        let info = |replica, dials| HandshakeInfo {
+            peer: PeerProcess {
                 replica: ReplicaId(replica),
                 process: ProcessNonce(u64::from(replica)),
             },
-            calls,
+            dials,
             version: ProtocolVersion::NEWEST,
         };
-        assert_eq!(greet(identity("orders", 2, &[1, 2, 3]), 1), Ok(greeted(2, true)));
         assert_eq!(
-            greet(identity("orders", 4, &[4, 5]), 1),
-            Ok(greeted(4, false)),
-            "the log decides who is a member"
+            check_handshake(identity("orders", 2, &[1, 2, 3]), 1),
+            Ok(info(2, true))
         );
         assert_eq!(
-            greet(identity("other", 2, &[1, 2, 3]), 1),
-            Err(Refused::Cluster {
+            check_handshake(identity("orders", 4, &[4, 5]), 1),
+            Ok(info(4, false)),
+            "the log determines membership"
+        );
+        assert_eq!(
+            check_handshake(identity("other", 2, &[1, 2, 3]), 1),
+            Err(HandshakeError::WrongCluster {
                 theirs: "other".to_owned(),
                 ours: me.cluster.clone()
             })
         );
         assert_eq!(
-            greet(identity("orders", 2, &[1, 2, 3]), 3),
-            Err(Refused::OtherReplica {
-                meant: ReplicaId(3),
-                is: ReplicaId(1)
+            check_handshake(identity("orders", 2, &[1, 2, 3]), 3),
+            Err(HandshakeError::WrongReplica {
+                expected: ReplicaId(3),
+                found: ReplicaId(1)
             })
         );
         assert_eq!(
-            greet(identity("orders", 1, &[1, 2, 3]), 1),
-            Err(Refused::SameReplica(ReplicaId(1)))
+            check_handshake(identity("orders", 1, &[1, 2, 3]), 1),
+            Err(HandshakeError::DuplicateReplica(ReplicaId(1)))
         );
-        assert_eq!(me.check(None, None), Err(Refused::NoGreeting));
+        assert_eq!(me.check(None, None), Err(HandshakeError::Missing));
         for unknown in [
             ProtocolVersion::OLDEST.before(),
             ProtocolVersion(ProtocolVersion::NEWEST.0 + 1),
         ] {
-            let greeting = identity("orders", 2, &[1, 2, 3]).greeting(ReplicaId(1), unknown);
-            let refused = Refused::Version {
+            let handshake = identity("orders", 2, &[1, 2, 3]).handshake(ReplicaId(1), unknown);
+            let rejected = HandshakeError::UnsupportedVersion {
                 theirs: unknown,
                 newest: ProtocolVersion::NEWEST,
             };
-            assert_eq!(me.check(Some(greeting), None), Err(refused));
+            assert_eq!(me.check(Some(handshake), None), Err(rejected));
         }
-        let answer = identity("orders", 3, &[1, 2, 3]).greeting(ReplicaId(1), ProtocolVersion::NEWEST);
+        let response = identity("orders", 3, &[1, 2, 3]).handshake(ReplicaId(1), ProtocolVersion::NEWEST);
         assert_eq!(
-            me.check(Some(answer), Some(ReplicaId(2))),
-            Err(Refused::OtherReplica {
-                meant: ReplicaId(2),
-                is: ReplicaId(3)
+            me.check(Some(response), Some(ReplicaId(2))),
+            Err(HandshakeError::WrongReplica {
+                expected: ReplicaId(2),
+                found: ReplicaId(3)
             })
         );
     }
 
-    /// J9: whichever side connects, the link uses the newest version that both programs know.
+    /// J9: whichever side dials, the connection uses the newest version that both support.
     #[tokio::test]
-    async fn two_programs_speak_what_the_older_one_knows() {
+    async fn j9_peers_negotiate_the_newest_common_version() {
         let older = ProtocolVersion::NEWEST;
         let newer = ProtocolVersion(older.0 + 1);
         for (calls, is_called) in [(older, newer), (newer, older), (newer, newer)] {
-            let of = |replica, newest_version| Identity {
+            let of = |replica, newest_version| LocalIdentity {
                 newest_version,
                 ..identity("orders", replica, &[1, 2])
             };
-            let (events, mut heard) = mpsc::channel(16);
-            let links = |identity| Links {
+            let (events, mut received) = mpsc::channel(16);
+            let transport = |identity| PeerTransport {
                 identity,
-                linked: Linked::default(),
+                peers: PeerRegistry::default(),
                 events: events.clone(),
             };
-            let called = links(of(2, is_called));
+            let called = transport(of(2, is_called));
             let connector = Connector::new(move |_| {
                 let (near, mut far) = tokio::io::duplex(1_000);
                 let called = called.clone();
                 tokio::spawn(async move {
-                    let first = far.read_exact(&mut [0; FIRST_BYTES.len()]).await;
-                    first.expect("a link begins so");
+                    let first = far.read_exact(&mut [0; PREFACE.len()]).await;
+                    first.expect("a peer connection starts with the preface");
                     called.serve(Box::new(far)).await;
                 });
                 ready(Ok(near))
             });
-            let caller = links(of(1, calls)).keep(connector, ReplicaId(2), "r2:7401".to_owned());
+            let caller = transport(of(1, calls)).maintain(connector, ReplicaId(2), "r2:7401".to_owned());
             let caller = tokio::spawn(caller);
-            let mut spoken = Vec::new();
-            while spoken.len() < 2 {
-                if let Some(LinkEvent::Connected(_, link)) = heard.recv().await {
-                    spoken.push(link.version());
+            let mut negotiated = Vec::new();
+            while negotiated.len() < 2 {
+                if let Some(PeerEvent::Connected(_, connection)) = received.recv().await {
+                    negotiated.push(connection.version());
                 }
             }
-            assert_eq!(spoken, [calls.min(is_called); 2]);
+            assert_eq!(negotiated, [calls.min(is_called); 2]);
             caller.abort();
         }
     }

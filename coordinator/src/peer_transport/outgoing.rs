@@ -1,9 +1,9 @@
-//! The side of a link that connects, greets, and tries again for ever.
+//! The dialing side of a peer connection: connects, performs the handshake, and reconnects indefinitely.
 
-use super::connection::{Connection, End};
-use super::frames::{FIRST_BYTES, Frames, GREETING_BYTES_MAX, put_frame};
-use super::message::LinkMessage;
-use super::{Links, Refused};
+use super::connection::{CloseReason, PeerConnection};
+use super::frames::{FrameReader, MAX_HANDSHAKE_BYTES, PREFACE, put_frame};
+use super::message::TransportMessage;
+use super::{HandshakeError, PeerTransport};
 use bytes::BytesMut;
 use std::io;
 use std::time::Duration;
@@ -14,92 +14,98 @@ use synod_proto::version::ProtocolVersion;
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::{Instant, sleep, timeout};
 
-/// The first wait after a failed attempt. Short: on a local network a peer that was restarted is back at once.
-const BACKOFF_MIN: Duration = Duration::from_millis(50);
-/// The longest wait between two attempts: a peer that comes back is heard of within about a second.
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// A peer with a lower number calls within this time, if it runs.
-const CALLED_WITHIN: Duration = Duration::from_secs(2);
-/// How long connecting and greeting may take together.
+/// Initial reconnect delay. It is short because a restarted peer on a local network is back almost
+/// immediately.
+const MIN_BACKOFF: Duration = Duration::from_millis(50);
+/// Maximum reconnect delay, so that a recovered peer is reached within about a second.
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
+/// Time within which a running peer with a lower id dials this replica.
+const INBOUND_WAIT: Duration = Duration::from_secs(2);
+/// Timeout for connecting and completing the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, thiserror::Error)]
-enum LinkError {
+enum DialError {
     #[error("cannot connect: {0}")]
     Connect(#[from] io::Error),
     #[error("{0}")]
-    RefusedByPeer(String),
+    RejectedByPeer(String),
     #[error(transparent)]
-    Refused(#[from] Refused),
-    #[error("no answer within {} ms", CONNECT_TIMEOUT.as_millis())]
-    Late,
+    Rejected(#[from] HandshakeError),
+    #[error("no response within {} ms", CONNECT_TIMEOUT.as_millis())]
+    Timeout,
 }
 
-impl Links {
-    /// Keeps a link to `peer` until the driver is gone. A peer with a lower number connects by itself. If it does not,
-    /// this side does: if the peer has other addresses or another cluster, both replicas then trace that.
-    pub(crate) async fn keep(self, connector: Connector, peer: ReplicaId, address: String) {
-        // Random pauses: replicas that failed together must not return together. Without a seed they may.
+impl PeerTransport {
+    /// Maintains a connection to `peer` until the driver stops. A peer with a lower id is expected to dial.
+    /// If it does not, this side dials, so that a mismatch in addresses or cluster name is logged on both
+    /// replicas.
+    pub(crate) async fn maintain(self, connector: Connector, peer: ReplicaId, address: String) {
+        // Jitter keeps replicas that failed together from reconnecting in lockstep, unless no seed is
+        // available.
         let mut random = Random::new(getrandom::u64().unwrap_or_default());
         let mut failed_count = 0;
-        // The last error in the trace. Only a new one is written, so that a peer that is down for an hour is one line.
-        let mut told = String::new();
+        // The last error logged. Repeats are suppressed, so a peer that is down for an hour produces one
+        // line.
+        let mut last_logged = String::new();
         while !self.events.is_closed() {
-            if peer < self.identity.replica && self.linked.is_calling(peer) {
-                sleep(CALLED_WITHIN).await;
-                if self.linked.contains(peer) {
+            if peer < self.identity.replica && self.peers.is_dialer(peer) {
+                sleep(INBOUND_WAIT).await;
+                if self.peers.contains(peer) {
                     continue;
                 }
             }
             let connecting = timeout(CONNECT_TIMEOUT, self.connect(&connector, peer, &address));
-            match connecting.await.unwrap_or(Err(LinkError::Late)) {
+            match connecting.await.unwrap_or(Err(DialError::Timeout)) {
                 Ok(connection) => {
-                    told.clear();
+                    last_logged.clear();
                     let since = Instant::now();
                     tracing::info!(%peer, %address, "connected to a peer");
-                    match self.carry(connection).await {
-                        End::Own => return,
-                        End::Peer(reason) => {
+                    match self.run_connection(connection).await {
+                        CloseReason::Local => return,
+                        CloseReason::Peer(reason) => {
                             tracing::info!(%peer, %address, %reason, "lost the connection to a peer");
                         }
-                        End::Malformed(reason) => tracing::warn!(%peer, %address, %reason, "closed a link"),
+                        CloseReason::Malformed(reason) => {
+                            tracing::warn!(%peer, %address, %reason, "closed a peer connection");
+                        }
                     }
-                    // If a peer ends each link at once, the pauses still grow.
-                    if since.elapsed() > BACKOFF_MAX {
+                    // Keep backing off if the peer closes each connection immediately.
+                    if since.elapsed() > MAX_BACKOFF {
                         failed_count = 0;
                     }
                 }
                 Err(error) => {
                     let text = error.to_string();
-                    if text != told {
-                        tracing::warn!(%peer, %address, reason = %text, "no connection to a peer; trying again");
-                        told = text;
+                    if text != last_logged {
+                        tracing::warn!(%peer, %address, reason = %text, "cannot connect to a peer; retrying");
+                        last_logged = text;
                     }
-                    if matches!(error, LinkError::Refused(_)) {
+                    if matches!(error, DialError::Rejected(_)) {
                         failed_count = u32::MAX;
                     }
                 }
             }
-            sleep(random.backoff(failed_count, BACKOFF_MIN, BACKOFF_MAX)).await;
+            sleep(random.backoff(failed_count, MIN_BACKOFF, MAX_BACKOFF)).await;
             failed_count = failed_count.saturating_add(1);
         }
     }
 
-    /// Connects, and speaks the newest version of the protocol that the peer takes.
+    /// Connects and negotiates the newest protocol version that the peer accepts.
     ///
-    /// A refusal is only a text, so this side cannot tell whether it is about the version. If it is not, the peer
-    /// refuses every version, and the next attempt begins with the newest again.
+    /// A rejection carries only a message, so this side cannot tell whether the version was the cause. If it
+    /// was not, the peer rejects every version, and the next attempt starts from the newest again.
     async fn connect(
         &self,
         connector: &Connector,
         peer: ReplicaId,
         address: &str,
-    ) -> Result<Connection, LinkError> {
+    ) -> Result<PeerConnection, DialError> {
         let mut version = self.identity.newest_version;
         loop {
             let io = connector.open(address).await?;
-            match self.greet(io, peer, version).await {
-                Err(LinkError::RefusedByPeer(_)) if version > ProtocolVersion::OLDEST => {
+            match self.initiate_handshake(io, peer, version).await {
+                Err(DialError::RejectedByPeer(_)) if version > ProtocolVersion::OLDEST => {
                     version = version.before();
                 }
                 result => return result,
@@ -107,23 +113,23 @@ impl Links {
         }
     }
 
-    async fn greet(
+    async fn initiate_handshake(
         &self,
         io: Box<dyn Io>,
         peer: ReplicaId,
         version: ProtocolVersion,
-    ) -> Result<Connection, LinkError> {
+    ) -> Result<PeerConnection, DialError> {
         let (reader, mut socket) = tokio::io::split(io);
-        let mut first = BytesMut::from(&FIRST_BYTES[..]);
-        put_frame(&self.identity.greeting(peer, version), &mut first);
+        let mut first = BytesMut::from(&PREFACE[..]);
+        put_frame(&self.identity.handshake(peer, version), &mut first);
         socket.write_all(&first).await?;
-        let mut frames = Frames::new(reader);
-        let answer = frames.next(GREETING_BYTES_MAX).await?;
-        if let Some(LinkMessage::Refused(reason)) = answer {
-            return Err(LinkError::RefusedByPeer(reason));
+        let mut frames = FrameReader::new(reader);
+        let response = frames.next(MAX_HANDSHAKE_BYTES).await?;
+        if let Some(TransportMessage::Rejected(reason)) = response {
+            return Err(DialError::RejectedByPeer(reason));
         }
-        Ok(Connection {
-            greeted: self.identity.check(answer, Some(peer))?,
+        Ok(PeerConnection {
+            handshake: self.identity.check(response, Some(peer))?,
             frames,
             socket,
         })

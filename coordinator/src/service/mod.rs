@@ -1,83 +1,85 @@
-//! The gRPC service `Coordinator`: the session stream for participants, single calls for scripts and other languages.
+//! The `Coordinator` gRPC service: the session stream for participants, and unary RPCs for scripts and other
+//! languages.
 //!
-//! This module turns gRPC messages into requests to the driver, and the driver's responses into gRPC messages. It
-//! decides nothing, and answers nothing from memory.
+//! This module converts between gRPC messages and the driver's requests and responses. It makes no decisions
+//! and caches nothing.
 
 mod backup;
 mod locks;
-mod refusal;
+mod rejection;
 mod stream;
 mod unary;
 
-use crate::peer_transport::Linked;
+use crate::peer_transport::PeerRegistry;
 use crate::sessions::{SessionEvent, response_queue, shutting_down};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use stream::ResponseStream;
-use synod_proto::ids::{ClusterId, Gtid, Incarnation, ReplicaId, SessionId};
-use synod_proto::session::{Request as Asked, Response as Answered};
+use synod_proto::ids::{ClusterName, Gtid, Incarnation, ReplicaId, SessionId};
+use synod_proto::session::{SessionRequest, SessionResponse};
 use synod_proto::v1::coordinator_server::Coordinator;
 use synod_proto::{v1, wire};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
-use unary::{REQUEST, fitting};
+use unary::{REQUEST, truncate_to_limit};
 
-/// The most session streams at one replica. One stream serves a whole process, so this is thousands of processes; each
-/// costs a few queues.
-const SESSION_COUNT_MAX: usize = 4_096;
+/// Maximum number of session streams per replica. One stream serves a whole process and costs a few queues,
+/// so this allows thousands of processes.
+const MAX_SESSIONS: usize = 4_096;
 
-/// The most single calls at one time. They are a convenience; the hot path is the session.
-const CALL_COUNT_MAX: usize = 4_096;
+/// Maximum number of concurrent unary RPCs. They are a convenience; the session is the hot path.
+const MAX_CALLS: usize = 4_096;
 
-/// How many single calls may wait for a lock, or for a value to change. The rest are kept for calls that must not wait.
-pub(super) const WAIT_COUNT_MAX: usize = CALL_COUNT_MAX / 2;
+/// Maximum number of unary RPCs that may wait for a lock or a value change. The rest of the capacity is
+/// reserved for non-blocking calls.
+pub(super) const MAX_WAITS: usize = MAX_CALLS / 2;
 
-/// The most events of sessions that wait for the driver. When there are more, the sessions' readers wait, and by flow
-/// control so do the clients.
-pub(crate) const EVENT_COUNT_MAX: usize = 4_096;
+/// Capacity of the channel from the sessions to the driver. When it is full, the session readers block, and
+/// flow control pushes back on the clients.
+pub(crate) const MAX_EVENTS: usize = 4_096;
 
-type Reply<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
-/// The service, as one replica offers it. Cheap to clone.
+/// One replica's implementation of the gRPC services. Cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct Service {
-    shared: Arc<Shared>,
+pub(crate) struct CoordinatorService {
+    shared: Arc<ServiceState>,
 }
 
 #[derive(Debug)]
-struct Shared {
-    cluster: ClusterId,
+struct ServiceState {
+    cluster: ClusterName,
     replica: ReplicaId,
     incarnation: Incarnation,
-    addresses: Linked,
+    addresses: PeerRegistry,
     events: mpsc::Sender<SessionEvent>,
-    session_last: AtomicU64,
+    last_session_id: AtomicU64,
     sessions: Arc<Semaphore>,
     calls: Arc<Semaphore>,
     waits: Arc<Semaphore>,
     shutdown: CancellationToken,
 }
 
-impl Service {
+impl CoordinatorService {
     pub(crate) fn new(
-        cluster: ClusterId,
+        cluster: ClusterName,
         replica: ReplicaId,
         incarnation: Incarnation,
-        addresses: Linked,
+        addresses: PeerRegistry,
         events: mpsc::Sender<SessionEvent>,
         shutdown: CancellationToken,
     ) -> Self {
-        let shared = Shared {
+        let shared = ServiceState {
             cluster,
             replica,
             incarnation,
             addresses,
             events,
-            session_last: AtomicU64::new(0),
-            sessions: Arc::new(Semaphore::new(SESSION_COUNT_MAX)),
-            calls: Arc::new(Semaphore::new(CALL_COUNT_MAX)),
-            waits: Arc::new(Semaphore::new(WAIT_COUNT_MAX)),
+            last_session_id: AtomicU64::new(0),
+            sessions: Arc::new(Semaphore::new(MAX_SESSIONS)),
+            calls: Arc::new(Semaphore::new(MAX_CALLS)),
+            waits: Arc::new(Semaphore::new(MAX_WAITS)),
             shutdown,
         };
         Self {
@@ -86,150 +88,169 @@ impl Service {
     }
 
     fn next_session(&self) -> SessionId {
-        SessionId(self.shared.session_last.fetch_add(1, Ordering::Relaxed) + 1)
+        SessionId(self.shared.last_session_id.fetch_add(1, Ordering::Relaxed) + 1)
     }
 
-    /// Takes one of a limited number of places.
-    fn enter(
+    /// Acquires a permit, or fails if the replica is overloaded or shutting down.
+    fn acquire_permit(
         &self,
-        places: &Arc<Semaphore>,
+        permits: &Arc<Semaphore>,
         what: &str,
-        count_max: usize,
+        max_count: usize,
     ) -> Result<OwnedSemaphorePermit, Status> {
         if self.shared.shutdown.is_cancelled() {
             return Err(shutting_down());
         }
         let full = || {
             Status::resource_exhausted(format!(
-                "overloaded: {count_max} {what} at this replica; back off, then try again"
+                "overloaded: {max_count} {what} at this replica; back off and retry"
             ))
         };
-        places.clone().try_acquire_owned().map_err(|_| full())
+        permits.clone().try_acquire_owned().map_err(|_| full())
     }
 
-    async fn tell(&self, event: SessionEvent) -> Result<(), Status> {
+    async fn send_event(&self, event: SessionEvent) -> Result<(), Status> {
         self.shared.events.send(event).await.map_err(|_| shutting_down())
     }
 
-    /// Asks the driver what only it knows.
-    async fn ask_driver<T>(
+    /// Sends a query to the driver and awaits its response.
+    async fn query_driver<T>(
         &self,
-        question: impl FnOnce(oneshot::Sender<T>) -> SessionEvent,
+        query: impl FnOnce(oneshot::Sender<T>) -> SessionEvent,
     ) -> Result<T, Status> {
-        let (answer, answered) = oneshot::channel();
-        self.tell(question(answer)).await?;
-        answered.await.map_err(|_| shutting_down())
+        let (responder, receiver) = oneshot::channel();
+        self.send_event(query(responder)).await?;
+        receiver.await.map_err(|_| shutting_down())
     }
 }
 
 #[tonic::async_trait]
-impl Coordinator for Service {
+impl Coordinator for CoordinatorService {
     type SessionStream = ResponseStream;
-    type BackupStream = backup::Parts;
+    type BackupStream = backup::BackupChunkStream;
 
-    async fn session(&self, request: Request<Streaming<v1::SessionRequests>>) -> Reply<Self::SessionStream> {
-        let place = self.enter(&self.shared.sessions, "sessions", SESSION_COUNT_MAX)?;
+    async fn session(
+        &self,
+        request: Request<Streaming<v1::SessionRequests>>,
+    ) -> RpcResult<Self::SessionStream> {
+        let permit = self.acquire_permit(&self.shared.sessions, "sessions", MAX_SESSIONS)?;
         let session = self.next_session();
         let (sender, responses) = response_queue();
-        self.tell(SessionEvent::Opened(session, sender.clone())).await?;
+        self.send_event(SessionEvent::Opened(session, sender.clone()))
+            .await?;
         let events = self.shared.events.clone();
-        tokio::spawn(stream::read(session, request.into_inner(), events, sender, place));
+        tokio::spawn(stream::read(
+            session,
+            request.into_inner(),
+            events,
+            sender,
+            permit,
+        ));
         Ok(Response::new(ResponseStream::new(
             responses,
             self.shared.addresses.clone(),
         )))
     }
 
-    async fn commit(&self, request: Request<v1::CommitRequest>) -> Reply<v1::Decision> {
+    async fn commit(&self, request: Request<v1::CommitRequest>) -> RpcResult<v1::Decision> {
         self.propose(request.into_inner().try_into()).await
     }
 
-    async fn abort(&self, request: Request<v1::AbortRequest>) -> Reply<v1::Decision> {
+    async fn abort(&self, request: Request<v1::AbortRequest>) -> RpcResult<v1::Decision> {
         self.propose(request.into_inner().try_into()).await
     }
 
-    async fn outcome(&self, request: Request<v1::OutcomeRequest>) -> Reply<v1::TransactionStatus> {
-        let request = Gtid::try_from(request.into_inner()).map(|gtid| Asked::Outcome {
+    async fn outcome(&self, request: Request<v1::OutcomeRequest>) -> RpcResult<v1::TransactionStatus> {
+        let request = Gtid::try_from(request.into_inner()).map(|gtid| SessionRequest::Outcome {
             request: REQUEST,
             gtid,
         });
-        self.call(request, |answer| match answer {
-            Answered::Status { status, .. } => Ok(status.into()),
+        self.call(request, |response| match response {
+            SessionResponse::Status { status, .. } => Ok(status.into()),
             other => Err(other),
         })
         .await
     }
 
-    async fn resolve(&self, request: Request<v1::ResolveRequest>) -> Reply<v1::Decision> {
-        // An operator need not know the lineage: whoever reached this replica means this coordinator.
-        let lineage = self
-            .ask_driver(SessionEvent::Status)
+    async fn resolve(&self, request: Request<v1::ResolveRequest>) -> RpcResult<v1::Decision> {
+        // Operators need not supply the cluster id: a request to this replica is meant for this cluster.
+        let cluster_id = self
+            .query_driver(SessionEvent::Status)
             .await?
-            .lineage()
+            .cluster_id()
             .ok_or_else(|| {
                 Status::unavailable(
-                    "this coordinator has not had a leader yet; start a majority of its replicas",
+                    "this cluster has not elected a leader yet; start a majority of its replicas",
                 )
             })?;
-        self.decide(wire::resolve(request.into_inner(), REQUEST, lineage))
+        self.decide(wire::resolve(request.into_inner(), REQUEST, cluster_id))
             .await
     }
 
     async fn change_members(
         &self,
         request: Request<v1::ChangeMembersRequest>,
-    ) -> Reply<v1::ChangeMembersReply> {
+    ) -> RpcResult<v1::ChangeMembersResponse> {
         self.call(
             wire::change_members(request.into_inner(), REQUEST),
-            |answer| match answer {
-                Answered::MembersChanged { slot, .. } => Ok(v1::ChangeMembersReply { slot }),
+            |response| match response {
+                SessionResponse::MembersChanged { slot, .. } => Ok(v1::ChangeMembersResponse { slot }),
                 other => Err(other),
             },
         )
         .await
     }
 
-    async fn list(&self, request: Request<v1::ListRequest>) -> Reply<v1::ListReply> {
-        self.call(wire::list(request.get_ref(), REQUEST), |answer| match answer {
-            Answered::Listed { transactions, .. } => Ok(fitting(transactions).into()),
-            other => Err(other),
-        })
+    async fn list(&self, request: Request<v1::ListRequest>) -> RpcResult<v1::ListResponse> {
+        self.call(
+            wire::list(request.get_ref(), REQUEST),
+            |response| match response {
+                SessionResponse::Listed { transactions, .. } => Ok(truncate_to_limit(transactions).into()),
+                other => Err(other),
+            },
+        )
         .await
     }
 
-    async fn list_in_doubt(&self, request: Request<v1::ListInDoubtRequest>) -> Reply<v1::ListInDoubtReply> {
+    async fn list_in_doubt(
+        &self,
+        request: Request<v1::ListInDoubtRequest>,
+    ) -> RpcResult<v1::ListInDoubtResponse> {
         self.call(
             wire::list_in_doubt(request.get_ref(), REQUEST),
-            |answer| match answer {
-                Answered::ListedInDoubt { page, .. } => Ok(page.into()),
+            |response| match response {
+                SessionResponse::ListedInDoubt { page, .. } => Ok(page.into()),
                 other => Err(other),
             },
         )
         .await
     }
 
-    async fn records(&self, request: Request<v1::RecordsRequest>) -> Reply<v1::RecordsReply> {
-        self.records_page(request.get_ref()).await
+    async fn list_audit_records(
+        &self,
+        request: Request<v1::ListAuditRecordsRequest>,
+    ) -> RpcResult<v1::ListAuditRecordsResponse> {
+        self.audit_page(request.get_ref()).await
     }
 
-    async fn confirm_clocks(&self, request: Request<v1::ConfirmClocksRequest>) -> Reply<v1::Decision> {
+    async fn confirm_clocks(&self, request: Request<v1::ConfirmClocksRequest>) -> RpcResult<v1::Decision> {
         self.decide(wire::confirm_clocks(request.into_inner(), REQUEST))
             .await
     }
 
-    async fn backup(&self, _request: Request<v1::BackupRequest>) -> Reply<Self::BackupStream> {
-        self.backup_parts().await
+    async fn backup(&self, _request: Request<v1::BackupRequest>) -> RpcResult<Self::BackupStream> {
+        self.stream_backup().await
     }
 
-    async fn end_restore(&self, request: Request<v1::EndRestoreRequest>) -> Reply<v1::Decision> {
+    async fn end_restore(&self, request: Request<v1::EndRestoreRequest>) -> RpcResult<v1::Decision> {
         self.decide(wire::end_restore(request.into_inner(), REQUEST))
             .await
     }
 
-    async fn status(&self, _request: Request<v1::StatusRequest>) -> Reply<v1::StatusReply> {
-        let status = self.ask_driver(SessionEvent::Status).await?;
+    async fn status(&self, _request: Request<v1::StatusRequest>) -> RpcResult<v1::StatusResponse> {
+        let status = self.query_driver(SessionEvent::Status).await?;
         let shared = &self.shared;
-        Ok(Response::new(status.into_reply(
+        Ok(Response::new(status.into_response(
             &shared.cluster,
             shared.replica,
             shared.incarnation,
@@ -243,37 +264,37 @@ mod tests {
     use super::*;
     use tonic::Code;
 
-    /// A20: the number of sessions and calls is bounded, and a place is free again when its holder has gone.
+    /// A20: the number of sessions and calls is bounded, and a permit is released when it is dropped.
     #[tokio::test]
-    async fn places_are_limited() {
+    async fn a20_sessions_are_limited() {
         let (events, _received) = mpsc::channel(1);
         let shutdown = CancellationToken::new();
-        let cluster = "test".parse().expect("a cluster id");
+        let cluster = "test".parse().expect("a valid cluster name");
         let (replica, incarnation) = (ReplicaId(1), Incarnation([1; 16]));
-        let service = Service::new(
+        let service = CoordinatorService::new(
             cluster,
             replica,
             incarnation,
-            Linked::default(),
+            PeerRegistry::default(),
             events,
             shutdown.clone(),
         );
-        let enter = || service.enter(&service.shared.sessions, "sessions", SESSION_COUNT_MAX);
-        let mut places: Vec<_> = (0..SESSION_COUNT_MAX)
-            .map(|_| enter().expect("a place"))
+        let acquire_permit = || service.acquire_permit(&service.shared.sessions, "sessions", MAX_SESSIONS);
+        let mut permits: Vec<_> = (0..MAX_SESSIONS)
+            .map(|_| acquire_permit().expect("a permit"))
             .collect();
-        let full = enter().expect_err("full");
+        let full = acquire_permit().expect_err("full");
         assert_eq!(
             (full.code(), full.message()),
             (
                 Code::ResourceExhausted,
-                "overloaded: 4096 sessions at this replica; back off, then try again"
+                "overloaded: 4096 sessions at this replica; back off and retry"
             )
         );
-        places.pop();
-        let place = enter().expect("a place");
-        drop(place);
+        permits.pop();
+        let permit = acquire_permit().expect("a permit");
+        drop(permit);
         shutdown.cancel();
-        assert_eq!(enter().expect_err("ending").code(), Code::Unavailable);
+        assert_eq!(acquire_permit().expect_err("ending").code(), Code::Unavailable);
     }
 }

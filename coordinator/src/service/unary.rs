@@ -1,36 +1,36 @@
-//! The single calls. Each is a session of one request, which ends with its answer.
+//! Unary RPCs. Each runs as a session with a single request, which closes with its response.
 
-use super::{CALL_COUNT_MAX, Reply, Service, refusal};
+use super::{CoordinatorService, MAX_CALLS, RpcResult, rejection};
 use crate::sessions::{SessionEvent, response_queue};
 use prost::Message as _;
 use std::time::Duration;
 use synod_proto::command::Decide;
 use synod_proto::ids::{RequestId, SessionId};
-use synod_proto::session::{Request, Response, TransactionSummary};
+use synod_proto::session::{SessionRequest, SessionResponse, TransactionSummary};
 use synod_proto::v1;
-use synod_proto::wire::Malformed;
+use synod_proto::wire::MalformedMessage;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 use tonic::Status;
 
-/// How long a single call waits for the log, unless its client's own deadline (`grpc-timeout`) ends sooner. Several
-/// elections fit.
+/// Timeout of a unary RPC, unless the client's deadline (`grpc-timeout`) is earlier. It allows for several
+/// elections.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The most bytes of one page of a list. A gRPC client takes 4 MiB by default.
-const PAGE_BYTES_MAX: usize = 2 << 20;
+/// Maximum size of one page of a list. A gRPC client accepts 4 MiB by default.
+const MAX_PAGE_BYTES: usize = 2 << 20;
 
-/// The only request of its session.
+/// Id of a unary session's only request.
 pub(super) const REQUEST: RequestId = RequestId(1);
 
-/// Tells the driver that the call is over, also when its client went away in the middle.
-struct Call {
+/// Notifies the driver on drop that the call's session has closed, even if the client cancelled the call.
+struct UnaryCallGuard {
     session: SessionId,
     events: mpsc::Sender<SessionEvent>,
 }
 
-impl Drop for Call {
+impl Drop for UnaryCallGuard {
     fn drop(&mut self) {
         let closed = SessionEvent::Closed(self.session);
         if let Err(mpsc::error::TrySendError::Full(closed)) = self.events.try_send(closed) {
@@ -40,74 +40,84 @@ impl Drop for Call {
     }
 }
 
-impl Service {
-    pub(super) async fn propose(&self, decide: Result<Decide, Malformed>) -> Reply<v1::Decision> {
-        let request = decide.map(|decide| Request::Decide {
+impl CoordinatorService {
+    pub(super) async fn propose(&self, decide: Result<Decide, MalformedMessage>) -> RpcResult<v1::Decision> {
+        let request = decide.map(|decide| SessionRequest::Decide {
             request: REQUEST,
             command: decide.encode(),
         });
         self.decide(request).await
     }
 
-    pub(super) async fn decide(&self, request: Result<Request, Malformed>) -> Reply<v1::Decision> {
-        self.call(request, |answer| match answer {
-            Response::Recorded { decision, .. } => Ok(decision.into()),
+    pub(super) async fn decide(
+        &self,
+        request: Result<SessionRequest, MalformedMessage>,
+    ) -> RpcResult<v1::Decision> {
+        self.call(request, |response| match response {
+            SessionResponse::Recorded { decision, .. } => Ok(decision.into()),
             other => Err(other),
         })
         .await
     }
 
-    /// Asks the driver. `read` returns an answer of another kind as an error.
+    /// Sends a request to the driver and awaits the response. `read` returns a response of an unexpected kind
+    /// as its error.
     pub(super) async fn call<T>(
         &self,
-        request: Result<Request, Malformed>,
-        read: impl FnOnce(Response) -> Result<T, Response>,
-    ) -> Reply<T> {
+        request: Result<SessionRequest, MalformedMessage>,
+        read: impl FnOnce(SessionResponse) -> Result<T, SessionResponse>,
+    ) -> RpcResult<T> {
         let request = request.map_err(|malformed| Status::invalid_argument(malformed.to_string()))?;
-        let _place = self.enter(&self.shared.calls, "calls", CALL_COUNT_MAX)?;
+        let _permit = self.acquire_permit(&self.shared.calls, "calls", MAX_CALLS)?;
         let session = self.next_session();
         let (sender, mut responses) = response_queue();
-        self.tell(SessionEvent::Opened(session, sender)).await?;
-        let _call = Call {
+        self.send_event(SessionEvent::Opened(session, sender)).await?;
+        let _call = UnaryCallGuard {
             session,
             events: self.shared.events.clone(),
         };
-        self.tell(SessionEvent::Requests(session, vec![request])).await?;
-        let answer = timeout(CALL_TIMEOUT, responses.next()).await.map_err(|_| {
-            // Without an answer, the outcome is unknown.
+        self.send_event(SessionEvent::Requests(session, vec![request]))
+            .await?;
+        let received = timeout(CALL_TIMEOUT, responses.next()).await.map_err(|_| {
+            // Without a response, the outcome is unknown.
             Status::deadline_exceeded(
-                "no answer from the log in time; the request may have taken effect or not: ask the same again",
+                "timed out waiting for the replicated log, and the request's result is unknown; retry \
+                 the same request",
             )
         })?;
-        match answer {
-            Some(Response::Refused { refusal, .. }) => Err(refusal::status(&refusal, &self.shared.addresses)),
+        match received {
+            Some(SessionResponse::Rejected { rejection, .. }) => {
+                Err(rejection::status(&rejection, &self.shared.addresses))
+            }
             Some(response) => read(response).map(tonic::Response::new).map_err(|response| {
-                tracing::error!(?response, "a bug: the answer does not fit the question");
-                Status::internal("the answer does not fit the question: a bug in the coordinator")
+                tracing::error!(?response, "bug: the response does not match the request");
+                Status::internal("the response does not match the request; this is a bug in the coordinator")
             }),
-            // The driver has ended the session before it answered: the leader resigned, or the process ends.
-            None => Err(responses.closing().unwrap_or_else(|| {
+            // The driver closed the session before responding: the leader stepped down, or the process is
+            // exiting.
+            None => Err(responses.close_reason().unwrap_or_else(|| {
                 Status::unavailable(
-                    "this replica no longer leads; the request may have taken effect or not: ask the leader the same again",
+                    "this replica is no longer the leader and the request's result is unknown; retry \
+                     the same request at the leader",
                 )
             })),
         }
     }
 }
 
-/// Cuts a page to what a client takes by default. A page may be shorter than was asked for; the next one begins after
-/// its last gtid, and an empty page is the end.
-pub(super) fn fitting(mut transactions: Vec<TransactionSummary>) -> Vec<TransactionSummary> {
+/// Truncates a page to the default client message size. A page may be shorter than requested; the next one
+/// starts after its last gtid, and an empty page ends the list.
+pub(super) fn truncate_to_limit(mut transactions: Vec<TransactionSummary>) -> Vec<TransactionSummary> {
     let mut bytes = 0;
-    let fitting = transactions
+    let page_length = transactions
         .iter()
         .take_while(|summary| {
             bytes += v1::TransactionSummary::from((*summary).clone()).encoded_len();
-            bytes <= PAGE_BYTES_MAX
+            bytes <= MAX_PAGE_BYTES
         })
         .count();
-    // One transaction always fits: its branches and texts are limited.
-    transactions.truncate(fitting.max(1));
+    // One transaction always fits, since its branches and messages are bounded.
+    transactions.truncate(page_length.max(1));
     transactions
 }
 
@@ -118,7 +128,7 @@ mod tests {
     use synod_proto::session::{AbortCause, AbortKind, TransactionStatus};
 
     #[test]
-    fn a_page_is_cut_to_what_a_client_takes() {
+    fn page_is_truncated_to_the_client_message_limit() {
         let cause = AbortCause::new(AbortKind::Operator, "x".repeat(512));
         let summary = |n: u16| {
             let mut random = [0; 10];
@@ -130,9 +140,9 @@ mod tests {
             }
         };
         let all: Vec<_> = (0..5_000).map(summary).collect();
-        let page = fitting(all.clone());
+        let page = truncate_to_limit(all.clone());
         assert!(page.len() < all.len() && page[..] == all[..page.len()]);
-        let bytes = v1::ListReply::from(page).encoded_len();
-        assert!(bytes <= PAGE_BYTES_MAX + 20_000 && bytes > PAGE_BYTES_MAX - 1_024);
+        let bytes = v1::ListResponse::from(page).encoded_len();
+        assert!(bytes <= MAX_PAGE_BYTES + 20_000 && bytes > MAX_PAGE_BYTES - 1_024);
     }
 }

@@ -1,30 +1,29 @@
-//! What the tests of the log share: a log's identity, batches that a core could have written, and the state that a log
-//! must show after them.
+//! Helpers for the log tests: an identity, valid batches, and the state that a log must have after them.
 
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use synod_coordinator::log::{Disk, Identity, Log, LogError, MemoryDisk, Opened, Options};
-use synod_coordinator_core::durable::{Batch, Meta, PeerSeen};
-use synod_coordinator_core::paxos::{Accepted, Ballot, Slot};
+use synod_coordinator::log::{Disk, Log, LogError, LogIdentity, LogOptions, MemoryDisk, OpenedLog};
+use synod_coordinator_core::durable::{DurableMeta, PeerIdentity, WriteBatch};
+use synod_coordinator_core::paxos::{AcceptedValue, Ballot, Slot};
 use synod_proto::ids::{Incarnation, ProcessNonce, ReplicaId};
 use synod_proto::random::Random;
 
 pub(crate) const BLOCK: usize = 4096;
 
-pub(crate) fn identity() -> Identity {
-    Identity {
-        cluster: "test".parse().expect("a cluster id"),
+pub(crate) fn identity() -> LogIdentity {
+    LogIdentity {
+        cluster: "test".parse().expect("a valid cluster name"),
         replica: ReplicaId(2),
         incarnation: Incarnation(*b"incarnation-0123"),
     }
 }
 
-/// Segments of the header and `blocks` blocks of batches.
-pub(crate) fn segments_of(blocks: u64) -> Options {
-    Options {
+/// Returns options for segments with a header and `blocks` blocks of batches.
+pub(crate) fn segments_of(blocks: u64) -> LogOptions {
+    LogOptions {
         segment_bytes: (1 + blocks) * BLOCK as u64,
-        ..Options::default()
+        ..LogOptions::default()
     }
 }
 
@@ -32,7 +31,7 @@ pub(crate) fn segment(number: u64) -> String {
     format!("segment-{number:010}.log")
 }
 
-/// A segment's file while it is being made.
+/// Returns the name of a partially created segment.
 pub(crate) fn unfinished(number: u64) -> String {
     format!("{}.new", segment(number))
 }
@@ -45,24 +44,29 @@ pub(crate) fn ballot(round: u64) -> Ballot {
     }
 }
 
-pub(crate) fn accepted(slot: u64, round: u64, value: impl Into<Bytes>) -> Accepted {
-    Accepted {
+pub(crate) fn accepted(slot: u64, round: u64, value: impl Into<Bytes>) -> AcceptedValue {
+    AcceptedValue {
         slot: Slot(slot),
         ballot: ballot(round),
         value: value.into(),
     }
 }
 
-/// A batch whose meta promises `round` and covers its records.
-pub(crate) fn batch(round: u64, decided_up_to: u64, accepted_up_to: u64, records: Vec<Accepted>) -> Batch {
-    let meta = Meta {
+/// Returns a batch whose metadata promises `round` and covers its records.
+pub(crate) fn batch(
+    round: u64,
+    decided_up_to: u64,
+    accepted_up_to: u64,
+    records: Vec<AcceptedValue>,
+) -> WriteBatch {
+    let meta = DurableMeta {
         promised: ballot(round),
         start: 1,
         decided_up_to: Slot(decided_up_to),
         accepted_up_to: Slot(accepted_up_to),
         peers: BTreeMap::from([(
             ReplicaId(3),
-            PeerSeen {
+            PeerIdentity {
                 incarnation: Incarnation([7; 16]),
                 start: 2,
                 process: ProcessNonce(0x0909_0909_0909_0909),
@@ -70,34 +74,34 @@ pub(crate) fn batch(round: u64, decided_up_to: u64, accepted_up_to: u64, records
         )]),
         renewed: None,
     };
-    Batch {
+    WriteBatch {
         meta,
         accepted: records,
     }
 }
 
-/// The batch that accepts a value in the next slot, and nothing else.
-pub(crate) fn one(slot: u64, value: impl Into<Bytes>) -> Batch {
+/// Returns a batch that accepts one value in `slot`.
+pub(crate) fn one(slot: u64, value: impl Into<Bytes>) -> WriteBatch {
     batch(1, 0, slot, vec![accepted(slot, 1, value)])
 }
 
-/// Checks that a log shows just what these batches leave.
-pub(crate) fn assert_holds(disk: &MemoryDisk, options: Options, batches: &[Batch]) {
+/// Asserts that the log contains exactly the state that these batches produce.
+pub(crate) fn assert_holds(disk: &MemoryDisk, options: LogOptions, batches: &[WriteBatch]) {
     let opened = open(disk, options).expect("opens");
-    assert_eq!(State::of(&opened), State::after(batches));
+    assert_eq!(LogContents::of(&opened), LogContents::after(batches));
 }
 
-/// Everything a log says of its content.
+/// The observable contents of a log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct State {
-    pub(crate) meta: Meta,
-    pub(crate) values: BTreeMap<Slot, Accepted>,
+pub(crate) struct LogContents {
+    pub(crate) meta: DurableMeta,
+    pub(crate) values: BTreeMap<Slot, AcceptedValue>,
     pub(crate) unreadable: BTreeSet<Slot>,
 }
 
-impl State {
-    /// What a log must show after these batches.
-    pub(crate) fn after(batches: &[Batch]) -> Self {
+impl LogContents {
+    /// Returns the expected state after these batches.
+    pub(crate) fn after(batches: &[WriteBatch]) -> Self {
         let mut state = Self::default();
         for batch in batches {
             state.meta = batch.meta.clone();
@@ -108,14 +112,14 @@ impl State {
         state
     }
 
-    /// What a log shows, read by every way there is; they must agree.
-    pub(crate) fn of<D: Disk>(opened: &Opened<D>) -> Self {
-        let Opened { log, recovered, .. } = opened;
+    /// Reads a log's state through every read path, and asserts that they agree.
+    pub(crate) fn of<D: Disk>(opened: &OpenedLog<D>) -> Self {
+        let OpenedLog { log, recovered, .. } = opened;
         let mut values = BTreeMap::new();
         log.load(Slot::ZERO, |accepted| {
             assert_eq!(values.insert(accepted.slot, accepted), None);
         })
-        .expect("it was readable at open");
+        .expect("the values were readable at open");
         for (slot, value) in &values {
             assert_eq!(log.read(*slot).expect("readable").as_ref(), Some(value));
         }
@@ -123,7 +127,7 @@ impl State {
             values.iter().map(|(slot, value)| (*slot, value.ballot)).collect();
         assert_eq!(ballots, recovered.readable);
         for slot in &recovered.unreadable {
-            assert!(log.read(*slot).is_err(), "unreadable is not empty (L3)");
+            assert!(log.read(*slot).is_err(), "an unreadable slot is not empty (L3)");
         }
         assert_eq!(log.meta(), &recovered.meta);
         Self {
@@ -134,47 +138,47 @@ impl State {
     }
 }
 
-pub(crate) fn create(options: Options) -> (MemoryDisk, Log<MemoryDisk>) {
+pub(crate) fn create(options: LogOptions) -> (MemoryDisk, Log<MemoryDisk>) {
     let disk = MemoryDisk::default();
-    Log::create(&Arc::new(disk.clone()), &identity(), options).expect("a new disk takes a log");
+    Log::create(&Arc::new(disk.clone()), &identity(), options).expect("the log is created");
     let log = open(&disk, options).expect("a new log opens").log;
     (disk, log)
 }
 
-pub(crate) fn open(disk: &MemoryDisk, options: Options) -> Result<Opened<MemoryDisk>, LogError> {
+pub(crate) fn open(disk: &MemoryDisk, options: LogOptions) -> Result<OpenedLog<MemoryDisk>, LogError> {
     Log::open(Arc::new(disk.clone()), identity(), options)
 }
 
-/// A new log with these batches in it.
-pub(crate) fn written(options: Options, batches: &[Batch]) -> MemoryDisk {
+/// Returns a disk with a new log that contains these batches.
+pub(crate) fn written(options: LogOptions, batches: &[WriteBatch]) -> MemoryDisk {
     let (disk, mut log) = create(options);
     for batch in batches {
-        log.append(batch).expect("a sound disk");
+        log.append(batch).expect("the disk is healthy");
     }
     disk
 }
 
-/// A number below `bound`.
-pub(crate) fn roll(random: &mut Random, bound: usize) -> usize {
-    usize::try_from(random.next_u64() % bound as u64).expect("below a usize")
+/// Returns a random number below `bound`.
+pub(crate) fn random_below(random: &mut Random, bound: usize) -> usize {
+    usize::try_from(random.next_u64() % bound as u64).expect("the result fits in a usize")
 }
 
 fn byte(random: &mut Random) -> u8 {
-    u8::try_from(roll(random, 256)).expect("below 256")
+    u8::try_from(random_below(random, 256)).expect("below 256")
 }
 
-/// The batch that a core in state `meta` could write next: new slots, slots accepted again in a higher ballot, a prefix
-/// that grows, a promise that rises, or nothing but a new state.
-pub(crate) fn random_batch(meta: &Meta, random: &mut Random, value_bytes_max: usize) -> Batch {
+/// Returns a random batch that a core in state `meta` could write next. It may accept new slots, re-accept
+/// slots in a higher ballot, extend the decided prefix, raise the promise, or only update the metadata.
+pub(crate) fn random_batch(meta: &DurableMeta, random: &mut Random, max_value_bytes: usize) -> WriteBatch {
     let mut meta = meta.clone();
-    if roll(random, 4) == 0 {
+    if random_below(random, 4) == 0 {
         meta.promised = ballot(meta.promised.round + 1);
     }
-    if roll(random, 8) == 0 {
+    if random_below(random, 8) == 0 {
         meta.start += 1;
     }
-    if roll(random, 8) == 0 {
-        let seen = PeerSeen {
+    if random_below(random, 8) == 0 {
+        let seen = PeerIdentity {
             incarnation: Incarnation([byte(random); 16]),
             start: meta.start,
             process: ProcessNonce(u64::from(byte(random))),
@@ -183,31 +187,31 @@ pub(crate) fn random_batch(meta: &Meta, random: &mut Random, value_bytes_max: us
     }
     let open_from = meta.decided_up_to.0 + 1;
     let mut records = Vec::new();
-    for _ in 0..roll(random, 5) {
-        // Now and then a slot is left out, to be filled later.
-        let highest = meta.accepted_up_to.0 + 1 + u64::from(roll(random, 6) == 0);
-        let slot = if roll(random, 3) == 0 {
+    for _ in 0..random_below(random, 5) {
+        // Occasionally skip a slot, to be filled later.
+        let highest = meta.accepted_up_to.0 + 1 + u64::from(random_below(random, 6) == 0);
+        let slot = if random_below(random, 3) == 0 {
             random.between(open_from, highest)
         } else {
             highest
         };
         meta.accepted_up_to = meta.accepted_up_to.max(Slot(slot));
-        let length = match roll(random, 4) {
+        let length = match random_below(random, 4) {
             0 => 0,
-            1 => roll(random, value_bytes_max),
-            _ => roll(random, 100),
+            1 => random_below(random, max_value_bytes),
+            _ => random_below(random, 100),
         };
         let value: Vec<u8> = (0..length).map(|_| byte(random)).collect();
-        records.push(Accepted {
+        records.push(AcceptedValue {
             slot: Slot(slot),
             ballot: meta.promised,
             value: value.into(),
         });
     }
-    if roll(random, 2) == 0 {
+    if random_below(random, 2) == 0 {
         meta.decided_up_to = Slot(random.between(meta.decided_up_to.0, meta.accepted_up_to.0));
     }
-    Batch {
+    WriteBatch {
         meta,
         accepted: records,
     }

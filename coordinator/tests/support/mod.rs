@@ -1,16 +1,16 @@
-//! A three-replica coordinator in this process: the code of the binary, on sockets and disks of this machine.
-#![allow(unreachable_pub, reason = "each test file uses its own part")]
+//! An in-process three-replica cluster that runs the binary's code on real sockets and disks.
+#![allow(unreachable_pub, reason = "each test file uses a subset")]
 
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::thread;
 use std::time::Duration;
-use synod_coordinator::config::Settings;
+use synod_coordinator::config::ReplicaSettings;
 use synod_coordinator::server::{RunError, run};
-use synod_proto::command::{Decide, NamedBranch, Proposal};
+use synod_proto::command::{BranchRef, Decide, Proposal};
 use synod_proto::environment::WallClock;
-use synod_proto::ids::{CallId, ExecutionId, Gtid, Lineage, ReplicaId, RequestId, ResourceId, UnixMillis};
-use synod_proto::session::{Decision, Outcome, Request, Response};
+use synod_proto::ids::{CallId, ClusterId, ExecutionId, Gtid, ReplicaId, RequestId, ResourceId, UnixMillis};
+use synod_proto::session::{Decision, Outcome, SessionRequest, SessionResponse};
 use synod_proto::v1::coordinator_client::CoordinatorClient;
 use synod_proto::{v1, wire};
 use tempfile::TempDir;
@@ -22,53 +22,56 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-/// Every test ends by then, or fails.
+/// Timeout for a whole test.
 pub const DEADLINE: Duration = Duration::from_secs(40);
 
-/// A single step ends by then, or fails.
-pub const STEP: Duration = Duration::from_secs(15);
+/// Timeout for a single step.
+pub const STEP_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub async fn within<T>(test: impl Future<Output = T>) -> T {
     timeout(DEADLINE, test)
         .await
-        .expect("the test ends within its deadline")
+        .expect("the test completes within its deadline")
 }
 
-/// Asks again until there is an answer, or the step's deadline has passed.
-pub async fn eventually<T>(what: &str, mut ask: impl AsyncFnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + STEP;
+/// Polls until the closure returns a value. Panics after the step timeout.
+pub async fn eventually<T>(what: &str, mut poll: impl AsyncFnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + STEP_TIMEOUT;
     loop {
-        if let Some(answer) = ask().await {
-            return answer;
+        if let Some(value) = poll().await {
+            return value;
         }
-        assert!(Instant::now() < deadline, "within {STEP:?}: {what}");
+        assert!(
+            Instant::now() < deadline,
+            "timed out after {STEP_TIMEOUT:?} waiting until {what}"
+        );
         sleep(Duration::from_millis(10)).await;
     }
 }
 
-/// One running replica, in a thread with its own runtime.
-struct Running {
+/// A running replica, with its own thread and runtime.
+struct RunningReplica {
     shutdown: CancellationToken,
     kill: CancellationToken,
     thread: thread::JoinHandle<Option<Result<(), RunError>>>,
 }
 
-/// Three replicas, their directories and addresses.
-pub struct Cluster {
+/// Three replicas with their data directories and addresses.
+pub struct TestCluster {
     data: TempDir,
     pub peers: BTreeMap<ReplicaId, String>,
-    adapt: fn(&mut Settings),
-    running: BTreeMap<ReplicaId, Running>,
+    configure: fn(&mut ReplicaSettings),
+    running: BTreeMap<ReplicaId, RunningReplica>,
 }
 
-impl Cluster {
+impl TestCluster {
     /// Starts three replicas on free ports.
     pub async fn start() -> Self {
         Self::start_with(|_| {}).await
     }
 
-    /// The same with other settings.
-    pub async fn start_with(adapt: fn(&mut Settings)) -> Self {
+    /// Like [`start`](Self::start), with adjusted settings.
+    pub async fn start_with(configure: fn(&mut ReplicaSettings)) -> Self {
         let data = tempfile::tempdir().expect("a temporary directory");
         let mut listeners = Vec::new();
         let mut peers = BTreeMap::new();
@@ -80,7 +83,7 @@ impl Cluster {
         let mut cluster = Self {
             data,
             peers,
-            adapt,
+            configure,
             running: BTreeMap::new(),
         };
         for (id, listener) in listeners {
@@ -89,15 +92,16 @@ impl Cluster {
         cluster
     }
 
-    /// Starts three replicas. Returns the leader, and a client of it, too.
-    pub async fn led() -> (Self, ReplicaId, CoordinatorClient<Channel>, Lineage) {
+    /// Starts three replicas and waits for a leader. Also returns the leader's id, a client for it, and the
+    /// cluster id.
+    pub async fn start_with_leader() -> (Self, ReplicaId, CoordinatorClient<Channel>, ClusterId) {
         let cluster = Self::start().await;
-        let (leader, lineage) = cluster.leader().await;
+        let (leader, cluster_id) = cluster.leader().await;
         let client = cluster.client(leader).await;
-        (cluster, leader, client, lineage)
+        (cluster, leader, client, cluster_id)
     }
 
-    /// Starts one replica, or one again, on its directory and port.
+    /// Starts or restarts one replica on its data directory and port.
     pub async fn start_replica(&mut self, id: ReplicaId) {
         let address = self.peers[&id].clone();
         let listener = eventually("the port is free again", async || {
@@ -107,19 +111,20 @@ impl Cluster {
         self.spawn(id, listener);
     }
 
-    pub fn settings(&self, id: ReplicaId) -> Settings {
-        let cluster = "test".parse().expect("a cluster id");
-        let mut settings = Settings::new(
+    pub fn settings(&self, id: ReplicaId) -> ReplicaSettings {
+        let cluster = "test".parse().expect("a valid cluster name");
+        let mut settings = ReplicaSettings::new(
             cluster,
             id,
             self.peers.clone(),
             self.data.path().join(format!("replica-{id}")),
         );
         settings.segment_bytes = 1 << 20;
-        // Many clusters share this machine's few cores during a test run: a leader that waits for its turn is not dead.
-        settings.election_timeout_ms_min = 1_000;
-        settings.election_timeout_ms_max = 2_000;
-        (self.adapt)(&mut settings);
+        // Many clusters share a few cores during a test run, and a descheduled leader must not be taken for
+        // dead.
+        settings.min_election_timeout_ms = 1_000;
+        settings.max_election_timeout_ms = 2_000;
+        (self.configure)(&mut settings);
         settings
     }
 
@@ -141,33 +146,37 @@ impl Cluster {
                 }
             })
         });
-        let running = Running {
+        let running = RunningReplica {
             shutdown,
             kill,
             thread,
         };
-        assert!(self.running.insert(id, running).is_none(), "a replica runs once");
-    }
-
-    /// Drops the replica at once, with its tasks and sockets. (`tests/processes` kills real processes.)
-    pub fn kill(&mut self, id: ReplicaId) {
-        let running = self.running.remove(&id).expect("the replica runs");
-        running.kill.cancel();
         assert!(
-            running.thread.join().expect("no panic").is_none(),
-            "it was killed and did not end by itself"
+            self.running.insert(id, running).is_none(),
+            "the replica is not already running"
         );
     }
 
-    /// Ends the replica in good order.
+    /// Simulates a crash by dropping the replica with its tasks and sockets. `tests/processes` kills real
+    /// processes.
+    pub fn kill(&mut self, id: ReplicaId) {
+        let running = self.running.remove(&id).expect("the replica is running");
+        running.kill.cancel();
+        assert!(
+            running.thread.join().expect("no panic").is_none(),
+            "the replica did not stop before it was killed"
+        );
+    }
+
+    /// Shuts the replica down gracefully.
     pub fn shut_down(&mut self, id: ReplicaId) -> Result<(), RunError> {
-        let running = self.running.remove(&id).expect("the replica runs");
+        let running = self.running.remove(&id).expect("the replica is running");
         running.shutdown.cancel();
         running
             .thread
             .join()
             .expect("no panic")
-            .expect("it was not killed")
+            .expect("the replica was not killed")
     }
 
     pub fn ids(&self) -> Vec<ReplicaId> {
@@ -178,45 +187,45 @@ impl Cluster {
         client(&self.peers[&id]).await
     }
 
-    pub async fn status(&self, id: ReplicaId) -> Option<v1::StatusReply> {
+    pub async fn status(&self, id: ReplicaId) -> Option<v1::StatusResponse> {
         let client = CoordinatorClient::connect(format!("http://{}", self.peers[&id])).await;
         let reply = client.ok()?.status(v1::StatusRequest {}).await;
         Some(reply.ok()?.into_inner())
     }
 
-    /// Waits for a leader that serves and that every running replica follows.
-    pub async fn leader(&self) -> (ReplicaId, Lineage) {
+    /// Waits for a serving leader that every running replica follows.
+    pub async fn leader(&self) -> (ReplicaId, ClusterId) {
         eventually("a leader serves and is followed", async || {
             let mut leaders = Vec::new();
-            let mut lineage = None;
+            let mut cluster_id = None;
             for id in self.ids() {
                 let status = self.status(id).await?;
                 leaders.push(status.leader);
                 if status.role == "leader" {
-                    lineage = Some(Lineage(status.lineage[..].try_into().expect("16 bytes")));
+                    cluster_id = Some(ClusterId(status.cluster_id[..].try_into().expect("16 bytes")));
                 }
             }
             leaders.dedup();
             match leaders[..] {
-                [leader] => Some((ReplicaId(u8::try_from(leader).expect("a replica")), lineage?)),
+                [leader] => Some((ReplicaId(u8::try_from(leader).expect("a replica")), cluster_id?)),
                 _ => None,
             }
         })
         .await
     }
 
-    /// A leader and the two that follow it.
-    pub async fn roles(&self) -> (ReplicaId, Vec<ReplicaId>, Lineage) {
-        let (leader, lineage) = self.leader().await;
+    /// Returns the leader, its followers and the cluster id.
+    pub async fn roles(&self) -> (ReplicaId, Vec<ReplicaId>, ClusterId) {
+        let (leader, cluster_id) = self.leader().await;
         (
             leader,
             self.ids().into_iter().filter(|id| *id != leader).collect(),
-            lineage,
+            cluster_id,
         )
     }
 }
 
-impl Drop for Cluster {
+impl Drop for TestCluster {
     fn drop(&mut self) {
         for running in std::mem::take(&mut self.running).into_values() {
             running.kill.cancel();
@@ -228,16 +237,16 @@ impl Drop for Cluster {
 pub async fn client(address: &str) -> CoordinatorClient<Channel> {
     CoordinatorClient::connect(format!("http://{address}"))
         .await
-        .expect("the replica listens")
+        .expect("the replica is listening")
 }
 
-pub struct Session {
+pub struct RawSession {
     requests: mpsc::Sender<v1::SessionRequests>,
     responses: Streaming<v1::SessionResponses>,
     buffer: std::collections::VecDeque<v1::SessionResponse>,
 }
 
-impl Session {
+impl RawSession {
     pub async fn open(client: &mut CoordinatorClient<Channel>) -> Self {
         let (requests, stream) = mpsc::channel(16);
         let responses = client
@@ -253,44 +262,51 @@ impl Session {
     }
 
     /// Opens a session and attaches a database.
-    pub async fn attached(client: &mut CoordinatorClient<Channel>, resource: ResourceId) -> (Self, Lineage) {
+    pub async fn attached(
+        client: &mut CoordinatorClient<Channel>,
+        resource: ResourceId,
+    ) -> (Self, ClusterId) {
         let mut session = Self::open(client).await;
-        let attach = Request::Attach {
+        let attach = SessionRequest::Attach {
             request: RequestId(1),
-            lineage: None,
+            cluster_id: None,
             resources: vec![resource.into()],
         };
         session.send([attach]).await;
-        // Deliveries may come before the answer to the attachment, or after it.
+        // Deliveries may arrive before or after the attach response.
         let mut before = Vec::new();
         loop {
-            let response = session.next_wire().await.expect("no status").expect("a response");
-            match Response::try_from(response.clone()).expect("well formed") {
-                Response::Attached {
+            let response = session
+                .next_wire()
+                .await
+                .expect("no error status")
+                .expect("a response");
+            match SessionResponse::try_from(response.clone()).expect("well formed") {
+                SessionResponse::Attached {
                     request: RequestId(1),
-                    lineage,
+                    cluster_id,
                     ..
                 } => {
                     session.buffer.extend(before);
-                    return (session, lineage);
+                    return (session, cluster_id);
                 }
-                Response::Deliver { .. } => before.push(response),
+                SessionResponse::Deliver { .. } => before.push(response),
                 other => panic!("not attached: {other:?}"),
             }
         }
     }
 
-    pub async fn send(&self, requests: impl IntoIterator<Item = Request>) {
+    pub async fn send(&self, requests: impl IntoIterator<Item = SessionRequest>) {
         self.send_wire(requests.into_iter().map(Into::into).collect())
             .await;
     }
 
-    /// Commits, and waits for the decision.
-    pub async fn commit(&mut self, number: u64, gtid: Gtid, lineage: Lineage, branches: &[NamedBranch]) {
+    /// Requests a commit and waits for the decision.
+    pub async fn commit(&mut self, number: u64, gtid: Gtid, cluster_id: ClusterId, branches: &[BranchRef]) {
         let request = RequestId(number);
-        let command = commit(gtid, lineage, branches).encode();
-        self.send([Request::Decide { request, command }]).await;
-        let committed = Response::Recorded {
+        let command = commit(gtid, cluster_id, branches).encode();
+        self.send([SessionRequest::Decide { request, command }]).await;
+        let committed = SessionResponse::Recorded {
             request,
             decision: Decision::Committed,
         };
@@ -307,32 +323,32 @@ impl Session {
             .expect("the session is open");
     }
 
-    pub async fn next(&mut self) -> Response {
+    pub async fn next(&mut self) -> SessionResponse {
         self.next_wire()
             .await
-            .expect("no status")
+            .expect("no error status")
             .expect("a response")
             .try_into()
             .expect("well formed")
     }
 
-    /// The next response as it came, `None` at the orderly end.
+    /// Returns the next response in its wire form, or `None` when the stream ends normally.
     pub async fn next_wire(&mut self) -> Result<Option<v1::SessionResponse>, Status> {
         loop {
             if let Some(response) = self.buffer.pop_front() {
                 return Ok(Some(response));
             }
-            let message = timeout(STEP, self.responses.message())
+            let message = timeout(STEP_TIMEOUT, self.responses.message())
                 .await
-                .expect("a response within the step's deadline");
+                .expect("a response within the step timeout");
             match message? {
-                Some(message) => self.buffer.extend(each_alone(message)),
+                Some(message) => self.buffer.extend(unpack_responses(message)),
                 None => return Ok(None),
             }
         }
     }
 
-    /// The status that the session is ended with, whatever comes before.
+    /// Returns the status with which the session closes, skipping any responses before it.
     pub async fn end(&mut self) -> Status {
         loop {
             match self.next_wire().await {
@@ -344,11 +360,11 @@ impl Session {
     }
 }
 
-/// Every response of a message in its own form.
-fn each_alone(message: v1::SessionResponses) -> Vec<v1::SessionResponse> {
+/// Unpacks a message into individual responses.
+fn unpack_responses(message: v1::SessionResponses) -> Vec<v1::SessionResponse> {
     let mut all = message.responses;
     all.extend(message.committed.into_iter().map(|request| {
-        v1::SessionResponse::from(Response::Recorded {
+        v1::SessionResponse::from(SessionResponse::Recorded {
             request: RequestId(request),
             decision: Decision::Committed,
         })
@@ -356,7 +372,7 @@ fn each_alone(message: v1::SessionResponses) -> Vec<v1::SessionResponse> {
     for packed in &message.delivered {
         let (resource, branches) = wire::unpack_branches(packed).expect("well formed");
         all.extend(branches.into_iter().map(|branch| {
-            v1::SessionResponse::from(Response::Deliver {
+            v1::SessionResponse::from(SessionResponse::Deliver {
                 branch,
                 resource,
                 outcome: Outcome::Committed,
@@ -385,8 +401,8 @@ pub fn resource(n: u8) -> ResourceId {
     ResourceId([n; 16])
 }
 
-pub fn named(n: u64, resource: ResourceId) -> NamedBranch {
-    NamedBranch {
+pub fn named(n: u64, resource: ResourceId) -> BranchRef {
+    BranchRef {
         call: CallId(n),
         execution: ExecutionId(n + 1_000),
         resource,
@@ -395,9 +411,9 @@ pub fn named(n: u64, resource: ResourceId) -> NamedBranch {
     }
 }
 
-/// What the leader tells a database of a commit.
-pub fn deliver(gtid: Gtid, named: &NamedBranch) -> Response {
-    Response::Deliver {
+/// Returns the delivery of a commit to one branch's database.
+pub fn deliver(gtid: Gtid, named: &BranchRef) -> SessionResponse {
+    SessionResponse::Deliver {
         branch: named.id(gtid),
         resource: named.resource,
         outcome: Outcome::Committed,
@@ -405,9 +421,9 @@ pub fn deliver(gtid: Gtid, named: &NamedBranch) -> Response {
     }
 }
 
-pub fn commit(gtid: Gtid, lineage: Lineage, branches: &[NamedBranch]) -> Decide {
+pub fn commit(gtid: Gtid, cluster_id: ClusterId, branches: &[BranchRef]) -> Decide {
     Decide {
-        lineage,
+        cluster_id,
         gtid,
         deadline: gtid.began_at().plus(30_000),
         proposal: Proposal::Commit {
@@ -418,11 +434,11 @@ pub fn commit(gtid: Gtid, lineage: Lineage, branches: &[NamedBranch]) -> Decide 
     }
 }
 
-/// The single call's form of the same commit.
-pub fn commit_call(gtid: Gtid, lineage: Lineage, branches: &[NamedBranch]) -> v1::CommitRequest {
+/// Returns the unary RPC request for the same commit.
+pub fn commit_call(gtid: Gtid, cluster_id: ClusterId, branches: &[BranchRef]) -> v1::CommitRequest {
     v1::CommitRequest {
         gtid: gtid.to_bytes().to_vec().into(),
-        lineage: lineage.0.to_vec().into(),
+        cluster_id: cluster_id.0.to_vec().into(),
         deadline_unix_ms: gtid.began_at().plus(30_000).0,
         branches: branches.iter().cloned().map(Into::into).collect(),
         read_only_count: 0,
@@ -430,11 +446,11 @@ pub fn commit_call(gtid: Gtid, lineage: Lineage, branches: &[NamedBranch]) -> v1
     }
 }
 
-/// The single call's form of an abort.
-pub fn abort_call(gtid: Gtid, lineage: Lineage, reason: &str) -> v1::AbortRequest {
+/// Returns the unary RPC request for an abort.
+pub fn abort_call(gtid: Gtid, cluster_id: ClusterId, reason: &str) -> v1::AbortRequest {
     v1::AbortRequest {
         gtid: gtid.to_bytes().to_vec().into(),
-        lineage: lineage.0.to_vec().into(),
+        cluster_id: cluster_id.0.to_vec().into(),
         deadline_unix_ms: gtid.began_at().plus(30_000).0,
         reason: reason.to_owned(),
         branches: Vec::new(),

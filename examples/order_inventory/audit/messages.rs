@@ -1,12 +1,13 @@
-//! The audit of the messages: each placed order must have one notification and one invoice, in the order of placing.
+//! Consistency check for messages: each placed order must have exactly one notification and one invoice, in
+//! the order in which the customer's orders were placed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Ledger;
+use super::DatabaseContents;
 use crate::services::billing::PRICE_CENTS;
 
-impl Ledger {
-    /// Reports each notification, invoice and account that does not match the rows of orders' database.
+impl DatabaseContents {
+    /// Reports each notification, invoice and account that does not match the orders database.
     pub(super) fn check_messages(&self, problems: &mut Vec<String>) {
         let placed = self.placed(problems);
         let none = Vec::new();
@@ -29,7 +30,7 @@ impl Ledger {
         }
     }
 
-    /// Each customer's orders, in the order in which they were placed.
+    /// Returns each customer's order ids, in the order in which they were placed.
     fn placed(&self, problems: &mut Vec<String>) -> BTreeMap<&str, Vec<&str>> {
         let mut numbered: BTreeMap<&str, BTreeMap<u64, &str>> = BTreeMap::new();
         for (id, row) in &self.orders {
@@ -37,7 +38,8 @@ impl Ledger {
             if let Some(other) = numbered.entry(customer).or_default().insert(row.number, id) {
                 let number = row.number;
                 problems.push(format!(
-                    "{customer}: both {other} and {id} are number {number} in orders' database"
+                    "{customer}: orders {other} and {id} both have sequence number {number} in the \
+                     orders database"
                 ));
             }
         }
@@ -45,7 +47,8 @@ impl Ledger {
         numbered.into_iter().map(in_order).collect()
     }
 
-    /// Checks that each invoice has the customer's balance up to there, and that the account has the last balance.
+    /// Checks that each invoice carries the customer's running balance, and that the account holds the final
+    /// balance.
     fn check_account(&self, customer: &str, problems: &mut Vec<String>) {
         let invoices = self.invoices.get(customer).map_or(&[][..], Vec::as_slice);
         let mut owed = 0;
@@ -58,7 +61,8 @@ impl Ledger {
             owed += amount;
             if (invoice.amount_cents, invoice.balance_cents) != (amount, owed) {
                 problems.push(format!(
-                    "{customer}: the invoice of order {} is over {} and {} owed, but should be over {amount} and {owed}",
+                    "{customer}: the invoice for order {} has amount {} and balance {}, expected \
+                     {amount} and {owed}",
                     invoice.order_id, invoice.amount_cents, invoice.balance_cents
                 ));
             }
@@ -66,7 +70,8 @@ impl Ledger {
         let account = self.accounts.get(customer).copied().unwrap_or_default();
         if (account.invoice_count, account.balance_cents) != (invoices.len() as u64, owed) {
             problems.push(format!(
-                "{customer} owes {} cents on {} invoice(s), says the account; the invoices say {owed} on {}",
+                "{customer}: the account shows {} cents on {} invoice(s), but the invoices total \
+                 {owed} on {}",
                 account.balance_cents,
                 account.invoice_count,
                 invoices.len()
@@ -75,7 +80,7 @@ impl Ledger {
     }
 }
 
-/// Checks that the effects belong to exactly the placed orders, once each and in the same sequence.
+/// Checks that `effects` matches the placed orders: exactly one effect each, in the same sequence.
 fn compare<'a>(
     what: &str,
     customer: &str,
@@ -88,14 +93,15 @@ fn compare<'a>(
     for (expected, (number, id)) in (1..).zip(effects) {
         if number != expected {
             problems.push(format!(
-                "{customer}: the {what} of order {id} has the number {number} instead of {expected}"
+                "{customer}: the {what} for order {id} has sequence number {number}, expected \
+                 {expected}"
             ));
         }
         if found.contains(&id) {
             problems.push(format!("order {id} has more than one {what}"));
         } else if !placed.contains(&id) {
             problems.push(format!(
-                "order {id} has one {what} too many: {customer} has no such order"
+                "unexpected {what} for order {id}: {customer} has no such order"
             ));
         }
         found.push(id);
@@ -103,7 +109,7 @@ fn compare<'a>(
     for id in placed.iter().filter(|id| !found.contains(id)) {
         problems.push(format!("order {id} was placed, but has no {what}"));
     }
-    // The sequence is compared only if both sides have the same orders.
+    // Compare the sequences only if both contain the same orders.
     if problems.len() == before && found != placed {
         problems.push(format!(
             "{customer}: placed {placed:?}, but the {what}s came as {found:?}"
@@ -113,12 +119,12 @@ fn compare<'a>(
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{good, problems};
+    use super::super::tests::{consistent_run, problems};
     use crate::services::shop::billing::Account;
 
     #[test]
-    fn a_message_that_got_lost_is_found() {
-        let found = problems(|_, ledger| ledger.notifications.clear());
+    fn lost_message_is_detected() {
+        let found = problems(|_, contents| contents.notifications.clear());
         assert_eq!(
             found,
             [
@@ -126,63 +132,63 @@ mod tests {
                 "order C was placed, but has no notification"
             ]
         );
-        let found = problems(|_, ledger| drop(ledger.invoices.get_mut("Ada").expect("rows").pop()));
+        let found = problems(|_, contents| drop(contents.invoices.get_mut("Ada").expect("rows").pop()));
         assert_eq!(
             found,
             [
                 "order C was placed, but has no invoice",
-                "Ada owes 2250 cents on 2 invoice(s), says the account; the invoices say 900 on 1"
+                "Ada: the account shows 2250 cents on 2 invoice(s), but the invoices total 900 on 1"
             ]
         );
     }
 
     #[test]
-    fn a_message_that_took_effect_twice_is_found() {
-        let found = problems(|_, ledger| {
-            let rows = ledger.notifications.get_mut("Ada").expect("rows");
+    fn duplicate_message_is_detected() {
+        let found = problems(|_, contents| {
+            let rows = contents.notifications.get_mut("Ada").expect("rows");
             rows.push((3, rows[1].1.clone()));
         });
         assert_eq!(found, ["order C has more than one notification"]);
-        let found = problems(|_, ledger| {
-            let account = ledger.accounts.get_mut("Ada").expect("a row");
+        let found = problems(|_, contents| {
+            let account = contents.accounts.get_mut("Ada").expect("a row");
             account.balance_cents += 450;
         });
         assert_eq!(
             found,
-            ["Ada owes 2700 cents on 2 invoice(s), says the account; the invoices say 2250 on 2"]
+            ["Ada: the account shows 2700 cents on 2 invoice(s), but the invoices total 2250 on 2"]
         );
     }
 
-    /// The order was refused, or never existed.
+    /// The order was rejected or never existed.
     #[test]
-    fn a_message_of_no_order_is_found() {
-        let found = problems(|_, ledger| {
-            let rows = ledger.notifications.get_mut("Ada").expect("rows");
+    fn message_without_order_is_detected() {
+        let found = problems(|_, contents| {
+            let rows = contents.notifications.get_mut("Ada").expect("rows");
             let mut row = rows[1].1.clone();
             row.order_id = "B".into();
             rows.push((3, row));
         });
         assert_eq!(
             found,
-            ["order B has one notification too many: Ada has no such order"]
+            ["unexpected notification for order B: Ada has no such order"]
         );
-        let found = problems(|_, ledger| {
+        let found = problems(|_, contents| {
             let account = Account {
                 invoice_count: 1,
                 balance_cents: 5,
             };
-            ledger.accounts.insert("Eve".into(), account);
+            contents.accounts.insert("Eve".into(), account);
         });
         assert_eq!(
             found,
-            ["Eve owes 5 cents on 1 invoice(s), says the account; the invoices say 0 on 0"]
+            ["Eve: the account shows 5 cents on 1 invoice(s), but the invoices total 0 on 0"]
         );
     }
 
     #[test]
-    fn messages_in_another_order_are_found() {
-        let found = problems(|_, ledger| {
-            let rows = ledger.notifications.get_mut("Ada").expect("rows");
+    fn reordered_messages_are_detected() {
+        let found = problems(|_, contents| {
+            let rows = contents.notifications.get_mut("Ada").expect("rows");
             let (first, second) = (rows[0].1.clone(), rows[1].1.clone());
             *rows = vec![(1, second), (2, first)];
         });
@@ -193,28 +199,28 @@ mod tests {
     }
 
     #[test]
-    fn a_number_that_is_missing_is_found() {
-        let found = problems(|_, ledger| {
-            let rows = ledger.notifications.get_mut("Ada").expect("rows");
+    fn sequence_gap_is_detected() {
+        let found = problems(|_, contents| {
+            let rows = contents.notifications.get_mut("Ada").expect("rows");
             rows[1].0 = 3;
         });
         assert_eq!(
             found,
-            ["Ada: the notification of order C has the number 3 instead of 2"]
+            ["Ada: the notification for order C has sequence number 3, expected 2"]
         );
     }
 
     #[test]
-    fn an_invoice_over_another_amount_is_found() {
-        let (.., ledger) = good();
-        assert_eq!(ledger.accounts["Ada"].balance_cents, 2250);
-        let found = problems(|_, ledger| {
-            let rows = ledger.invoices.get_mut("Ada").expect("rows");
+    fn wrong_invoice_amount_is_detected() {
+        let (.., contents) = consistent_run();
+        assert_eq!(contents.accounts["Ada"].balance_cents, 2250);
+        let found = problems(|_, contents| {
+            let rows = contents.invoices.get_mut("Ada").expect("rows");
             rows[0].1.amount_cents = 1;
         });
         assert_eq!(
             found,
-            ["Ada: the invoice of order A is over 1 and 900 owed, but should be over 900 and 900"]
+            ["Ada: the invoice for order A has amount 1 and balance 900, expected 900 and 900"]
         );
     }
 }

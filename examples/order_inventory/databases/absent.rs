@@ -1,19 +1,19 @@
-//! Replaces [`databases`](self) in a build without the databases' drivers: this type has no values.
+//! Stub for [`databases`](self) in builds without the database drivers. The type is uninhabited.
 
 use std::io;
 
 use synod::BoxError;
 use synod::resource::ResourceError;
 
-use crate::audit::Ledger;
-use crate::cli::{Run, Victim};
+use crate::audit::DatabaseContents;
+use crate::cli::{KillTarget, RunOptions};
 
 #[derive(Debug)]
 pub(crate) enum Databases {}
 
 impl Databases {
-    /// [`Run::check`] has refused a command line that wants them.
-    pub(crate) async fn open(_run: &Run) -> Result<Option<Self>, BoxError> {
+    /// Returns `None`: [`RunOptions::check`] has already rejected options that need a database server.
+    pub(crate) async fn open(_run: &RunOptions) -> Result<Option<Self>, BoxError> {
         Ok(None)
     }
 
@@ -21,15 +21,15 @@ impl Databases {
         match *self {}
     }
 
-    pub(crate) async fn kill(&self, _victim: Victim) -> io::Result<()> {
+    pub(crate) async fn kill(&self, _victim: KillTarget) -> io::Result<()> {
         match *self {}
     }
 
-    pub(crate) async fn restart(&self, _victim: Victim) -> io::Result<()> {
+    pub(crate) async fn restart(&self, _victim: KillTarget) -> io::Result<()> {
         match *self {}
     }
 
-    pub(crate) async fn read(&self, _ledger: &mut Ledger) -> Result<(), ResourceError> {
+    pub(crate) async fn read(&self, _ledger: &mut DatabaseContents) -> Result<(), ResourceError> {
         match *self {}
     }
 }

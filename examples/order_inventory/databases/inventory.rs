@@ -1,4 +1,4 @@
-//! The service *inventory* over MariaDB: does in SQL what [`inventory`](crate::services::inventory) does over a file.
+//! The inventory service on MariaDB: the SQL equivalent of [`inventory`](crate::services::inventory).
 
 use std::error::Error;
 
@@ -14,19 +14,21 @@ use tonic::{Request, Response, Status};
 
 use crate::cli::ParticipantArgs;
 use crate::services::shop::inventory::inventory_server::{Inventory, InventoryServer};
-use crate::services::shop::inventory::{FillReply, FillRequest, ReserveReply, ReserveRequest, StockItem};
+use crate::services::shop::inventory::{
+    FillRequest, FillResponse, ReserveRequest, ReserveResponse, StockItem,
+};
 use synod_examples::process;
 
-/// With this collation, names that differ only in capitals, accents or spaces are different.
+/// The binary collation distinguishes names that differ only in case, accents or spaces.
 const TABLES: &str = "
     CREATE TABLE IF NOT EXISTS stock (
         sku VARCHAR(200) COLLATE utf8mb4_nopad_bin PRIMARY KEY,
         quantity BIGINT UNSIGNED NOT NULL
     ) ENGINE = InnoDB";
 
-/// How many items of a sku are left; `None` if the shop does not have the sku. The row stays locked until the global
-/// transaction's outcome, so that nobody changes it between this read and the write.
-async fn left_of(db: &mut MySqlConnection, sku: &str) -> sqlx::Result<Option<u64>> {
+/// Returns the remaining quantity of a SKU, or `None` if the SKU is unknown. The row stays locked until the
+/// global transaction commits or aborts, so it cannot change between this read and the write.
+async fn stock_for_update(db: &mut MySqlConnection, sku: &str) -> sqlx::Result<Option<u64>> {
     sqlx::query_scalar("SELECT quantity FROM stock WHERE sku = ? FOR UPDATE")
         .bind(sku)
         .fetch_optional(db)
@@ -42,7 +44,8 @@ async fn take_from_stock(db: &mut MySqlConnection, sku: &str, quantity: u32) -> 
     Ok(())
 }
 
-/// An ordinary local transaction of sqlx, of which Synod does not know: no other service takes part.
+/// Loads the initial stock in a plain sqlx transaction. No other service participates, so Synod is not
+/// involved.
 async fn fill_stock(pool: &MySqlPool, items: &[StockItem]) -> Result<(), ResourceError> {
     let mut tx = pool.begin().await?;
     for StockItem { sku, quantity } in items {
@@ -61,26 +64,29 @@ struct InventoryService {
 
 #[tonic::async_trait]
 impl Inventory for InventoryService {
-    async fn reserve(&self, request: Request<ReserveRequest>) -> Result<Response<ReserveReply>, Status> {
+    async fn reserve(&self, request: Request<ReserveRequest>) -> Result<Response<ReserveResponse>, Status> {
         self.database
             .branch(request, async |mut tx, request| {
                 let ReserveRequest { sku, quantity } = request;
-                // `tx` dereferences to the driver's connection, which is in the branch's local transaction.
-                let stock = left_of(&mut tx, &sku).await?;
-                let unknown = || Status::not_found(format!("{sku} is not in the range of this shop"));
+                // `tx` dereferences to the sqlx connection that runs the branch's local transaction.
+                let stock = stock_for_update(&mut tx, &sku).await?;
+                let unknown = || Status::not_found(format!("unknown SKU {sku}"));
                 let stock = stock.ok_or_else(unknown)?;
-                let too_few =
-                    || Status::out_of_range(format!("{quantity} of {sku} are wanted, {stock} are left"));
+                let too_few = || {
+                    Status::out_of_range(format!(
+                        "insufficient stock of {sku}: {quantity} requested, {stock} available"
+                    ))
+                };
                 let left = stock.checked_sub(quantity.into()).ok_or_else(too_few)?;
                 take_from_stock(&mut tx, &sku, quantity).await?;
-                Ok(ReserveReply { left })
+                Ok(ReserveResponse { left })
             })
             .await
     }
 
-    async fn fill(&self, request: Request<FillRequest>) -> Result<Response<FillReply>, Status> {
+    async fn fill(&self, request: Request<FillRequest>) -> Result<Response<FillResponse>, Status> {
         fill_stock(self.database.manager().pool(), &request.into_inner().items).await?;
-        Ok(Response::new(FillReply {}))
+        Ok(Response::new(FillResponse {}))
     }
 }
 
@@ -91,7 +97,7 @@ pub(crate) async fn run(args: ParticipantArgs, shutdown: CancellationToken) -> R
         .connect_lazy()?;
     let database = MariaDbResource::open(&args.service.database.to_string_lossy()).await?;
     sqlx::raw_sql(TABLES).execute(database.pool()).await?;
-    // Also takes up the branches that an earlier process left in doubt.
+    // Attaching also recovers the branches that a previous run left in doubt.
     let database = participant.attach(database).await?;
     let listener = TcpListener::from_std(process::bind(args.service.listen)?)?;
     process::announce(listener.local_addr()?)?;

@@ -1,5 +1,6 @@
-//! The database servers of `--with-databases`: a PostgreSQL for orders and a MariaDB for inventory. The driver starts,
-//! kills and reads them here. [`orders`] and [`inventory`] show how a participant uses such a database.
+//! Database servers for `--with-databases`: PostgreSQL for orders and MariaDB for inventory. The driver uses
+//! this module to start, kill and read them. [`orders`] and [`inventory`] show how a participant uses a SQL
+//! database.
 
 use std::io;
 use std::sync::Arc;
@@ -12,32 +13,32 @@ use synod::stores::postgres::PostgresResource;
 use synod_conformance::PrivateServer;
 use tokio::task::spawn_blocking;
 
-use crate::audit::Ledger;
-use crate::cli::{Run, Victim};
+use crate::audit::DatabaseContents;
+use crate::cli::{KillTarget, RunOptions};
 use crate::services::shop::orders::{Order, OrderRow};
 use crate::services::{INVENTORY, ORDERS};
 
 pub(crate) mod inventory;
 pub(crate) mod orders;
 
-/// The two databases. Dropping this ends the servers that the example has started.
+/// The two SQL databases. Dropping this value stops the servers that the example started.
 #[derive(Debug)]
 pub(crate) struct Databases {
     orders_url: String,
     inventory_url: String,
-    /// PostgreSQL and MariaDB; `None` if the servers are the user's.
+    /// PostgreSQL and MariaDB, or `None` if the user supplied the servers.
     own_servers: Option<[Arc<PrivateServer>; 2]>,
 }
 
 impl Databases {
-    /// Opens the databases that the command line asks for; `None` if it asks for files.
-    pub(crate) async fn open(run: &Run) -> Result<Option<Self>, BoxError> {
+    /// Opens the databases selected on the command line. Returns `None` if the run uses redb files.
+    pub(crate) async fn open(run: &RunOptions) -> Result<Option<Self>, BoxError> {
         if let (Some(orders), Some(inventory)) = (&run.orders_db, &run.inventory_db) {
             let tables = tables_in_postgres(orders).await;
-            refuse_tables("--orders-db", tables)?;
+            require_empty("--orders-db", tables)?;
             let tables = tables_in_mariadb(inventory).await;
-            refuse_tables("--inventory-db", tables)?;
-            synod_examples::say!("the database servers are yours, so none of them is killed");
+            require_empty("--inventory-db", tables)?;
+            synod_examples::progress!("using external database servers, which will not be killed");
             return Ok(Some(Self {
                 orders_url: orders.clone(),
                 inventory_url: inventory.clone(),
@@ -51,8 +52,8 @@ impl Databases {
             start(PrivateServer::postgres, ORDERS),
             start(PrivateServer::mariadb, INVENTORY)
         )?;
-        synod_examples::say!("{:<18} {orders_url}", "PostgreSQL");
-        synod_examples::say!("{:<18} {inventory_url}", "MariaDB");
+        synod_examples::progress!("{:<18} {orders_url}", "PostgreSQL");
+        synod_examples::progress!("{:<18} {inventory_url}", "MariaDB");
         Ok(Some(Self {
             orders_url,
             inventory_url,
@@ -60,7 +61,7 @@ impl Databases {
         }))
     }
 
-    /// The URL of a service's database; `None` if the service has a file.
+    /// Returns the URL of a service's database, or `None` if the service uses a redb file.
     pub(crate) fn url(&self, service: &str) -> Option<&str> {
         match service {
             ORDERS => Some(&self.orders_url),
@@ -69,31 +70,31 @@ impl Databases {
         }
     }
 
-    /// Sends SIGKILL to every process of this server, and waits for their end.
-    pub(crate) async fn kill(&self, victim: Victim) -> io::Result<()> {
+    /// Sends SIGKILL to all processes of the server and waits for them to exit.
+    pub(crate) async fn kill(&self, victim: KillTarget) -> io::Result<()> {
         let server = self.server(victim);
         spawn_blocking(move || server.kill()).await?
     }
 
-    /// Starts this server again, and waits until it takes connections.
-    pub(crate) async fn restart(&self, victim: Victim) -> io::Result<()> {
+    /// Restarts the server and waits until it accepts connections.
+    pub(crate) async fn restart(&self, victim: KillTarget) -> io::Result<()> {
         let server = self.server(victim);
         spawn_blocking(move || server.start()).await?
     }
 
-    fn server(&self, victim: Victim) -> Arc<PrivateServer> {
+    fn server(&self, victim: KillTarget) -> Arc<PrivateServer> {
         let servers = self.own_servers.as_ref();
-        let [postgres, mariadb] = servers.expect("`Run::check` has refused to kill others");
+        let [postgres, mariadb] = servers.expect("`Run::check` rejects kills of external servers");
         match victim {
-            Victim::Mariadb => mariadb.clone(),
+            KillTarget::Mariadb => mariadb.clone(),
             _ => postgres.clone(),
         }
     }
 
-    pub(crate) async fn read(&self, ledger: &mut Ledger) -> Result<(), ResourceError> {
+    pub(crate) async fn read(&self, contents: &mut DatabaseContents) -> Result<(), ResourceError> {
         let orders = PostgresResource::open(&self.orders_url).await?;
         let inventory = MariaDbResource::open(&self.inventory_url).await?;
-        ledger.in_doubt = orders.in_doubt().await?.len() + inventory.in_doubt().await?.len();
+        contents.in_doubt = orders.in_doubt().await?.len() + inventory.in_doubt().await?.len();
         let rows: Vec<(String, String, i64, String, i64)> =
             sqlx::query_as("SELECT id, customer, number, sku, quantity FROM orders")
                 .fetch_all(orders.pool())
@@ -108,17 +109,17 @@ impl Databases {
                 order: Some(order),
                 number: number.cast_unsigned(),
             };
-            ledger.orders.insert(id, row);
+            contents.orders.insert(id, row);
         }
         let rows: Vec<(String, u64)> = sqlx::query_as("SELECT sku, quantity FROM stock")
             .fetch_all(inventory.pool())
             .await?;
-        ledger.stock.extend(rows);
+        contents.stock.extend(rows);
         Ok(())
     }
 }
 
-/// Starts a server, and makes an empty database in it.
+/// Starts a server and creates an empty database in it.
 async fn start(
     server: fn() -> io::Result<PrivateServer>,
     database: &'static str,
@@ -145,12 +146,13 @@ async fn tables_in_mariadb(url: &str) -> sqlx::Result<i64> {
         .await
 }
 
-/// Refuses a database with tables: the user's, or those of an earlier run, which belong to that run's coordinator.
-fn refuse_tables(option: &str, tables: sqlx::Result<i64>) -> Result<(), BoxError> {
+/// Rejects a database that already has tables. They are either the user's or left from an earlier run and
+/// bound to that run's coordinator.
+fn require_empty(option: &str, tables: sqlx::Result<i64>) -> Result<(), BoxError> {
     match tables {
         Ok(0) => Ok(()),
         Ok(count) => {
-            Err(format!("{option}: the database must be new or empty, and has {count} table(s)").into())
+            Err(format!("{option}: the database must be new or empty, but has {count} table(s)").into())
         }
         Err(error) => Err(format!("{option}: {error}").into()),
     }

@@ -1,4 +1,4 @@
-//! The service *orders* over PostgreSQL: does in SQL what [`orders`](crate::services::orders) does over a file.
+//! The orders service on PostgreSQL: the SQL equivalent of [`orders`](crate::services::orders).
 
 use std::error::Error;
 
@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status};
 use crate::cli::OrdersArgs;
 use crate::services::orders::PLACED;
 use crate::services::shop::orders::orders_server::{Orders, OrdersServer};
-use crate::services::shop::orders::{Order, OrderPlaced, PlaceReply, PlaceRequest};
+use crate::services::shop::orders::{Order, OrderPlaced, PlaceRequest, PlaceResponse};
 use synod_examples::process;
 
 const TABLES: &str = "
@@ -33,7 +33,8 @@ const TABLES: &str = "
         UNIQUE (customer, number)
     );";
 
-/// Counts one more order of a customer, who stays locked until the transaction's outcome, so that no number is missing.
+/// Increments and returns the customer's order count. The row stays locked until the global transaction
+/// commits or aborts, so the sequence has no gaps.
 async fn next_number(db: &mut PgConnection, customer: &str) -> sqlx::Result<i64> {
     sqlx::query_scalar(
         "INSERT INTO customers VALUES ($1, 1)
@@ -45,7 +46,7 @@ async fn next_number(db: &mut PgConnection, customer: &str) -> sqlx::Result<i64>
     .await
 }
 
-/// Returns whether the order is new.
+/// Inserts the order. Returns `false` if its id already exists.
 async fn insert_order(db: &mut PgConnection, id: &str, order: &Order, number: i64) -> sqlx::Result<bool> {
     let inserted = sqlx::query("INSERT INTO orders VALUES ($1, $2, $3, $4, $5) ON CONFLICT (id) DO NOTHING")
         .bind(id)
@@ -65,18 +66,19 @@ struct OrdersService {
 
 #[tonic::async_trait]
 impl Orders for OrdersService {
-    async fn place(&self, request: Request<PlaceRequest>) -> Result<Response<PlaceReply>, Status> {
+    async fn place(&self, request: Request<PlaceRequest>) -> Result<Response<PlaceResponse>, Status> {
         let outbox = self.outbox.clone();
         self.database
             .branch(request, async move |mut tx, request| {
                 let PlaceRequest { order_id, order } = request;
-                let order = order.ok_or_else(|| Status::invalid_argument("the order is missing"))?;
-                // `tx` dereferences to the driver's connection, which is in the branch's local transaction.
+                let order = order.ok_or_else(|| Status::invalid_argument("missing field `order`"))?;
+                // `tx` dereferences to the sqlx connection that runs the branch's local transaction.
                 let number = next_number(&mut tx, &order.customer).await?;
                 if !insert_order(&mut tx, &order_id, &order, number).await? {
-                    return Err(Status::already_exists(format!("order {order_id} is placed already")).into());
+                    return Err(Status::already_exists(format!("order {order_id} already exists")).into());
                 }
-                // In the same local transaction: the message is sent only if the global transaction commits.
+                // Publish in the same local transaction, so the message is sent only if the global
+                // transaction commits.
                 let key = order.customer.clone();
                 let placed = OrderPlaced {
                     order_id,
@@ -84,13 +86,13 @@ impl Orders for OrdersService {
                 };
                 let message = Message::new(PLACED, key, placed.encode_to_vec());
                 outbox.publish(&mut tx, message).await?;
-                Ok(PlaceReply {})
+                Ok(PlaceResponse {})
             })
             .await
     }
 }
 
-/// Runs the service, and the relay of its messages, until `shutdown`.
+/// Runs the service and its outbox relay until `shutdown`.
 pub(crate) async fn run(args: OrdersArgs, shutdown: CancellationToken) -> Result<(), Box<dyn Error>> {
     let participant = Participant::builder()
         .coordinators(&args.participant.coordinators)
@@ -98,9 +100,9 @@ pub(crate) async fn run(args: OrdersArgs, shutdown: CancellationToken) -> Result
     let url = args.participant.service.database.to_string_lossy();
     let store = PostgresResource::open(&url).await?;
     sqlx::raw_sql(TABLES).execute(store.pool()).await?;
-    // Also takes up the branches that an earlier process left in doubt.
+    // Attaching also recovers the branches that a previous run left in doubt.
     let database = participant.attach(store.clone()).await?;
-    // The relay sends a message again if an earlier process did not see its confirmation.
+    // The relay resends messages for which a previous run received no acknowledgement.
     let outbox = Outbox::builder(&store)
         .consumer(Consumer::new("notifications", args.notifications).topic(PLACED))
         .consumer(Consumer::new("billing", args.billing).topic(PLACED))

@@ -1,5 +1,5 @@
-//! The service *billing*: consumes placed orders, writes an invoice for each, and keeps what each customer owes. It
-//! takes part in no global transaction, and does not know the coordinator.
+//! The billing service: consumes placed orders, writes an invoice for each, and maintains each customer's
+//! balance. It does not participate in global transactions or connect to the coordinator.
 
 use std::error::Error;
 
@@ -13,13 +13,13 @@ use super::shop::billing::{Account, Invoice};
 use super::shop::orders::OrderPlaced;
 use crate::cli::ServiceArgs;
 
-/// Customer and number to encoded `Invoice`.
+/// Maps customer and sequence number to an encoded `Invoice`.
 pub(super) const INVOICES: &str = "invoices";
 
-/// Customer to encoded `Account`.
+/// Maps customer to an encoded `Account`.
 pub(super) const ACCOUNTS: &str = "accounts";
 
-/// In this shop every item costs the same.
+/// Price of every item.
 pub(crate) const PRICE_CENTS: u64 = 450;
 
 /// Runs the service until `shutdown`.
@@ -29,7 +29,7 @@ pub(crate) async fn run(args: ServiceArgs, shutdown: CancellationToken) -> Resul
         .name("billing")
         .handle(PLACED, async |delivery, mut tx| {
             let placed = OrderPlaced::decode(delivery.body)?;
-            let order = placed.order.ok_or("the order is missing")?;
+            let order = placed.order.ok_or("missing field `order`")?;
             let customer = delivery.key;
             let account = tx.get_for_update(ACCOUNTS, &customer).await?;
             let mut account = account.map(Account::decode).transpose()?.unwrap_or_default();
@@ -41,7 +41,7 @@ pub(crate) async fn run(args: ServiceArgs, shutdown: CancellationToken) -> Resul
                 amount_cents,
                 balance_cents: account.balance_cents,
             };
-            let key = super::numbered(&customer, account.invoice_count);
+            let key = super::sequence_key(&customer, account.invoice_count);
             tx.put(INVOICES, key, invoice.encode_to_vec()).await?;
             tx.put(ACCOUNTS, &customer, account.encode_to_vec()).await?;
             Ok(())

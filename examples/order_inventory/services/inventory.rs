@@ -1,4 +1,4 @@
-//! The service *inventory*: one table, with what is left of each sku.
+//! The inventory service: a participant with one table, which holds the remaining quantity of each SKU.
 
 use std::error::Error;
 
@@ -11,11 +11,11 @@ use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status};
 
 use super::shop::inventory::inventory_server::{Inventory, InventoryServer};
-use super::shop::inventory::{FillReply, FillRequest, ReserveReply, ReserveRequest, StockItem};
+use super::shop::inventory::{FillRequest, FillResponse, ReserveRequest, ReserveResponse, StockItem};
 use crate::cli::ParticipantArgs;
 use synod_examples::process;
 
-/// Sku to quantity, as `put_u64` stores it.
+/// Maps SKU to quantity, in the encoding of `put_u64`.
 pub(super) const STOCK: &str = "stock";
 
 struct InventoryService {
@@ -24,31 +24,34 @@ struct InventoryService {
 
 #[tonic::async_trait]
 impl Inventory for InventoryService {
-    async fn reserve(&self, request: Request<ReserveRequest>) -> Result<Response<ReserveReply>, Status> {
+    async fn reserve(&self, request: Request<ReserveRequest>) -> Result<Response<ReserveResponse>, Status> {
         self.database
             .branch(request, async |mut tx, request| {
                 let ReserveRequest { sku, quantity } = request;
-                // Locks the row until the global transaction's outcome, so that nobody changes it meanwhile.
+                // Locks the row until the global transaction commits or aborts.
                 let stock = tx.get_u64_for_update(STOCK, &sku).await?;
-                let unknown = || Status::not_found(format!("{sku} is not in the range of this shop"));
+                let unknown = || Status::not_found(format!("unknown SKU {sku}"));
                 let stock = stock.ok_or_else(unknown)?;
-                let too_few =
-                    || Status::out_of_range(format!("{quantity} of {sku} are wanted, {stock} are left"));
+                let too_few = || {
+                    Status::out_of_range(format!(
+                        "insufficient stock of {sku}: {quantity} requested, {stock} available"
+                    ))
+                };
                 let left = stock.checked_sub(quantity.into()).ok_or_else(too_few)?;
                 tx.put_u64(STOCK, &sku, left).await?;
-                Ok(ReserveReply { left })
+                Ok(ReserveResponse { left })
             })
             .await
     }
 
-    async fn fill(&self, request: Request<FillRequest>) -> Result<Response<FillReply>, Status> {
-        // No other service takes part, so a local transaction is enough.
+    async fn fill(&self, request: Request<FillRequest>) -> Result<Response<FillResponse>, Status> {
+        // No other service participates, so a local transaction is enough.
         let mut tx = self.database.manager().begin_local()?;
         for StockItem { sku, quantity } in request.into_inner().items {
             tx.put_u64(STOCK, sku, quantity).await?;
         }
         tx.commit().await?;
-        Ok(Response::new(FillReply {}))
+        Ok(Response::new(FillResponse {}))
     }
 }
 
@@ -57,7 +60,7 @@ pub(crate) async fn run(args: ParticipantArgs, shutdown: CancellationToken) -> R
     let participant = Participant::builder()
         .coordinators(&args.coordinators)
         .connect_lazy()?;
-    // Also takes up the branches that an earlier process left in doubt.
+    // Attaching also recovers the branches that a previous run left in doubt.
     let database = RedbResource::open(&args.service.database)?;
     let database = participant.attach(database).await?;
     let listener = TcpListener::from_std(process::bind(args.service.listen)?)?;

@@ -1,5 +1,6 @@
-//! The four services, each a gRPC server with its own redb file. [`orders`] and [`inventory`] are participants,
-//! [`notifications`] and [`billing`] consume messages. This module starts, stops and reads them for the driver.
+//! The four services, each a gRPC server with its own redb file. [`orders`] and [`inventory`] are
+//! participants; [`notifications`] and [`billing`] are message consumers. The driver uses this module to
+//! start and stop them and to read their databases.
 
 use std::error::Error;
 use std::ffi::OsString;
@@ -16,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 
-use crate::audit::Ledger;
+use crate::audit::DatabaseContents;
 use crate::cli::DATABASE;
 use crate::databases::Databases;
 use synod_examples::process::{self, Process, ProcessError};
@@ -26,7 +27,7 @@ pub(crate) mod inventory;
 pub(crate) mod notifications;
 pub(crate) mod orders;
 
-/// Generated code of the services' .proto files.
+/// Code generated from the services' .proto files.
 #[allow(unreachable_pub, clippy::all)]
 pub(crate) mod shop {
     pub(crate) mod orders {
@@ -43,23 +44,23 @@ pub(crate) mod shop {
     }
 }
 
-/// Within the sum of both times, a consumer notices that a sender's machine is gone. Without them the sender counts as
-/// connected until the consumer is started again.
+/// HTTP/2 keep-alive interval. A consumer detects that a sender's host is down within the interval plus the
+/// timeout. Without keep-alives, the sender would appear connected until the consumer restarts.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// See [`KEEP_ALIVE_INTERVAL`].
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// In a service's process: runs it until the driver ends it.
+/// Entry point of a service process. Runs the service until the driver stops it.
 pub(crate) fn main<A>(
     args: A,
     run: impl AsyncFnOnce(A, CancellationToken) -> Result<(), Box<dyn Error>>,
 ) -> Result<(), Box<dyn Error>> {
-    process::start_trace(std::io::stderr);
-    let shutdown = process::until_driver_ends();
+    process::init_logging(std::io::stderr);
+    let shutdown = process::shutdown_token();
     tokio::runtime::Runtime::new()?.block_on(run(args, shutdown))
 }
 
-/// In a consumer's process: takes messages until `shutdown`.
+/// Serves a consumer's inbox until `shutdown`.
 async fn serve_inbox(
     inbox: &Inbox,
     listen: SocketAddr,
@@ -74,27 +75,27 @@ async fn serve_inbox(
         .add_service(inbox.admin_server())
         .serve_with_incoming_shutdown(TcpIncoming::from(listener).with_nodelay(Some(true)), async {
             shutdown.cancelled().await;
-            // The server waits for its open streams, and orders does not end them by itself.
+            // Graceful shutdown waits for open streams, and the orders service does not close its stream.
             inbox.close();
         })
         .await?;
     Ok(())
 }
 
-/// The key of a customer's row with this number. It sorts the customer's rows by number.
-fn numbered(customer: &[u8], number: u64) -> Vec<u8> {
+/// Builds a row key from a customer and a sequence number. A customer's keys sort by number.
+fn sequence_key(customer: &[u8], number: u64) -> Vec<u8> {
     [customer, &number.to_be_bytes()].concat()
 }
 
-/// The opposite of [`numbered`].
-fn customer_and_number(key: &[u8]) -> Result<(String, u64), String> {
+/// Splits a key built by [`sequence_key`].
+fn split_sequence_key(key: &[u8]) -> Result<(String, u64), String> {
     let (customer, number) = key
         .split_last_chunk()
-        .ok_or("the key is too short for a number")?;
+        .ok_or("key is too short to contain a sequence number")?;
     Ok((utf8(customer)?, u64::from_be_bytes(*number)))
 }
 
-/// The services' names. A service's process has the same name, and so has its file, with `.redb`.
+/// Service names. Each also names the service's process and, with `.redb` appended, its file.
 pub(crate) const ORDERS: &str = "orders";
 pub(crate) const INVENTORY: &str = "inventory";
 const NOTIFICATIONS: &str = "notifications";
@@ -104,33 +105,33 @@ fn file(data: &Path, service: &str) -> PathBuf {
     data.join(format!("{service}.redb"))
 }
 
-/// In the driver: the services as processes. Dropping them kills them.
+/// The driver's handles to the service processes. Dropping this value kills them.
 #[derive(Debug)]
 pub(crate) struct Services {
     pub(crate) orders: Process,
     pub(crate) inventory: Process,
     notifications: Process,
     pub(crate) billing: Process,
-    launch: Launch,
+    launcher: ServiceLauncher,
 }
 
-/// How services are started.
+/// Configuration for starting service processes.
 #[derive(Debug)]
-struct Launch {
+struct ServiceLauncher {
     data: PathBuf,
-    traces: PathBuf,
+    log_dir: PathBuf,
     coordinators: String,
-    /// The databases of orders and inventory, if these have no files.
+    /// SQL databases of orders and inventory, if they do not use redb files.
     databases: Option<Databases>,
 }
 
-impl Launch {
-    /// Starts a service, at `address` if one is given. `more` has the arguments that only some services take.
+impl ServiceLauncher {
+    /// Starts a service, on `address` if given. `extra_args` holds service-specific arguments.
     async fn start(
         &self,
         service: &str,
         address: Option<SocketAddr>,
-        more: &[&str],
+        extra_args: &[&str],
     ) -> Result<Process, ProcessError> {
         let databases = self.databases.as_ref();
         let (role, database) = match databases.and_then(|databases| databases.url(service)) {
@@ -141,8 +142,8 @@ impl Launch {
         if let Some(address) = address {
             args.extend(["--listen".into(), address.to_string().into()]);
         }
-        args.extend(more.iter().map(OsString::from));
-        Process::start_with(service, args, &[(DATABASE, database)], &self.traces).await
+        args.extend(extra_args.iter().map(OsString::from));
+        Process::start_with(service, args, &[(DATABASE, database)], &self.log_dir).await
     }
 
     async fn consumer(&self, service: &str, address: Option<SocketAddr>) -> Result<Process, ProcessError> {
@@ -150,8 +151,8 @@ impl Launch {
     }
 
     async fn inventory(&self, address: Option<SocketAddr>) -> Result<Process, ProcessError> {
-        let more = ["--coordinators", &self.coordinators];
-        self.start(INVENTORY, address, &more).await
+        let extra_args = ["--coordinators", &self.coordinators];
+        self.start(INVENTORY, address, &extra_args).await
     }
 
     async fn orders(
@@ -161,7 +162,7 @@ impl Launch {
         billing: SocketAddr,
     ) -> Result<Process, ProcessError> {
         let (notifications, billing) = (format!("http://{notifications}"), format!("http://{billing}"));
-        let more = [
+        let extra_args = [
             "--coordinators",
             &self.coordinators,
             "--notifications",
@@ -169,30 +170,30 @@ impl Launch {
             "--billing",
             &billing,
         ];
-        self.start(ORDERS, address, &more).await
+        self.start(ORDERS, address, &extra_args).await
     }
 }
 
 impl Services {
-    /// Starts all services. A service without another database gets a file in `data`.
+    /// Starts all services. A service without a SQL database uses a file in `data`.
     pub(crate) async fn start(
         data: &Path,
-        traces: &Path,
+        log_dir: &Path,
         coordinators: &[String],
         databases: Option<Databases>,
     ) -> Result<Self, ProcessError> {
-        let launch = Launch {
+        let launcher = ServiceLauncher {
             data: data.to_owned(),
-            traces: traces.to_owned(),
+            log_dir: log_dir.to_owned(),
             coordinators: coordinators.join(","),
             databases,
         };
         let (inventory, notifications, billing) = tokio::try_join!(
-            launch.inventory(None),
-            launch.consumer(NOTIFICATIONS, None),
-            launch.consumer(BILLING, None)
+            launcher.inventory(None),
+            launcher.consumer(NOTIFICATIONS, None),
+            launcher.consumer(BILLING, None)
         )?;
-        let orders = launch
+        let orders = launcher
             .orders(None, notifications.address, billing.address)
             .await?;
         Ok(Self {
@@ -200,7 +201,7 @@ impl Services {
             inventory,
             notifications,
             billing,
-            launch,
+            launcher,
         })
     }
 
@@ -209,43 +210,47 @@ impl Services {
     }
 
     pub(crate) fn databases(&self) -> Option<&Databases> {
-        self.launch.databases.as_ref()
+        self.launcher.databases.as_ref()
     }
 
-    /// Starts the killed inventory again, on the same port and with the same database.
+    /// Restarts inventory after a kill, with the same port and database.
     pub(crate) async fn restart_inventory(&mut self) -> Result<(), ProcessError> {
-        self.inventory.gone().await?;
-        self.inventory = self.launch.inventory(Some(self.inventory.address)).await?;
+        self.inventory.wait_for_exit().await?;
+        self.inventory = self.launcher.inventory(Some(self.inventory.address)).await?;
         Ok(())
     }
 
-    /// Starts the killed orders, with its relay, again, on the same port and with the same database.
+    /// Restarts orders and its relay after a kill, with the same port and database.
     pub(crate) async fn restart_orders(&mut self) -> Result<(), ProcessError> {
-        self.orders.gone().await?;
+        self.orders.wait_for_exit().await?;
         let (notifications, billing) = (self.notifications.address, self.billing.address);
         let address = Some(self.orders.address);
-        self.orders = self.launch.orders(address, notifications, billing).await?;
+        self.orders = self.launcher.orders(address, notifications, billing).await?;
         Ok(())
     }
 
-    /// Starts the killed billing again, on the same port and with the same file.
+    /// Restarts billing after a kill, with the same port and file.
     pub(crate) async fn restart_billing(&mut self) -> Result<(), ProcessError> {
-        self.billing.gone().await?;
-        self.billing = self.launch.consumer(BILLING, Some(self.billing.address)).await?;
+        self.billing.wait_for_exit().await?;
+        self.billing = self
+            .launcher
+            .consumer(BILLING, Some(self.billing.address))
+            .await?;
         Ok(())
     }
 
-    /// Resolves when a service ends that was not killed.
-    pub(crate) async fn unexpected_end(&mut self) -> ProcessError {
+    /// Resolves when a service exits without having been killed.
+    pub(crate) async fn unexpected_exit(&mut self) -> ProcessError {
         tokio::select! {
-            error = self.orders.unexpected_end() => error,
-            error = self.inventory.unexpected_end() => error,
-            error = self.notifications.unexpected_end() => error,
-            error = self.billing.unexpected_end() => error,
+            error = self.orders.unexpected_exit() => error,
+            error = self.inventory.unexpected_exit() => error,
+            error = self.notifications.unexpected_exit() => error,
+            error = self.billing.unexpected_exit() => error,
         }
     }
 
-    /// Stops all services gracefully. Any order will do: a consumer can end while orders is still connected to it.
+    /// Stops all services gracefully. The order does not matter: a consumer can shut down while orders is
+    /// still connected.
     pub(crate) async fn stop(&mut self) -> Result<(), ProcessError> {
         self.notifications.stop().await?;
         self.billing.stop().await?;
@@ -253,58 +258,58 @@ impl Services {
         self.orders.stop().await
     }
 
-    /// Reads all databases, after the services have ended, and without the services' own code.
-    pub(crate) async fn read(&self) -> Result<Ledger, ResourceError> {
-        let mut ledger = Ledger::default();
+    /// Reads all databases directly, bypassing the services' code. The services must have exited.
+    pub(crate) async fn read(&self) -> Result<DatabaseContents, ResourceError> {
+        let mut contents = DatabaseContents::default();
         match self.databases() {
-            Some(databases) => databases.read(&mut ledger).await?,
-            None => read_participants(&self.launch.data, &mut ledger)?,
+            Some(databases) => databases.read(&mut contents).await?,
+            None => read_participants(&self.launcher.data, &mut contents)?,
         }
-        read_consumers(&self.launch.data, &mut ledger)?;
-        Ok(ledger)
+        read_consumers(&self.launcher.data, &mut contents)?;
+        Ok(contents)
     }
 }
 
-/// How many rows are read at a time.
-const PAGE_COUNT: usize = 10_000;
+/// Number of rows read per page.
+const PAGE_SIZE: usize = 10_000;
 
 fn snapshot(data: &Path, service: &str) -> Result<Snapshot, ResourceError> {
     RedbFile::open(file(data, service))?.snapshot()
 }
 
-fn read_participants(data: &Path, ledger: &mut Ledger) -> Result<(), ResourceError> {
+fn read_participants(data: &Path, contents: &mut DatabaseContents) -> Result<(), ResourceError> {
     let (orders, inventory) = (snapshot(data, ORDERS)?, snapshot(data, INVENTORY)?);
-    ledger.in_doubt = orders.in_doubt()?.len() + inventory.in_doubt()?.len();
+    contents.in_doubt = orders.in_doubt()?.len() + inventory.in_doubt()?.len();
     each_row(&orders, orders::ORDERS, |(id, row)| {
-        ledger.orders.insert(utf8(&id)?, decode(row)?);
+        contents.orders.insert(utf8(&id)?, decode(row)?);
         Ok(())
     })?;
     each_row(&inventory, inventory::STOCK, |(sku, row)| {
         let row = row
             .as_ref()
             .try_into()
-            .map_err(|_| format!("{} bytes instead of 8", row.len()))?;
-        ledger.stock.insert(utf8(&sku)?, u64::from_be_bytes(row));
+            .map_err(|_| format!("expected 8 bytes, found {}", row.len()))?;
+        contents.stock.insert(utf8(&sku)?, u64::from_be_bytes(row));
         Ok(())
     })
 }
 
-fn read_consumers(data: &Path, ledger: &mut Ledger) -> Result<(), ResourceError> {
+fn read_consumers(data: &Path, contents: &mut DatabaseContents) -> Result<(), ResourceError> {
     let (notifications, billing) = (snapshot(data, NOTIFICATIONS)?, snapshot(data, BILLING)?);
     each_row(&notifications, notifications::NOTIFICATIONS, |(key, row)| {
-        let (customer, number) = customer_and_number(&key)?;
-        let rows = ledger.notifications.entry(customer).or_default();
+        let (customer, number) = split_sequence_key(&key)?;
+        let rows = contents.notifications.entry(customer).or_default();
         rows.push((number, decode(row)?));
         Ok(())
     })?;
     each_row(&billing, billing::INVOICES, |(key, row)| {
-        let (customer, number) = customer_and_number(&key)?;
-        let rows = ledger.invoices.entry(customer).or_default();
+        let (customer, number) = split_sequence_key(&key)?;
+        let rows = contents.invoices.entry(customer).or_default();
         rows.push((number, decode(row)?));
         Ok(())
     })?;
     each_row(&billing, billing::ACCOUNTS, |(customer, row)| {
-        ledger.accounts.insert(utf8(&customer)?, decode(row)?);
+        contents.accounts.insert(utf8(&customer)?, decode(row)?);
         Ok(())
     })
 }
@@ -320,7 +325,7 @@ fn each_row(
 ) -> Result<(), ResourceError> {
     let mut after = None;
     loop {
-        let rows = snapshot.scan_page(table, "", after.as_deref(), PAGE_COUNT)?;
+        let rows = snapshot.scan_page(table, "", after.as_deref(), PAGE_SIZE)?;
         let Some((last, _)) = rows.last() else {
             return Ok(());
         };

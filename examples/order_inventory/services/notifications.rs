@@ -1,5 +1,5 @@
-//! The service *notifications*: consumes placed orders, and writes a row for each, numbered for each customer. It takes
-//! part in no global transaction, and does not know the coordinator.
+//! The notifications service: consumes placed orders and writes one row for each, numbered per customer. It
+//! does not participate in global transactions or connect to the coordinator.
 
 use std::error::Error;
 
@@ -13,10 +13,10 @@ use super::shop::notifications::Notification;
 use super::shop::orders::OrderPlaced;
 use crate::cli::ServiceArgs;
 
-/// Customer and number to encoded `Notification`.
+/// Maps customer and sequence number to an encoded `Notification`.
 pub(super) const NOTIFICATIONS: &str = "notifications";
 
-/// Customer to the number of notifications, as `put_u64` stores it.
+/// Maps customer to notification count, in the encoding of `put_u64`.
 const CUSTOMERS: &str = "customers";
 
 /// Runs the service until `shutdown`.
@@ -24,8 +24,8 @@ pub(crate) async fn run(args: ServiceArgs, shutdown: CancellationToken) -> Resul
     let database = RedbResource::open(&args.database)?;
     let inbox = Inbox::builder(&database)
         .name("notifications")
-        // The inbox's own row and what is written with this `tx` are in one local transaction. So a message that comes
-        // twice is recognised, and takes effect once.
+        // The inbox's deduplication row and the writes through `tx` share one local transaction, so a
+        // redelivered message is applied exactly once.
         .handle(PLACED, async |delivery, mut tx| {
             let placed = OrderPlaced::decode(delivery.body)?;
             let customer = delivery.key;
@@ -34,7 +34,7 @@ pub(crate) async fn run(args: ServiceArgs, shutdown: CancellationToken) -> Resul
             let notification = Notification {
                 order_id: placed.order_id,
             };
-            let key = super::numbered(&customer, number);
+            let key = super::sequence_key(&customer, number);
             tx.put(NOTIFICATIONS, key, notification.encode_to_vec()).await?;
             Ok(())
         })

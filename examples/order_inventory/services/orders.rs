@@ -1,10 +1,11 @@
-//! The service *orders*: a row for each order, and a message for each row, which others consume.
+//! The orders service: a participant that writes a row for each order and publishes a message for it through
+//! the outbox.
 
 use std::error::Error;
 
 use prost::Message as _;
 use synod::outbox::{Consumer, Message, Outbox};
-use synod::stores::redb::{Inserted, RedbResource};
+use synod::stores::redb::{InsertResult, RedbResource};
 use synod::{Participant, Resource};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -13,17 +14,17 @@ use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status};
 
 use super::shop::orders::orders_server::{Orders, OrdersServer};
-use super::shop::orders::{OrderPlaced, OrderRow, PlaceReply, PlaceRequest};
+use super::shop::orders::{OrderPlaced, OrderRow, PlaceRequest, PlaceResponse};
 use crate::cli::OrdersArgs;
 use synod_examples::process;
 
-/// Order id to encoded `OrderRow`.
+/// Maps order id to an encoded `OrderRow`.
 pub(super) const ORDERS: &str = "orders";
 
-/// Customer to the number of orders, as `put_u64` stores it.
+/// Maps customer to order count, in the encoding of `put_u64`.
 const CUSTOMERS: &str = "customers";
 
-/// The topic of `OrderPlaced`.
+/// Topic of `OrderPlaced` messages.
 pub(crate) const PLACED: &str = "orders.placed";
 
 struct OrdersService {
@@ -33,13 +34,14 @@ struct OrdersService {
 
 #[tonic::async_trait]
 impl Orders for OrdersService {
-    async fn place(&self, request: Request<PlaceRequest>) -> Result<Response<PlaceReply>, Status> {
+    async fn place(&self, request: Request<PlaceRequest>) -> Result<Response<PlaceResponse>, Status> {
         let outbox = self.outbox.clone();
         self.database
             .branch(request, async move |mut tx, request| {
                 let PlaceRequest { order_id, order } = request;
-                let order = order.ok_or_else(|| Status::invalid_argument("the order is missing"))?;
-                // Locks the customer until the global transaction's outcome, so that the numbers have no gap.
+                let order = order.ok_or_else(|| Status::invalid_argument("missing field `order`"))?;
+                // Locks the customer's row until the global transaction commits or aborts, so the sequence
+                // has no gaps.
                 let number = 1 + tx
                     .get_u64_for_update(CUSTOMERS, &order.customer)
                     .await?
@@ -49,12 +51,12 @@ impl Orders for OrdersService {
                     order: Some(order.clone()),
                     number,
                 };
-                // An order is placed once, however often it is tried.
-                if tx.insert(ORDERS, &order_id, row.encode_to_vec()).await? == Inserted::Before {
-                    return Err(Status::already_exists(format!("order {order_id} is placed already")).into());
+                // The unique order id prevents a retry from placing the order twice.
+                if tx.insert(ORDERS, &order_id, row.encode_to_vec()).await? == InsertResult::AlreadyExists {
+                    return Err(Status::already_exists(format!("order {order_id} already exists")).into());
                 }
-                // Published in the branch, so that the message is sent if the global transaction commits, and never
-                // otherwise. A customer's messages arrive in the order in which they were published.
+                // Publish in the branch, so the message is sent if and only if the global transaction
+                // commits. A customer's messages arrive in publication order.
                 let key = order.customer.clone();
                 let placed = OrderPlaced {
                     order_id,
@@ -62,21 +64,21 @@ impl Orders for OrdersService {
                 };
                 let message = Message::new(PLACED, key, placed.encode_to_vec());
                 outbox.publish(&mut tx, message).await?;
-                Ok(PlaceReply {})
+                Ok(PlaceResponse {})
             })
             .await
     }
 }
 
-/// Runs the service, and the relay of its messages, until `shutdown`.
+/// Runs the service and its outbox relay until `shutdown`.
 pub(crate) async fn run(args: OrdersArgs, shutdown: CancellationToken) -> Result<(), Box<dyn Error>> {
     let participant = Participant::builder()
         .coordinators(&args.participant.coordinators)
         .connect_lazy()?;
-    // Also takes up the branches that an earlier process left in doubt.
+    // Attaching also recovers the branches that a previous run left in doubt.
     let store = RedbResource::open(&args.participant.service.database)?;
     let database = participant.attach(store.clone()).await?;
-    // The relay sends a message again if an earlier process did not see its confirmation.
+    // The relay resends messages for which a previous run received no acknowledgement.
     let outbox = Outbox::builder(&store)
         .consumer(Consumer::new("notifications", args.notifications).topic(PLACED))
         .consumer(Consumer::new("billing", args.billing).topic(PLACED))
@@ -87,7 +89,7 @@ pub(crate) async fn run(args: OrdersArgs, shutdown: CancellationToken) -> Result
     process::announce(listener.local_addr()?)?;
     Server::builder()
         .layer(participant.layer())
-        // For operators: what is waiting, and dead letters.
+        // Admin API for inspecting the backlog and dead letters.
         .add_service(outbox.admin_server())
         .add_service(OrdersServer::new(OrdersService { database, outbox }))
         .serve_with_incoming_shutdown(

@@ -3,13 +3,13 @@
 pub struct AppendRequest {
     #[prost(string, tag = "1")]
     pub worker: ::prost::alloc::string::String,
-    /// Of the lock that the worker holds. The journal writes it down and compares it with nothing.
+    /// Fencing token of the worker's lock. The journal records it without checking it.
     #[prost(uint64, tag = "2")]
     pub token: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AppendReply {
-    /// Its number.
+pub struct AppendResponse {
+    /// Number of the appended line.
     #[prost(uint64, tag = "1")]
     pub line: u64,
 }
@@ -104,11 +104,11 @@ pub mod journal_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Adds a line. Under a global transaction only.
+        /// Appends a line. Must be called in a global transaction.
         pub async fn append(
             &mut self,
             request: impl tonic::IntoRequest<super::AppendRequest>,
-        ) -> std::result::Result<tonic::Response<super::AppendReply>, tonic::Status> {
+        ) -> std::result::Result<tonic::Response<super::AppendResponse>, tonic::Status> {
             self.inner
                 .ready()
                 .await
@@ -140,11 +140,11 @@ pub mod journal_server {
     /// Generated trait containing gRPC methods that should be implemented for use with JournalServer.
     #[async_trait]
     pub trait Journal: std::marker::Send + std::marker::Sync + 'static {
-        /// Adds a line. Under a global transaction only.
+        /// Appends a line. Must be called in a global transaction.
         async fn append(
             &self,
             request: tonic::Request<super::AppendRequest>,
-        ) -> std::result::Result<tonic::Response<super::AppendReply>, tonic::Status>;
+        ) -> std::result::Result<tonic::Response<super::AppendResponse>, tonic::Status>;
     }
     #[derive(Debug)]
     pub struct JournalServer<T> {
@@ -227,7 +227,7 @@ pub mod journal_server {
                     struct AppendSvc<T: Journal>(pub Arc<T>);
                     impl<T: Journal> tonic::server::UnaryService<super::AppendRequest>
                     for AppendSvc<T> {
-                        type Response = super::AppendReply;
+                        type Response = super::AppendResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,

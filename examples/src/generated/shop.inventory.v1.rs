@@ -7,8 +7,8 @@ pub struct ReserveRequest {
     pub quantity: u32,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReserveReply {
-    /// In stock, if the global transaction commits.
+pub struct ReserveResponse {
+    /// Remaining stock, if the global transaction commits.
     #[prost(uint64, tag = "1")]
     pub left: u64,
 }
@@ -25,7 +25,7 @@ pub struct StockItem {
     pub quantity: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct FillReply {}
+pub struct FillResponse {}
 /// Generated client implementations.
 pub mod inventory_client {
     #![allow(
@@ -117,12 +117,15 @@ pub mod inventory_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Takes a quantity from stock. Transactional: refused outside a global transaction. OUT_OF_RANGE if there is
-        /// less in stock, NOT_FOUND for a sku that the shop does not carry.
+        /// Removes a quantity from stock. Must be called in a global transaction. Returns OUT_OF_RANGE if the stock
+        /// is insufficient and NOT_FOUND for an unknown SKU.
         pub async fn reserve(
             &mut self,
             request: impl tonic::IntoRequest<super::ReserveRequest>,
-        ) -> std::result::Result<tonic::Response<super::ReserveReply>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::ReserveResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
@@ -140,11 +143,11 @@ pub mod inventory_client {
                 .insert(GrpcMethod::new("shop.inventory.v1.Inventory", "Reserve"));
             self.inner.unary(req, path, codec).await
         }
-        /// Sets what is in stock before the shop opens. A plain local transaction: no other service takes part.
+        /// Loads the initial stock. Runs in a local transaction, since no other service participates.
         pub async fn fill(
             &mut self,
             request: impl tonic::IntoRequest<super::FillRequest>,
-        ) -> std::result::Result<tonic::Response<super::FillReply>, tonic::Status> {
+        ) -> std::result::Result<tonic::Response<super::FillResponse>, tonic::Status> {
             self.inner
                 .ready()
                 .await
@@ -177,17 +180,17 @@ pub mod inventory_server {
     /// Generated trait containing gRPC methods that should be implemented for use with InventoryServer.
     #[async_trait]
     pub trait Inventory: std::marker::Send + std::marker::Sync + 'static {
-        /// Takes a quantity from stock. Transactional: refused outside a global transaction. OUT_OF_RANGE if there is
-        /// less in stock, NOT_FOUND for a sku that the shop does not carry.
+        /// Removes a quantity from stock. Must be called in a global transaction. Returns OUT_OF_RANGE if the stock
+        /// is insufficient and NOT_FOUND for an unknown SKU.
         async fn reserve(
             &self,
             request: tonic::Request<super::ReserveRequest>,
-        ) -> std::result::Result<tonic::Response<super::ReserveReply>, tonic::Status>;
-        /// Sets what is in stock before the shop opens. A plain local transaction: no other service takes part.
+        ) -> std::result::Result<tonic::Response<super::ReserveResponse>, tonic::Status>;
+        /// Loads the initial stock. Runs in a local transaction, since no other service participates.
         async fn fill(
             &self,
             request: tonic::Request<super::FillRequest>,
-        ) -> std::result::Result<tonic::Response<super::FillReply>, tonic::Status>;
+        ) -> std::result::Result<tonic::Response<super::FillResponse>, tonic::Status>;
     }
     #[derive(Debug)]
     pub struct InventoryServer<T> {
@@ -270,7 +273,7 @@ pub mod inventory_server {
                     struct ReserveSvc<T: Inventory>(pub Arc<T>);
                     impl<T: Inventory> tonic::server::UnaryService<super::ReserveRequest>
                     for ReserveSvc<T> {
-                        type Response = super::ReserveReply;
+                        type Response = super::ReserveResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
@@ -313,7 +316,7 @@ pub mod inventory_server {
                     struct FillSvc<T: Inventory>(pub Arc<T>);
                     impl<T: Inventory> tonic::server::UnaryService<super::FillRequest>
                     for FillSvc<T> {
-                        type Response = super::FillReply;
+                        type Response = super::FillResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,

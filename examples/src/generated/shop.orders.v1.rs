@@ -16,17 +16,18 @@ pub struct Order {
     pub quantity: u32,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PlaceReply {}
-/// One row of the table `orders`; its key is the order's id.
+pub struct PlaceResponse {}
+/// A row of the `orders` table, keyed by order id.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OrderRow {
     #[prost(message, optional, tag = "1")]
     pub order: ::core::option::Option<Order>,
-    /// Counts the customer's orders, from 1: what the consumers' own counts are compared with at the end.
+    /// Per-customer sequence number, starting at 1. The final check compares it with the consumers' sequence
+    /// numbers.
     #[prost(uint64, tag = "2")]
     pub number: u64,
 }
-/// The message that says so to whom it concerns.
+/// Event published for each placed order.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OrderPlaced {
     #[prost(string, tag = "1")]
@@ -125,13 +126,13 @@ pub mod orders_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Writes the order's row and publishes `OrderPlaced`, under the topic `orders.placed` and the customer as key: both are there if
-        /// the global transaction commits, and neither is otherwise. Refused outside one. ALREADY_EXISTS if there is a row with this
-        /// id, so no order is ever placed twice.
+        /// Inserts the order row and publishes `OrderPlaced` on the topic `orders.placed`, keyed by customer. Both
+        /// take effect if and only if the global transaction commits. Must be called in a global transaction.
+        /// Returns ALREADY_EXISTS for a duplicate id, so an order is never placed twice.
         pub async fn place(
             &mut self,
             request: impl tonic::IntoRequest<super::PlaceRequest>,
-        ) -> std::result::Result<tonic::Response<super::PlaceReply>, tonic::Status> {
+        ) -> std::result::Result<tonic::Response<super::PlaceResponse>, tonic::Status> {
             self.inner
                 .ready()
                 .await
@@ -164,13 +165,13 @@ pub mod orders_server {
     /// Generated trait containing gRPC methods that should be implemented for use with OrdersServer.
     #[async_trait]
     pub trait Orders: std::marker::Send + std::marker::Sync + 'static {
-        /// Writes the order's row and publishes `OrderPlaced`, under the topic `orders.placed` and the customer as key: both are there if
-        /// the global transaction commits, and neither is otherwise. Refused outside one. ALREADY_EXISTS if there is a row with this
-        /// id, so no order is ever placed twice.
+        /// Inserts the order row and publishes `OrderPlaced` on the topic `orders.placed`, keyed by customer. Both
+        /// take effect if and only if the global transaction commits. Must be called in a global transaction.
+        /// Returns ALREADY_EXISTS for a duplicate id, so an order is never placed twice.
         async fn place(
             &self,
             request: tonic::Request<super::PlaceRequest>,
-        ) -> std::result::Result<tonic::Response<super::PlaceReply>, tonic::Status>;
+        ) -> std::result::Result<tonic::Response<super::PlaceResponse>, tonic::Status>;
     }
     #[derive(Debug)]
     pub struct OrdersServer<T> {
@@ -253,7 +254,7 @@ pub mod orders_server {
                     struct PlaceSvc<T: Orders>(pub Arc<T>);
                     impl<T: Orders> tonic::server::UnaryService<super::PlaceRequest>
                     for PlaceSvc<T> {
-                        type Response = super::PlaceReply;
+                        type Response = super::PlaceResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,

@@ -1,4 +1,4 @@
-//! Simulates the death of a process whose store lies in files.
+//! Process crash simulation for file-based resource managers.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -6,11 +6,12 @@ use std::sync::{Mutex, PoisonError};
 
 use tempfile::TempDir;
 
-/// A temporary directory that can crash as by SIGKILL: the next opening finds the files as they were at that instant. A
-/// store that has the directory open goes on with the old files, which nobody reads any more.
+/// A temporary directory that simulates SIGKILL: the next open sees the files as they were at the moment of
+/// the crash. A resource manager that still has the directory open keeps using the old files, which are never
+/// read again.
 ///
-/// The store must write nothing at that instant, since the files are copied one after the other. The kit sees to that,
-/// except for [`crash_after_writes`](super::Harness::crash_after_writes).
+/// Files are copied one at a time, so the resource manager must not write during the crash. The suite ensures
+/// this, except with [`crash_after_writes`](super::Harness::crash_after_writes).
 #[derive(Debug)]
 pub struct ImageDirectory {
     root: TempDir,
@@ -18,10 +19,11 @@ pub struct ImageDirectory {
 }
 
 impl ImageDirectory {
-    /// Makes a new, empty one under the system's temporary directory; deleted when dropped.
+    /// Creates an empty directory under the system's temporary directory. It is deleted on drop.
     ///
     /// # Errors
-    /// It cannot be made.
+    ///
+    /// Returns an error if the directory cannot be created.
     pub fn new() -> io::Result<Self> {
         let image = Self {
             root: tempfile::tempdir()?,
@@ -31,17 +33,18 @@ impl ImageDirectory {
         Ok(image)
     }
 
-    /// Where the files lie, until the next crash.
+    /// Returns the location of the files. The path changes with each crash.
     #[must_use]
     pub fn path(&self) -> PathBuf {
         let crash_count = self.crash_count.lock().unwrap_or_else(PoisonError::into_inner);
         self.root.path().join(crash_count.to_string())
     }
 
-    /// From now on [`path`](Self::path) is a directory with a copy of every file as it is now.
+    /// Simulates a crash: [`path`](Self::path) now points to a copy of the current files.
     ///
     /// # Errors
-    /// The files cannot be copied.
+    ///
+    /// Returns an error if the files cannot be copied.
     pub fn crash(&self) -> io::Result<()> {
         let mut crash_count = self.crash_count.lock().unwrap_or_else(PoisonError::into_inner);
         let old = self.root.path().join(crash_count.to_string());

@@ -1,25 +1,26 @@
-//! Tests whether a database keeps the contract of [`ResourceManager`]. If you write a resource manager, add this
-//! package to its `dev-dependencies`.
+//! Conformance suite for the [`ResourceManager`] contract. To test your own resource manager, add this crate
+//! to its `dev-dependencies`.
 //!
-//! The tests need a [`Harness`]: about fifty lines that say how to make a database, open it, kill it, and do one piece
-//! of work in it. [`run`] then walks through every [`Check`], each on a database of its own. Its report names each MUST
-//! of the contract that does not hold, with the step, what was expected there, and what was found.
+//! The suite needs a [`Harness`]: about 50 lines that create, open and crash a database and perform one
+//! update in it. [`run`] then executes every [`Check`], each on its own database. The report lists each
+//! violated MUST of the contract with the failing step, the expected result and the actual result.
 //!
-//! The checks simulate no failures of the disk, and a power failure only if the harness's [`crash`](Harness::crash)
-//! drops what was not synced. They measure no rates. A store that writes to a disk by itself needs its own tests for
-//! these; for redb there is [`MemoryDisk`]. For a store on a server, [`PrivateServer`] starts a PostgreSQL or a MariaDB
-//! that can be killed.
+//! The checks do not inject disk faults or measure throughput, and they simulate power loss only if the
+//! harness's [`crash`](Harness::crash) discards unsynced data. A resource manager that writes to disk
+//! directly needs its own tests for those; for redb, use [`MemoryDisk`]. For a database server,
+//! [`PrivateServer`] starts a PostgreSQL or MariaDB instance that can be killed.
 //!
-//! # In a test of your own
-//! The *work* of a harness is a small change to an *item* for which branches compete: add one to a counter, or book one
-//! more seat. Its *effect* is how often that change has been committed. The kit needs to know no more, so it also fits
-//! a store without rows.
+//! # Example
+//!
+//! A harness's *work* is a small update to an *item* on which branches contend, such as incrementing a
+//! counter or booking a seat. Its *effect* is the number of times that the update has been committed. The
+//! suite assumes nothing else, so it also applies to non-relational databases.
 //!
 //! ```
 //! use synod::BoxError;
 //! use synod::resource::ResourceError;
 //! use synod::stores::redb::{RedbResource, RedbTransaction};
-//! use synod_conformance::{Check, Claims, Harness, ImageDirectory, Instances, run_check};
+//! use synod_conformance::{Check, Claims, Harness, ImageDirectory, InstanceSupport, run_check};
 //!
 //! struct Redb;
 //!
@@ -30,10 +31,10 @@
 //!     fn claims(&self) -> Claims {
 //!         Claims {
 //!             items_are_independent: true,
-//!             reads_repeat: true,
-//!             looking_is_read_only: true,
+//!             repeatable_reads: true,
+//!             plain_reads_vote_read_only: true,
 //!             remembers_outcomes: true,
-//!             instances: Instances::One,
+//!             instances: InstanceSupport::One,
 //!         }
 //!     }
 //!
@@ -54,7 +55,7 @@
 //!         tx.put_u64("items", item, count + 1).await
 //!     }
 //!
-//!     async fn look(&self, tx: &mut RedbTransaction, item: &str) -> Result<u64, ResourceError> {
+//!     async fn read(&self, tx: &mut RedbTransaction, item: &str) -> Result<u64, ResourceError> {
 //!         Ok(tx.get_u64("items", item).await?.unwrap_or(0))
 //!     }
 //!
@@ -63,7 +64,7 @@
 //!     }
 //!
 //!     async fn fail(&self, tx: &mut RedbTransaction) -> Option<Result<(), ResourceError>> {
-//!         // A table has a name.
+//!         // An empty table name is invalid.
 //!         Some(tx.put("", "key", "value").await)
 //!     }
 //!
@@ -74,22 +75,22 @@
 //! }
 //!
 //! # tokio::runtime::Runtime::new().unwrap().block_on(async {
-//! // In a `#[tokio::test]`. Only two checks, to save time.
-//! for check in [Check::LateWorkIsRefused, Check::CrashAtEveryStep] {
+//! // In a `#[tokio::test]`. This example runs only two checks to save time.
+//! for check in [Check::LateWorkIsRejected, Check::CrashAtEveryStep] {
 //!     run_check(&Redb, check).await.assert_passed();
 //! }
-//! // All of them: synod_conformance::run(&Redb).await.assert_passed();
+//! // To run all checks: synod_conformance::run(&Redb).await.assert_passed();
 //! # });
 //! ```
-// Ids such as T11 in tests: see `tests/FAILURE_MODES.md`.
+// Ids such as T11 in tests refer to `tests/FAILURE_MODES.md`.
 #![forbid(unsafe_code)]
 
 mod checks;
+mod fixture;
 mod image;
 mod memory_disk;
 mod report;
 mod servers;
-mod trial;
 
 use std::fmt;
 use std::future::Future;
@@ -101,82 +102,90 @@ use synod::resource::{ResourceError, ResourceManager};
 pub use checks::Check;
 pub use image::ImageDirectory;
 pub use memory_disk::{MemoryDisk, MemoryDiskBackend, PowerLoss};
-pub use report::{Entry, Failure, Report, Rule, Verdict};
+pub use report::{CheckReport, CheckVerdict, ConformanceReport, ContractRule, ContractViolation};
 pub use servers::PrivateServer;
 
-/// What users of a harness's store work with.
+/// The local transaction type that the harness's resource manager exposes to applications.
 pub type TransactionOf<H> = <OpenTransaction<H> as Deref>::Target;
 
 type OpenTransaction<H> = <<H as Harness>::Store as ResourceManager>::Transaction;
 
-/// What the kit must know of a store, beside the trait that it implements.
+/// Operations that the suite needs in addition to the [`ResourceManager`] trait.
 ///
-/// The kit runs in one task of a tokio runtime with timers, and opens one handle at a time except where a check
-/// is about two.
+/// The suite runs in a single task on a tokio runtime with timers enabled. It opens one handle at a time,
+/// except in multi-instance checks.
 pub trait Harness {
-    /// The store under test.
+    /// The resource manager under test.
     type Store: ResourceManager;
-    /// One database: a directory, a schema on a server. Dropping it may delete it.
+    /// A database, such as a directory or a schema on a server. Dropping it may delete it.
     type Database;
 
-    /// What the store promises beside the contract.
+    /// Returns the guarantees that the resource manager offers beyond the contract.
     fn claims(&self) -> Claims;
 
-    /// Makes a new, empty database, bound to no coordinator yet. `check` is the check's name, which may become a part
-    /// of the database's name.
+    /// Creates an empty database that is not yet bound to a coordinator. `check` is the name of the check,
+    /// which may be used in the database's name.
     ///
     /// # Errors
-    /// Why it could not be made: the check fails with it.
+    ///
+    /// An error fails the check.
     fn create(&self, check: &str) -> impl Future<Output = Result<Self::Database, BoxError>>;
 
-    /// Opens the database as a starting process does.
+    /// Opens the database, as a process does at startup.
     ///
     /// # Errors
-    /// What the store says.
+    ///
+    /// Returns the resource manager's error.
     fn open(&self, database: &Self::Database) -> impl Future<Output = Result<Self::Store, ResourceError>>;
 
-    /// Kills the process that has the database open. Data that was only in its memory is lost. Data that it had handed
-    /// to the operating system or the server stays (or only what it had synced, if the harness can simulate a power
-    /// failure). Handles and local transactions still live at this moment, and are dropped next; nothing that they do
-    /// from now on may reach the database. For files, [`ImageDirectory`] does that. For a server: end the connections.
+    /// Simulates a crash of the process that has the database open. In-memory data is lost. Data already
+    /// passed to the operating system or the server survives (only synced data, if the harness simulates
+    /// power loss). Handles and local transactions are still alive during this call and are dropped
+    /// afterwards; none of their later operations may reach the database. For files, use [`ImageDirectory`].
+    /// For a server, terminate the connections.
     ///
     /// # Errors
-    /// The harness itself failed: the check fails with it.
+    ///
+    /// An error means that the harness itself failed, and fails the check.
     fn crash(&self, database: &Self::Database) -> impl Future<Output = Result<(), BoxError>>;
 
-    /// Arms a crash in the middle of the next step. The next [`crash`](Self::crash) then leaves the database as it was
-    /// after `write_count` more writes, where 0 is before the next one, and disarms this. `None`, the default, means
-    /// that the harness cannot do that, and skips one check.
-    fn crash_after_writes(&self, database: &Self::Database, write_count: u64) -> Option<Fuse> {
+    /// Arms a crash during the next step. The next [`crash`](Self::crash) restores the database to its state
+    /// after `write_count` further writes (0 means before the next write) and disarms the trigger. The
+    /// default returns `None`, meaning unsupported, which skips one check.
+    fn crash_after_writes(&self, database: &Self::Database, write_count: u64) -> Option<CrashTrigger> {
         let _ = (database, write_count);
         None
     }
 
-    /// Does one piece of work to an item, which need not exist before: one more. It must lock the item as
-    /// real work does (read for update, then write), so that no concurrent work on the same item is lost.
+    /// Increments an item, creating it if necessary. It must lock the item as an application would (read for
+    /// update, then write), so that no concurrent update is lost.
     ///
     /// # Errors
-    /// What the store says: the local transaction is rolled back, or will be when it is dropped.
+    ///
+    /// Returns the resource manager's error. The local transaction is rolled back immediately or when it is
+    /// dropped.
     fn work(
         &self,
         tx: &mut TransactionOf<Self>,
         item: &str,
     ) -> impl Future<Output = Result<(), ResourceError>>;
 
-    /// How many pieces of work the transaction sees on an item, its own included, by the store's plain read:
-    /// the one that takes no lock, if there is one.
+    /// Returns the number of updates to an item that the transaction sees, including its own. Uses a
+    /// non-locking read if the database has one.
     ///
     /// # Errors
-    /// What the store says.
-    fn look(
+    ///
+    /// Returns the resource manager's error.
+    fn read(
         &self,
         tx: &mut TransactionOf<Self>,
         item: &str,
     ) -> impl Future<Output = Result<u64, ResourceError>>;
 
-    /// Locks an item without changing it, and reads it. `None`, the default, if the store cannot.
+    /// Locks and reads an item without modifying it. The default returns `None`, meaning unsupported.
     ///
     /// # Errors
+    ///
     /// As for [`work`](Self::work).
     fn lock(
         &self,
@@ -187,83 +196,89 @@ pub trait Harness {
         async { Ok(None) }
     }
 
-    /// Does something in the transaction that the store itself answers with an error: a duplicate key, a value that is
-    /// too long. The branch then goes on as if nothing had happened, as careless work does. `None`, the default, means
-    /// that the harness knows of no such thing, and skips one check. Write it for a server: there such an error can
-    /// lose a vote silently.
+    /// Provokes a database error in the transaction, such as a duplicate key or an oversized value. The check
+    /// then continues the branch as an application that ignores errors would. The default returns `None`,
+    /// meaning unsupported, which skips one check. Implement it for database servers, where such an error can
+    /// silently invalidate a vote.
     fn fail(&self, tx: &mut TransactionOf<Self>) -> impl Future<Output = Option<Result<(), ResourceError>>> {
         let _ = tx;
         async { None }
     }
 
-    /// How many pieces of work on an item have been committed, as somebody outside every transaction sees it.
+    /// Returns the number of committed updates to an item, as seen outside any transaction.
     ///
     /// # Errors
-    /// It cannot be read: the check fails with it.
+    ///
+    /// An error fails the check.
     fn effect(&self, store: &Self::Store, item: &str) -> impl Future<Output = Result<u64, BoxError>>;
 }
 
-/// What a store promises beside the contract; the kit checks what is claimed.
+/// Guarantees that a resource manager offers beyond the contract. The suite verifies each one that is
+/// claimed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Claims {
-    /// Branches on different items do not wait for each other. Not so where one lock guards the database.
+    /// Branches on different items do not block each other. False if a single lock guards the whole database.
     pub items_are_independent: bool,
-    /// Within a transaction, [`Harness::look`] at an item that others changed meanwhile sees what it saw before.
-    pub reads_repeat: bool,
-    /// A branch that only [looked](Harness::look) votes read-only. Without this claim it may.
-    pub looking_is_read_only: bool,
-    /// The store keeps a row of each outcome until it is forgotten. PostgreSQL does not: it proves a commit by the transaction's id, and
-    /// a branch that is prepared after its abort is in doubt, until it hears of the abort again.
+    /// Within a transaction, [`Harness::read`] returns the same value again even if another transaction has
+    /// changed the item.
+    pub repeatable_reads: bool,
+    /// A branch that performed only [non-locking reads](Harness::read) always votes read-only. Without this
+    /// claim, either vote is allowed.
+    pub plain_reads_vote_read_only: bool,
+    /// The resource manager keeps a record of each outcome until it is forgotten. PostgreSQL does not: it
+    /// proves a commit by transaction id, and a branch that is prepared after its abort stays in doubt until
+    /// the abort is delivered again.
     pub remembers_outcomes: bool,
-    /// Which processes may open a database that is open.
-    pub instances: Instances,
+    /// Whether several processes may open the database concurrently.
+    pub instances: InstanceSupport,
 }
 
-/// Which processes may open a database that is open.
+/// Whether several processes may open a database concurrently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Instances {
-    /// Anybody, as with a server: each instance finishes what another one prepared.
+pub enum InstanceSupport {
+    /// Any number may, as with a database server. Each instance can finish branches that another one
+    /// prepared.
     Many,
-    /// Nobody: the second one is refused with [`ResourceError::AlreadyOpen`].
+    /// Only one may. A second open fails with [`ResourceError::AlreadyOpen`].
     One,
-    /// The harness's database cannot be opened twice, and nothing is checked.
+    /// The harness cannot open a database twice, so these checks are skipped.
     NotTested,
 }
 
-/// Tells whether a crash that was [armed](Harness::crash_after_writes) has come.
-pub struct Fuse(Box<dyn Fn() -> bool>);
+/// Reports whether an [armed](Harness::crash_after_writes) crash point has been reached.
+pub struct CrashTrigger(Box<dyn Fn() -> bool>);
 
-impl Fuse {
-    /// `is_burnt` tells whether the fuse has burnt.
-    pub fn new(is_burnt: impl Fn() -> bool + 'static) -> Self {
-        Self(Box::new(is_burnt))
+impl CrashTrigger {
+    /// Creates a trigger from a function that returns whether the crash point has been reached.
+    pub fn new(has_fired: impl Fn() -> bool + 'static) -> Self {
+        Self(Box::new(has_fired))
     }
 
-    /// Whether it has.
+    /// Returns whether the crash point has been reached.
     #[must_use]
-    pub fn is_burnt(&self) -> bool {
+    pub fn has_fired(&self) -> bool {
         (self.0)()
     }
 }
 
-impl fmt::Debug for Fuse {
+impl fmt::Debug for CrashTrigger {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Fuse").field(&self.is_burnt()).finish()
+        f.debug_tuple("CrashTrigger").field(&self.has_fired()).finish()
     }
 }
 
-/// Runs every check, each on a database of its own, in the order of a branch's life.
-pub async fn run<H: Harness>(harness: &H) -> Report {
+/// Runs every check, each on its own database, in the order of a branch's lifecycle.
+pub async fn run<H: Harness>(harness: &H) -> ConformanceReport {
     let mut entries = Vec::new();
     for check in Check::ALL {
         entries.push(run_check(harness, check).await);
     }
-    Report(entries)
+    ConformanceReport(entries)
 }
 
-/// Runs one check. A panic of the store and a hang are failures, too.
-pub async fn run_check<H: Harness>(harness: &H, check: Check) -> Entry {
-    Entry {
+/// Runs one check. A panic or a hang in the resource manager counts as a failure.
+pub async fn run_check<H: Harness>(harness: &H, check: Check) -> CheckReport {
+    CheckReport {
         check,
         verdict: checks::verdict(harness, check).await,
     }

@@ -1,65 +1,66 @@
-//! A disk in memory under a redb file. A test makes it fail, fill up or lose its power.
+//! An in-memory storage backend for redb that can inject I/O errors, a full disk and power loss.
 //!
-//! [`PowerLoss`] says which unsynced changes survive a power loss. As on real disks, that may be any part of them, torn
-//! at sectors. A failed sync behaves as with a page cache: reads still see the changes, but no later sync makes them
-//! durable.
+//! [`PowerLoss`] selects which unsynced changes survive a power loss. As on real disks, any subset may
+//! survive, torn at sector boundaries. A failed sync behaves as it does with a page cache: reads still see
+//! the changes, but no later sync makes them durable.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use redb::StorageBackend;
 
-/// The unit that real disks write as a whole, or not at all.
+/// Sector size: the unit that real disks write atomically.
 const SECTOR_BYTES: usize = 512;
 
-/// What becomes of the changes that were not synced when the power fails.
+/// The fate of unsynced writes in a power loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PowerLoss {
-    /// None of them reached the disk.
+    /// No unsynced write survives.
     Lost,
-    /// All of them did.
+    /// All unsynced writes survive.
     Kept,
-    /// A subset of whole writes that the seed chooses.
+    /// A subset of whole writes survives, chosen by the seed.
     Subset(u64),
-    /// A subset of the written sectors that the seed chooses.
+    /// A subset of the written sectors survives, chosen by the seed.
     Torn(u64),
 }
 
-/// The disk. Clones are handles to the same one. It outlives the stores that are opened on it.
+/// An in-memory disk with fault injection. Clones share the same disk, which outlives the resource managers
+/// opened on it.
 #[derive(Clone, Debug, Default)]
-pub struct MemoryDisk(Arc<Shared>);
+pub struct MemoryDisk(Arc<SharedDisk>);
 
 #[derive(Debug, Default)]
-struct Shared {
-    state: Mutex<State>,
+struct SharedDisk {
+    state: Mutex<MemoryDiskState>,
     syncs: Mutex<()>,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    /// What reads see.
+struct MemoryDiskState {
+    /// Contents visible to reads.
     current: Vec<u8>,
-    /// What is on the platter, whatever happens.
+    /// Contents that survive any power loss.
     durable: Vec<u8>,
-    /// What was done since the last good sync.
-    unsynced: Vec<Change>,
-    /// How many of these a failed sync has tried: the page cache takes them for clean, and the next sync leaves
-    /// them out.
+    /// Changes since the last successful sync.
+    unsynced: Vec<UnsyncedChange>,
+    /// Number of unsynced changes covered by a failed sync. The page cache considers them clean, so the next
+    /// sync skips them.
     dropped_count: usize,
     operation_count: u64,
     sync_count: u64,
     fails_from: Option<u64>,
-    bytes_max: Option<usize>,
+    max_bytes: Option<usize>,
     has_failed: bool,
-    /// If set, only every third sync makes anything durable.
-    is_lying: bool,
-    /// Counts the power losses: whoever opened the disk before the last one no longer reaches it.
-    life: u64,
+    /// If set, only every third sync is effective.
+    ignores_syncs: bool,
+    /// Number of power losses so far. Backends created before the latest one can no longer access the disk.
+    generation: u64,
 }
 
 #[derive(Debug)]
-enum Change {
-    /// Whole sectors, as the page cache had them then.
+enum UnsyncedChange {
+    /// Whole sectors, as they were in the page cache at the time of the write.
     Write {
         at: usize,
         data: Vec<u8>,
@@ -68,71 +69,71 @@ enum Change {
 }
 
 impl MemoryDisk {
-    /// The backend to open a store with, any number of times:
+    /// Returns a backend on this disk. May be called repeatedly:
     /// [`open_backend(move || disk.backend())`](synod::stores::redb::RedbOptions::open_backend).
     #[must_use]
     pub fn backend(&self) -> MemoryDiskBackend {
         MemoryDiskBackend {
-            life: self.state().life,
+            generation: self.state().generation,
             disk: self.clone(),
         }
     }
 
-    /// From now on the disk reports syncs that it has not done, to prove that a test would notice.
-    pub fn lie(&self) {
-        self.state().is_lying = true;
+    /// Makes the disk acknowledge syncs without performing them, to verify that a test detects lost writes.
+    pub fn ignore_syncs(&self) {
+        self.state().ignores_syncs = true;
     }
 
-    /// Every write, sync and change of length fails from this operation on. The disk's first operation is 1.
+    /// Fails every write, sync and resize starting with the given operation. Operations are numbered from 1.
     pub fn fail_from(&self, operation: u64) {
         self.state().fails_from = Some(operation);
     }
 
-    /// Limits the disk to this many bytes; `None` removes the limit.
-    pub fn set_capacity(&self, bytes_max: Option<usize>) {
-        self.state().bytes_max = bytes_max;
+    /// Limits the disk's size in bytes; `None` removes the limit.
+    pub fn set_capacity(&self, max_bytes: Option<usize>) {
+        self.state().max_bytes = max_bytes;
     }
 
-    /// How many writes, syncs and changes of length there were, failed ones included.
+    /// Returns the number of writes, syncs and resizes, including failed ones.
     #[must_use]
     pub fn operation_count(&self) -> u64 {
         self.state().operation_count
     }
 
-    /// How many syncs succeeded.
+    /// Returns the number of successful syncs.
     #[must_use]
     pub fn sync_count(&self) -> u64 {
         self.state().sync_count
     }
 
-    /// The bytes in use.
+    /// Returns the number of bytes in use.
     #[must_use]
     pub fn byte_count(&self) -> usize {
         self.state().current.len()
     }
 
-    /// Every sync waits until this is dropped.
+    /// Blocks all syncs until the returned guard is dropped.
     pub fn hold_syncs(&self) -> MutexGuard<'_, ()> {
         self.0.syncs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether an operation has failed since the disk was last mended.
+    /// Returns whether an operation has failed since the disk was last repaired.
     #[must_use]
     pub fn has_failed(&self) -> bool {
         self.state().has_failed
     }
 
-    /// The disk works again, and has room. What a failed sync was to make durable can still be read, and will be
-    /// gone after a power loss, unless it is written again.
-    pub fn mend(&self) {
+    /// Clears injected failures and the capacity limit. Data covered by a failed sync remains readable, but
+    /// is lost in a power loss unless it is rewritten.
+    pub fn repair(&self) {
         let mut state = self.state();
         state.fails_from = None;
-        state.bytes_max = None;
+        state.max_bytes = None;
         state.has_failed = false;
     }
 
-    /// Power off and on. The disk works again. What the dying process still writes does not arrive: a backend
-    /// from before answers with errors.
+    /// Simulates a power cycle, which also repairs the disk. Existing backends return errors from now on, so
+    /// late writes from the crashed process have no effect.
     pub fn lose_power(&self, power_loss: PowerLoss) {
         let mut guard = self.state();
         let state = &mut *guard;
@@ -141,32 +142,32 @@ impl MemoryDisk {
         }
         state.dropped_count = 0;
         state.current.clone_from(&state.durable);
-        state.life += 1;
+        state.generation += 1;
         drop(guard);
-        self.mend();
+        self.repair();
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, MemoryDiskState> {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl State {
+impl MemoryDiskState {
     fn begin(&mut self) -> io::Result<()> {
         self.operation_count += 1;
         if self.fails_from.is_some_and(|from| self.operation_count >= from) {
             self.has_failed = true;
-            return Err(io::Error::other("the disk in memory fails, as it was told"));
+            return Err(io::Error::other("injected I/O error on the in-memory disk"));
         }
         Ok(())
     }
 
-    fn check_room(&mut self, end: usize) -> io::Result<()> {
-        if end > self.current.len() && self.bytes_max.is_some_and(|bytes_max| end > bytes_max) {
+    fn check_capacity(&mut self, end: usize) -> io::Result<()> {
+        if end > self.current.len() && self.max_bytes.is_some_and(|max_bytes| end > max_bytes) {
             self.has_failed = true;
             return Err(io::Error::new(
                 io::ErrorKind::StorageFull,
-                "the disk in memory is full",
+                "the in-memory disk is full",
             ));
         }
         Ok(())
@@ -174,11 +175,11 @@ impl State {
 
     fn set_length(&mut self, length: usize) {
         self.current.resize(length, 0);
-        self.unsynced.push(Change::Length(length));
+        self.unsynced.push(UnsyncedChange::Length(length));
     }
 
-    /// Brings what was done since the last sync, good or failed, to the platter.
-    fn settle(&mut self) {
+    /// Makes the changes since the last sync attempt durable.
+    fn flush(&mut self) {
         let dropped_count = std::mem::take(&mut self.dropped_count);
         for (number, change) in self.unsynced.drain(..).enumerate() {
             let fate = if number < dropped_count {
@@ -191,9 +192,9 @@ impl State {
     }
 }
 
-impl Change {
-    /// Changes of length always survive, since a file system has a journal for them. The writes that survive depend on
-    /// `power_loss`.
+impl UnsyncedChange {
+    /// Applies the surviving part of this change. Resizes always survive because file systems journal them;
+    /// writes survive according to `power_loss`.
     fn survive(&self, bytes: &mut Vec<u8>, power_loss: PowerLoss, number: u64) {
         let (at, data) = match self {
             Self::Length(length) => return bytes.resize(*length, 0),
@@ -216,7 +217,7 @@ impl Change {
     }
 }
 
-/// One bit of a mix of both (SplitMix64): any spread will do, and the same seed must lose the same writes.
+/// Returns a deterministic pseudorandom bit (SplitMix64), so that the same seed loses the same writes.
 fn is_chosen(seed: u64, number: u64) -> bool {
     let mut mixed = seed.wrapping_add((number + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15));
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -224,20 +225,22 @@ fn is_chosen(seed: u64, number: u64) -> bool {
     (mixed ^ (mixed >> 31)) & 1 == 0
 }
 
-/// The disk, as redb sees it.
+/// A redb storage backend on a [`MemoryDisk`].
 #[derive(Debug)]
 pub struct MemoryDiskBackend {
     disk: MemoryDisk,
-    life: u64,
+    generation: u64,
 }
 
 impl MemoryDiskBackend {
-    fn state(&self) -> io::Result<MutexGuard<'_, State>> {
+    fn state(&self) -> io::Result<MutexGuard<'_, MemoryDiskState>> {
         let state = self.disk.state();
-        if state.life == self.life {
+        if state.generation == self.generation {
             Ok(state)
         } else {
-            Err(io::Error::other("the machine has stopped"))
+            Err(io::Error::other(
+                "the disk has lost power since this backend was created",
+            ))
         }
     }
 }
@@ -256,7 +259,9 @@ impl StorageBackend for MemoryDiskBackend {
         let state = self.state()?;
         let bytes = state.current.get(start..start.saturating_add(out.len()));
         out.copy_from_slice(
-            bytes.ok_or_else(|| io::Error::new(io::ErrorKind::UnexpectedEof, "a read past the end"))?,
+            bytes.ok_or_else(|| {
+                io::Error::new(io::ErrorKind::UnexpectedEof, "read past the end of the disk")
+            })?,
         );
         Ok(())
     }
@@ -266,7 +271,7 @@ impl StorageBackend for MemoryDiskBackend {
         let mut guard = self.state()?;
         let state = &mut *guard;
         state.begin()?;
-        state.check_room(after)?;
+        state.check_capacity(after)?;
         state.set_length(after);
         Ok(())
     }
@@ -280,8 +285,8 @@ impl StorageBackend for MemoryDiskBackend {
             return Err(error);
         }
         state.sync_count += 1;
-        if !state.is_lying || state.sync_count % 3 == 0 {
-            state.settle();
+        if !state.ignores_syncs || state.sync_count % 3 == 0 {
+            state.flush();
         }
         Ok(())
     }
@@ -292,14 +297,14 @@ impl StorageBackend for MemoryDiskBackend {
         let state = &mut *guard;
         state.begin()?;
         let end = at + data.len();
-        state.check_room(end)?;
+        state.check_capacity(end)?;
         if end > state.current.len() {
             state.set_length(end);
         }
         state.current[at..end].copy_from_slice(data);
         let start = at - at % SECTOR_BYTES;
         let end = end.next_multiple_of(SECTOR_BYTES).min(state.current.len());
-        state.unsynced.push(Change::Write {
+        state.unsynced.push(UnsyncedChange::Write {
             at: start,
             data: state.current[start..end].to_vec(),
         });
@@ -319,19 +324,20 @@ mod tests {
         byte[0]
     }
 
-    /// Traps A11: a later sync used to make durable what a failed one had tried, and so no failed sync ever hurt.
+    /// A11 (regression): a later sync used to persist the writes of a failed one, which made failed syncs
+    /// harmless.
     #[test]
-    fn a11_what_a_failed_sync_has_tried_is_visible_and_never_on_the_platter() {
+    fn a11_writes_of_failed_sync_are_visible_but_not_durable() {
         let disk = MemoryDisk::default();
         let backend = disk.backend();
         backend.set_len(3 * SECTOR).unwrap();
         backend.write(0, &[1; 2 * SECTOR_BYTES]).unwrap();
         disk.fail_from(disk.operation_count() + 1);
         backend.sync_data().unwrap_err();
-        disk.mend();
+        disk.repair();
         assert_eq!([0, 1, 2].map(|sector| read(&disk, sector)), [1, 1, 0]);
 
-        // The second sector is written again, in part: the page cache brings all of it.
+        // Partially rewrite the second sector; the page cache flushes all of it.
         backend.write(2 * SECTOR - 1, &[2; 2]).unwrap();
         backend.sync_data().unwrap();
         assert_eq!([0, 1, 2].map(|sector| read(&disk, sector)), [1, 1, 2]);
@@ -339,9 +345,10 @@ mod tests {
         assert_eq!([0, 1, 2].map(|sector| read(&disk, sector)), [0, 1, 2]);
     }
 
-    /// While nothing was synced since, power may be lost in the middle of the sync that failed: then any part is there.
+    /// A failed sync with no later sync may be one that the power loss interrupted, so any part of its data
+    /// may survive.
     #[test]
-    fn a_sync_that_fails_with_the_power_may_have_done_its_work() {
+    fn sync_interrupted_by_power_loss_may_be_durable() {
         for (power_loss, expected) in [(PowerLoss::Lost, 0), (PowerLoss::Kept, 1)] {
             let disk = MemoryDisk::default();
             let backend = disk.backend();

@@ -1,44 +1,49 @@
-//! The report of a run, for people.
+//! Human-readable report of a conformance run.
 
 use std::fmt;
 
 use super::Check;
 
-/// The rule that a failed check found broken.
+/// The rule that a failed check found violated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rule {
-    /// A MUST of [`ResourceManager`](synod::resource::ResourceManager), by its number.
+pub enum ContractRule {
+    /// A numbered MUST of the [`ResourceManager`](synod::resource::ResourceManager) contract.
     Must(u8),
-    /// Something that the harness's [`Claims`](super::Claims) say.
+    /// One of the harness's [`Claims`](super::Claims).
     Claim(&'static str),
-    /// Ordinary work succeeds; or the harness itself failed.
+    /// A basic operation or the harness itself failed.
     Ordinary,
 }
 
-/// The contract in a line each, for messages; the trait's documentation has the whole of it.
+/// One-line summaries of the contract, for reports. The trait's documentation has the full text.
 const MUSTS: [&str; 16] = [
-    "nothing that a local transaction writes is visible or durable before commit; dropping it rolls it back and \
-     releases its locks, also in a panic",
-    "begin and prepare refuse another lineage and a passed deadline, and what began below the watermark",
-    "waiting for a lock ends, at the context's deadline at the latest, with an error",
-    "after a vote to commit the branch is durable with its context and its locks, and commit succeeds whatever \
-     crashes",
-    "a prepared branch is never settled by the store's own decision, at no age",
-    "a read-only vote only if nothing was written and no locking read was made; the branch is over then",
-    "after an error of prepare, or after abort, the branch is not prepared; an execution is prepared once",
-    "commit applies the whole branch and its proof in one local transaction, durable before it answers",
-    "commit and abort are idempotent at any time, from any process, beside each other; AlreadyApplied only from \
-     proof, else Unknown",
-    "while the branch's prepare still runs, commit waits for it or answers Busy, never Unknown",
-    "proof is kept until forget allows its deletion",
-    "in_doubt lists every prepared branch of this database, with its context, and nothing else",
-    "the identity lies in the database, is random, and never changes; a binding is durable and is never replaced",
-    "a dropped future of prepare, commit or abort leaves the operation not begun, or running to its end",
-    "committed names branches that have committed, and no others",
-    "the number of the coordinator's restores is durable, and only rises",
+    "a local transaction's writes are neither visible nor durable before commit; dropping it, even in \
+     a panic, rolls it back and releases its locks",
+    "begin and prepare reject a foreign cluster id, an expired deadline and a transaction that began \
+     below the watermark",
+    "a lock wait fails no later than the context's deadline",
+    "after a vote to commit, the branch is durable with its context and locks, and commit succeeds \
+     despite any crash",
+    "the resource manager never commits or aborts a prepared branch unilaterally, regardless of its age",
+    "a branch votes read-only only if it made no writes and no locking reads; that vote ends the branch",
+    "after a failed prepare or an abort, the branch is not prepared; an execution is prepared at most \
+     once",
+    "commit applies the whole branch and its proof of commit in one local transaction, and is durable \
+     before it returns",
+    "commit and abort are idempotent at any time, from any process and concurrently; they return \
+     AlreadyApplied only with proof, otherwise Unknown",
+    "while the branch's prepare is in progress, commit waits or returns Busy, never Unknown",
+    "proof of commit is retained until forget allows its deletion",
+    "in_doubt lists exactly the prepared branches of this database, each with its context",
+    "the identity is stored in the database, is random and never changes; a binding is durable and is \
+     never replaced",
+    "if a prepare, commit or abort future is dropped, the operation either never starts or runs to \
+     completion",
+    "committed returns only branches that have committed",
+    "the coordinator's restore count is durable and never decreases",
 ];
 
-impl fmt::Display for Rule {
+impl fmt::Display for ContractRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Must(number) => match MUSTS.get(usize::from(*number).wrapping_sub(1)) {
@@ -46,25 +51,25 @@ impl fmt::Display for Rule {
                 None => write!(f, "MUST {number}"),
             },
             Self::Claim(claim) => write!(f, "the harness claims: {claim}"),
-            Self::Ordinary => f.write_str("ordinary work succeeds, or nothing can be checked"),
+            Self::Ordinary => f.write_str("basic operations must succeed for the checks to run"),
         }
     }
 }
 
-/// Where and how a store broke a rule.
+/// Details of a rule violation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Failure {
-    /// The rule.
-    pub rule: Rule,
-    /// What the check had done.
+pub struct ContractViolation {
+    /// The violated rule.
+    pub rule: ContractRule,
+    /// The step at which the check failed.
     pub step: String,
-    /// What should have been found then.
+    /// The expected result.
     pub expected: String,
-    /// What was found.
+    /// The actual result.
     pub found: String,
 }
 
-impl fmt::Display for Failure {
+impl fmt::Display for ContractViolation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
             rule,
@@ -74,49 +79,50 @@ impl fmt::Display for Failure {
         } = self;
         write!(
             f,
-            "step:     {step}\nexpected: {expected}\nfound:    {found}\nsince     {rule}"
+            "step:     {step}\nexpected: {expected}\nfound:    {found}\nrule:     {rule}"
         )
     }
 }
 
-/// How a check ended.
+/// The result of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    /// Everything was as it must be.
+pub enum CheckVerdict {
+    /// The check passed.
     Passed,
-    /// The first thing that was not.
-    Failed(Failure),
-    /// The harness cannot do this, or does not claim it.
+    /// The check failed; holds the first violation.
+    Failed(ContractViolation),
+    /// The harness does not support or claim what the check tests.
     Skipped(&'static str),
 }
 
-/// One check and how it ended.
+/// A check and its verdict.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Entry {
-    /// The check.
+pub struct CheckReport {
+    /// The check that was run.
     pub check: Check,
-    /// How it ended.
-    pub verdict: Verdict,
+    /// The check's verdict.
+    pub verdict: CheckVerdict,
 }
 
-impl Entry {
-    /// For a test.
+impl CheckReport {
+    /// Asserts that the check did not fail.
     ///
     /// # Panics
-    /// The check failed; the message says all of it.
+    ///
+    /// Panics with the details of the failure if it did.
     #[track_caller]
     pub fn assert_passed(&self) {
-        assert!(!matches!(self.verdict, Verdict::Failed(_)), "\n{self}");
+        assert!(!matches!(self.verdict, CheckVerdict::Failed(_)), "\n{self}");
     }
 }
 
-impl fmt::Display for Entry {
+impl fmt::Display for CheckReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = self.check.name();
         match &self.verdict {
-            Verdict::Passed => write!(f, "passed   {name}"),
-            Verdict::Skipped(why) => write!(f, "skipped  {name}: {why}"),
-            Verdict::Failed(failure) => {
+            CheckVerdict::Passed => write!(f, "passed   {name}"),
+            CheckVerdict::Skipped(reason) => write!(f, "skipped  {name}: {reason}"),
+            CheckVerdict::Failed(failure) => {
                 write!(f, "FAILED   {name}")?;
                 for line in failure.to_string().lines() {
                     write!(f, "\n         {line}")?;
@@ -127,35 +133,36 @@ impl fmt::Display for Entry {
     }
 }
 
-/// Every check of a run, in order. Its text has a line for each, and four more for each that failed.
+/// The results of all checks, in order. Displays as one line per check, plus four lines per failure.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Report(pub(super) Vec<Entry>);
+pub struct ConformanceReport(pub(super) Vec<CheckReport>);
 
-impl Report {
-    /// The checks that failed.
-    pub fn failed(&self) -> impl Iterator<Item = (Check, &Failure)> {
+impl ConformanceReport {
+    /// Returns the failed checks.
+    pub fn failed(&self) -> impl Iterator<Item = (Check, &ContractViolation)> {
         self.0.iter().filter_map(|entry| match &entry.verdict {
-            Verdict::Failed(failure) => Some((entry.check, failure)),
-            Verdict::Passed | Verdict::Skipped(_) => None,
+            CheckVerdict::Failed(failure) => Some((entry.check, failure)),
+            CheckVerdict::Passed | CheckVerdict::Skipped(_) => None,
         })
     }
 
-    /// For a test.
+    /// Asserts that no check failed.
     ///
     /// # Panics
-    /// At least one check failed; the message is the whole report.
+    ///
+    /// Panics with the full report if any check failed.
     #[track_caller]
     pub fn assert_passed(&self) {
         assert!(self.failed().next().is_none(), "\n{self}");
     }
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for ConformanceReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for entry in &self.0 {
             writeln!(f, "{entry}")?;
         }
-        let is_skipped = |entry: &&Entry| matches!(entry.verdict, Verdict::Skipped(_));
+        let is_skipped = |entry: &&CheckReport| matches!(entry.verdict, CheckVerdict::Skipped(_));
         write!(
             f,
             "{} checks: {} failed, {} skipped",

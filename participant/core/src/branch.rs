@@ -1,65 +1,67 @@
-//! From a branch's work to its vote (step 3): only the store's answer to `prepare` becomes a vote to commit.
+//! The prepare phase of a branch (step 3). The types ensure that only the result of the resource manager's
+//! `prepare` can become a vote to commit.
 //!
 //! ```text
-//!   may_prepare --> Preparing --answered(what the store says)--> Voted
-//!   rolled back ----to_abort(why)--------------------------------^
+//!   may_prepare --> PendingPrepare --complete(PrepareResult)--> LocalVote
+//!   rolled back --to_abort------------------------------------> LocalVote
 //! ```
-//! For branches that stay open between calls, [`open`](crate::open) does the same.
+//! [`shared_branch`](crate::shared_branch) does the same for shared branches.
 
-use crate::store::Prepared;
+use crate::store::PrepareResult;
 use alloc::string::String;
 use synod_proto::ids::{BranchId, ResourceId, UnixMillis};
 use synod_proto::session::{BranchVote, Vote};
 
-/// Why a branch whose work has ended well is not prepared.
+/// The reason that a branch is not prepared although its work succeeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum GivenUp {
-    /// Its caller has gone: nobody would hear its vote.
+pub enum PrepareRejection {
+    /// The caller has disconnected and would not receive the vote.
     Abandoned,
     DeadlinePassed,
 }
 
-/// Whether the caller of a branch still waits for its vote.
+/// Whether a branch's caller is still waiting for the vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Caller {
-    Waits,
-    IsGone,
+pub enum CallerStatus {
+    Waiting,
+    Disconnected,
 }
 
-/// Whether a branch whose work has ended well may be prepared now. A prepared branch waits for its outcome, so this is
-/// the last moment to give it up.
+/// Checks whether a branch whose work succeeded may be prepared. This is the last chance to abort
+/// unilaterally, because a prepared branch must wait for its outcome.
 ///
 /// # Errors
-/// See [`GivenUp`]: roll it back.
+///
+/// Returns [`PrepareRejection`] if the branch must be rolled back.
 pub fn may_prepare(
     (branch, resource): (BranchId, ResourceId),
-    caller: Caller,
+    caller: CallerStatus,
     deadline: UnixMillis,
     wall: UnixMillis,
-) -> Result<Preparing, GivenUp> {
-    if caller == Caller::IsGone {
-        return Err(GivenUp::Abandoned);
+) -> Result<PendingPrepare, PrepareRejection> {
+    if caller == CallerStatus::Disconnected {
+        return Err(PrepareRejection::Abandoned);
     }
     if wall >= deadline {
-        return Err(GivenUp::DeadlinePassed);
+        return Err(PrepareRejection::DeadlinePassed);
     }
-    Ok(Preparing { branch, resource })
+    Ok(PendingPrepare { branch, resource })
 }
 
-/// A branch that the store is asked to prepare.
+/// A branch whose prepare is in progress.
 #[derive(Debug)]
 #[must_use]
-pub struct Preparing {
+pub struct PendingPrepare {
     branch: BranchId,
     resource: ResourceId,
 }
 
-impl Preparing {
-    /// The store has answered, after its sync.
+impl PendingPrepare {
+    /// Converts the resource manager's synced prepare result into a vote.
     #[must_use]
-    pub fn answered(self, prepared: Prepared) -> Voted {
+    pub fn complete(self, prepared: PrepareResult) -> LocalVote {
         let Self { branch, resource } = self;
-        Voted(BranchVote {
+        LocalVote(BranchVote {
             branch,
             resource,
             vote: prepared.into(),
@@ -68,10 +70,10 @@ impl Preparing {
 }
 
 #[derive(Clone, Debug)]
-pub struct Voted(BranchVote);
+pub struct LocalVote(BranchVote);
 
-impl Voted {
-    /// The vote of a branch that was rolled back.
+impl LocalVote {
+    /// Creates the abort vote of a branch that was rolled back.
     #[must_use]
     pub const fn to_abort(branch: BranchId, resource: ResourceId, cause: String) -> Self {
         Self(BranchVote {
@@ -105,13 +107,19 @@ mod tests {
         }
     }
 
-    /// T14, C1: no branch is prepared after its caller has gone, or after its deadline.
+    /// T14, C1: a branch is not prepared after its caller has disconnected or its deadline has passed.
     #[test]
-    fn a_branch_is_given_up_before_its_prepare_or_never() {
+    fn abandoned_or_expired_branch_is_not_prepared() {
         let (deadline, before) = (UnixMillis(10), UnixMillis(9));
-        let given_up = |caller, wall| may_prepare((branch(), RESOURCE), caller, deadline, wall).err();
-        assert_eq!(given_up(Caller::Waits, before), None);
-        assert_eq!(given_up(Caller::Waits, deadline), Some(GivenUp::DeadlinePassed));
-        assert_eq!(given_up(Caller::IsGone, before), Some(GivenUp::Abandoned));
+        let rejection = |caller, wall| may_prepare((branch(), RESOURCE), caller, deadline, wall).err();
+        assert_eq!(rejection(CallerStatus::Waiting, before), None);
+        assert_eq!(
+            rejection(CallerStatus::Waiting, deadline),
+            Some(PrepareRejection::DeadlinePassed)
+        );
+        assert_eq!(
+            rejection(CallerStatus::Disconnected, before),
+            Some(PrepareRejection::Abandoned)
+        );
     }
 }

@@ -1,22 +1,23 @@
-//! The library's *core*: it makes the decisions of a participant (a service with Synod's library), and does no IO. Its
-//! *drivers*, in `participant/src`, call it with each input and do what it returns.
+//! The sans-I/O core of the participant library. It contains the protocol logic of a participant (a service
+//! that embeds Synod's library). The drivers in `participant/src` feed it inputs and execute the effects that
+//! it returns.
 //!
-//! | module | step of the transaction, as on the repository's first page | owns |
+//! | module | transaction step (see the README) | responsibility |
 //! |---|---|---|
-//! | [`transaction`] | 1 begin, 2 work, 4 outcome | one transaction's ledger: calls, votes, failures, hand-over to the coordinator |
-//! | [`arrival`] | 2 work | a call that arrives: whether work is done for it |
-//! | [`part`] | 2 work, 3 prepare | one process's part of a transaction: its calls, its branches, its reply |
-//! | [`branch`] | 3 prepare | from a branch's work to its vote |
-//! | [`open`] | 2 work, 3 prepare | branches that several calls share, prepared when the commit is asked for |
-//! | [`session`] | 4 outcome, 5 delivery | the session with the coordinator: requests, inquiries, acknowledgements |
-//! | [`store`] | 3 prepare, 5 delivery | what a database answers about its branches |
-//! | [`relay`] | 6 relay | which message of an outbox is sent to a consumer when |
-//! | [`inbox`] | 7 inbox | which of the deliveries that arrive are run, and which are duplicates |
+//! | [`transaction`] | 1 begin, 2 work, 4 outcome | tracks one transaction's calls, votes and failures, and builds its commit request |
+//! | [`call_context`] | 2 work | admission checks for an incoming call |
+//! | [`scope`] | 2 work, 3 prepare | one process's scope in a transaction: its calls, branches and reply |
+//! | [`branch`] | 3 prepare | turns a branch's prepare result into a vote |
+//! | [`shared_branch`] | 2 work, 3 prepare | branches shared by several calls and prepared at commit |
+//! | [`session`] | 4 outcome, 5 delivery | the coordinator session: requests, inquiries, acknowledgements |
+//! | [`store`] | 3 prepare, 5 delivery | the results that a resource manager returns |
+//! | [`relay`] | 6 relay | schedules outbox messages for a consumer |
+//! | [`inbox`] | 7 inbox | schedules and deduplicates incoming deliveries |
 //!
-//! Time and chance are arguments: [`Now`] comes in with every step, `next_timeout` says when to step again, and a seed
-//! is given at construction. The same seed and the same inputs give the same outputs.
+//! The core is deterministic: every step receives [`Now`], `next_timeout` returns when to step again, and
+//! randomness comes from a seed given at construction. The same seed and inputs produce the same outputs.
 //!
-//! Ids such as T11 in tests: see `tests/FAILURE_MODES.md`.
+//! Rule ids such as T11 in tests refer to `tests/FAILURE_MODES.md`.
 #![no_std]
 #![forbid(unsafe_code)]
 
@@ -24,13 +25,13 @@ extern crate alloc;
 #[cfg(test)]
 extern crate std;
 
-pub mod arrival;
 pub mod branch;
+pub mod call_context;
 pub mod inbox;
-pub mod open;
-pub mod part;
 pub mod relay;
+pub mod scope;
 pub mod session;
+pub mod shared_branch;
 pub mod store;
 pub mod transaction;
 

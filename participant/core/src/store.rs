@@ -1,74 +1,74 @@
-//! What a database answers about its branches. `synod::resource` exports these types for authors of stores.
+//! Types exchanged with a resource manager. `synod::resource` re-exports them for implementors.
 #![warn(missing_docs)]
 
 use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
-use synod_proto::ids::{BranchId, Gtid, Lineage, UnixMillis};
+use synod_proto::ids::{BranchId, ClusterId, Gtid, UnixMillis};
 use synod_proto::session::Vote;
 
-/// What a store keeps of a branch: all that another process needs to finish it.
+/// The data that a resource manager persists with a branch: everything another process needs to finish it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BranchContext {
-    /// The branch.
+    /// The branch's id.
     pub branch: BranchId,
-    /// The coordinator that will decide.
-    pub lineage: Lineage,
-    /// When the branch gives up, if it has not voted by then. Milliseconds since 1970.
+    /// Cluster id of the coordinator that decides the outcome.
+    pub cluster_id: ClusterId,
+    /// Time after which the branch rolls back unless it has voted, in milliseconds since the Unix epoch.
     pub deadline: UnixMillis,
 }
 
-/// The answer of `prepare`. A branch that cannot commit is an error instead.
+/// The result of a successful `prepare`. A branch that cannot commit returns an error instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Prepared {
-    /// The branch is durable and able to commit, whatever crashes.
+pub enum PrepareResult {
+    /// The branch is durable and can commit despite any crash.
     Durable {
-        /// A number by which the database recognises the branch's local transaction later, such as PostgreSQL's
-        /// transaction id; 0 where the store needs none. It comes back with `commit`.
+        /// A number that identifies the branch's local transaction to the database, such as PostgreSQL's
+        /// transaction id, or 0 if none is needed. It is passed back to `commit`.
         proof: u64,
     },
-    /// The branch wrote nothing and is over: it is told no outcome.
+    /// The branch wrote nothing and has ended. No outcome is delivered to it.
     ReadOnly,
 }
 
-impl From<Prepared> for Vote {
-    fn from(prepared: Prepared) -> Self {
+impl From<PrepareResult> for Vote {
+    fn from(prepared: PrepareResult) -> Self {
         match prepared {
-            Prepared::Durable { proof } => Self::Commit { proof },
-            Prepared::ReadOnly => Self::ReadOnly,
+            PrepareResult::Durable { proof } => Self::Commit { proof },
+            PrepareResult::ReadOnly => Self::ReadOnly,
         }
     }
 }
 
-/// A prepared branch whose outcome the store does not know.
+/// A prepared branch whose outcome the resource manager does not know.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InDoubtBranch {
-    /// The branch.
+    /// The branch's context.
     pub context: BranchContext,
-    /// When it was prepared, by the clock of the process that prepared it; `None` where the store does not know.
+    /// Time of the prepare on the preparing process's clock; `None` if the database does not record it.
     pub prepared_at: Option<UnixMillis>,
-    /// As in [`Prepared::Durable`]: this process may never have got that answer.
+    /// The same proof as in [`PrepareResult::Durable`], which this process may never have received.
     pub proof: u64,
 }
 
-/// The answer of `commit` and `abort`.
+/// The result of `commit` or `abort`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Effect {
-    /// Done now, durably.
+pub enum FinishResult {
+    /// The outcome was durably applied by this call.
     Applied,
-    /// Done before: the store has proof of it.
+    /// The outcome was applied earlier, and the database has proof of that.
     AlreadyApplied,
-    /// The store has neither such a prepared branch nor proof that it did what is asked. Never an acknowledgement. The
-    /// text says what was found instead, for people.
+    /// The database has neither the prepared branch nor proof that this outcome was applied. Never treated as
+    /// an acknowledgement. The human-readable message describes what was found.
     Unknown(String),
 }
 
-/// Which rows that only serve as proof the database may delete. The coordinator's leader sends this.
+/// The bound below which a database may delete commit markers. Sent by the coordinator's leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Watermark {
-    /// No transaction that began before this instant will ever be asked about again, except for the listed
-    /// ones.
+    /// Transactions that began before this time will never be queried again, except for those in
+    /// `unfinished`.
     pub up_to: UnixMillis,
-    /// Transactions from before the watermark that still wait for an acknowledgement of this database.
+    /// Transactions below the watermark that this database has not acknowledged yet.
     pub unfinished: Vec<Gtid>,
 }

@@ -1,6 +1,6 @@
-//! `synod-rebind`: an operator's command that binds the database of a service to another coordinator.
+//! `synod-rebind`: an administrative tool that binds a service's database to a different coordinator cluster.
 //!
-//! It reads its arguments by hand: users of this library should not have to compile a parser.
+//! Arguments are parsed by hand so that users of the library do not have to compile an argument parser.
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
@@ -14,19 +14,19 @@ use synod::stores::redb::{RedbFile, RedbResource};
 const USAGE: &str = "\
 usage: synod-rebind DATABASE --from OLD --to NEW --author NAME --reason TEXT [--commit BRANCH | --abort BRANCH]...
 
-DATABASE belongs to a service that has ended: its redb file, or the URL of its PostgreSQL or MariaDB. OLD and NEW are coordinators, as
-the service's error names them.
+DATABASE is the redb file, or the PostgreSQL or MariaDB URL, of a stopped service. OLD and NEW are the cluster
+ids shown in the service's error message.
 
-Name a branch only if the old coordinator is gone for good, so that nobody can tell its outcome any more. Look first at what the
-other databases of its transaction did: a transaction that is committed here and aborted there is broken.";
+Use --commit and --abort only if the old coordinator is permanently lost and cannot report the branch's outcome.
+First check the transaction's other databases: committing it in one and aborting it in another violates atomicity.";
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    // Standard error may be closed, which changes nothing about the database.
-    let say = |text: &str| drop(writeln!(std::io::stderr(), "{text}"));
-    let Some((database, options)) = read(&arguments) else {
-        say(USAGE);
+    // Ignore write errors: a closed stderr does not affect the database.
+    let print_error = |text: &str| drop(writeln!(std::io::stderr(), "{text}"));
+    let Some((database, options)) = split_arguments(&arguments) else {
+        print_error(USAGE);
         return ExitCode::from(2);
     };
     match rebind(database, &options).await {
@@ -34,12 +34,12 @@ async fn main() -> ExitCode {
             let to = options["--to"][0];
             drop(writeln!(
                 std::io::stdout(),
-                "the database belongs to coordinator {to} now"
+                "the database is now bound to coordinator {to}"
             ));
             ExitCode::SUCCESS
         }
         Err(error) => {
-            say(&format!("synod-rebind: {error}"));
+            print_error(&format!("synod-rebind: {error}"));
             ExitCode::FAILURE
         }
     }
@@ -47,8 +47,8 @@ async fn main() -> ExitCode {
 
 type Options<'a> = BTreeMap<&'a str, Vec<&'a str>>;
 
-/// The database, and the values of each option.
-fn read(arguments: &[String]) -> Option<(&str, Options<'_>)> {
+/// Splits the arguments into the database and the values of each option. Returns `None` on a usage error.
+fn split_arguments(arguments: &[String]) -> Option<(&str, Options<'_>)> {
     let (database, rest) = arguments.split_first()?;
     let mut options = Options::new();
     for pair in rest.chunks(2) {
@@ -60,11 +60,12 @@ fn read(arguments: &[String]) -> Option<(&str, Options<'_>)> {
         "--commit" | "--abort" => true,
         name => once.contains(&name) && values.len() == 1,
     };
-    let is_whole = once.iter().all(|name| options.contains_key(name)) && options.iter().all(is_known);
-    is_whole.then_some((database, options))
+    let is_valid = once.iter().all(|name| options.contains_key(name)) && options.iter().all(is_known);
+    is_valid.then_some((database, options))
 }
 
-/// Opening a database creates Synod's tables in it. So this first looks whether they are there.
+/// Rebinds the database. First checks that Synod's tables exist, because opening the resource manager would
+/// create them.
 async fn rebind(database: &str, options: &Options<'_>) -> Result<(), BoxError> {
     match database.split_once("://") {
         #[cfg(feature = "postgres")]
@@ -74,8 +75,11 @@ async fn rebind(database: &str, options: &Options<'_>) -> Result<(), BoxError> {
             let mut connection = PgConnection::connect(database).await?;
             connection.execute("SELECT id FROM synod_resource").await?;
             connection.close().await?;
-            let store = PostgresOptions::default().branch_count_max(1).open(database).await?;
-            Ok(store.rebind(wish(&store, options).await?).await?)
+            let store = PostgresOptions::default()
+                .max_connections(1)
+                .open(database)
+                .await?;
+            Ok(store.rebind(parse_options(&store, options).await?).await?)
         }
         #[cfg(feature = "mysql")]
         Some(("mysql" | "mariadb", _)) => {
@@ -85,31 +89,32 @@ async fn rebind(database: &str, options: &Options<'_>) -> Result<(), BoxError> {
             connection.execute("SELECT id FROM synod_resource").await?;
             connection.close().await?;
             let store = MariaDbResource::open(database).await?;
-            Ok(store.rebind(wish(&store, options).await?).await?)
+            Ok(store.rebind(parse_options(&store, options).await?).await?)
         }
         Some((kind, _)) => Err(format!(
-            "this program was built without `{kind}`: build it with `--features postgres` or `--features mysql`"
+            "this binary was built without `{kind}` support; build it with `--features postgres` or \
+             `--features mysql`"
         )
         .into()),
         None => {
             drop(RedbFile::open(database)?.snapshot()?);
             let store = RedbResource::open(database)?;
-            Ok(store.rebind(wish(&store, options).await?).await?)
+            Ok(store.rebind(parse_options(&store, options).await?).await?)
         }
     }
 }
 
-/// The operator's options, applied to the branches that the database holds.
-async fn wish(store: &impl ResourceManager, options: &Options<'_>) -> Result<Rebind, BoxError> {
+/// Builds the [`Rebind`] request, resolving branch names against the database's in-doubt branches.
+async fn parse_options(store: &impl ResourceManager, options: &Options<'_>) -> Result<Rebind, BoxError> {
     let in_doubt = store.in_doubt().await?;
     let mut settled = BTreeMap::new();
     for (option, outcome) in [("--commit", Outcome::Committed), ("--abort", Outcome::Aborted)] {
         for name in options.get(option).into_iter().flatten() {
             let mut branches = in_doubt.iter().map(|one| one.context.branch);
             let branch = branches.find(|branch| branch.to_string() == *name);
-            let branch = branch.ok_or_else(|| format!("no branch {name} waits for its outcome"))?;
+            let branch = branch.ok_or_else(|| format!("no in-doubt branch named {name}"))?;
             if settled.insert(branch, outcome).is_some() {
-                return Err(format!("{name} is named twice").into());
+                return Err(format!("branch {name} is specified more than once").into());
             }
         }
     }

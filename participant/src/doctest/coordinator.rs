@@ -1,23 +1,24 @@
-// A coordinator of one replica in the process of a documentation example, so that the example really runs.
+// An in-process single-replica coordinator, so that doctests can run and not only compile.
 
-const LIMIT: std::time::Duration = std::time::Duration::from_secs(60);
+const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 
-type Serving = tokio::task::JoinHandle<Result<(), synod_coordinator::server::RunError>>;
+type ServerTask = tokio::task::JoinHandle<Result<(), synod_coordinator::server::RunError>>;
 
 async fn serve(
     data: std::path::PathBuf,
     shutdown: tokio_util::sync::CancellationToken,
-) -> Result<(Vec<String>, Serving), synod::BoxError> {
+) -> Result<(Vec<String>, ServerTask), synod::BoxError> {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?.to_string();
     let replica = synod_proto::ids::ReplicaId(1);
     let peers = std::collections::BTreeMap::from([(replica, address.clone())]);
-    let settings = synod_coordinator::config::Settings::new("example".parse()?, replica, peers, data);
+    let settings = synod_coordinator::config::ReplicaSettings::new("example".parse()?, replica, peers, data);
     let serving = synod_coordinator::server::run(settings, listener, shutdown);
     Ok((vec![format!("http://{address}")], tokio::spawn(serving)))
 }
 
-/// Runs the example under a coordinator with fresh directories, of which the second argument is the example's own.
+/// Runs `example` against a new coordinator. Its arguments are the coordinator's addresses and an empty
+/// directory for its own files.
 pub fn run<F, Fut>(example: F)
 where
     F: FnOnce(Vec<String>, std::path::PathBuf) -> Fut,
@@ -36,7 +37,7 @@ where
         Ok::<_, synod::BoxError>(())
     };
     runtime
-        .block_on(async { tokio::time::timeout(LIMIT, done).await })
-        .expect("the example ends in time")
+        .block_on(async { tokio::time::timeout(TIMEOUT, done).await })
+        .expect("the example finishes before the timeout")
         .expect("the example succeeds");
 }

@@ -6,44 +6,44 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 use synod::resource::{
-    BranchContext, BranchState, Effect, Identity, InDoubtBranch, Prepared, ResourceError, ResourceManager,
-    Watermark,
+    BranchContext, BranchState, FinishResult, InDoubtBranch, PrepareResult, ResourceError, ResourceIdentity,
+    ResourceManager, Watermark,
 };
-use synod::{BoxError, BranchId, Gtid, Lineage, ResourceId, UnixMillis};
+use synod::{BoxError, BranchId, ClusterId, Gtid, ResourceId, UnixMillis};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Rows of text in one file. Cheap to clone.
+/// A key-value store of strings in a single file. Cheap to clone.
 #[derive(Clone)]
-pub struct FileStore(Arc<Shared>);
+pub struct FileStore(Arc<FileStoreInner>);
 
-struct Shared {
+struct FileStoreInner {
     path: PathBuf,
-    /// One lock for all rows, held from `begin` until the outcome took effect.
+    /// A single lock for all rows, held from `begin` until the branch commits or rolls back.
     lock: Arc<Semaphore>,
-    state: Mutex<State>,
+    state: Mutex<FileStoreState>,
     /// Branches with an open local transaction.
     working: Mutex<BTreeSet<BranchId>>,
-    /// Keeps a second process out.
-    _owned: File,
+    /// File lock that excludes other processes.
+    _file_lock: File,
 }
 
-struct State {
-    content: Content,
-    /// The lock, while a prepared branch has it.
+struct FileStoreState {
+    content: FileStoreContents,
+    /// The lock permit, while a prepared branch holds it.
     held: Option<OwnedSemaphorePermit>,
     has_failed: bool,
 }
 
-/// What the file holds.
+/// The persistent contents of the file.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
-struct Content {
+struct FileStoreContents {
     resource: ResourceId,
-    lineage: Option<Lineage>,
+    cluster_id: Option<ClusterId>,
     watermark: UnixMillis,
     rows: BTreeMap<String, String>,
-    /// At most one branch, since there is one lock: its context, the time of its prepare, its writes.
+    /// The prepared branch's context, prepare time and writes. With a single lock there is at most one.
     prepared: Option<(BranchContext, UnixMillis, BTreeMap<String, Option<String>>)>,
-    /// Whether the branch committed: the proof.
+    /// Commit markers: whether each finished branch committed.
     markers: BTreeMap<BranchId, bool>,
 }
 
@@ -64,7 +64,7 @@ impl FileTransaction {
 
     pub fn put(&mut self, key: &str, value: Option<&str>) -> Result<(), ResourceError> {
         if key.is_empty() {
-            return Err(ResourceError::Invalid("a row has a key".into()));
+            return Err(ResourceError::Invalid("the key must not be empty".into()));
         }
         self.writes.insert(key.to_owned(), value.map(str::to_owned));
         Ok(())
@@ -72,7 +72,7 @@ impl FileTransaction {
 }
 
 impl Drop for FileTransaction {
-    // Contract 1: rolls back by itself. The permit, if still here, goes with it.
+    // Contract 1: dropping rolls back, and releases the permit if it is still held.
     fn drop(&mut self) {
         self.store.working().remove(&self.branch);
     }
@@ -94,20 +94,20 @@ fn failed(error: impl Into<BoxError>) -> ResourceError {
 impl FileStore {
     pub fn open(directory: &Path) -> Result<Self, ResourceError> {
         fs::create_dir_all(directory).map_err(failed)?;
-        let owned = File::create(directory.join("lock")).map_err(failed)?;
-        owned.try_lock().map_err(|_| ResourceError::AlreadyOpen {
+        let file_lock = File::create(directory.join("lock")).map_err(failed)?;
+        file_lock.try_lock().map_err(|_| ResourceError::AlreadyOpen {
             what: directory.display().to_string(),
         })?;
         let path = directory.join("content");
         let content = if path.exists() {
             postcard::from_bytes(&fs::read(&path).map_err(failed)?).map_err(failed)?
         } else {
-            // Contract 13: the id is random and lies in the database.
+            // Contract 13: the id is random and stored in the database.
             let mut resource = ResourceId([0; 16]);
             getrandom::fill(&mut resource.0).map_err(|error| failed(error.to_string()))?;
-            let content = Content {
+            let content = FileStoreContents {
                 resource,
-                lineage: None,
+                cluster_id: None,
                 watermark: UnixMillis(0),
                 rows: BTreeMap::new(),
                 prepared: None,
@@ -116,32 +116,32 @@ impl FileStore {
             content.save(&path).map_err(failed)?;
             content
         };
-        // Contract 4: a prepared branch has its lock again before new work begins.
+        // Contract 4: a prepared branch reacquires its lock before new work begins.
         let lock = Arc::new(Semaphore::new(1));
         let held = content
             .prepared
             .is_some()
-            .then(|| lock.clone().try_acquire_owned().expect("nobody else has it yet"));
-        let state = Mutex::new(State {
+            .then(|| lock.clone().try_acquire_owned().expect("the new lock is free"));
+        let state = Mutex::new(FileStoreState {
             content,
             held,
             has_failed: false,
         });
-        Ok(Self(Arc::new(Shared {
+        Ok(Self(Arc::new(FileStoreInner {
             path,
             lock,
             state,
             working: Mutex::default(),
-            _owned: owned,
+            _file_lock: file_lock,
         })))
     }
 
-    /// The committed rows, for readers outside any transaction.
+    /// Returns the committed rows, for readers outside a transaction.
     pub fn rows(&self) -> BTreeMap<String, String> {
         self.state().content.rows.clone()
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, FileStoreState> {
         self.0.state.lock().expect("no panic under the lock")
     }
 
@@ -149,10 +149,12 @@ impl FileStore {
         self.0.working.lock().expect("no panic under the lock")
     }
 
-    /// Replaces the file by a changed one, durably, in a task that runs to its end (contract 14).
+    /// Applies a change and durably replaces the file, in a task that cannot be cancelled (contract 14).
     async fn change<T: Send + 'static>(
         &self,
-        change: impl FnOnce(&mut State, &mut Content) -> Result<T, ResourceError> + Send + 'static,
+        change: impl FnOnce(&mut FileStoreState, &mut FileStoreContents) -> Result<T, ResourceError>
+        + Send
+        + 'static,
     ) -> Result<T, ResourceError> {
         let store = self.clone();
         let done = tokio::task::spawn_blocking(move || {
@@ -161,9 +163,10 @@ impl FileStore {
                 return Err(failed("an earlier write failed; restart the process"));
             }
             let mut next = state.content.clone();
-            let answer = change(&mut state, &mut next)?;
+            let result = change(&mut state, &mut next)?;
             if next != state.content {
-                // After a failed write nobody knows what the file holds: no more answers until it is read again.
+                // After a failed write the file's contents are unknown, so reject further changes until it is
+                // reopened.
                 state.has_failed = true;
                 next.save(&store.0.path).map_err(failed)?;
                 state.has_failed = false;
@@ -172,21 +175,21 @@ impl FileStore {
             if state.content.prepared.is_none() {
                 state.held = None;
             }
-            Ok(answer)
+            Ok(result)
         });
         done.await
             .map_err(|error| ResourceError::Unavailable(Box::new(error)))?
     }
 }
 
-impl Content {
+impl FileStoreContents {
     /// Contract 2.
     fn check(&self, context: &BranchContext) -> Result<(), ResourceError> {
-        match self.lineage {
-            Some(found) if found == context.lineage => {}
+        match self.cluster_id {
+            Some(found) if found == context.cluster_id => {}
             Some(found) => {
-                return Err(ResourceError::ForeignLineage {
-                    expected: context.lineage,
+                return Err(ResourceError::ForeignClusterId {
+                    expected: context.cluster_id,
                     found,
                 });
             }
@@ -217,7 +220,7 @@ impl Content {
         fs::write(&temporary, postcard::to_allocvec(self)?)?;
         File::open(&temporary)?.sync_all()?;
         fs::rename(&temporary, path)?;
-        File::open(path.parent().expect("a file lies in a directory"))?.sync_all()?;
+        File::open(path.parent().expect("the file has a parent directory"))?.sync_all()?;
         Ok(())
     }
 }
@@ -227,9 +230,9 @@ impl ResourceManager for FileStore {
 
     async fn begin(&self, context: &BranchContext) -> Result<Box<FileTransaction>, ResourceError> {
         self.state().content.check(context)?;
-        // Contract 3: waiting ends.
-        let patience = Duration::from_millis(context.deadline.0.saturating_sub(now().0));
-        let Ok(permit) = tokio::time::timeout(patience, self.0.lock.clone().acquire_owned()).await else {
+        // Contract 3: lock waits are bounded.
+        let timeout = Duration::from_millis(context.deadline.0.saturating_sub(now().0));
+        let Ok(permit) = tokio::time::timeout(timeout, self.0.lock.clone().acquire_owned()).await else {
             return Err(ResourceError::DeadlineExceeded);
         };
         self.working().insert(context.branch);
@@ -246,35 +249,36 @@ impl ResourceManager for FileStore {
         &self,
         context: &BranchContext,
         mut tx: Box<FileTransaction>,
-    ) -> Result<Prepared, ResourceError> {
+    ) -> Result<PrepareResult, ResourceError> {
         let context = context.clone();
-        // The transaction moves into the task: it counts as working until the branch is durable (contract 10).
+        // Move the transaction into the task, so that the branch counts as working until it is durable
+        // (contract 10).
         self.change(move |state, next| {
             next.check(&context)?;
             next.prepared = Some((context, now(), std::mem::take(&mut tx.writes)));
             state.held = tx.permit.take();
-            Ok((tx, Prepared::Durable { proof: 0 }))
+            Ok((tx, PrepareResult::Durable { proof: 0 }))
         })
         .await
         .map(|(_tx, vote)| vote)
     }
 
-    async fn commit(&self, branch: &BranchId, _proof: u64) -> Result<Effect, ResourceError> {
+    async fn commit(&self, branch: &BranchId, _proof: u64) -> Result<FinishResult, ResourceError> {
         let (branch, store) = (*branch, self.clone());
         self.change(move |_, next| {
-            // Contract 9: proof, or `Unknown`.
+            // Contract 9: without proof of commit, return `Unknown`.
             match next.markers.get(&branch) {
-                Some(true) => return Ok(Effect::AlreadyApplied),
+                Some(true) => return Ok(FinishResult::AlreadyApplied),
                 Some(false) => {
-                    return Ok(Effect::Unknown("it was rolled back".into()));
+                    return Ok(FinishResult::Unknown("it was rolled back".into()));
                 }
                 None if next.is_prepared(&branch) => {}
                 None if store.working().contains(&branch) => return Err(ResourceError::Busy { branch }),
                 None => {
-                    return Ok(Effect::Unknown("no such branch".into()));
+                    return Ok(FinishResult::Unknown("no such branch".into()));
                 }
             }
-            // Contract 8: the rows and their proof, in one replacement of the file.
+            // Contract 8: write the rows and the commit marker atomically.
             for (key, value) in next.prepared.take().expect("checked above").2 {
                 match value {
                     Some(value) => next.rows.insert(key, value),
@@ -282,25 +286,25 @@ impl ResourceManager for FileStore {
                 };
             }
             next.markers.insert(branch, true);
-            Ok(Effect::Applied)
+            Ok(FinishResult::Applied)
         })
         .await
     }
 
-    async fn abort(&self, branch: &BranchId) -> Result<Effect, ResourceError> {
+    async fn abort(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {
         let branch = *branch;
         self.change(move |_, next| {
             match next.markers.get(&branch) {
-                Some(false) => return Ok(Effect::AlreadyApplied),
+                Some(false) => return Ok(FinishResult::AlreadyApplied),
                 Some(true) => {
-                    return Ok(Effect::Unknown("it was committed".into()));
+                    return Ok(FinishResult::Unknown("it was committed".into()));
                 }
                 None if next.is_prepared(&branch) => next.prepared = None,
                 None => {}
             }
-            // Contract 7: also refuses a late prepare.
+            // Contract 7: the marker also rejects a late prepare.
             next.markers.insert(branch, false);
-            Ok(Effect::Applied)
+            Ok(FinishResult::Applied)
         })
         .await
     }
@@ -328,17 +332,17 @@ impl ResourceManager for FileStore {
             .collect())
     }
 
-    async fn identity(&self, bind: Option<Lineage>) -> Result<Identity, ResourceError> {
+    async fn identity(&self, bind: Option<ClusterId>) -> Result<ResourceIdentity, ResourceError> {
         self.change(move |_, next| {
-            match (bind, next.lineage) {
+            match (bind, next.cluster_id) {
                 (Some(expected), Some(found)) if expected != found => {
-                    return Err(ResourceError::ForeignLineage { expected, found });
+                    return Err(ResourceError::ForeignClusterId { expected, found });
                 }
-                (bind, found) => next.lineage = found.or(bind),
+                (bind, found) => next.cluster_id = found.or(bind),
             }
-            Ok(Identity {
+            Ok(ResourceIdentity {
                 resource: next.resource,
-                lineage: next.lineage,
+                cluster_id: next.cluster_id,
             })
         })
         .await

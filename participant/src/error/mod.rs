@@ -1,5 +1,5 @@
-//! What can go wrong, and what the caller does about it: one enum per operation. `std::error::Error::source` leads from "the branch was rolled
-//! back" to the cause.
+//! Error types, one per operation. `std::error::Error::source` leads from a rolled-back branch to the
+//! underlying cause.
 
 mod resource;
 pub(crate) mod text;
@@ -9,15 +9,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use synod_proto::database::Database;
-use synod_proto::ids::{CallId, Gtid, Lineage};
-use synod_proto::text::clip_text;
+use synod_proto::ids::{CallId, ClusterId, Gtid};
+use synod_proto::text::truncate_text;
 use tonic::{Code, Status};
 
-use text::{debug_for_people, reason_of};
+use text::{error_message, impl_debug_as_display};
 
-pub use resource::{Remedy, ResourceError};
+pub use resource::{ResourceError, RetryAdvice};
 
-debug_for_people!(
+impl_debug_as_display!(
     ConnectError,
     AttachError,
     BranchError,
@@ -28,143 +28,149 @@ debug_for_people!(
     UnknownCall,
 );
 
-/// Any error of the user's own, as a branch's closure returns it. `?` turns every error type into one.
+/// A type-erased error, as returned by a branch's closure. `?` converts any error type into it.
 pub type BoxError = Box<dyn Error + Send + Sync + 'static>;
 
-/// [`ParticipantBuilder::connect`](crate::ParticipantBuilder::connect) failed.
+/// Error returned by [`ParticipantBuilder::connect`](crate::ParticipantBuilder::connect).
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum ConnectError {
-    /// An address or an option is wrong: fix the configuration.
+    /// An address or option is invalid. Fix the configuration.
     #[error("invalid configuration: {0}")]
     Invalid(String),
-    /// No replica of the coordinator answered in time: retry later, or look at the addresses.
-    #[error("no leader of the coordinator answered within {waited:?}: {source}")]
+    /// No coordinator replica responded in time. Retry later, or check the addresses.
+    #[error("no coordinator leader responded within {waited:?}: {source}")]
     Unavailable {
-        /// How long was waited.
+        /// Time spent waiting.
         waited: Duration,
-        /// What the session saw last.
+        /// The session's most recent error.
         source: BoxError,
     },
 }
 
-/// [`Participant::attach`](crate::Participant::attach) failed: the database takes no branches.
+/// Error returned by [`Participant::attach`](crate::Participant::attach). The database cannot run branches.
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum AttachError {
-    /// The database belongs to another coordinator. The database is a copy or the wrong one, the coordinator's address is wrong, or the
-    /// coordinator replaces another one (see [`Rebind`](crate::stores::Rebind)). Nothing was changed.
+    /// The database is bound to a different coordinator cluster. Either it is a copy or the wrong database,
+    /// the coordinator address is wrong, or the coordinator was replaced (see
+    /// [`Rebind`](crate::stores::Rebind)). Nothing was modified.
     #[error(
-        "the database {database} belongs to coordinator {found}, and this process to {expected}: mend the addresses. If the \
-         database is to go on with this coordinator, end the service, and run `synod-rebind DATABASE --from {found} --to {expected} --author \
-         NAME --reason TEXT`, where DATABASE is its redb file, or its URL"
+        "the database {database} belongs to coordinator {found}, but this process is connected to \
+         {expected}; check the addresses. To move the database to this coordinator, stop the service \
+         and run `synod-rebind DATABASE --from {found} --to {expected} --author NAME --reason TEXT`, \
+         where DATABASE is its redb file or URL"
     )]
-    ForeignLineage {
-        /// The database, as far as it is known.
+    ForeignClusterId {
+        /// The available description of the database.
         database: Database,
-        /// The lineage of this process's coordinator.
-        expected: Lineage,
-        /// The lineage in the database.
-        found: Lineage,
+        /// Cluster id of the coordinator that this process is connected to.
+        expected: ClusterId,
+        /// Cluster id stored in the database.
+        found: ClusterId,
     },
-    /// The store failed: see the source.
+    /// The resource manager returned an error.
     #[error("the resource manager failed: {0}")]
     Resource(#[from] ResourceError),
-    /// The coordinator has no room for the database, or this participant was shut down. The participant keeps the store and tries again by
-    /// itself. To wait for that, attach a clone of the same handle: the file is open, and cannot be opened again.
+    /// The coordinator has no capacity for the database, or this participant was shut down. The participant
+    /// keeps the resource manager and retries automatically. To wait for the result, attach a clone of the
+    /// same handle: the file is still open and cannot be opened twice.
     #[error("the database cannot be attached: {0}")]
-    Refused(String),
+    Rejected(String),
 }
 
-/// A branch failed: its local transaction is rolled back, and it votes to abort. The transaction cannot commit, unless this call is
-/// [discarded](crate::Transaction::discard) by name.
+/// Error returned when a branch fails. Its local transaction is rolled back and it votes to abort. The global
+/// transaction cannot commit unless the call is [discarded](crate::Transaction::discard).
 #[derive(thiserror::Error)]
 #[error("{failure}")]
 #[non_exhaustive]
 pub struct BranchError {
-    /// The call's id, for `discard`; `None` if no call was made.
+    /// The call id to pass to `discard`, or `None` if no call was made.
     pub call: Option<CallId>,
-    /// What went wrong.
+    /// The cause of the failure.
     #[source]
     pub failure: BranchFailure,
 }
 
-/// Why a branch was rolled back.
+/// The reason a branch was rolled back.
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum BranchFailure {
     /// The closure returned this error.
-    #[error("the branch was rolled back: {}", reason_of(.0.as_ref()))]
+    #[error("the branch was rolled back: {}", error_message(.0.as_ref()))]
     Rejected(#[source] BoxError),
     /// The closure panicked.
     #[error("the branch panicked and was rolled back: {0}")]
     Panicked(String),
-    /// The store could not begin or prepare the branch: its [remedy](ResourceError::remedy) says what to do.
+    /// The resource manager failed to begin or prepare the branch. See the error's [retry
+    /// advice](ResourceError::retry_advice).
     #[error("the branch was rolled back: {0}")]
     Resource(#[from] ResourceError),
-    /// The transaction's deadline passed before the branch had voted: begin a new one, with more time.
-    #[error("the deadline of {gtid} passed before the branch had voted")]
+    /// The transaction's deadline expired before the branch voted. Retry in a new transaction with a longer
+    /// timeout.
+    #[error("the deadline of {gtid} expired before the branch voted")]
     DeadlineExceeded {
-        /// The transaction.
+        /// The global transaction id.
         gtid: Gtid,
     },
-    /// The transaction has its outcome, or is about to get it: this work came too late. A bug if the initiator itself
-    /// made the call, harmless otherwise.
-    #[error("{gtid} takes no more work: {text}")]
+    /// The work arrived after the transaction was decided or while it was being decided. This is a bug if the
+    /// initiator made the call, and harmless otherwise.
+    #[error("{gtid} accepts no more work: {message}")]
     Closed {
-        /// The transaction.
+        /// The global transaction id.
         gtid: Gtid,
-        /// Why.
-        text: String,
+        /// The reason the transaction is closed.
+        message: String,
     },
-    /// The coordinator does not know this process or its database yet, so the branch could not commit. Try again: this ends by itself when the
-    /// coordinator can be reached.
-    #[error("the coordinator does not know this database yet ({0})")]
+    /// This process or its database is not yet registered with the coordinator, so the branch could not
+    /// commit. Retry; the condition clears once the coordinator is reachable.
+    #[error("the database is not yet registered with the coordinator ({0})")]
     NotAttached(String),
-    /// A call that this branch made under the transaction has failed or has no vote, so the transaction could not commit.
-    #[error("the branch was rolled back, since {method} failed under it: {text}")]
+    /// A nested call made by this branch failed or returned no vote, so the transaction could not commit.
+    #[error("the branch was rolled back because the nested call {method} failed: {message}")]
     RollbackOnly {
         /// The nested call.
         call: CallId,
-        /// Its gRPC method, or the local branch.
+        /// The call's gRPC method, or a description of the local branch.
         method: String,
-        /// How it failed.
-        text: String,
-        /// Whether a new transaction may well succeed.
+        /// The call's error message.
+        message: String,
+        /// Whether a retry in a new transaction may succeed.
         is_retryable: bool,
     },
-    /// The closure returned while a part of it still held the local transaction, in a task of its own for
-    /// example: a bug.
+    /// The closure returned while its local transaction was still held, for example by a spawned task. This
+    /// is a bug in the closure.
     #[error("the closure returned, but its local transaction is still held elsewhere")]
     StillHeld,
-    /// The caller went away before the branch was prepared: nobody would have heard its vote.
-    #[error("the caller went away before the branch was prepared")]
+    /// The caller disconnected before the branch was prepared, so its vote could not have been received.
+    #[error("the caller disconnected before the branch was prepared")]
     Abandoned,
 }
 
 impl BranchFailure {
-    /// The reason alone, without "the branch was rolled back": long texts are cut at the end, so the reason must come first.
+    /// Returns the message without the "the branch was rolled back" prefix. Long messages are truncated, so
+    /// the cause must come first.
     pub(crate) fn reason(&self) -> String {
         match self {
-            Self::Rejected(error) => reason_of(error.as_ref()),
-            Self::Resource(error) => reason_of(error),
-            Self::RollbackOnly { method, text, .. } => clip_text(format!("{text} ({method})")),
-            failure => clip_text(failure.to_string()),
+            Self::Rejected(error) => error_message(error.as_ref()),
+            Self::Resource(error) => error_message(error),
+            Self::RollbackOnly { method, message, .. } => truncate_text(format!("{message} ({method})")),
+            failure => truncate_text(failure.to_string()),
         }
     }
 }
 
-/// The code by which a store's error travels: `ABORTED` where a new transaction may succeed.
+/// Maps a resource manager error to a gRPC code: `ABORTED` if a new transaction may succeed.
 pub(crate) fn resource_code(error: &ResourceError) -> Code {
-    match (error, error.remedy()) {
+    match (error, error.retry_advice()) {
         (ResourceError::DeadlineExceeded, _) => Code::DeadlineExceeded,
-        (_, Remedy::NewTransaction) => Code::Aborted,
-        (ResourceError::Closed, _) | (_, Remedy::CallAgain | Remedy::Reopen) => Code::Unavailable,
-        (_, Remedy::Fix) => Code::FailedPrecondition,
+        (_, RetryAdvice::RetryTransaction) => Code::Aborted,
+        (ResourceError::Closed, _) | (_, RetryAdvice::RetryCall | RetryAdvice::Reopen) => Code::Unavailable,
+        (_, RetryAdvice::Permanent) => Code::FailedPrecondition,
     }
 }
 
-/// The first error of this type in the chain of sources.
+/// Returns the first error of type `E` in the source chain.
 pub(crate) fn caused_by<'a, E: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a E> {
     let mut chain = std::iter::successors(Some(error), |&error: &&'a (dyn Error + 'static)| error.source());
     chain.find_map(|error| error.downcast_ref())
@@ -172,94 +178,99 @@ pub(crate) fn caused_by<'a, E: Error + 'static>(error: &'a (dyn Error + 'static)
 
 impl From<ResourceError> for Status {
     fn from(error: ResourceError) -> Self {
-        let mut status = Self::new(resource_code(&error), reason_of(&error));
+        let mut status = Self::new(resource_code(&error), error_message(&error));
         status.set_source(Arc::new(error));
         status
     }
 }
 
-/// [`Participant::outcome`](crate::Participant::outcome) got no answer: ask again.
+/// Error returned by [`Participant::outcome`](crate::Participant::outcome) when the coordinator does not
+/// respond. The query can be retried.
 #[derive(thiserror::Error)]
-#[error("the outcome of {gtid} is not known here: {source}")]
+#[error("cannot get the outcome of {gtid}: {source}")]
 pub struct OutcomeError {
-    /// The transaction.
+    /// The global transaction id.
     pub gtid: Gtid,
-    /// What went wrong.
+    /// The underlying error.
     pub source: BoxError,
 }
 
-/// [`Transaction::abort`](crate::Transaction::abort) was not answered *aborted*.
+/// Error returned by [`Transaction::abort`](crate::Transaction::abort).
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum AbortError {
-    /// The log says committed. Impossible if the commit was never requested.
+    /// The transaction is already committed. This cannot happen unless a commit was requested.
     #[error("{gtid} is committed")]
     Committed {
-        /// The transaction.
+        /// The global transaction id.
         gtid: Gtid,
     },
-    /// The coordinator did not answer. The transaction will not commit, since only the initiator can request that. Its branches learn of the
-    /// abort after the deadline.
+    /// The coordinator did not respond. The transaction will not commit, because only the initiator can
+    /// request a commit. Its branches learn of the abort after the deadline.
     #[error("the abort of {gtid} was not confirmed: {source}")]
     Unconfirmed {
-        /// The transaction.
+        /// The global transaction id.
         gtid: Gtid,
-        /// What went wrong.
+        /// The underlying error.
         source: BoxError,
     },
 }
 
-/// [`Committed::delivered`](crate::Committed::delivered) was not answered in time. The transaction stays
-/// committed, and every branch will take effect.
+/// Error returned when [`Committed::delivered`](crate::Committed::delivered) times out. The transaction
+/// remains committed, and every branch will eventually commit.
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum DeliveryError {
-    /// Some database has not confirmed the change yet.
+    /// At least one database has not yet acknowledged the commit.
     #[error(
-        "{gtid} is committed, and not every database has confirmed the change within {waited:?}. Is each service running? \
-         `synod txn list --in-doubt` names the missing database, unless the coordinator itself is away ({source})"
+        "{gtid} is committed, but not every database acknowledged it within {waited:?}; check that all \
+         services are running. If the coordinator is available, `synod txn list --in-doubt` shows the \
+         missing database ({source})"
     )]
     Pending {
-        /// The transaction.
+        /// The global transaction id.
         gtid: Gtid,
-        /// How long was waited.
+        /// Time spent waiting.
         waited: Duration,
-        /// What the session saw last.
+        /// The session's most recent error.
         source: BoxError,
     },
 }
 
-/// [`Transaction::discard`](crate::Transaction::discard) named a call that this transaction never made.
+/// Error returned by [`Transaction::discard`](crate::Transaction::discard) for a call that the transaction
+/// never made.
 #[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("no call {0} was made under this transaction")]
+#[error("no call {0} was made in this transaction")]
 pub struct UnknownCall(pub CallId);
 
-/// A conflict or an outage, by its gRPC status: the same work may succeed in a new transaction. `ABORTED` is
-/// how branches report lock conflicts; a business refusal is any other code.
+/// Returns whether a gRPC code indicates a conflict or an outage, so that a new transaction may succeed.
+/// Branches report lock conflicts as `ABORTED`; application errors use other codes.
 pub(crate) fn is_retryable_code(code: Code) -> bool {
     matches!(code, Code::Aborted | Code::Unavailable)
 }
 
-/// Whether a call's status shows a conflict or an outage. When a service dies during a call, the broken connection arrives as `UNKNOWN`,
-/// `INTERNAL` or `CANCELLED`, and only the status's source says that there was no answer. A timeout that the caller set itself does not count.
+/// Returns whether a call's status indicates a conflict or an outage. If a service dies during a call, the
+/// broken connection is reported as `UNKNOWN`, `INTERNAL` or `CANCELLED`, and only the status's source
+/// identifies it as a transport error. A timeout set by the caller is not retryable.
 pub(crate) fn is_retryable_status(status: &Status) -> bool {
     if is_retryable_code(status.code()) {
         return true;
     }
-    let mut is_of_transport = false;
+    let mut is_transport_error = false;
     let mut next = status.source();
     while let Some(error) = next {
-        if error.is::<tonic::TimeoutExpired>() || is_against_http2(error) {
+        if error.is::<tonic::TimeoutExpired>() || is_http2_protocol_error(error) {
             return false;
         }
-        is_of_transport |= error.is::<tonic::transport::Error>() || error.is::<hyper::Error>();
+        is_transport_error |= error.is::<tonic::transport::Error>() || error.is::<hyper::Error>();
         next = error.source();
     }
-    is_of_transport
+    is_transport_error
 }
 
-/// The transport refused a reply, for example because its headers are too long. It would refuse the next one, too.
-fn is_against_http2(error: &(dyn Error + 'static)) -> bool {
+/// Returns whether the transport rejected the response, for example because its headers are too large. A
+/// retry would fail in the same way.
+fn is_http2_protocol_error(error: &(dyn Error + 'static)) -> bool {
     error
         .downcast_ref::<h2::Error>()
         .is_some_and(|error| error.reason() == Some(h2::Reason::PROTOCOL_ERROR))

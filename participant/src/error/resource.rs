@@ -1,180 +1,190 @@
-//! What can go wrong in a store, and what the caller does about it.
+//! Resource manager errors and their retry advice.
 
 use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
-use synod_proto::ids::{BranchId, Lineage, UnixMillis};
+use synod_proto::ids::{BranchId, ClusterId, UnixMillis};
 
-use super::text::debug_for_people;
+use super::text::impl_debug_as_display;
 
-debug_for_people!(ResourceError);
+impl_debug_as_display!(ResourceError);
 
-/// An operation of a [`ResourceManager`](crate::resource::ResourceManager) that did not happen, or of which the store
-/// cannot say whether it did. [`remedy`](Self::remedy) tells the cases apart for a program.
+/// Error returned by a [`ResourceManager`](crate::resource::ResourceManager) when an operation failed or its
+/// result is unknown. [`retry_advice`](Self::retry_advice) classifies it for automatic handling.
 ///
-/// No error of `prepare`, `commit` or `abort` says anything about the *outcome* of the global transaction: a
-/// branch that voted stays in doubt until the coordinator told its outcome, whatever its store answers.
+/// An error from `prepare`, `commit` or `abort` says nothing about the *outcome* of the global transaction. A
+/// branch that has voted stays in doubt until it learns the outcome from the coordinator.
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum ResourceError {
-    /// The branch is just being prepared or finished elsewhere: call again shortly.
-    #[error("branch {branch} is busy: call again")]
+    /// The branch is currently being prepared, committed or rolled back elsewhere. Retry the call shortly.
+    #[error("branch {branch} is busy; retry the call")]
     Busy {
-        /// The branch.
+        /// The busy branch.
         branch: BranchId,
     },
-    /// A lock was not granted within the configured lock timeout: roll back, retry with a new transaction.
+    /// A lock was not granted within the lock timeout. Roll back and retry in a new transaction.
     #[error(
-        "`{table}`/{key} stayed locked for {waited:?} by another transaction, which may wait for its outcome: see `synod txn list --in-doubt`"
+        "timed out after {waited:?} waiting for the lock on `{table}`/{key}; its holder may be in \
+         doubt, see `synod txn list --in-doubt`"
     )]
     LockTimeout {
-        /// The table.
+        /// The table name.
         table: String,
-        /// The key, as text where it is text, else in hexadecimal.
+        /// The row key, in hexadecimal if it is not text.
         key: String,
-        /// How long was waited.
+        /// Time spent waiting.
         waited: Duration,
     },
-    /// This transaction is the victim of a deadlock. Roll back, retry with a new one.
+    /// This transaction was chosen as a deadlock victim. Roll back and retry in a new transaction.
     #[error("deadlock on `{table}`/{key}; this transaction is the victim")]
     Deadlock {
-        /// The table.
+        /// The table name.
         table: String,
-        /// The key.
+        /// The row key.
         key: String,
     },
-    /// Another branch of the *same* global transaction holds the lock. It is held until the outcome, which waits for this branch: let both calls
-    /// share one branch, or touch different rows.
+    /// Another branch of the *same* global transaction holds the lock. It would hold it until the outcome is
+    /// decided, which in turn waits for this branch. Use a shared branch for both calls, or access different
+    /// rows.
     #[error(
-        "`{table}`/{key} is locked by branch {holder} of the same global transaction; use one branch for both, by `open_branch` if they are calls"
+        "`{table}`/{key} is locked by branch {holder} of the same global transaction; use one branch \
+         for both, with `shared_branch` if they are separate calls"
     )]
-    OwnBranch {
-        /// The table.
+    LockedBySiblingBranch {
+        /// The table name.
         table: String,
-        /// The key.
+        /// The row key.
         key: String,
         /// The branch that holds the lock.
         holder: BranchId,
     },
-    /// An earlier execution of the same call holds the lock: the request was repeated on its way. Retry with a new transaction.
+    /// An earlier execution of the same call holds the lock, because the request was duplicated in transit.
+    /// Retry in a new transaction.
     #[error("`{table}`/{key} is locked by an earlier execution of the same call: the request was repeated")]
     RepeatedCall {
-        /// The table.
+        /// The table name.
         table: String,
-        /// The key.
+        /// The row key.
         key: String,
     },
-    /// Another transaction has changed a row between this one's reading and locking it: writing now would lose that update. Roll back, retry
-    /// with a new transaction; read with `get_for_update` what will be written.
-    #[error("`{table}`/{key} was changed by another transaction after it was read here")]
+    /// Another transaction modified the row after this one read it and before it locked it, so a write would
+    /// cause a lost update. Roll back and retry in a new transaction. Use `get_for_update` to read rows that
+    /// will be written.
+    #[error("`{table}`/{key} was changed by another transaction after this one read it")]
     Conflict {
-        /// The table.
+        /// The table name.
         table: String,
-        /// The key.
+        /// The row key.
         key: String,
     },
-    /// The branch's deadline passed before it voted: rolled back. Retry with a new transaction and more time.
-    #[error("the branch's deadline passed before it was prepared")]
+    /// The deadline expired before the branch voted, and the branch was rolled back. Retry in a new
+    /// transaction with a longer timeout.
+    #[error("the branch's deadline expired before it was prepared")]
     DeadlineExceeded,
-    /// The transaction began before the watermark, so it is long over. Retry with a new one. If a new transaction gets
-    /// this error, check the clocks.
-    #[error("the transaction began before the store's watermark, {} ms since 1970: late work is refused", .watermark.0)]
+    /// The transaction began before the watermark, so it ended long ago. Retry in a new transaction. If a new
+    /// transaction gets this error, check the clocks.
+    #[error("the transaction began before the store's watermark ({} ms since the Unix epoch); late work is \
+         rejected", .watermark.0)]
     BelowWatermark {
-        /// The watermark.
+        /// The store's watermark.
         watermark: UnixMillis,
     },
-    /// The branch was aborted before this work came (*late work*): nothing to do, it can never commit.
-    #[error("branch {branch} was aborted already: late work is refused")]
+    /// The branch was aborted before this work arrived (*late work*) and can never commit. No action is
+    /// needed.
+    #[error("branch {branch} is already aborted; late work is rejected")]
     Aborted {
-        /// The branch.
+        /// The aborted branch.
         branch: BranchId,
     },
-    /// An earlier error, repeated here, has rolled this local transaction back.
+    /// The local transaction was already rolled back because of an earlier error.
     #[error("the local transaction was rolled back earlier: {cause}")]
     RolledBack {
-        /// That error.
+        /// The earlier error's message.
         cause: String,
     },
-    /// Work or binding under another coordinator's lineage: a copied database or a mistaken coordinator
-    /// address. Nothing was changed; fix the configuration.
+    /// The caller's cluster id differs from the database's, because the database is a copy or the coordinator
+    /// address is wrong. Nothing was modified; fix the configuration.
     #[error("the database belongs to coordinator {found}, not to {expected}")]
-    ForeignLineage {
-        /// The lineage that the caller came with.
-        expected: Lineage,
-        /// The lineage in the database.
-        found: Lineage,
+    ForeignClusterId {
+        /// The caller's cluster id.
+        expected: ClusterId,
+        /// The cluster id stored in the database.
+        found: ClusterId,
     },
-    /// A statement of the user's own failed in the database's driver. The local transaction is rolled back. What to do: `remedy`.
-    #[error("the database answered: {source}")]
+    /// One of the user's statements failed in the database driver. The local transaction is rolled back.
+    #[error("database error: {source}")]
     Driver {
-        /// What the database's error asks for.
-        remedy: Remedy,
-        /// What the user's work returned.
+        /// Retry advice for the database error.
+        retry_advice: RetryAdvice,
+        /// The error returned by the user's closure.
         source: Box<dyn Error + Send + Sync>,
     },
-    /// Above a documented limit; nothing was written. Change the program.
-    #[error("{what}: {bytes} bytes, and at most {bytes_max} are allowed")]
+    /// A documented size limit was exceeded. Nothing was written, and retrying will not help.
+    #[error("{what}: {bytes} bytes, and at most {max_bytes} are allowed")]
     TooLarge {
-        /// What is too large.
+        /// Description of the oversized item.
         what: &'static str,
-        /// Its size.
+        /// Its size in bytes.
         bytes: usize,
-        /// The limit.
-        bytes_max: usize,
+        /// The limit in bytes.
+        max_bytes: usize,
     },
-    /// The call breaks a rule of the store, or the store cannot take part: a bug or a configuration to fix.
+    /// The call is invalid, or the database cannot be used for transactions. Fix the code or the
+    /// configuration.
     #[error("{0}")]
     Invalid(String),
-    /// Another process, or another handle of this one, has the database open: stop it, or wait for its end.
-    #[error("{what} is open already, in another process or under another handle")]
+    /// The database is already open in another process, or through another handle in this one. Close it there
+    /// first.
+    #[error("{what} is already open in another process or through another handle")]
     AlreadyOpen {
-        /// The file.
+        /// The database file.
         what: String,
     },
-    /// The database could not be opened: see the source.
+    /// The database could not be opened.
     #[error("cannot open {what}: {source}")]
     Open {
-        /// The file.
+        /// The database file.
         what: String,
-        /// Why.
+        /// The underlying error.
         source: Box<dyn Error + Send + Sync>,
     },
-    /// The store could not be reached, or the connection broke: whether the operation took effect is **not
-    /// known**. Call again; every operation on a branch is idempotent.
+    /// The database is unreachable or the connection broke. It is **unknown** whether the operation took
+    /// effect. Retry the call; all branch operations are idempotent.
     #[error("the store is unavailable, the operation may or may not have taken effect: {0}")]
     Unavailable(#[source] Box<dyn Error + Send + Sync>),
-    /// Writing to the disk failed earlier, and the store closed itself: whether the last
-    /// operations took effect is known only after it was reopened. The redb store tries that every second; others may have to be
-    /// reopened, or the process restarted.
-    #[error("the store closed itself after a failed write, and opens again when the disk works: {0}")]
+    /// The store closed itself after a failed disk write. Whether the most recent operations took effect is
+    /// unknown until it is reopened. The redb store tries to reopen every second; other stores may need to be
+    /// reopened explicitly, or the process restarted.
+    #[error("the store closed itself after a failed write and will reopen when the disk recovers: {0}")]
     Failed(#[source] Arc<dyn Error + Send + Sync>),
-    /// The store was closed: a bug, or the process is ending.
+    /// The store was closed. Either the process is shutting down or this is a bug.
     #[error("the store is closed")]
     Closed,
 }
 
-/// What the caller of a store does about a [`ResourceError`].
+/// Advice on whether and how to retry after a [`ResourceError`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Remedy {
-    /// Make the same call again, with backoff.
-    CallAgain,
-    /// Roll back (a vote to abort), and run the work again in a *new* transaction: it may well succeed.
-    NewTransaction,
-    /// Reopen the store, or restart the process; then call again.
+pub enum RetryAdvice {
+    /// Retry the same call with backoff.
+    RetryCall,
+    /// Roll back, which votes to abort, and retry the work in a *new* transaction.
+    RetryTransaction,
+    /// Reopen the store or restart the process, then retry the call.
     Reopen,
-    /// Calling again cannot help: change the program or the configuration.
-    Fix,
+    /// Retrying will not help. Fix the application or its configuration.
+    Permanent,
 }
 
 impl ResourceError {
-    /// What to do.
+    /// Returns whether and how to retry.
     #[must_use]
-    pub fn remedy(&self) -> Remedy {
+    pub fn retry_advice(&self) -> RetryAdvice {
         match self {
-            Self::Driver { remedy, .. } => *remedy,
-            Self::Busy { .. } | Self::Unavailable(_) => Remedy::CallAgain,
+            Self::Driver { retry_advice, .. } => *retry_advice,
+            Self::Busy { .. } | Self::Unavailable(_) => RetryAdvice::RetryCall,
             Self::LockTimeout { .. }
             | Self::Deadlock { .. }
             | Self::Conflict { .. }
@@ -182,15 +192,15 @@ impl ResourceError {
             | Self::DeadlineExceeded
             | Self::BelowWatermark { .. }
             | Self::Aborted { .. }
-            | Self::RolledBack { .. } => Remedy::NewTransaction,
-            Self::Failed(_) => Remedy::Reopen,
-            Self::OwnBranch { .. }
-            | Self::ForeignLineage { .. }
+            | Self::RolledBack { .. } => RetryAdvice::RetryTransaction,
+            Self::Failed(_) => RetryAdvice::Reopen,
+            Self::LockedBySiblingBranch { .. }
+            | Self::ForeignClusterId { .. }
             | Self::TooLarge { .. }
             | Self::Invalid { .. }
             | Self::AlreadyOpen { .. }
             | Self::Open { .. }
-            | Self::Closed => Remedy::Fix,
+            | Self::Closed => RetryAdvice::Permanent,
         }
     }
 }

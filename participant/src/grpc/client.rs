@@ -1,8 +1,8 @@
-//! The caller's side of a business call (step 2 of a transaction): a tower service around the user's own
-//! channel that puts the context on every request and collects the votes of every reply.
+//! Client side of a transactional call (step 2 of a transaction): a tower service that wraps the user's
+//! channel, adds the transaction context to every request and collects the votes from every response.
 //!
-//! The votes are in a reply's headers, but a call counts as answered only when its whole reply has arrived: a reply that breaks off is a failed
-//! call for the user, and so for the transaction.
+//! Votes arrive in the response headers, but a call is complete only when the whole response has arrived. A
+//! truncated response is a failed call for the user, so it must also be one for the transaction.
 
 use std::error::Error;
 use std::future::Future;
@@ -15,30 +15,30 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use http_body::{Body, Frame};
-use synod_participant_core::transaction::Reply;
+use synod_participant_core::transaction::CallVotes;
 use synod_proto::ids::CallId;
 use tonic::{Code, ConnectError, Status};
 use tower::Service;
 
-use super::headers::{CALL_KEY, binary, take_votes, write_context};
+use super::headers::{CALL_KEY, binary_value, take_votes, write_context};
 use super::status::write_call;
 use crate::error::{BoxError, caused_by};
 use crate::resource::ResourceManager;
-use crate::transaction::{BranchTransaction, OpenCall, Scope, Transaction};
+use crate::transaction::{BranchTransaction, PendingCall, Scope, Transaction};
 
-/// A channel bound to a global transaction, for a generated client. [`Transaction::client`](crate::Transaction::client)
-/// makes both.
+/// A gRPC channel bound to a global transaction. [`Transaction::client`](crate::Transaction::client) creates
+/// it and wraps it in a generated client.
 ///
-/// Every call through it is a part of the transaction: one that fails, is dropped, or whose reply carries no vote keeps the transaction from
-/// committing, unless it is [discarded](crate::Transaction::discard) by its [`call_id`]. The server's method must be transactional; use the
-/// plain channel for all others.
+/// Every call on the channel is part of the transaction. A call that fails, is dropped or returns no vote
+/// prevents the commit, unless it is [discarded](crate::Transaction::discard) by its [`call_id`]. The called
+/// method must be transactional; use the plain channel for other methods.
 ///
-/// Put retries *below* it, into the channel that it wraps: there a repeated request is another execution of the same
-/// call, and only one execution counts. An execution that needs rows which an earlier one has locked is refused with
-/// `ABORTED`, so do not hedge calls that lock rows. Streaming calls cannot take part: a reply of more than one message
-/// keeps the transaction from committing.
+/// Put retry middleware *below* this layer, in the wrapped channel. A retried request is then another
+/// execution of the same call, and only one execution can commit. An execution that needs rows locked by an
+/// earlier one is rejected with `ABORTED`, so do not hedge calls that lock rows. Streaming calls are not
+/// supported: a response with more than one message prevents the commit.
 ///
-/// Calls are bounded by the transaction's deadline, in the header `grpc-timeout`, unless the request brings its own.
+/// The `grpc-timeout` header is set from the transaction's deadline, unless the request already has one.
 #[derive(Clone, Debug)]
 pub struct BoundChannel<S> {
     inner: S,
@@ -52,24 +52,25 @@ impl<S> BoundChannel<S> {
 }
 
 impl Transaction {
-    /// A client of a service whose calls run under this transaction: `txn.client(&channel,
-    /// InventoryClient::new)`. See [`BoundChannel`] for what it adds.
+    /// Creates a client whose calls run in this transaction: `txn.client(&channel, InventoryClient::new)`.
+    /// See [`BoundChannel`] for details.
     pub fn client<S: Clone, C>(&self, channel: &S, new: impl FnOnce(BoundChannel<S>) -> C) -> C {
         new(BoundChannel::new(channel.clone(), self.scope().clone()))
     }
 }
 
 impl<R: ResourceManager> BranchTransaction<R> {
-    /// A client whose calls run under the same global transaction. Their votes travel with this method's reply.
+    /// Creates a client whose calls run in the same global transaction. Their votes are forwarded with this
+    /// method's response.
     pub fn client<S: Clone, C>(&self, channel: &S, new: impl FnOnce(BoundChannel<S>) -> C) -> C {
         new(BoundChannel::new(channel.clone(), self.scope().clone()))
     }
 }
 
-/// The id of the call that this reply answers, or that failed with this status; for
-/// [`Transaction::discard`](crate::Transaction::discard). `None` if it was not made through a [`BoundChannel`].
+/// Returns the call id from the metadata of a `tonic::Response` or `tonic::Status`, for use with
+/// [`Transaction::discard`](crate::Transaction::discard).
 ///
-/// Takes the metadata of a `tonic::Response` or a `tonic::Status`.
+/// Returns `None` if the call was not made through a [`BoundChannel`].
 #[must_use]
 pub fn call_id(metadata: &tonic::metadata::MetadataMap) -> Option<CallId> {
     let bytes = metadata.get_bin(CALL_KEY)?.to_bytes().ok()?;
@@ -84,7 +85,7 @@ where
     B: Body<Data = Bytes> + Send + 'static,
     B::Error: Into<BoxError>,
 {
-    type Response = http::Response<ReplyBody<B>>;
+    type Response = http::Response<ResponseBody<B>>;
     type Error = BoxError;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, BoxError>> + Send>>;
 
@@ -93,10 +94,10 @@ where
     }
 
     fn call(&mut self, mut request: http::Request<tonic::body::Body>) -> Self::Future {
-        let call = match self.scope.open_call(request.uri().path()) {
+        let call = match self.scope.begin_call(request.uri().path()) {
             Ok(call) => call,
-            Err(refused) => {
-                let status = Status::from(refused);
+            Err(rejected) => {
+                let status = Status::from(rejected);
                 return Box::pin(std::future::ready(Err(status.into())));
             }
         };
@@ -125,93 +126,95 @@ where
     }
 }
 
-/// If a call failed because a service could not be reached: which one, and why. tonic itself says only `tcp connect error`.
+/// If a call failed to connect, returns a message with the address and the cause. tonic only reports
+/// `tcp connect error`.
 fn unreachable_service(error: &(dyn Error + 'static)) -> Option<String> {
     let connecting: &ConnectError = caused_by(error)?;
     let mut cause: &dyn Error = connecting;
     while let Some(source) = cause.source() {
         cause = source;
     }
-    // Only the `Debug` of this error contains the address. It is missing if the host's name is unknown.
-    let told = format!("{connecting:?}");
-    let address = told
+    // The address appears only in the `Debug` output, and is missing if the host name cannot be resolved.
+    let debug_output = format!("{connecting:?}");
+    let address = debug_output
         .split(['(', ')', ',', ' '])
         .find_map(|word| word.parse::<SocketAddr>().ok());
     Some(match address {
-        Some(address) => format!("no service answers at {address}: {cause}"),
-        None => format!("no service answers: {cause}"),
+        Some(address) => format!("cannot connect to the service at {address}: {cause}"),
+        None => format!("cannot connect to the service: {cause}"),
     })
 }
 
-/// The time left, in the header's form: at most 8 digits and a unit.
+/// Encodes the remaining time as a `grpc-timeout` value: at most 8 digits and a unit.
 fn grpc_timeout(remaining: Duration) -> HeaderValue {
     let millis = remaining.as_millis().min(99_999_999);
     HeaderValue::from_str(&format!("{millis}m")).expect("digits and a letter are a valid header value")
 }
 
-fn on_headers<B>(call: OpenCall, mut response: http::Response<B>) -> http::Response<ReplyBody<B>> {
+fn on_headers<B>(call: PendingCall, mut response: http::Response<B>) -> http::Response<ResponseBody<B>> {
     let id = call.id();
     let votes = take_votes(response.headers_mut(), id);
     let early_status = Status::from_header_map(response.headers());
     response
         .headers_mut()
-        .insert(CALL_KEY, binary(&id.0.to_be_bytes()));
+        .insert(CALL_KEY, binary_value(&id.0.to_be_bytes()));
     let pending = match (votes, early_status) {
         (Err(malformed), _) => {
             call.fail(&Status::internal(malformed.to_string()), None);
             None
         }
-        // A reply without a message: an error, or not a unary reply.
+        // A trailers-only response: either an error or not a unary response.
         (Ok(votes), Some(status)) => {
             call.fail(&status, votes);
             None
         }
-        (Ok(votes), None) => Some(Pending { call, votes }),
+        (Ok(votes), None) => Some(PendingResponse { call, votes }),
     };
-    response.map(|inner| ReplyBody {
+    response.map(|inner| ResponseBody {
         inner: Box::pin(inner),
         pending,
         messages: MessageCounter::default(),
     })
 }
 
-/// A reply that has begun well and not ended yet. Dropping it fails the call.
+/// A call whose response headers have arrived but whose trailers have not. Dropping it fails the call.
 #[derive(Debug)]
-struct Pending {
-    call: OpenCall,
-    votes: Option<Reply>,
+struct PendingResponse {
+    call: PendingCall,
+    votes: Option<CallVotes>,
 }
 
-const NO_VOTE: &str =
-    "the reply carries no vote: the method is not transactional, or its server lacks `participant.layer()`";
+const NO_VOTE: &str = "the response carries no vote: the method is not transactional, or its server lacks \
+     `participant.layer()`";
 
-/// The body of a reply on a [`BoundChannel`]: hands the user's message through, and settles the call at its end.
+/// Response body of a [`BoundChannel`]. Passes the message through and records the call's result when the
+/// body ends.
 #[derive(Debug)]
-pub struct ReplyBody<B> {
+pub struct ResponseBody<B> {
     inner: Pin<Box<B>>,
-    pending: Option<Pending>,
+    pending: Option<PendingResponse>,
     messages: MessageCounter,
 }
 
-impl<B> ReplyBody<B> {
+impl<B> ResponseBody<B> {
     fn on_trailers(&mut self, trailers: &HeaderMap) {
-        let Some(Pending { call, votes }) = self.pending.take() else {
+        let Some(PendingResponse { call, votes }) = self.pending.take() else {
             return;
         };
         match (Status::from_header_map(trailers), votes) {
             (Some(status), Some(votes)) if status.code() == Code::Ok && self.messages.count == 1 => {
-                call.answer(votes);
+                call.complete(votes);
             }
             (Some(status), None) if status.code() == Code::Ok => {
                 call.fail(&Status::failed_precondition(NO_VOTE), None);
             }
             (Some(status), votes) => call.fail(&status, votes),
-            (None, votes) => call.fail(&Status::unknown("the reply ended without a status"), votes),
+            (None, votes) => call.fail(&Status::unknown("the response ended without a status"), votes),
         }
     }
 }
 
-impl<B> Body for ReplyBody<B>
+impl<B> Body for ResponseBody<B>
 where
     B: Body<Data = Bytes>,
     B::Error: Into<BoxError>,
@@ -245,17 +248,18 @@ where
                 return Poll::Ready(None);
             }
         };
-        if let Some(Pending { call, votes }) = self.pending.take() {
+        if let Some(PendingResponse { call, votes }) = self.pending.take() {
             call.fail(&failed, votes);
         }
         Poll::Ready(Some(Err(failed)))
     }
 }
 
-/// Counts the messages in a gRPC body: each is five bytes (compressed or not, length) and the content.
+/// Counts the messages in a gRPC body. Each has a five-byte prefix (compression flag and length) followed by
+/// the payload.
 #[derive(Debug, Default)]
 pub(crate) struct MessageCounter {
-    /// Messages that have begun.
+    /// Number of messages started so far.
     pub(crate) count: usize,
     prefix: [u8; 5],
     prefix_count: usize,
@@ -290,9 +294,9 @@ impl MessageCounter {
 mod tests {
     use super::*;
 
-    /// Streaming is refused by counting messages, so the count must not depend on how a body is cut into frames.
+    /// Streaming calls are detected by counting messages, so the count must not depend on frame boundaries.
     #[test]
-    fn messages_are_counted_however_the_body_is_cut() {
+    fn message_count_is_independent_of_frame_boundaries() {
         let body = [
             &[0, 0, 0, 0, 3, 7, 7, 7][..],
             &[0, 0, 0, 0, 0],
@@ -307,7 +311,7 @@ mod tests {
             assert_eq!(
                 (counter.count, counter.content_left, counter.prefix_count),
                 (3, 0, 0),
-                "cut every {cut} bytes"
+                "split every {cut} bytes"
             );
         }
     }

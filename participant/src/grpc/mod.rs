@@ -7,4 +7,4 @@ mod server;
 mod status;
 
 pub use client::{BoundChannel, call_id};
-pub use server::{Joined, TransactionLayer};
+pub use server::{IncomingCall, TransactionLayer};

@@ -1,6 +1,6 @@
-//! The server's side of a business call (step 2 of a transaction). A tower layer reads the context of every request,
-//! refuses calls that must not run, and puts the votes on the reply. Through [`Joined`] a method takes part in its
-//! caller's transaction.
+//! Server side of a transactional call (step 2 of a transaction). A tower layer reads the transaction context
+//! of each request, rejects calls that must not run, and adds the votes to the response. A method takes part
+//! in its caller's transaction through [`IncomingCall`].
 
 use std::future::Future;
 use std::pin::Pin;
@@ -10,13 +10,13 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use http::HeaderMap;
 use http_body::{Body, Frame};
-use synod_participant_core::arrival::{ArrivalRefused, CallContext};
+use synod_participant_core::call_context::{CallContext, ContextRejection};
 use synod_proto::ids::{CallId, Gtid, UnixMillis};
 use tonic::{Request, Response, Status};
 use tower::{Layer, Service};
 
 use super::client::{BoundChannel, MessageCounter};
-use super::header_limits::fit;
+use super::header_limits::truncate_to_limit;
 use super::headers::{VOTES_KEY, read_context, votes};
 use crate::error::{BoxError, BranchError, UnknownCall};
 use crate::resource::ResourceManager;
@@ -24,19 +24,22 @@ use crate::session::Participant;
 use crate::transaction::{BranchTransaction, Resource, Scope, branch, shared_branch};
 
 impl Participant {
-    /// The server side's tower layer: `Server::builder().layer(participant.layer())`. It reads and checks the context of every call, and puts
-    /// the votes on the replies. Calls without a context pass through. An error reply with more text, details and metadata than HTTP/2 clients
-    /// accept (16 KiB) is cut, and says so: otherwise it would arrive as a broken stream.
+    /// Returns the server-side tower layer: `Server::builder().layer(participant.layer())`.
+    ///
+    /// The layer validates the transaction context of each request and adds the votes to the response.
+    /// Requests without a context pass through. An error response whose message, details and metadata exceed
+    /// the header limit of HTTP/2 clients (16 KiB) is truncated and marked as such, because the client would
+    /// otherwise see a broken stream.
     #[must_use]
     pub fn layer(&self) -> TransactionLayer {
         TransactionLayer::new(self.clone())
     }
 
-    /// Whether work may be done under a call's context.
-    #[allow(clippy::result_large_err, reason = "gRPC's own error type")]
+    /// Checks whether this process may do work in the given transaction context.
+    #[allow(clippy::result_large_err, reason = "`Status` is tonic's error type")]
     fn check(&self, context: &CallContext, now: UnixMillis) -> Result<(), Status> {
         let session = self.session();
-        let Some(own) = session.lineage() else {
+        let Some(own) = session.cluster_id() else {
             let text = format!(
                 "this service has not reached its coordinator yet ({})",
                 session.last_seen()
@@ -44,19 +47,19 @@ impl Participant {
             return Err(Status::unavailable(text));
         };
         context
-            .check(own, now, session.is_settled(context.gtid))
-            .map_err(|refused| {
-                let text = refused.to_string();
-                match refused {
-                    ArrivalRefused::DeadlineTooFar { .. } => Status::invalid_argument(text),
-                    ArrivalRefused::DeadlinePassed { .. } => Status::deadline_exceeded(text),
+            .check(own, now, session.is_decided(context.gtid))
+            .map_err(|rejected| {
+                let text = rejected.to_string();
+                match rejected {
+                    ContextRejection::DeadlineTooFar { .. } => Status::invalid_argument(text),
+                    ContextRejection::DeadlinePassed { .. } => Status::deadline_exceeded(text),
                     _ => Status::failed_precondition(text),
                 }
             })
     }
 }
 
-/// See [`Participant::layer`].
+/// Tower layer that makes a gRPC server transaction-aware. Created by [`Participant::layer`].
 #[derive(Clone, Debug)]
 pub struct TransactionLayer {
     participant: Participant,
@@ -79,7 +82,7 @@ impl<S> Layer<S> for TransactionLayer {
     }
 }
 
-/// The service that [`TransactionLayer`] makes.
+/// The tower service produced by [`TransactionLayer`].
 #[derive(Clone, Debug)]
 pub struct TransactionService<S> {
     inner: S,
@@ -92,7 +95,7 @@ where
     S::Future: Send + 'static,
     B: Body<Data = Bytes> + Send + 'static,
 {
-    type Response = http::Response<VotedBody<B>>;
+    type Response = http::Response<TransactionBody<B>>;
     type Error = S::Error;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, S::Error>> + Send>>;
 
@@ -105,7 +108,7 @@ where
             Ok(Some(context)) => context,
             Ok(None) => {
                 let reply = self.inner.call(request);
-                return Box::pin(async move { Ok(unvoted(reply.await?)) });
+                return Box::pin(async move { Ok(without_votes(reply.await?)) });
             }
             Err(malformed) => {
                 return Box::pin(
@@ -116,52 +119,56 @@ where
         if let Err(status) = self.participant.check(&context, self.participant.now()) {
             return Box::pin(async move { Ok(status.into_http()) });
         }
-        let scope = Scope::arrived(self.participant.clone(), &context);
-        request.extensions_mut().insert(Arrived { scope: scope.clone() });
+        let scope = Scope::for_incoming_call(self.participant.clone(), &context);
+        request
+            .extensions_mut()
+            .insert(ScopeExtension { scope: scope.clone() });
         let reply = self.inner.call(request);
         Box::pin(async move {
             let mut response = reply.await?;
-            let Some(reply) = scope.hand_up() else {
-                return Ok(unvoted(response));
+            let Some(reply) = scope.take_votes() else {
+                return Ok(without_votes(response));
             };
             let votes = match votes(reply) {
                 Ok(votes) => votes,
-                // Without votes the caller cannot commit. Branches that were prepared here will learn by inquiry that they are aborted.
+                // Without votes the caller cannot commit. Branches prepared here learn of the abort through
+                // an inquiry.
                 Err(too_many) => return Ok(Status::failed_precondition(too_many.to_string()).into_http()),
             };
             response.headers_mut().insert(VOTES_KEY, votes.clone());
-            if let Err(too_much) = fit(response.headers_mut()) {
-                let mut refused = Status::failed_precondition(too_much.to_string()).into_http();
-                refused.headers_mut().insert(VOTES_KEY, votes);
-                return Ok(refused);
+            if let Err(too_much) = truncate_to_limit(response.headers_mut()) {
+                let mut rejected = Status::failed_precondition(too_much.to_string()).into_http();
+                rejected.headers_mut().insert(VOTES_KEY, votes);
+                return Ok(rejected);
             }
-            Ok(response.map(|body| VotedBody::new(body, Some(MessageCounter::default()))))
+            Ok(response.map(|body| TransactionBody::new(body, Some(MessageCounter::default()))))
         })
     }
 }
 
-/// A reply without votes. A refusal is cut to the size that HTTP/2 clients take; every other reply passes as it is.
-fn unvoted<B>(mut response: http::Response<B>) -> http::Response<VotedBody<B>> {
-    let _is_no_refusal = fit(response.headers_mut());
-    response.map(|body| VotedBody::new(body, None))
+/// Wraps a response that carries no votes. Error responses are truncated to the header limit of HTTP/2
+/// clients; others pass through unchanged.
+fn without_votes<B>(mut response: http::Response<B>) -> http::Response<TransactionBody<B>> {
+    let _not_truncatable = truncate_to_limit(response.headers_mut());
+    response.map(|body| TransactionBody::new(body, None))
 }
 
-/// The body of a reply behind [`TransactionLayer`]. A reply that carries votes has one message. The votes travel in the
-/// headers before it, so work for a second message would have no vote.
+/// Response body produced by [`TransactionLayer`]. A response with votes is limited to one message: the votes
+/// are sent first, in the headers, so they would not cover work done for a second message.
 #[derive(Debug)]
-pub struct VotedBody<B> {
+pub struct TransactionBody<B> {
     inner: Option<Pin<Box<B>>>,
     messages: Option<MessageCounter>,
 }
 
-impl<B> VotedBody<B> {
+impl<B> TransactionBody<B> {
     fn new(inner: B, messages: Option<MessageCounter>) -> Self {
         let inner = Some(Box::pin(inner));
         Self { inner, messages }
     }
 }
 
-impl<B> Default for VotedBody<B> {
+impl<B> Default for TransactionBody<B> {
     fn default() -> Self {
         Self {
             inner: None,
@@ -170,7 +177,7 @@ impl<B> Default for VotedBody<B> {
     }
 }
 
-impl<B: Body<Data = Bytes>> Body for VotedBody<B> {
+impl<B: Body<Data = Bytes>> Body for TransactionBody<B> {
     type Data = Bytes;
     type Error = B::Error;
 
@@ -186,7 +193,7 @@ impl<B: Body<Data = Bytes>> Body for VotedBody<B> {
         if let Poll::Ready(Some(Ok(frame))) = &mut frame
             && let Some(trailers) = frame.trailers_mut()
         {
-            let _is_no_refusal = fit(trailers);
+            let _not_truncatable = truncate_to_limit(trailers);
         }
         if let (Poll::Ready(Some(Ok(frame))), Some(messages)) = (&frame, &mut this.messages)
             && let Some(data) = frame.data_ref()
@@ -194,7 +201,7 @@ impl<B: Body<Data = Bytes>> Body for VotedBody<B> {
             messages.push(data.clone());
             if messages.count > 1 {
                 this.inner = None;
-                let status = Status::failed_precondition("a transactional method cannot stream its replies");
+                let status = Status::failed_precondition("a transactional method cannot stream its response");
                 let mut trailers = HeaderMap::new();
                 return match status.add_header(&mut trailers) {
                     Ok(()) => Poll::Ready(Some(Ok(Frame::trailers(trailers)))),
@@ -216,37 +223,38 @@ impl<B: Body<Data = Bytes>> Body for VotedBody<B> {
     }
 }
 
-/// Lies among the request's extensions, where [`Joined::of`] finds the transaction.
+/// Request extension from which [`IncomingCall::of`] gets the transaction.
 #[derive(Clone, Debug)]
-struct Arrived {
+struct ScopeExtension {
     scope: Arc<Scope>,
 }
 
-const NO_CONTEXT: &str = "this method must be called inside a global transaction: \
-                          make the client with `txn.client(&channel, ..)`";
+const NO_CONTEXT: &str = "this method must be called inside a global transaction; create the client with \
+     `txn.client(&channel, ..)`";
 const NO_LAYER: &str =
-    "this server lacks `Server::builder().layer(participant.layer())`, so no vote could be returned";
+    "this server lacks `Server::builder().layer(participant.layer())`, so it cannot return votes";
 
-/// The caller's global transaction, for a method that does more or other work under it than one branch on one database. (For one branch,
-/// [`Resource::branch`] is the whole method.)
+/// An incoming call's handle to the caller's global transaction. Use it in methods that do anything other
+/// than run a single branch on one database. For a single branch, [`Resource::branch`] is enough.
 ///
-/// Every branch and every call made through this value is part of the transaction. The votes travel with this call's
-/// reply.
+/// Every branch and call made through this handle is part of the transaction, and its vote is sent with this
+/// call's response.
 #[derive(Clone, Debug)]
-pub struct Joined {
+pub struct IncomingCall {
     scope: Arc<Scope>,
 }
 
-impl Joined {
-    /// Marks the method transactional: it runs inside a global transaction, or not at all.
+impl IncomingCall {
+    /// Joins the request's global transaction, which makes the method transactional.
     ///
-    /// Streaming methods cannot be transactional: a stream of messages is no `prost::Message`, so this does not compile
-    /// for one, and a streamed reply is cut off with `FAILED_PRECONDITION` behind its first message.
+    /// Streaming methods cannot be transactional. A request stream is not a `prost::Message`, so this does
+    /// not compile for one, and a streamed response is terminated with `FAILED_PRECONDITION` after its first
+    /// message.
     ///
     /// # Errors
-    /// `FAILED_PRECONDITION` for a call outside a global transaction; nothing has run.
+    /// Returns `FAILED_PRECONDITION` if the request is not part of a global transaction.
     pub fn of<M: prost::Message>(request: &Request<M>) -> Result<Self, Status> {
-        if let Some(Arrived { scope }) = request.extensions().get() {
+        if let Some(ScopeExtension { scope }) = request.extensions().get() {
             scope.join();
             return Ok(Self { scope: scope.clone() });
         }
@@ -256,32 +264,34 @@ impl Joined {
         })
     }
 
-    /// The global transaction.
+    /// Returns the id of the global transaction.
     #[must_use]
     pub fn gtid(&self) -> Gtid {
         self.scope.gtid()
     }
 
-    /// A client whose calls run under the transaction.
+    /// Creates a client whose calls run in this transaction.
     pub fn client<S: Clone, C>(&self, channel: &S, new: impl FnOnce(BoundChannel<S>) -> C) -> C {
         new(BoundChannel::new(channel.clone(), self.scope.clone()))
     }
 
-    /// Lets the transaction go on without this call: see [`Transaction::discard`](crate::Transaction::discard).
+    /// Allows the transaction to commit without the given call. See
+    /// [`Transaction::discard`](crate::Transaction::discard).
     ///
     /// # Errors
-    /// No such call was made from here.
+    /// Returns an error if no such call was made in this scope.
     pub fn discard(&self, call: CallId) -> Result<(), UnknownCall> {
         self.scope.discard(call)
     }
 
-    /// A branch on one of this service's databases, as [`Transaction::branch`](crate::Transaction::branch) makes it on those of the
-    /// initiator. Two branches of one transaction must not touch the same rows: the second would wait for the first, which waits for
-    /// the outcome.
+    /// Runs a branch on one of this service's databases, like
+    /// [`Transaction::branch`](crate::Transaction::branch) at the initiator. Two branches of one transaction
+    /// must not lock the same rows: the second would wait for the first, which waits for the outcome.
     ///
     /// # Errors
-    /// The branch was rolled back, with the closure's error in the chain; `?` makes of it the status that [`Resource::branch`] answers.
-    /// The transaction cannot commit unless `discard(error.call)` says otherwise.
+    /// On error the branch is rolled back, and the closure's error is in the source chain. `?` converts it to
+    /// the status that [`Resource::branch`] would return. The transaction cannot commit unless `error.call`
+    /// is discarded.
     pub async fn branch<R, T, F, Fut>(&self, resource: &Resource<R>, work: F) -> Result<T, BranchError>
     where
         R: ResourceManager,
@@ -292,12 +302,12 @@ impl Joined {
         branch::run(&self.scope, resource, work).await
     }
 
-    /// A branch on one of this service's databases that stays open for further calls of the transaction: see
-    /// [`Resource::open_branch`].
+    /// Runs `work` in the transaction's shared branch on one of this service's databases. See
+    /// [`Resource::shared_branch`].
     ///
     /// # Errors
-    /// As [`branch`](Self::branch); the whole open branch was rolled back.
-    pub async fn open_branch<R, T, F, Fut>(&self, resource: &Resource<R>, work: F) -> Result<T, BranchError>
+    /// Same as [`branch`](Self::branch). An error rolls back the whole shared branch.
+    pub async fn shared_branch<R, T, F, Fut>(&self, resource: &Resource<R>, work: F) -> Result<T, BranchError>
     where
         R: ResourceManager,
         T: Send + 'static,
@@ -309,18 +319,24 @@ impl Joined {
 }
 
 impl<R: ResourceManager> Resource<R> {
-    /// The whole body of a transactional gRPC method: one branch of the caller's transaction on this database.
+    /// Runs the body of a transactional gRPC method as one branch of the caller's transaction on this
+    /// database.
     ///
-    /// `work` gets the [local transaction](BranchTransaction) and the request's message. `Ok` prepares it, and the vote travels
-    /// with the reply; `Err` rolls it back, and the error goes to the caller, whose transaction then
-    /// cannot commit. A panic, a caller that goes away, and a passed deadline are votes to abort.
+    /// `work` receives the [local transaction](BranchTransaction) and the request message. If it returns
+    /// `Ok`, the local transaction is prepared and the vote is sent with the response. If it returns `Err`,
+    /// the local transaction is rolled back and the error is returned to the caller, whose transaction then
+    /// cannot commit. The branch also votes to abort if `work` panics, the caller disconnects or the deadline
+    /// expires.
     ///
-    /// `work` may outlive the call, so it cannot borrow from `self`: copy what it uses into variables before, and write `async move |..|`.
+    /// `work` may outlive the call, so it cannot borrow from `self`. Clone what it needs and write
+    /// `async move |..|`.
     ///
     /// # Errors
-    /// `FAILED_PRECONDITION` outside a global transaction (nothing ran). A [`Status`] that the closure returns goes to the caller as it
-    /// is; any other error becomes `ABORTED` where a new attempt may succeed (lock conflict, deadlock), and `FAILED_PRECONDITION` where
-    /// not. `DEADLINE_EXCEEDED`; `INTERNAL` after a panic.
+    /// - `FAILED_PRECONDITION` if the request is not part of a global transaction. `work` is not run.
+    /// - A [`Status`] returned by the closure, unchanged. Any other error becomes `ABORTED` if a retry may
+    ///   succeed (lock conflict, deadlock) and `FAILED_PRECONDITION` otherwise.
+    /// - `DEADLINE_EXCEEDED` if the deadline expires.
+    /// - `INTERNAL` if the closure panics.
     pub async fn branch<M, T, F, Fut>(&self, request: Request<M>, work: F) -> Result<Response<T>, Status>
     where
         M: prost::Message + 'static,
@@ -328,25 +344,27 @@ impl<R: ResourceManager> Resource<R> {
         F: FnOnce(BranchTransaction<R>, M) -> Fut + Send + 'static,
         Fut: Future<Output = Result<T, BoxError>> + Send + 'static,
     {
-        let joined = Joined::of(&request)?;
+        let joined = IncomingCall::of(&request)?;
         let message = request.into_inner();
         Ok(Response::new(
             joined.branch(self, move |tx| work(tx, message)).await?,
         ))
     }
 
-    /// Like [`branch`](Self::branch), in a local transaction that stays open: all calls of one global transaction that
-    /// this process serves by `open_branch` on this database share that local transaction and are one branch. The
-    /// branch is prepared only when the initiator commits. So a later call sees what the earlier calls wrote, and does
-    /// not wait for their locks.
+    /// Like [`branch`](Self::branch), but runs `work` in a shared branch. All calls of one global transaction
+    /// that this process serves with `shared_branch` on this database use the same local transaction, which is
+    /// prepared only when the initiator commits. A later call therefore sees the writes of earlier calls and
+    /// does not block on their locks.
     ///
-    /// The calls run one after the other. A failed call rolls the whole branch back, since a part of its work may have
-    /// been written. A call that arrives twice, a caller that goes away, and ten seconds without a call or a commit do
-    /// the same. If the process restarts before the commit, the transaction aborts. A call that comes while the commit
-    /// is under way is refused. A single call of the branch cannot be [discarded](crate::Transaction::discard).
+    /// The calls run sequentially. A failed call rolls back the whole branch, because some of its writes may
+    /// have been made. So do a duplicate call, a caller that disconnects, and 10 s without a call or a
+    /// commit. If the process restarts before the commit, the transaction aborts. A call that arrives while
+    /// the commit is in progress is rejected. Individual calls of the branch cannot be
+    /// [discarded](crate::Transaction::discard).
     ///
-    /// Compared with [`branch`](Self::branch), the commit takes one more round trip, during which the locks are held. Behind a load balancer,
-    /// make sure that the calls of one transaction reach one process: two processes have two branches, which then wait for each other's locks.
+    /// Compared with [`branch`](Self::branch), the commit takes one more round trip, during which the locks
+    /// are held. Behind a load balancer, route all calls of a transaction to the same process: two processes
+    /// would run two branches, which block on each other's locks.
     ///
     /// ```no_run
     /// # mod shop { include!("../doctest/shop.rs"); }
@@ -359,10 +377,10 @@ impl<R: ResourceManager> Resource<R> {
     /// }
     ///
     /// impl InventoryService {
-    ///     /// Called once for every line of an order. Several lines may name the same item.
+    ///     /// Called once per order line. Several lines may refer to the same item.
     ///     async fn reserve(&self, request: Request<ReserveRequest>) -> Result<Response<ReserveReply>, Status> {
     ///         self.database
-    ///             .open_branch(request, async |mut tx, ReserveRequest { sku, quantity }| {
+    ///             .shared_branch(request, async |mut tx, ReserveRequest { sku, quantity }| {
     ///                 let stock = tx.get_u64_for_update("stock", &sku).await?.unwrap_or(0);
     ///                 let left = stock.checked_sub(quantity).ok_or_else(|| Status::out_of_range("out of stock"))?;
     ///                 tx.put_u64("stock", &sku, left).await?;
@@ -374,19 +392,23 @@ impl<R: ResourceManager> Resource<R> {
     /// ```
     ///
     /// # Errors
-    /// As [`branch`](Self::branch); also `FAILED_PRECONDITION` if the open branch was rolled back before or is prepared
-    /// already, and `UNAVAILABLE` if too many branches are open in this process.
-    pub async fn open_branch<M, T, F, Fut>(&self, request: Request<M>, work: F) -> Result<Response<T>, Status>
+    /// Same as [`branch`](Self::branch). Also returns `FAILED_PRECONDITION` if the shared branch is already
+    /// rolled back or prepared, and `UNAVAILABLE` if this process has too many shared branches.
+    pub async fn shared_branch<M, T, F, Fut>(
+        &self,
+        request: Request<M>,
+        work: F,
+    ) -> Result<Response<T>, Status>
     where
         M: prost::Message + 'static,
         T: prost::Message + 'static,
         F: FnOnce(BranchTransaction<R>, M) -> Fut + Send + 'static,
         Fut: Future<Output = Result<T, BoxError>> + Send + 'static,
     {
-        let joined = Joined::of(&request)?;
+        let joined = IncomingCall::of(&request)?;
         let message = request.into_inner();
         Ok(Response::new(
-            joined.open_branch(self, move |tx| work(tx, message)).await?,
+            joined.shared_branch(self, move |tx| work(tx, message)).await?,
         ))
     }
 }

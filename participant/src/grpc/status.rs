@@ -12,7 +12,7 @@ use crate::transaction::failure_code;
 
 impl From<BranchFailure> for Status {
     fn from(failure: BranchFailure) -> Self {
-        // The method's own status goes to the caller as it is.
+        // A status returned by the method is passed to the caller unchanged.
         if let BranchFailure::Rejected(error) = &failure
             && let Some(status) = error.downcast_ref::<Self>()
         {
@@ -34,7 +34,7 @@ impl From<BranchError> for Status {
     }
 }
 
-/// Names the call in its status, for `discard`.
+/// Stores the call id in the status metadata, for `discard`.
 pub(crate) fn write_call(status: &mut Status, call: CallId) {
     status
         .metadata_mut()

@@ -5,11 +5,11 @@ use synod_proto::v1;
 use synod_proto::v1::inbox_admin_server::InboxAdminServer;
 use tonic::{Request, Response, Status};
 
-use super::{Inbox, OriginStatus};
-use crate::admin::{check_name, page, records};
+use super::{Inbox, SenderStatus};
+use crate::admin::{check_name, page_size, records};
 
-/// Answers operators about one inbox: origins, forget, records. Asks for no credentials: serve it where only operators
-/// come.
+/// The admin service of one inbox: lists and forgets senders, and lists the audit log. It has no authentication,
+/// so expose it only to operators.
 #[derive(Clone, Debug)]
 pub struct InboxAdmin {
     inbox: Inbox,
@@ -17,15 +17,15 @@ pub struct InboxAdmin {
 
 impl Inbox {
     /// The operator's service, to be added to the service's server; beside that of the
-    /// [outbox](crate::outbox::Queues::admin_server), if it has one.
+    /// [outbox](crate::outbox::OutboxHandle::admin_server), if it has one.
     #[must_use]
     pub fn admin_server(&self) -> InboxAdminServer<InboxAdmin> {
         InboxAdminServer::new(InboxAdmin { inbox: self.clone() })
     }
 }
 
-fn origin(status: OriginStatus) -> v1::InboxOrigin {
-    v1::InboxOrigin {
+fn sender_to_proto(status: SenderStatus) -> v1::InboxSender {
+    v1::InboxSender {
         source: status.source.0.to_vec().into(),
         consumer: status.consumer,
         watermark: status.watermark.0,
@@ -43,27 +43,27 @@ fn source(field: &str, bytes: &[u8]) -> Result<ResourceId, Status> {
 
 #[tonic::async_trait]
 impl v1::inbox_admin_server::InboxAdmin for InboxAdmin {
-    async fn origins(
+    async fn list_senders(
         &self,
-        request: Request<v1::InboxOriginsRequest>,
-    ) -> Result<Response<v1::InboxOriginsReply>, Status> {
+        request: Request<v1::InboxSendersRequest>,
+    ) -> Result<Response<v1::InboxSendersResponse>, Status> {
         let request = request.into_inner();
         check_name("consumer", &request.after_consumer)?;
         let after = request
             .after_source
-            .map(|after| source("InboxOriginsRequest.after_source", &after))
+            .map(|after| source("InboxSendersRequest.after_source", &after))
             .transpose()?;
         let after = after.map(|after| (after, request.after_consumer.as_str()));
-        let origins = self.inbox.origins(after, page(request.count_max)).await?;
-        Ok(Response::new(v1::InboxOriginsReply {
-            origins: origins.into_iter().map(origin).collect(),
+        let senders = self.inbox.senders(after, page_size(request.max_count)).await?;
+        Ok(Response::new(v1::InboxSendersResponse {
+            senders: senders.into_iter().map(sender_to_proto).collect(),
         }))
     }
 
     async fn forget(
         &self,
         request: Request<v1::InboxForgetRequest>,
-    ) -> Result<Response<v1::InboxForgetReply>, Status> {
+    ) -> Result<Response<v1::InboxForgetResponse>, Status> {
         let request = request.into_inner();
         check_name("consumer", &request.consumer)?;
         let source = source("InboxForgetRequest.source", &request.source)?;
@@ -71,21 +71,21 @@ impl v1::inbox_admin_server::InboxAdmin for InboxAdmin {
             .inbox
             .forget(source, &request.consumer, &request.author, &request.reason);
         let count = forgotten.await?;
-        Ok(Response::new(v1::InboxForgetReply { count }))
+        Ok(Response::new(v1::InboxForgetResponse { count }))
     }
 
-    async fn records(
+    async fn list_audit_records(
         &self,
-        request: Request<v1::RecordsRequest>,
-    ) -> Result<Response<v1::RecordsReply>, Status> {
+        request: Request<v1::ListAuditRecordsRequest>,
+    ) -> Result<Response<v1::ListAuditRecordsResponse>, Status> {
         let request = request.into_inner();
-        let count_max = page(request.count_max);
+        let max_count = page_size(request.max_count);
         let found = self
             .inbox
             .shared
             .tables
-            .records(request.before, count_max)
+            .audit_log(request.before, max_count)
             .await?;
-        Ok(Response::new(records(found, count_max)))
+        Ok(Response::new(records(found, max_count)))
     }
 }

@@ -3,10 +3,10 @@
 use synod_proto::ids::ResourceId;
 use tonic::{Code, Status};
 
-use crate::error::text::{debug_for_people, reason_of};
+use crate::error::text::{error_message, impl_debug_as_display};
 use crate::resource::ResourceError;
 
-debug_for_people!(InboxError);
+impl_debug_as_display!(InboxError);
 
 /// An operation of an [`Inbox`](super::Inbox) that did not happen.
 #[derive(thiserror::Error)]
@@ -18,11 +18,11 @@ pub enum InboxError {
     /// A call to fix.
     #[error("{0}")]
     Invalid(String),
-    /// Nothing is known of this outbox under this name: see [`Inbox::origins`](super::Inbox::origins).
+    /// Nothing is known of this outbox under this name: see [`Inbox::senders`](super::Inbox::senders).
     #[error(
-        "the inbox knows nothing of an outbox {outbox} that calls it `{consumer}`: see the list of its origins"
+        "the inbox knows nothing of an outbox {outbox} that calls it `{consumer}`: see the list of its senders"
     )]
-    UnknownOrigin {
+    UnknownSender {
         /// The database with the outbox.
         outbox: ResourceId,
         /// The outbox's name for this consumer.
@@ -51,7 +51,7 @@ pub enum InboxError {
         /// The outbox's name for this consumer.
         consumer: String,
     },
-    /// The store refused. What to do: [`ResourceError::remedy`].
+    /// The resource manager returned an error. See [`ResourceError::retry_advice`].
     #[error(transparent)]
     Resource(#[from] ResourceError),
 }
@@ -60,11 +60,11 @@ impl From<InboxError> for Status {
     fn from(error: InboxError) -> Self {
         let code = match error {
             InboxError::Invalid(_) => Code::InvalidArgument,
-            InboxError::UnknownOrigin { .. } => Code::NotFound,
+            InboxError::UnknownSender { .. } => Code::NotFound,
             InboxError::AlreadyOpen | InboxError::Connected { .. } => Code::FailedPrecondition,
             InboxError::Busy { .. } => Code::Unavailable,
             InboxError::Resource(error) => return error.into(),
         };
-        Self::new(code, reason_of(&error))
+        Self::new(code, error_message(&error))
     }
 }

@@ -48,7 +48,7 @@
 //!   handler, the inbox is full, or the store could not serve the handler. (A branch in doubt holds a lock, there was a
 //!   conflict, or the store is closed or out of reach.) Return the store's
 //!   [`ResourceError`](crate::resource::ResourceError) with `?`, not as text: by its
-//!   [remedy](crate::resource::ResourceError::remedy) the inbox recognises such a failure.
+//!   [retry advice](crate::resource::ResourceError::retry_advice) the inbox recognises such a failure.
 //! - **Shares**: 256 handlers run at once, 128 of one topic, and 64 of one topic of one sender, so that one topic that
 //!   hangs does not hold up the others. 8192 messages of 64 MiB together wait; more are sent again later.
 //! - A handler may publish to an outbox of the same store, with the same `tx`: then the new message goes out exactly if
@@ -79,12 +79,12 @@ use synod_proto::ids::{MessageId, ResourceId, Sequence, UnixMillis};
 
 use crate::error::BoxError;
 use crate::resource::Connection;
-use server::Apply;
+use server::ApplyFn;
 use store::InboxStore;
 
 pub use admin::InboxAdmin;
 pub use error::InboxError;
-pub use senders::OriginStatus;
+pub use senders::SenderStatus;
 pub use server::InboxService;
 
 /// How long a handler may run by default. Shorter than the default of a relay's answer timeout.
@@ -118,19 +118,19 @@ pub struct Delivery {
 /// handler has returned and dropped it. Owned for the same reason as a [`BranchTransaction`](crate::BranchTransaction).
 pub struct InboxTransaction<S: InboxStore> {
     tx: Option<S::Local>,
-    slot: Slot<S>,
+    slot: TransactionSlot<S>,
 }
 
-type Slot<S> = Arc<Mutex<Option<<S as InboxStore>::Local>>>;
+type TransactionSlot<S> = Arc<Mutex<Option<<S as InboxStore>::Local>>>;
 
 impl<S: InboxStore> InboxTransaction<S> {
-    fn new(tx: S::Local) -> (Self, Slot<S>) {
-        let slot = Slot::<S>::default();
-        let lent = Self {
+    fn new(tx: S::Local) -> (Self, TransactionSlot<S>) {
+        let slot = TransactionSlot::<S>::default();
+        let handler_tx = Self {
             tx: Some(tx),
             slot: slot.clone(),
         };
-        (lent, slot)
+        (handler_tx, slot)
     }
 }
 
@@ -164,7 +164,7 @@ impl<S: InboxStore> Drop for InboxTransaction<S> {
 /// them, are one inbox.
 #[derive(Clone)]
 pub struct Inbox {
-    shared: Arc<server::Shared>,
+    shared: Arc<server::SharedInboxState>,
 }
 
 impl std::fmt::Debug for Inbox {
@@ -180,7 +180,7 @@ impl std::fmt::Debug for Inbox {
 pub struct InboxBuilder<S> {
     store: S,
     names: BTreeSet<String>,
-    handlers: BTreeMap<String, Apply>,
+    handlers: BTreeMap<String, ApplyFn>,
     handler_timeout: Duration,
 }
 
@@ -194,7 +194,7 @@ impl<S> std::fmt::Debug for InboxBuilder<S> {
 
 impl<S: InboxStore> InboxBuilder<S> {
     /// The name under which outboxes know this consumer ([`Consumer::new`](crate::outbox::Consumer::new)): messages for
-    /// another consumer, which arrive if an address is wrong, are refused. May be called again, for several names.
+    /// another consumer, which arrive if an address is wrong, are rejected. May be called again, for several names.
     /// Without a name the inbox takes all messages, from each outbox under the first name that it uses.
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.names.insert(name.into());
@@ -209,12 +209,12 @@ impl<S: InboxStore> InboxBuilder<S> {
         Fut: Future<Output = Result<(), BoxError>> + Send + 'static,
     {
         self.handlers
-            .insert(topic.into(), apply::with(&self.store, handler));
+            .insert(topic.into(), apply::with_handler(&self.store, handler));
         self
     }
 
     /// How long a handler may run before it counts as failed, and is cancelled at its next await point; 20 s by
-    /// default. Should be shorter than the sender's [answer timeout](crate::outbox::Consumer::answer_timeout).
+    /// default. Should be shorter than the sender's [response timeout](crate::outbox::Consumer::response_timeout).
     pub fn handler_timeout(mut self, timeout: Duration) -> Self {
         self.handler_timeout = timeout;
         self
@@ -226,7 +226,7 @@ impl<S: InboxStore> InboxBuilder<S> {
     /// [`InboxError::AlreadyOpen`]: a second one beside it would not keep the order of keys.
     pub fn build(self) -> Result<Inbox, InboxError> {
         Ok(Inbox {
-            shared: Arc::new(server::Shared::new(
+            shared: Arc::new(server::SharedInboxState::new(
                 self.store.inbox().ok_or(InboxError::AlreadyOpen)?,
                 self.names,
                 self.handlers,

@@ -8,10 +8,12 @@ use std::time::{Duration, Instant};
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt};
 use synod_participant_core::inbox as core;
-use synod_participant_core::inbox::{InboxStream, Origin, Refused, Ticket};
+use synod_participant_core::inbox::{DeliveryRejection, DeliveryTicket, InboxStream, Origin};
 use synod_proto::ids::Position;
-use synod_proto::limits::{DELIVERY_COUNT_MAX, MESSAGE_BYTES_MAX};
-use synod_proto::message::{Answer, Answered, Delivery, Hello, InboxFrame, RelayFrame, Welcome};
+use synod_proto::limits::{MAX_DELIVERIES_PER_FRAME, MAX_MESSAGE_BYTES};
+use synod_proto::message::{
+    DeliveryResponse, DeliveryResult, InboxFrame, InboxWelcome, MessageDelivery, RelayFrame, RelayHello,
+};
 use synod_proto::v1;
 use synod_proto::v1::messages_server::{Messages, MessagesServer};
 use tokio::sync::mpsc;
@@ -20,65 +22,65 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::Inbox;
-use super::apply::{Applied, Overdue};
+use super::apply::{BatchResult, OverdueHandler};
 use super::store::InboxTables;
-use crate::outbox::store::{header_bytes, name, split_name};
+use crate::outbox::store::{header_bytes, ordering_key, split_ordering_key};
 
 /// How many answers may wait for the transport of one stream. Above that handlers' tasks wait.
-const ANSWER_COUNT_MAX: usize = 1024;
+const MAX_QUEUED_RESPONSES: usize = 1024;
 
 /// The most streams at once.
-const STREAM_COUNT_MAX: usize = 1024;
+const MAX_STREAMS: usize = 1024;
 
-/// How long a cancelled handler may take to reach an await point, before new deliveries of its key are refused.
-const ABORT_TIME: Duration = Duration::from_secs(1);
+/// How long a cancelled handler may take to reach an await point, before new deliveries of its key are rejected.
+const ABORT_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// A delivery that took at most this long was quick.
-const QUICK: Duration = Duration::from_millis(50);
+const FAST_DELIVERY_THRESHOLD: Duration = Duration::from_millis(50);
 
 /// Applies deliveries of one origin, unless they took effect before. The handler of each may run for the given time.
-pub(super) type Apply =
-    Arc<dyn Fn(Origin, Vec<Delivery>, Duration) -> BoxFuture<'static, Applied> + Send + Sync>;
+pub(super) type ApplyFn =
+    Arc<dyn Fn(Origin, Vec<MessageDelivery>, Duration) -> BoxFuture<'static, BatchResult> + Send + Sync>;
 
-pub(super) struct Shared {
+pub(super) struct SharedInboxState {
     pub(super) tables: Arc<dyn InboxTables>,
     /// The names of this consumer; if empty, any name is right.
     names: BTreeSet<String>,
-    pub(super) handlers: BTreeMap<String, Apply>,
+    pub(super) handlers: BTreeMap<String, ApplyFn>,
     handler_timeout: Duration,
-    state: Mutex<State>,
+    state: Mutex<InboxServerState>,
     closing: CancellationToken,
 }
 
 #[derive(Default)]
-pub(super) struct State {
-    pub(super) core: core::Inbox,
-    waiting: BTreeMap<Ticket, Waiting>,
+pub(super) struct InboxServerState {
+    pub(super) core: core::InboxCore,
+    waiting: BTreeMap<DeliveryTicket, InboxQueuedDelivery>,
     pub(super) streams: BTreeMap<InboxStream, Origin>,
     stream_count: u64,
     /// Origins whose rows are being deleted: no stream of them may open.
-    pub(super) forgotten: BTreeSet<Origin>,
+    pub(super) being_forgotten: BTreeSet<Origin>,
 }
 
-struct Waiting {
+struct InboxQueuedDelivery {
     origin: Origin,
-    apply: Apply,
-    delivery: Delivery,
-    answers: mpsc::Sender<InboxFrame>,
+    apply: ApplyFn,
+    delivery: MessageDelivery,
+    responses: mpsc::Sender<InboxFrame>,
 }
 
-impl Drop for Shared {
+impl Drop for SharedInboxState {
     fn drop(&mut self) {
         self.tables.close();
     }
 }
 
-impl Shared {
+impl SharedInboxState {
     /// `tables` were opened for this inbox.
     pub(super) fn new(
         tables: Arc<dyn InboxTables>,
         names: BTreeSet<String>,
-        handlers: BTreeMap<String, Apply>,
+        handlers: BTreeMap<String, ApplyFn>,
         handler_timeout: Duration,
     ) -> Self {
         Self {
@@ -99,44 +101,47 @@ impl Shared {
         self.state().core.counts()
     }
 
-    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+    pub(super) fn state(&self) -> MutexGuard<'_, InboxServerState> {
         self.state
             .lock()
             .expect("no code panics while it holds the inbox")
     }
 
     /// Takes a delivery, which runs after [`start_ready`](Self::start_ready), or answers why not.
-    fn take(
+    fn enqueue(
         self: &Arc<Self>,
         stream: InboxStream,
         origin: &Origin,
-        delivery: Delivery,
-        answers: &mpsc::Sender<InboxFrame>,
-    ) -> Option<Answered> {
+        delivery: MessageDelivery,
+        responses: &mpsc::Sender<InboxFrame>,
+    ) -> Option<DeliveryResponse> {
         let Some(apply) = self.handlers.get(&delivery.topic) else {
             let text = format!(
                 "no handler for the topic `{}`: add one to the inbox",
                 delivery.topic
             );
-            return Some(answered(&delivery, Answer::busy(text)));
+            return Some(response(&delivery, DeliveryResult::busy(text)));
         };
-        let key = name(&delivery.topic, &delivery.key);
-        let (topic, _) = split_name(&key);
+        let key = ordering_key(&delivery.topic, &delivery.key);
+        let (topic, _) = split_ordering_key(&key);
         let byte_count = delivery.body.len() + delivery.key.len() + header_bytes(&delivery.headers);
         let mut state = self.state();
         let taken = state
             .core
-            .on_delivery(stream, origin, &topic, &key, delivery.fence, byte_count);
+            .on_delivery(stream, origin, &topic, &key, delivery.send_id, byte_count);
         match taken {
-            Err(Refused::Stale) => Some(answered(&delivery, Answer::Stale)),
-            Err(Refused::Busy) => Some(answered(&delivery, Answer::busy("too many messages are waiting"))),
-            Err(Refused::Overdue) => Some(answered(&delivery, still_runs())),
+            Err(DeliveryRejection::Stale) => Some(response(&delivery, DeliveryResult::Stale)),
+            Err(DeliveryRejection::Busy) => Some(response(
+                &delivery,
+                DeliveryResult::busy("too many messages are waiting"),
+            )),
+            Err(DeliveryRejection::Overdue) => Some(response(&delivery, handler_still_running())),
             Ok(ticket) => {
-                let waiting = Waiting {
+                let waiting = InboxQueuedDelivery {
                     origin: origin.clone(),
                     apply: apply.clone(),
                     delivery,
-                    answers: answers.clone(),
+                    responses: responses.clone(),
                 };
                 state.waiting.insert(ticket, waiting);
                 None
@@ -151,10 +156,10 @@ impl Shared {
                 let mut state = self.state();
                 let tickets = state.core.poll_start().into_iter();
                 let running = tickets.map(|ticket| {
-                    let running = Running {
+                    let running = RunningDelivery {
                         shared: self.clone(),
                         ticket,
-                        is_quick: false,
+                        is_fast: false,
                     };
                     (
                         running,
@@ -177,23 +182,23 @@ impl Shared {
 pub(super) async fn admit(
     tables: &dyn InboxTables,
     names: &BTreeSet<String>,
-    hello: &Hello,
-) -> Result<Welcome, Status> {
+    hello: &RelayHello,
+) -> Result<InboxWelcome, Status> {
     if !names.is_empty() && !names.contains(&hello.consumer) {
         let ours: Vec<_> = names.iter().map(String::as_str).collect();
         return Err(Status::failed_precondition(format!(
-            "this is the inbox of {}, and the messages are for `{}`: mend the consumer's address",
+            "this is the inbox of {}, and the messages are for `{}`: check the consumer's address",
             ours.join(", "),
             hello.consumer
         )));
     }
     let identity = tables.identity().await?;
-    if let (Some(ours), Some(theirs)) = (identity.lineage, hello.lineage)
+    if let (Some(ours), Some(theirs)) = (identity.cluster_id, hello.cluster_id)
         && ours != theirs
     {
         return Err(Status::failed_precondition(format!(
-            "the outbox belongs to coordinator {theirs}, and this consumer to {ours}: mend the address, or bind the database that was left \
-             behind to the other one's coordinator, with `synod-rebind`"
+            "the outbox belongs to coordinator {theirs}, and this consumer to {ours}: check the \
+             address, or use `synod-rebind` to bind the outdated database to the other's coordinator"
         )));
     }
     let (mut watermark, mut highest_applied, mut other) = (Position(0), Position(0), None);
@@ -201,7 +206,7 @@ pub(super) async fn admit(
         source: hello.source,
         consumer: String::new(),
     };
-    while let Some(origin) = tables.origins(Some(&after), 1).await?.pop()
+    while let Some(origin) = tables.senders(Some(&after), 1).await?.pop()
         && origin.source == hello.source
     {
         after.consumer.clone_from(&origin.consumer);
@@ -212,16 +217,16 @@ pub(super) async fn admit(
         }
     }
     if let Some(other) = other.filter(|_| names.is_empty() && highest_applied == Position(0)) {
-        return Err(is_second_name(&other, &hello.consumer));
+        return Err(second_name_error(&other, &hello.consumer));
     }
-    Ok(Welcome {
+    Ok(InboxWelcome {
         resource: identity.resource,
         watermark,
         highest_applied,
     })
 }
 
-fn is_second_name(first: &str, second: &str) -> Status {
+fn second_name_error(first: &str, second: &str) -> Status {
     Status::failed_precondition(format!(
         "this inbox takes messages of this outbox as `{first}`, and these are for `{second}`: a message for both would take effect twice. \
          Name the inbox, with `InboxBuilder::name`; with both names if both are its own"
@@ -229,61 +234,62 @@ fn is_second_name(first: &str, second: &str) -> Status {
 }
 
 /// A delivery that runs. Dropping this lets the next delivery of its key run.
-struct Running {
-    shared: Arc<Shared>,
-    ticket: Ticket,
-    is_quick: bool,
+struct RunningDelivery {
+    shared: Arc<SharedInboxState>,
+    ticket: DeliveryTicket,
+    is_fast: bool,
 }
 
-impl Drop for Running {
+impl Drop for RunningDelivery {
     fn drop(&mut self) {
         let mut state = self.shared.state();
-        state.core.on_finished(self.ticket, self.is_quick);
+        state.core.on_finished(self.ticket, self.is_fast);
     }
 }
 
-impl Running {
+impl RunningDelivery {
     /// Ends the delivery, and starts those that may run now.
-    fn end(self) {
+    fn finish(self) {
         let shared = self.shared.clone();
         drop(self);
         shared.start_ready();
     }
 
     /// Keeps the key closed until a handler that has run out of its time has ended: it must not run beside the next
-    /// attempt. If that takes long, the waiting deliveries of the key are refused.
-    async fn end_after(self, mut task: Overdue) {
-        if tokio::time::timeout(ABORT_TIME, &mut task).await.is_ok() {
-            return self.end();
+    /// attempt. If that takes long, the waiting deliveries of the key are rejected.
+    async fn finish_after(self, mut task: OverdueHandler) {
+        if tokio::time::timeout(ABORT_GRACE_PERIOD, &mut task).await.is_ok() {
+            return self.finish();
         }
-        let void: Vec<_> = {
+        let cancelled: Vec<_> = {
             let mut state = self.shared.state();
-            let void = state.core.on_overdue(self.ticket);
-            void.iter()
+            let cancelled = state.core.on_overdue(self.ticket);
+            cancelled
+                .iter()
                 .filter_map(|ticket| state.waiting.remove(ticket))
                 .collect()
         };
-        for Waiting {
-            delivery, answers, ..
-        } in void
+        for InboxQueuedDelivery {
+            delivery, responses, ..
+        } in cancelled
         {
-            let answered = answered(&delivery, still_runs());
-            let _ = answers.send(InboxFrame::Answers(vec![answered])).await;
+            let response = response(&delivery, handler_still_running());
+            let _ = responses.send(InboxFrame::Responses(vec![response])).await;
         }
         let _ = task.await;
-        self.end();
+        self.finish();
     }
 }
 
 /// Runs deliveries in a task that goes on if the stream breaks.
-fn start(group: Vec<(Running, Waiting)>) {
+fn start(group: Vec<(RunningDelivery, InboxQueuedDelivery)>) {
     // Boxed, since `run` starts what is left over of a group by this function again.
     let running: BoxFuture<'static, ()> = Box::pin(run(group));
     tokio::spawn(running);
 }
 
 /// Runs deliveries in one local transaction. Those without an answer after that run again, each in one of its own.
-async fn run(group: Vec<(Running, Waiting)>) {
+async fn run(group: Vec<(RunningDelivery, InboxQueuedDelivery)>) {
     let (running, first) = &group[0];
     let (shared, origin, apply) = (running.shared.clone(), first.origin.clone(), first.apply.clone());
     let deliveries: Vec<_> = group
@@ -291,68 +297,73 @@ async fn run(group: Vec<(Running, Waiting)>) {
         .map(|(_, waiting)| waiting.delivery.clone())
         .collect();
     let (count, begun) = (u32::try_from(group.len()).unwrap_or(u32::MAX), Instant::now());
-    let Applied { answers, mut overdue } = apply(origin, deliveries, shared.handler_timeout).await;
-    let is_quick = begun.elapsed() <= QUICK * count;
-    let mut all_answered = Vec::with_capacity(group.len());
-    for ((mut running, waiting), answer) in group.into_iter().zip(answers) {
-        let Some(answer) = answer else {
+    let BatchResult {
+        results: responses,
+        mut overdue,
+    } = apply(origin, deliveries, shared.handler_timeout).await;
+    let is_fast = begun.elapsed() <= FAST_DELIVERY_THRESHOLD * count;
+    let mut completed = Vec::with_capacity(group.len());
+    for ((mut running, waiting), result) in group.into_iter().zip(responses) {
+        let Some(result) = result else {
             start(vec![(running, waiting)]);
             continue;
         };
-        let Waiting {
+        let InboxQueuedDelivery {
             origin,
             delivery,
-            answers,
+            responses,
             ..
         } = waiting;
-        if let Answer::Failed { text } = &answer {
+        if let DeliveryResult::Failed { text } = &result {
             tracing::warn!(position = %delivery.position, source = %origin.source, reason = %text, "a message was not applied");
         }
-        running.is_quick = is_quick && matches!(answer, Answer::Applied | Answer::Duplicate);
+        running.is_fast = is_fast && matches!(result, DeliveryResult::Applied | DeliveryResult::Duplicate);
         match overdue.take() {
             None => drop(running),
             // The answer does not wait for it.
-            Some(task) => drop(tokio::spawn(running.end_after(task))),
+            Some(task) => drop(tokio::spawn(running.finish_after(task))),
         }
-        all_answered.push((answers, answered(&delivery, answer)));
+        completed.push((responses, response(&delivery, result)));
     }
     shared.start_ready();
-    for (answers, answer) in all_answered {
+    for (responses, response) in completed {
         // If the stream is gone, the relay sends the message again on the next one.
-        let _ = answers.send(InboxFrame::Answers(vec![answer])).await;
+        let _ = responses.send(InboxFrame::Responses(vec![response])).await;
     }
 }
 
-fn answered(delivery: &Delivery, answer: Answer) -> Answered {
-    Answered {
+fn response(delivery: &MessageDelivery, result: DeliveryResult) -> DeliveryResponse {
+    DeliveryResponse {
         position: delivery.position,
-        fence: delivery.fence,
-        answer,
+        send_id: delivery.send_id,
+        result,
     }
 }
 
 /// The answer to a message whose key is closed by an overdue handler.
-fn still_runs() -> Answer {
-    Answer::busy("an earlier attempt's handler was told to end and still runs: does it block its thread?")
+fn handler_still_running() -> DeliveryResult {
+    DeliveryResult::busy(
+        "an earlier attempt's handler was told to end and still runs: does it block its thread?",
+    )
 }
 
 /// A stream that is open.
-struct OpenStream {
-    shared: Arc<Shared>,
+struct InboxStreamGuard {
+    shared: Arc<SharedInboxState>,
     id: InboxStream,
     origin: Origin,
 }
 
-impl OpenStream {
+impl InboxStreamGuard {
     #[allow(clippy::result_large_err, reason = "gRPC's own error type")]
-    fn open(shared: &Arc<Shared>, origin: Origin) -> Result<Self, Status> {
+    fn open(shared: &Arc<SharedInboxState>, origin: Origin) -> Result<Self, Status> {
         let mut state = shared.state();
-        if state.streams.len() >= STREAM_COUNT_MAX {
+        if state.streams.len() >= MAX_STREAMS {
             return Err(Status::resource_exhausted(format!(
-                "the inbox serves at most {STREAM_COUNT_MAX} streams"
+                "the inbox serves at most {MAX_STREAMS} streams"
             )));
         }
-        if state.forgotten.contains(&origin) {
+        if state.being_forgotten.contains(&origin) {
             return Err(Status::unavailable(
                 "an operator's `forget` of this outbox still runs: try again",
             ));
@@ -378,11 +389,11 @@ impl OpenStream {
     }
 }
 
-impl Drop for OpenStream {
+impl Drop for InboxStreamGuard {
     fn drop(&mut self) {
         let mut state = self.shared.state();
-        for void in state.core.on_stream_closed(self.id) {
-            state.waiting.remove(&void);
+        for cancelled in state.core.on_stream_closed(self.id) {
+            state.waiting.remove(&cancelled);
         }
         state.streams.remove(&self.id);
         if !state.streams.values().any(|origin| *origin == self.origin) {
@@ -394,7 +405,7 @@ impl Drop for OpenStream {
 /// The service that relays connect to.
 #[derive(Clone)]
 pub struct InboxService {
-    shared: Arc<Shared>,
+    shared: Arc<SharedInboxState>,
 }
 
 impl std::fmt::Debug for InboxService {
@@ -410,8 +421,8 @@ impl Inbox {
         MessagesServer::new(InboxService {
             shared: self.shared.clone(),
         })
-        .max_decoding_message_size(MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(MESSAGE_BYTES_MAX)
+        .max_decoding_message_size(MAX_MESSAGE_BYTES)
+        .max_encoding_message_size(MAX_MESSAGE_BYTES)
     }
 }
 
@@ -446,30 +457,30 @@ impl Messages for InboxService {
             consumer: hello.consumer.clone(),
         };
         // This comes before its rows are read: from now on no operator can have them deleted.
-        let stream = OpenStream::open(&self.shared, origin)?;
+        let stream = InboxStreamGuard::open(&self.shared, origin)?;
         let welcome = admit(&*self.shared.tables, &self.shared.names, &hello).await?;
         if self.shared.names.is_empty()
             && welcome.highest_applied == Position(0)
             && let Some(other) = stream.earlier_name()
         {
-            return Err(is_second_name(&other, &hello.consumer));
+            return Err(second_name_error(&other, &hello.consumer));
         }
-        let (answers, outgoing) = mpsc::channel(ANSWER_COUNT_MAX);
+        let (responses, outgoing) = mpsc::channel(MAX_QUEUED_RESPONSES);
         let (errors, failed) = mpsc::channel(1);
-        let _ = answers.send(InboxFrame::Welcome(welcome)).await;
+        let _ = responses.send(InboxFrame::Welcome(welcome)).await;
         // The stream ends when the last sender of answers is dropped: by this task, or by a handler's task.
         tokio::spawn(async move {
             tokio::select! {
                 biased;
                 () = closing.cancelled() => {}
-                received = receive(&stream, incoming, &answers) => if let Err(status) = received {
+                received = receive(&stream, incoming, &responses) => if let Err(status) = received {
                     let _ = errors.send(Err(status)).await;
                 },
             }
         });
         // Whatever has gathered is one frame.
         let frames = ReceiverStream::new(outgoing)
-            .ready_chunks(DELIVERY_COUNT_MAX)
+            .ready_chunks(MAX_DELIVERIES_PER_FRAME)
             .flat_map(|frames| futures::stream::iter(merge(frames)))
             .map(|frame| Ok(frame.into()));
         Ok(Response::new(Box::pin(futures::stream::select(
@@ -484,7 +495,7 @@ fn merge(frames: Vec<InboxFrame>) -> Vec<InboxFrame> {
     let mut merged: Vec<InboxFrame> = Vec::new();
     for frame in frames {
         match (merged.last_mut(), frame) {
-            (Some(InboxFrame::Answers(last)), InboxFrame::Answers(mut next)) => last.append(&mut next),
+            (Some(InboxFrame::Responses(last)), InboxFrame::Responses(mut next)) => last.append(&mut next),
             (_, frame) => merged.push(frame),
         }
     }
@@ -492,23 +503,23 @@ fn merge(frames: Vec<InboxFrame>) -> Vec<InboxFrame> {
 }
 
 async fn receive(
-    stream: &OpenStream,
+    stream: &InboxStreamGuard,
     mut incoming: Streaming<v1::RelayFrame>,
-    answers: &mpsc::Sender<InboxFrame>,
+    responses: &mpsc::Sender<InboxFrame>,
 ) -> Result<(), Status> {
     let shared = &stream.shared;
     loop {
         let frame = tokio::select! {
             frame = incoming.message() => frame?,
-            () = answers.closed() => return Ok(()),
+            () = responses.closed() => return Ok(()),
         };
         let Some(frame) = frame else { return Ok(()) };
         match read(frame)? {
             RelayFrame::Hello(_) => return Err(Status::invalid_argument("a second hello")),
             RelayFrame::Deliver(deliveries) => {
                 for delivery in deliveries {
-                    if let Some(refused) = shared.take(stream.id, &stream.origin, delivery, answers) {
-                        let _ = answers.send(InboxFrame::Answers(vec![refused])).await;
+                    if let Some(rejected) = shared.enqueue(stream.id, &stream.origin, delivery, responses) {
+                        let _ = responses.send(InboxFrame::Responses(vec![rejected])).await;
                     }
                 }
                 shared.start_ready();
@@ -517,8 +528,8 @@ async fn receive(
                 let up_to = watermark.up_to;
                 // In parts, so that deliveries get their turn in between. If this is interrupted, the next watermark
                 // continues. Meanwhile the stream waits, since what follows was sent later.
-                while shared.tables.raise(&stream.origin, &watermark).await? {}
-                let _ = answers.send(InboxFrame::WatermarkReached(up_to)).await;
+                while shared.tables.raise_watermark(&stream.origin, &watermark).await? {}
+                let _ = responses.send(InboxFrame::WatermarkAcked(up_to)).await;
             }
         }
     }

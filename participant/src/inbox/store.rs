@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use synod_participant_core::inbox::Origin;
 use synod_proto::ids::{MessageId, Position};
-use synod_proto::message::{Delivery, Watermark};
+use synod_proto::message::{MessageDelivery, OutboxWatermark};
 
-use super::OriginStatus;
+use super::SenderStatus;
 use crate::resource::Connection;
-use crate::resource::{Identity, ResourceError, ResourceManager};
+use crate::resource::{ResourceError, ResourceIdentity, ResourceManager};
 
 /// A database that can hold an inbox.
 pub trait InboxStore: ResourceManager + Clone {
@@ -29,8 +29,8 @@ pub trait InboxStore: ResourceManager + Clone {
     fn begin_deliveries(
         &self,
         origin: &Origin,
-        deliveries: &[Delivery],
-    ) -> impl Future<Output = Result<(Self::Local, Vec<Found>), ResourceError>> + Send;
+        deliveries: &[MessageDelivery],
+    ) -> impl Future<Output = Result<(Self::Local, Vec<DedupState>), ResourceError>> + Send;
 
     /// Called between two handlers in one local transaction. If a handler has ended the transaction, the deliveries
     /// before it MUST have taken effect either together with their rows or not at all, and those after it not at all. A
@@ -53,11 +53,11 @@ pub trait InboxStore: ResourceManager + Clone {
 
 /// What a database says of a delivery.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct DedupState {
     /// The message that took effect at this position.
     pub row: Option<MessageId>,
     /// The sender's watermark.
-    pub watermark: Watermark,
+    pub watermark: OutboxWatermark,
     /// The previous message of its key has a row.
     pub has_previous: bool,
 }
@@ -66,29 +66,33 @@ pub struct Found {
 #[tonic::async_trait]
 pub trait InboxTables: Send + Sync {
     /// The database's identity.
-    async fn identity(&self) -> Result<Identity, ResourceError>;
+    async fn identity(&self) -> Result<ResourceIdentity, ResourceError>;
 
     /// The origins after `after`, ordered by source, then by the length of the name.
-    async fn origins(
+    async fn senders(
         &self,
         after: Option<&Origin>,
-        count_max: usize,
-    ) -> Result<Vec<OriginStatus>, ResourceError>;
+        max_count: usize,
+    ) -> Result<Vec<SenderStatus>, ResourceError>;
 
-    /// Stores a sender's watermark, as [`raise`](synod_participant_core::inbox::raise) says, and deletes the rows that
+    /// Stores a sender's watermark, as [`merge_watermark`](synod_participant_core::inbox::merge_watermark) says, and deletes the rows that
     /// it settles, in the same local transaction. Deletes a part of many rows, and returns whether there are more.
-    async fn raise(&self, origin: &Origin, watermark: &Watermark) -> Result<bool, ResourceError>;
+    async fn raise_watermark(
+        &self,
+        origin: &Origin,
+        watermark: &OutboxWatermark,
+    ) -> Result<bool, ResourceError>;
 
     /// Deletes a part of what is known of an origin, with a record of that. The last messages go first and the
     /// watermark at the end: if this is interrupted, the database is as it was at an earlier time. Returns how many
     /// messages these were, and whether there are more; `None` where nothing is known.
-    async fn forget(&self, forget: &Forget) -> Result<Option<(u64, bool)>, ResourceError>;
+    async fn forget(&self, forget: &ForgetRequest) -> Result<Option<(u64, bool)>, ResourceError>;
 
-    /// See [`OutboxTables::records`](crate::outbox::store::OutboxTables::records).
-    async fn records(
+    /// See [`OutboxTables::audit_log`](crate::outbox::store::OutboxTables::audit_log).
+    async fn audit_log(
         &self,
         before: Option<u64>,
-        count_max: usize,
+        max_count: usize,
     ) -> Result<Vec<(u64, String)>, ResourceError>;
 
     /// The inbox is not open any more.
@@ -97,21 +101,21 @@ pub trait InboxTables: Send + Sync {
 
 /// An operator's order to forget a sender that is gone for good.
 #[derive(Clone, Debug)]
-pub struct Forget {
+pub struct ForgetRequest {
     pub origin: Origin,
     pub author: String,
     pub reason: String,
 }
 
-impl Forget {
+impl ForgetRequest {
     /// The record of a part: how many messages were deleted, and the positions of the first and the last.
-    pub(crate) fn record(&self, count: usize, places: Option<(Position, Position)>) -> String {
-        let places = places.map(|(first, last)| format!(" (positions {first} to {last})"));
+    pub(crate) fn audit_record(&self, count: usize, positions: Option<(Position, Position)>) -> String {
+        let positions = positions.map(|(first, last)| format!(" (positions {first} to {last})"));
         let Origin { source, consumer } = &self.origin;
         format!(
             "{} forgot {count} messages{} that had come from outbox {source} for consumer {consumer}: {}",
             self.author,
-            places.unwrap_or_default(),
+            positions.unwrap_or_default(),
             self.reason
         )
     }

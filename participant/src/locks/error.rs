@@ -1,98 +1,102 @@
-//! What can go wrong with locks, and what to do about it.
+//! Error types for leases, locks and values.
 
-use synod_participant_core::session::Failure;
+use synod_participant_core::session::RequestError;
 use synod_proto::ids::{FencingToken, Version};
-use synod_proto::locks::{Answer, NotAName};
-use synod_proto::session::Refusal;
+use synod_proto::locks::{InvalidLockName, LockServiceResponse};
+use synod_proto::session::Rejection;
 
 use crate::error::BoxError;
-use crate::error::text::debug_for_people;
+use crate::error::text::impl_debug_as_display;
 use crate::resource::ResourceError;
 
-debug_for_people!(LockError, Lost, FenceError);
+impl_debug_as_display!(LockError, LockLost, FenceError);
 
-/// A call about a lease, a lock or a value has failed.
+/// Error returned by an operation on a lease, lock or value.
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum LockError {
-    /// A name, a time or a value is outside of its limits: a bug in the call.
+    /// A name, duration or value is out of range. This is a bug in the caller.
     #[error("{0}")]
     Invalid(String),
-    /// The lease is over, and so are all its locks: stop what they protected, and begin with a new lease.
+    /// The lease has ended, and all its locks are lost. Stop the work they protected and acquire a new lease.
     #[error(transparent)]
-    Lost(#[from] Lost),
-    /// The coordinator has no room: back off, then ask again.
+    Lost(#[from] LockLost),
+    /// The coordinator is at capacity. Back off, then retry.
     #[error("the coordinator is overloaded: {0}")]
     Overloaded(String),
-    /// No leader has answered: ask again. A lock that was granted all the same is free when its lease ends.
-    #[error("the coordinator did not answer: {0}")]
+    /// No leader responded; the request can be retried. If the lock was granted anyway, it is released when
+    /// its lease ends.
+    #[error("the coordinator did not respond: {0}")]
     Unavailable(#[source] BoxError),
-    /// A value has another version than was expected, or its lock is held by somebody else: read it again.
-    #[error("the value has changed: it has version {version} now")]
+    /// The value does not have the expected version, or its lock has a different holder. Read the value
+    /// again.
+    #[error("the value has changed; its current version is {version}")]
     Conflict {
-        /// The version that it has; [`Version::NONE`] if there is no value.
+        /// The current version, or [`Version::NONE`] if the value does not exist.
         version: Version,
     },
-    /// The changes since this version are no longer known: read the values, and watch from their version.
-    #[error("changes up to version {up_to} are forgotten: read the values anew")]
-    Forgotten {
-        /// All changes after this version are known.
+    /// The changes since the requested version have been compacted. List the values again and watch from the
+    /// returned version.
+    #[error("changes up to version {up_to} have been compacted; list the values again")]
+    Compacted {
+        /// Changes after this version are still available.
         up_to: Version,
     },
 }
 
-/// A lock was lost, or may have been: stop what it protects.
+/// Error indicating that a lock was or may have been lost. Stop the work that it protects.
 #[derive(Clone, thiserror::Error)]
 #[error("the lock is lost: {0}")]
-pub struct Lost(pub(super) String);
+pub struct LockLost(pub(super) String);
 
-/// [`Resource::fence`](crate::Resource::fence) refused a local transaction.
+/// Error returned by [`Resource::fence`](crate::Resource::fence).
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum FenceError {
-    /// A later holder of the lock has changed this database, so the lock was lost. Roll back.
+    /// The lock was lost: a later holder has already modified this database. Roll back the local transaction.
     #[error(
-        "the database has seen token {seen} of the lock `{name}`, and refuses {token}: the lock was lost"
+        "stale fencing token {token} for lock `{name}`: the database has seen token {seen}, so the \
+         lock was lost"
     )]
     Stale {
-        /// The lock.
+        /// The lock's name.
         name: String,
-        /// The token that was shown.
+        /// The rejected token.
         token: FencingToken,
-        /// The highest token that was shown before.
+        /// The highest token that the database has seen.
         seen: FencingToken,
     },
-    /// The store failed: see the source.
+    /// The resource manager returned an error.
     #[error(transparent)]
     Resource(#[from] ResourceError),
 }
 
-impl From<NotAName> for LockError {
-    fn from(error: NotAName) -> Self {
+impl From<InvalidLockName> for LockError {
+    fn from(error: InvalidLockName) -> Self {
         Self::Invalid(error.to_string())
     }
 }
 
-impl From<Failure> for LockError {
-    fn from(failure: Failure) -> Self {
+impl From<RequestError> for LockError {
+    fn from(failure: RequestError) -> Self {
         match failure {
-            Failure::Refused(Refusal::Invalid { text }) => Self::Invalid(text),
-            Failure::Refused(Refusal::Overloaded { what }) => Self::Overloaded(what),
-            Failure::Overloaded { .. } => Self::Overloaded(failure.to_string()),
+            RequestError::Rejected(Rejection::Invalid { text }) => Self::Invalid(text),
+            RequestError::Rejected(Rejection::Overloaded { what }) => Self::Overloaded(what),
+            RequestError::Overloaded { .. } => Self::Overloaded(failure.to_string()),
             failure => Self::Unavailable(failure.into()),
         }
     }
 }
 
-/// The error for an answer that does not fit the question.
-pub(super) fn unexpected(answer: Answer) -> LockError {
-    match answer {
-        Answer::LeaseOver => Lost("its lease is over".to_owned()).into(),
-        Answer::Busy => Lost("an operator has taken it".to_owned()).into(),
-        Answer::Conflict(value) => LockError::Conflict {
+/// Converts an unsuccessful or unexpected response into an error.
+pub(super) fn unexpected(response: LockServiceResponse) -> LockError {
+    match response {
+        LockServiceResponse::LeaseEnded => LockLost("its lease has ended".to_owned()).into(),
+        LockServiceResponse::Busy => LockLost("an operator revoked it".to_owned()).into(),
+        LockServiceResponse::Conflict(value) => LockError::Conflict {
             version: value.map_or(Version::NONE, |value| value.version),
         },
-        Answer::Forgotten { up_to } => LockError::Forgotten { up_to },
-        _ => LockError::Unavailable("the answer does not fit the question".into()),
+        LockServiceResponse::Compacted { up_to } => LockError::Compacted { up_to },
+        _ => LockError::Unavailable("unexpected response type".into()),
     }
 }

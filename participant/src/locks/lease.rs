@@ -1,4 +1,4 @@
-//! A lease of this process, and the task that keeps it alive.
+//! Leases and their keep-alive task.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,23 +7,25 @@ use std::time::Duration;
 
 use synod_proto::environment::uptime;
 use synod_proto::ids::{ClaimId, LeaseId};
-use synod_proto::locks::{Answer, Ask, Change, Grant, LeaseClock, Name};
-use synod_proto::text::clip_text;
+use synod_proto::locks::{
+    LeaseClock, LeaseGrant, LockCommand, LockName, LockServiceRequest, LockServiceResponse,
+};
+use synod_proto::text::truncate_text;
 use synod_proto::time::Timestamp;
 use tokio_util::sync::CancellationToken;
 
 use super::error::unexpected;
-use super::{LockError, Locking, Lost};
+use super::{LockAcquisition, LockError, LockLost};
 use crate::random::random_id;
 use crate::session::{Participant, SessionHandle};
 
-/// How long a question about locks waits for a leader.
-pub(super) const PATIENCE: Duration = Duration::from_secs(10);
+/// Time that a lock request waits for a leader.
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often the clock is checked: timers fire late after the machine was suspended.
-const LOOK: Duration = Duration::from_millis(100);
+/// Interval between clock checks. Timers alone fire late after the machine was suspended.
+const CLOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The options of a lease.
+/// Options for [`Participant::lease_with`].
 #[derive(Clone, Debug)]
 pub struct LeaseOptions {
     ttl: Duration,
@@ -32,9 +34,11 @@ pub struct LeaseOptions {
 }
 
 impl LeaseOptions {
-    /// The time to live: from 1 second to 24 hours. After the holder's death its locks stay closed for this time. The
-    /// holder may be cut off from the coordinator for seven eighths of it without losing them. Below 5 seconds the
-    /// failure of the leader's machine may lose them too, since that is noticed after 3 seconds.
+    /// Creates options with the given time to live (TTL), from 1 second to 24 hours.
+    ///
+    /// If the holder crashes, its locks remain held for the TTL. The holder can be partitioned from the
+    /// coordinator for seven eighths of the TTL without losing them. With a TTL below 5 s, a failure of the
+    /// leader's machine can also cause their loss, because detecting it takes 3 s.
     #[must_use]
     pub fn new(ttl: Duration) -> Self {
         Self {
@@ -44,43 +48,47 @@ impl LeaseOptions {
         }
     }
 
-    /// How much longer its locks stay closed if the lease expires; zero by default. For resources that cannot check
-    /// tokens: it must be longer than anything that a holder does without checking that it still holds the lock.
+    /// Sets how long the locks remain unavailable after the lease expires. Defaults to zero.
+    ///
+    /// Use this for resources that cannot check fencing tokens. The delay must exceed the longest time that a
+    /// holder works without checking that it still holds the lock.
     #[must_use]
     pub fn lock_delay(mut self, delay: Duration) -> Self {
         self.lock_delay = delay;
         self
     }
 
-    /// Who holds it, for people: `synod lock list` shows this. By default the number of the process.
+    /// Sets the human-readable holder name shown by `synod lock list`. Defaults to the process id.
     #[must_use]
     pub fn holder(mut self, holder: impl Into<String>) -> Self {
-        self.holder = clip_text(holder.into());
+        self.holder = truncate_text(holder.into());
         self
     }
 }
 
-/// A lease: locks are claimed under it, and live as long as it does. It is kept alive in the background, until the last
-/// clone and the last lock are dropped; then its locks are free at once.
+/// A lease under which locks are acquired. Its locks are valid only as long as the lease is.
+///
+/// A background task keeps the lease alive until its last clone and last lock are dropped. The lease then
+/// ends immediately.
 #[derive(Clone, Debug)]
 pub struct Lease {
-    pub(super) inner: Arc<Inner>,
+    pub(super) inner: Arc<LeaseInner>,
 }
 
-pub(super) struct Inner {
+pub(super) struct LeaseInner {
     pub(super) session: SessionHandle,
     pub(super) id: LeaseId,
     clock: Mutex<LeaseClock>,
     claim_count: AtomicU64,
     pub(super) lost: CancellationToken,
     reason: OnceLock<String>,
-    /// What is cancelled if an operator takes the locks of a claim away.
+    /// Cancellation token of each claim, cancelled if an operator revokes the claim's locks.
     claims: Mutex<BTreeMap<ClaimId, CancellationToken>>,
-    /// Claims that have ended, without the coordinator's confirmation yet.
+    /// Released claims that the coordinator has not yet acknowledged.
     releasing: Mutex<BTreeSet<ClaimId>>,
 }
 
-impl std::fmt::Debug for Inner {
+impl std::fmt::Debug for LeaseInner {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Lease")
             .field("id", &self.id)
@@ -89,24 +97,24 @@ impl std::fmt::Debug for Inner {
 }
 
 impl Participant {
-    /// A lease with this time to live: from 1 second to 24 hours. See [`locks`](crate::locks).
+    /// Acquires a lease with the given time to live, from 1 second to 24 hours. See [`locks`](crate::locks).
     ///
     /// # Errors
-    /// [`LockError::Invalid`], [`LockError::Overloaded`], [`LockError::Unavailable`].
+    /// Returns [`LockError::Invalid`], [`LockError::Overloaded`] or [`LockError::Unavailable`].
     ///
     /// # Panics
-    /// Outside of a tokio runtime.
+    /// Panics if called outside a tokio runtime.
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, LockError> {
         self.lease_with(LeaseOptions::new(ttl)).await
     }
 
-    /// A lease with options.
+    /// Acquires a lease with the given options.
     ///
     /// # Errors
-    /// As for [`lease`](Self::lease).
+    /// Same as [`lease`](Self::lease).
     ///
     /// # Panics
-    /// Outside of a tokio runtime.
+    /// Panics if called outside a tokio runtime.
     pub async fn lease_with(&self, options: LeaseOptions) -> Result<Lease, LockError> {
         let LeaseOptions {
             ttl,
@@ -115,54 +123,55 @@ impl Participant {
         } = options;
         let id = LeaseId(random_id());
         let in_ms = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
-        let grant = Change::Grant(Grant {
+        let grant = LockCommand::Grant(LeaseGrant {
             lease: id,
             ttl_ms: in_ms(ttl),
             lock_delay_ms: in_ms(lock_delay),
             holder,
         });
         let session = self.session().clone();
-        let asked_at = uptime();
-        match change(&session, grant, PATIENCE).await? {
-            Answer::Done => {}
+        let requested_at = uptime();
+        match change(&session, grant, REQUEST_TIMEOUT).await? {
+            LockServiceResponse::Done => {}
             other => return Err(unexpected(other)),
         }
-        let inner = Arc::new(Inner {
+        let inner = Arc::new(LeaseInner {
             session,
             id,
-            clock: Mutex::new(LeaseClock::new(ttl, asked_at)),
+            clock: Mutex::new(LeaseClock::new(ttl, requested_at)),
             claim_count: AtomicU64::new(0),
             lost: CancellationToken::new(),
             reason: OnceLock::new(),
             claims: Mutex::default(),
             releasing: Mutex::default(),
         });
-        tokio::spawn(keep(Arc::downgrade(&inner)));
+        tokio::spawn(keep_alive(Arc::downgrade(&inner)));
         Ok(Lease { inner })
     }
 }
 
 impl Lease {
-    /// Claims the lock of a name, by default exclusively: await what this returns. The name has 1 to 1024 bytes.
-    pub fn lock(&self, name: impl Into<String>) -> Locking<'_> {
-        Locking::new(self, name.into())
+    /// Creates a request for the named lock, exclusive by default. Await the request to acquire the lock. The
+    /// name must be 1 to 1024 bytes long.
+    pub fn lock(&self, name: impl Into<String>) -> LockAcquisition<'_> {
+        LockAcquisition::new(self, name.into())
     }
 
-    /// Whether the lease still holds, by this machine's clock.
+    /// Returns whether the lease is still valid according to the local clock.
     #[must_use]
     pub fn is_alive(&self) -> bool {
         self.inner.is_alive()
     }
 
-    /// Returns when the lease is lost: the coordinator has not confirmed it in time, or this process was paused. Stop
-    /// what its locks protect; an eighth of the time to live is left for that.
-    pub async fn lost(&self) -> Lost {
+    /// Completes when the lease is lost, because the coordinator did not renew it in time or this process was
+    /// paused. Stop the work that its locks protect; an eighth of the TTL is reserved for that.
+    pub async fn lost(&self) -> LockLost {
         self.inner.lost.cancelled().await;
-        self.inner.why()
+        self.inner.lost_error()
     }
 }
 
-impl Inner {
+impl LeaseInner {
     fn clock(&self) -> MutexGuard<'_, LeaseClock> {
         self.clock.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -172,20 +181,20 @@ impl Inner {
     }
 
     pub(super) fn is_alive(&self) -> bool {
-        !self.lost.is_cancelled() && uptime() < self.clock().ends_at()
+        !self.lost.is_cancelled() && uptime() < self.clock().expires_at()
     }
 
-    pub(super) fn why(&self) -> Lost {
+    pub(super) fn lost_error(&self) -> LockLost {
         let reason = self.reason.get().cloned();
-        Lost(reason.unwrap_or_else(|| "an operator has taken it, or its lease is over".to_owned()))
+        LockLost(reason.unwrap_or_else(|| "an operator revoked it, or its lease has ended".to_owned()))
     }
 
-    fn lose(&self, reason: &str) {
+    fn mark_lost(&self, reason: &str) {
         let _ = self.reason.set(reason.to_owned());
         self.lost.cancel();
     }
 
-    /// A new claim, with a token that is cancelled when it is lost.
+    /// Allocates a claim id and a token that is cancelled when the claim is lost.
     pub(super) fn claim(&self) -> (ClaimId, CancellationToken) {
         let id = ClaimId(self.claim_count.fetch_add(1, Ordering::Relaxed));
         let lost = self.lost.child_token();
@@ -197,108 +206,119 @@ impl Inner {
         self.releasing.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The claim holds no lock and waits for none.
+    /// Stops tracking a claim that neither holds nor waits for a lock.
     pub(super) fn forget(&self, claim: ClaimId) {
         self.claims().remove(&claim);
     }
 
-    fn begin_release(&self, claim: ClaimId) -> Ask {
+    fn begin_release(&self, claim: ClaimId) -> LockServiceRequest {
         self.forget(claim);
         self.releasing().insert(claim);
-        Ask::Change(Change::Release(self.id, claim))
+        LockServiceRequest::Command(LockCommand::Release(self.id, claim))
     }
 
-    /// Ends the claim in the background. Until the coordinator confirms that, it is repeated.
+    /// Releases the claim in the background, retrying until the coordinator acknowledges it.
     pub(super) fn release(&self, claim: ClaimId) {
         let release = self.begin_release(claim);
-        self.session.locks_in_background(release, PATIENCE);
+        self.session.locks_in_background(release, REQUEST_TIMEOUT);
     }
 
-    /// As [`release`](Self::release), and waits for the confirmation.
+    /// Like [`release`](Self::release), but waits for the acknowledgement.
     pub(super) async fn release_and_wait(&self, claim: ClaimId) -> Result<(), LockError> {
         let release = self.begin_release(claim);
-        self.session.locks(release, PATIENCE).await?;
+        self.session.locks(release, REQUEST_TIMEOUT).await?;
         self.releasing().remove(&claim);
         Ok(())
     }
 }
 
-impl Drop for Inner {
+impl Drop for LeaseInner {
     fn drop(&mut self) {
-        self.session
-            .locks_in_background(Ask::Change(Change::End(self.id)), PATIENCE);
+        self.session.locks_in_background(
+            LockServiceRequest::Command(LockCommand::Revoke(self.id)),
+            REQUEST_TIMEOUT,
+        );
     }
 }
 
-/// Sleeps until a moment of the clock that counts while the machine is suspended.
+/// Sleeps until `moment` on the clock that keeps running while the machine is suspended.
 async fn sleep_until(moment: Timestamp) {
     loop {
         let left = moment.duration_since(uptime());
         if left.is_zero() {
             return;
         }
-        tokio::time::sleep(left.min(LOOK)).await;
+        tokio::time::sleep(left.min(CLOCK_POLL_INTERVAL)).await;
     }
 }
 
-/// Keeps the lease alive until it is dropped, or until the coordinator has not confirmed it in time.
-async fn keep(lease: Weak<Inner>) {
-    let mut last = String::from("this process did not run");
+/// Sends keep-alives until the lease is dropped or the coordinator fails to renew it in time.
+async fn keep_alive(lease: Weak<LeaseInner>) {
+    let mut last = String::from("this process was paused");
     loop {
         let Some(inner) = lease.upgrade() else { return };
         let clock = *inner.clock();
         let now = uptime();
-        if now >= clock.ends_at() {
-            return inner.lose(&last);
+        if now >= clock.expires_at() {
+            return inner.mark_lost(&last);
         }
-        if now < clock.speaks_at() {
+        if now < clock.next_renewal_at() {
             drop(inner);
-            tokio::time::sleep(clock.speaks_at().duration_since(now).min(LOOK)).await;
+            tokio::time::sleep(
+                clock
+                    .next_renewal_at()
+                    .duration_since(now)
+                    .min(CLOCK_POLL_INTERVAL),
+            )
+            .await;
             continue;
         }
         let (session, id) = (inner.session.clone(), inner.id);
-        // Not held while this sleeps: dropping the last lock must end the lease at once.
+        // Do not hold the lease while waiting: dropping the last lock must end it immediately.
         drop(inner);
-        let patience = clock.ends_at().duration_since(now);
-        let answer = tokio::select! {
-            answer = session.locks(Ask::KeepAlive(id), patience) => answer,
-            () = sleep_until(clock.ends_at()) => {
-                last = format!("no leader has confirmed its lease in time ({})", session.last_seen());
+        let timeout = clock.expires_at().duration_since(now);
+        let response = tokio::select! {
+            response = session.locks(LockServiceRequest::KeepAlive(id), timeout) => response,
+            () = sleep_until(clock.expires_at()) => {
+                last = format!("no leader renewed its lease in time ({})", session.last_seen());
                 continue;
             }
         };
         let Some(inner) = lease.upgrade() else { return };
-        match answer {
-            Ok(Answer::Kept { taken }) => {
+        match response {
+            Ok(LockServiceResponse::Renewed { force_released }) => {
                 inner.clock().confirm(now);
                 let again = std::mem::take(&mut *inner.releasing());
                 if !again.is_empty() {
-                    tokio::spawn(release_again(lease.clone(), again));
+                    tokio::spawn(retry_releases(lease.clone(), again));
                 }
                 let claims = inner.claims();
-                taken
+                force_released
                     .iter()
                     .filter_map(|claim| claims.get(claim))
                     .for_each(CancellationToken::cancel);
             }
-            Ok(_) => return inner.lose("its lease is over: it was not kept alive in time"),
+            Ok(_) => return inner.mark_lost("its lease has ended because it was not renewed in time"),
             Err(failure) => {
                 last = failure.to_string();
                 drop(inner);
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(CLOCK_POLL_INTERVAL).await;
             }
         }
     }
 }
 
-/// Tells the coordinator again that these claims have ended, until that is confirmed.
-async fn release_again(lease: Weak<Inner>, claims: BTreeSet<ClaimId>) {
+/// Resends the release of each claim. Failed releases are queued for another retry.
+async fn retry_releases(lease: Weak<LeaseInner>, claims: BTreeSet<ClaimId>) {
     for claim in claims {
         let Some(inner) = lease.upgrade() else { return };
         let (session, id) = (inner.session.clone(), inner.id);
         drop(inner);
         let released = session
-            .locks(Ask::Change(Change::Release(id, claim)), PATIENCE)
+            .locks(
+                LockServiceRequest::Command(LockCommand::Release(id, claim)),
+                REQUEST_TIMEOUT,
+            )
             .await;
         if released.is_err()
             && let Some(inner) = lease.upgrade()
@@ -308,19 +328,21 @@ async fn release_again(lease: Weak<Inner>, claims: BTreeSet<ClaimId>) {
     }
 }
 
-/// Has the coordinator make a change, if that is within its limits.
+/// Validates a change and submits it to the coordinator.
 pub(super) async fn change(
     session: &SessionHandle,
-    change: Change,
-    patience: Duration,
-) -> Result<Answer, LockError> {
+    change: LockCommand,
+    timeout: Duration,
+) -> Result<LockServiceResponse, LockError> {
     change
         .check()
         .map_err(|text| LockError::Invalid(text.to_owned()))?;
-    Ok(session.locks(Ask::Change(change), patience).await?)
+    Ok(session
+        .locks(LockServiceRequest::Command(change), timeout)
+        .await?)
 }
 
-/// Reads a name.
-pub(super) fn name(text: String) -> Result<Name, LockError> {
-    Ok(Name::try_from(text)?)
+/// Parses a lock or value name.
+pub(super) fn name(text: String) -> Result<LockName, LockError> {
+    Ok(LockName::try_from(text)?)
 }

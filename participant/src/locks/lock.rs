@@ -1,4 +1,4 @@
-//! Claims to locks, and the locks that they become.
+//! Lock requests, granted locks and elections.
 
 use std::future::IntoFuture;
 use std::ops::Deref;
@@ -7,63 +7,65 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use synod_proto::command::Guard;
+use synod_proto::command::RequiredLock;
 use synod_proto::ids::{ClaimId, FencingToken, Version};
-use synod_proto::locks::{Answer, Change, Claim, Mode, Name};
+use synod_proto::locks::{LockClaim, LockCommand, LockMode, LockName, LockServiceResponse};
 use tokio_util::sync::CancellationToken;
 
 use super::error::unexpected;
-use super::lease::{Inner, PATIENCE, change, name};
+use super::lease::{LeaseInner, REQUEST_TIMEOUT, change, name};
 use super::values::put;
-use super::{Lease, LockError, Lost};
+use super::{Lease, LockError, LockLost};
 
-/// How long a claim waits for its lock: practically for ever.
-const FOR_EVER: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+/// Timeout of a blocking lock request; effectively infinite.
+const UNBOUNDED_WAIT: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
-/// A claim: await it to get the lock. Dropping it ends the wait, and frees a lock that was just granted.
+/// A lock request. Await it to acquire the lock.
+///
+/// Dropping the future cancels the wait, and releases the lock if it was just granted.
 #[derive(Clone, Debug)]
 #[must_use = "a claim is made when it is awaited"]
-pub struct Locking<'a> {
+pub struct LockAcquisition<'a> {
     lease: &'a Lease,
     names: Vec<String>,
-    mode: Mode,
+    mode: LockMode,
     value: Option<Bytes>,
 }
 
-impl<'a> Locking<'a> {
+impl<'a> LockAcquisition<'a> {
     pub(super) fn new(lease: &'a Lease, name: String) -> Self {
         Self {
             lease,
             names: vec![name],
-            mode: Mode::Exclusive,
+            mode: LockMode::Exclusive,
             value: None,
         }
     }
 
-    /// Also claims the lock of this name, together with the others, so that such claims cannot deadlock each other. At
-    /// most 16 names.
+    /// Adds another lock to the request. All locks are acquired atomically, so such requests cannot deadlock
+    /// each other. A request can have at most 16 names.
     pub fn and(mut self, name: impl Into<String>) -> Self {
         self.names.push(name.into());
         self
     }
 
-    /// Shares the lock with others that also ask to share it, as readers do.
+    /// Requests the lock in shared mode, like the read side of a reader-writer lock.
     pub fn shared(mut self) -> Self {
-        self.mode = Mode::Shared;
+        self.mode = LockMode::Shared;
         self
     }
 
-    /// Lets at most `of` holders have it at the same time: a semaphore.
+    /// Requests one permit of a semaphore that allows at most `of` concurrent holders.
     pub fn permit_of(mut self, of: u32) -> Self {
-        self.mode = Mode::Permit { of };
+        self.mode = LockMode::Permit { of };
         self
     }
 
-    /// Takes the lock if it is free and nobody waits for it; else answers `None`, without waiting.
+    /// Acquires the lock if it is free and has no waiters. Otherwise returns `None` without waiting.
     ///
     /// # Errors
-    /// As for awaiting it.
-    pub async fn try_now(self) -> Result<Option<Lock>, LockError> {
+    /// Same as awaiting the request.
+    pub async fn try_acquire(self) -> Result<Option<Lock>, LockError> {
         let waits = false;
         self.claim(waits).await
     }
@@ -71,19 +73,19 @@ impl<'a> Locking<'a> {
     async fn claim(self, waits: bool) -> Result<Option<Lock>, LockError> {
         let lease = &self.lease.inner;
         let names = self.names.into_iter().map(name);
-        let mut names = names.collect::<Result<Vec<Name>, _>>()?;
+        let mut names = names.collect::<Result<Vec<LockName>, _>>()?;
         names.sort_unstable();
         names.dedup();
         let (claim, lost) = lease.claim();
-        let mut held = Held {
+        let mut held = ClaimGuard {
             lease: lease.clone(),
             claim,
             names: names.clone(),
             token: FencingToken(0),
             lost,
-            is_over: false,
+            is_released: false,
         };
-        let claimed = Change::Claim(Claim {
+        let claimed = LockCommand::Claim(LockClaim {
             lease: lease.id,
             id: claim,
             names,
@@ -91,19 +93,19 @@ impl<'a> Locking<'a> {
             waits,
             value: self.value,
         });
-        let patience = if waits { FOR_EVER } else { PATIENCE };
-        let answer = tokio::select! {
-            answer = change(&lease.session, claimed, patience) => answer?,
-            () = held.lost.cancelled() => return Err(lease.why().into()),
+        let timeout = if waits { UNBOUNDED_WAIT } else { REQUEST_TIMEOUT };
+        let response = tokio::select! {
+            response = change(&lease.session, claimed, timeout) => response?,
+            () = held.lost.cancelled() => return Err(lease.lost_error().into()),
         };
-        match answer {
-            Answer::Held(token) => {
+        match response {
+            LockServiceResponse::Acquired(token) => {
                 held.token = token;
                 Ok(Some(Lock { held: Arc::new(held) }))
             }
-            Answer::Busy if !waits => {
+            LockServiceResponse::Busy if !waits => {
                 lease.forget(claim);
-                held.is_over = true;
+                held.is_released = true;
                 Ok(None)
             }
             other => Err(unexpected(other)),
@@ -111,7 +113,7 @@ impl<'a> Locking<'a> {
     }
 }
 
-impl<'a> IntoFuture for Locking<'a> {
+impl<'a> IntoFuture for LockAcquisition<'a> {
     type Output = Result<Lock, LockError>;
     type IntoFuture = BoxFuture<'a, Self::Output>;
 
@@ -119,35 +121,36 @@ impl<'a> IntoFuture for Locking<'a> {
         Box::pin(async move {
             let waits = true;
             let lock = self.claim(waits).await?;
-            lock.ok_or_else(|| unexpected(Answer::Busy))
+            lock.ok_or_else(|| unexpected(LockServiceResponse::Busy))
         })
     }
 }
 
-/// A claim, for as long as this process is interested in it.
-struct Held {
-    lease: Arc<Inner>,
+/// Guard that releases a pending or granted claim when dropped.
+struct ClaimGuard {
+    lease: Arc<LeaseInner>,
     claim: ClaimId,
-    names: Vec<Name>,
+    names: Vec<LockName>,
     token: FencingToken,
     lost: CancellationToken,
-    is_over: bool,
+    is_released: bool,
 }
 
-impl Drop for Held {
+impl Drop for ClaimGuard {
     fn drop(&mut self) {
-        if !self.is_over {
+        if !self.is_released {
             self.lease.release(self.claim);
         }
     }
 }
 
-/// A lock that was granted. Dropping it frees it, in the background.
+/// A granted lock. Dropping it releases the lock in the background.
 ///
-/// It may be lost at any time: what it protects must check the [token](Self::token), see [`locks`](super).
+/// The lock can be lost at any time, so the protected resource must check the [fencing token](Self::token).
+/// See [`locks`](super).
 #[must_use = "dropping a lock frees it"]
 pub struct Lock {
-    held: Arc<Held>,
+    held: Arc<ClaimGuard>,
 }
 
 impl std::fmt::Debug for Lock {
@@ -160,93 +163,99 @@ impl std::fmt::Debug for Lock {
 }
 
 impl Lock {
-    /// Higher than the token of every earlier holder of these names. Let what you change check it.
+    /// Returns the fencing token, which is higher than that of every previous holder of these names. The
+    /// protected resource should check it.
     #[must_use]
     pub fn token(&self) -> FencingToken {
         self.held.token
     }
 
-    /// The name; of several, the first in their order.
+    /// Returns the lock's name, or the first in sort order if there are several.
     #[must_use]
     pub fn name(&self) -> &str {
         self.held.names[0].as_str()
     }
 
-    /// Whether the lock is still held, by this machine's clock. That may change at any moment.
+    /// Returns whether the lock is still held according to the local clock. The result can become stale at
+    /// any moment.
     #[must_use]
     pub fn is_held(&self) -> bool {
         !self.held.lost.is_cancelled() && self.held.lease.is_alive()
     }
 
-    /// Returns when the lock is lost, with its lease or because an operator took it away.
-    pub async fn lost(&self) -> Lost {
+    /// Completes when the lock is lost, because its lease was lost or an operator revoked it.
+    pub async fn lost(&self) -> LockLost {
         self.held.lost.cancelled().await;
-        self.held.lease.why()
+        self.held.lease.lost_error()
     }
 
-    /// Another handle of this lock, which is free when all are dropped. [`Lease::lock`] would wait for this very lock.
-    pub fn again(&self) -> Self {
+    /// Returns another handle to this lock, which is released when all handles are dropped. Locks are not
+    /// reentrant: calling [`Lease::lock`] again would wait for this lock.
+    pub fn clone_handle(&self) -> Self {
         Self {
             held: self.held.clone(),
         }
     }
 
-    /// Frees it, and waits until the coordinator has confirmed that. If there are other handles from
-    /// [`again`](Self::again), the last one frees it.
+    /// Releases the lock and waits for the coordinator's acknowledgement. If other handles from
+    /// [`clone_handle`](Self::clone_handle) exist, only the last one releases it.
     ///
     /// # Errors
-    /// [`LockError::Unavailable`]: it will be free at the end of its lease at the latest.
+    /// Returns [`LockError::Unavailable`] if the coordinator does not respond. The lock is then released at
+    /// the latest when its lease ends.
     pub async fn release(self) -> Result<(), LockError> {
         match Arc::try_unwrap(self.held) {
             Ok(mut held) => {
-                held.is_over = true;
+                held.is_released = true;
                 held.lease.release_and_wait(held.claim).await
             }
-            Err(_others_have_it) => Ok(()),
+            Err(_still_shared) => Ok(()),
         }
     }
 
-    /// Why it is lost.
-    pub(crate) fn why(&self) -> Lost {
-        self.held.lease.why()
+    /// Returns the reason the lock was lost.
+    pub(crate) fn lost_error(&self) -> LockLost {
+        self.held.lease.lost_error()
     }
 
-    /// What a transaction must name to require this lock.
-    pub(crate) fn guards(&self) -> impl Iterator<Item = Guard> + '_ {
+    /// Returns the guards that a commit request must carry to require this lock.
+    pub(crate) fn guards(&self) -> impl Iterator<Item = RequiredLock> + '_ {
         let token = self.held.token;
         let names = self.held.names.iter().cloned();
-        names.map(move |name| Guard { name, token })
+        names.map(move |name| RequiredLock { name, token })
     }
 }
 
 impl Lease {
-    /// Stands for election: waits until nobody else is elected under this name, and returns when this process is. As
-    /// long as this process is elected, others see `value`, an address for example, through
-    /// [`Values::observe`](super::Values::observe). It replaces a value that was [set](super::Values::set) before.
+    /// Campaigns in the election `name`, and completes when this process is elected.
+    ///
+    /// While this process is the lease holder, others can read `value`, such as its address, with
+    /// [`Values::observe`](super::Values::observe). It replaces any value previously
+    /// [set](super::Values::set) under that name.
     ///
     /// # Errors
-    /// As for [`lock`](Self::lock).
+    /// Same as [`lock`](Self::lock).
     pub async fn campaign(
         &self,
         name: impl Into<String>,
         value: impl Into<Bytes>,
-    ) -> Result<Elected, LockError> {
-        let claim = Locking {
+    ) -> Result<ElectionGuard, LockError> {
+        let claim = LockAcquisition {
             value: Some(value.into()),
             ..self.lock(name)
         };
-        Ok(Elected { lock: claim.await? })
+        Ok(ElectionGuard { lock: claim.await? })
     }
 }
 
-/// An election that was won: a [`Lock`] with a value.
+/// Leadership won in an election: a [`Lock`] with an associated value.
 #[derive(Debug)]
 #[must_use = "dropping it resigns"]
-pub struct Elected {
+pub struct ElectionGuard {
     lock: Lock,
 }
 
-impl Deref for Elected {
+impl Deref for ElectionGuard {
     type Target = Lock;
 
     fn deref(&self) -> &Lock {
@@ -254,21 +263,21 @@ impl Deref for Elected {
     }
 }
 
-impl Elected {
-    /// Changes what others see.
+impl ElectionGuard {
+    /// Updates the value that observers see.
     ///
     /// # Errors
-    /// [`LockError::Conflict`]: somebody else is elected by now.
+    /// Returns [`LockError::Conflict`] if another process has been elected since.
     pub async fn proclaim(&self, value: impl Into<Bytes>) -> Result<Version, LockError> {
         let held = &self.lock.held;
         let (name, value) = (held.names[0].clone(), Some(value.into()));
         put(&held.lease.session, name, value, None, Some(held.token)).await
     }
 
-    /// Lets the next one be elected.
+    /// Gives up leadership so that the next candidate can be elected.
     ///
     /// # Errors
-    /// As for [`Lock::release`].
+    /// Same as [`Lock::release`].
     pub async fn resign(self) -> Result<(), LockError> {
         self.lock.release().await
     }

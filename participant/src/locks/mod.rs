@@ -1,24 +1,24 @@
-//! Without a resource that checks its fencing token, a lock does not protect from a holder that was paused, lost the
-//! lock, and goes on.
+//! Distributed locks, leader election and small values, stored by the coordinator.
 //!
-//! This module has locks, elections and small values, which the coordinator keeps. The holder of a lock may pause at
-//! any moment, for longer than its lease: a slow disk, a suspended machine, a long garbage collection. Then another
-//! process gets the lock, and for a moment both believe that they hold it. So each grant has a [fencing
-//! token](Lock::token) that is higher than all before it, and there are two ways to have it checked:
+//! **A lock is safe only if the protected resource checks its fencing token.** A holder can be paused for
+//! longer than its lease at any time, for example by a slow disk, a suspended machine or garbage collection.
+//! Another process then acquires the lock, and both briefly believe that they hold it. Each grant therefore
+//! has a [fencing token](Lock::token) higher than all previous ones, which can be checked in two ways:
 //!
-//! - a global transaction [requires](crate::Transaction::require) the lock: it commits only if the lock is still held
-//!   then, and nobody else gets the lock before the transaction has taken effect everywhere;
-//! - a local transaction [shows the token](crate::Resource::fence) to its database, which refuses it after a higher
-//!   one.
+//! - A global transaction can [require](crate::Transaction::require) the lock. It commits only if the lock is
+//!   still held, and the lock is not granted again until all branches have committed.
+//! - A local transaction can [present the token](crate::Resource::fence) to its database, which rejects it if
+//!   it has seen a higher one.
 //!
-//! Where neither is possible, a [lock delay](LeaseOptions::lock_delay) gives a lost holder time to notice.
+//! If neither is possible, a [lock delay](LeaseOptions::lock_delay) gives the previous holder time to notice
+//! the loss.
 //!
 //! ```no_run
 //! use std::time::Duration;
 //! use synod::{BoxError, Participant, Resource, stores::redb::RedbResource};
 //!
 //! async fn close_the_day(participant: &Participant, books: &Resource<RedbResource>) -> Result<(), BoxError> {
-//!     // Kept alive until it and its locks are dropped. If this process dies, its locks are free 10 seconds later.
+//!     // Renewed until the lease and its locks are dropped. If this process crashes, its locks are released after 10 s.
 //!     let lease = participant.lease(Duration::from_secs(10)).await?;
 //!     let lock = lease.lock("closing").await?;
 //!     let txn = participant.begin();
@@ -30,21 +30,22 @@
 //! }
 //! ```
 //!
-//! Locks are granted in the order in which they were asked for. They can be [shared](Locking::shared),
-//! [counted](Locking::permit_of), taken [together](Locking::and), and [tried](Locking::try_now); a wait ends when its
-//! future is dropped, by `tokio::time::timeout` for example.
+//! Locks are granted in FIFO order. A request can be [shared](LockAcquisition::shared), take a [semaphore
+//! permit](LockAcquisition::permit_of), cover [several locks](LockAcquisition::and), or be [non-blocking](LockAcquisition::try_acquire).
+//! To cancel a wait, drop its future, for example with `tokio::time::timeout`.
 //!
-//! An [election](Lease::campaign) is a lock whose holder has a value that others [observe](Values::observe). [`Values`]
-//! are small records that every process can read and watch: a configuration, or an address.
+//! An [election](Lease::campaign) is a lock whose holder publishes a value that others can
+//! [observe](Values::observe). [`Values`] is a small key-value store that every process can read and watch,
+//! for data such as configuration or addresses.
 
 mod error;
 mod lease;
 mod lock;
 mod values;
 
-pub use error::{FenceError, LockError, Lost};
+pub use error::{FenceError, LockError, LockLost};
 pub use lease::{Lease, LeaseOptions};
-pub use lock::{Elected, Lock, Locking};
+pub use lock::{ElectionGuard, Lock, LockAcquisition};
 pub use synod_proto::ids::{FencingToken, Version};
-pub use synod_proto::locks::{Changed, Value};
+pub use synod_proto::locks::{ValueChange, VersionedValue};
 pub use values::{Observer, Values, Watch};

@@ -1,30 +1,36 @@
-//! Small values, and their changes.
+//! The coordinator's key-value store for small values, with watches.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use synod_participant_core::session::Failure;
+use synod_participant_core::session::RequestError;
 use synod_proto::ids::{FencingToken, Version};
-use synod_proto::locks::{Answer, Ask, Change, Changed, Listed, Name, Put, Value};
+use synod_proto::locks::{
+    ListKind, LockCommand, LockName, LockServiceRequest, LockServiceResponse, PutValue, ValueChange,
+    VersionedValue,
+};
 
 use super::LockError;
 use super::error::unexpected;
-use super::lease::{PATIENCE, change, name};
+use super::lease::{REQUEST_TIMEOUT, change, name};
 use crate::random::random_u64;
 use crate::session::{Participant, SessionHandle};
 
-/// The coordinator answers a watch after some seconds, whether or not there was a change.
-const WATCH_PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout of a watch request. The coordinator responds after a few seconds even if nothing changed.
+const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Small values that every process under one coordinator can read: who is elected, an address, a configuration. Each
-/// has a name of 1 to 1024 bytes and at most 64 KiB. Reads see every write that was answered before.
+/// Client for the coordinator's key-value store, which holds small values such as election results, addresses
+/// and configuration.
+///
+/// A name is 1 to 1024 bytes long and a value at most 64 KiB. Reads are linearizable: they observe every
+/// previously acknowledged write.
 #[derive(Clone, Debug)]
 pub struct Values {
     session: SessionHandle,
 }
 
 impl Participant {
-    /// The coordinator's small values.
+    /// Returns a client for the coordinator's key-value store.
     #[must_use]
     pub fn values(&self) -> Values {
         let session = self.session().clone();
@@ -33,31 +39,37 @@ impl Participant {
 }
 
 impl Values {
-    /// The value of a name, if it has one.
+    /// Returns the value of `name`, or `None` if there is none.
     ///
     /// # Errors
-    /// [`LockError::Invalid`], [`LockError::Unavailable`].
-    pub async fn get(&self, name: impl Into<String>) -> Result<Option<Value>, LockError> {
+    /// Returns [`LockError::Invalid`] or [`LockError::Unavailable`].
+    pub async fn get(&self, name: impl Into<String>) -> Result<Option<VersionedValue>, LockError> {
         let name = self::name(name.into())?;
-        match self.session.locks(Ask::Get(name), PATIENCE).await? {
-            Answer::Value(value) => Ok(value),
+        match self
+            .session
+            .locks(LockServiceRequest::Get(name), REQUEST_TIMEOUT)
+            .await?
+        {
+            LockServiceResponse::Value(value) => Ok(value),
             other => Err(unexpected(other)),
         }
     }
 
-    /// Sets the value of a name, whatever it was before.
+    /// Sets the value of `name` unconditionally and returns the new version.
     ///
     /// # Errors
-    /// As for [`get`](Self::get); [`LockError::Overloaded`]; [`LockError::Conflict`] where the value belongs to an
-    /// [elected](super::Lease::campaign) process.
+    /// Same as [`get`](Self::get). Also returns [`LockError::Overloaded`], or [`LockError::Conflict`] if the
+    /// value belongs to an [elected](super::Lease::campaign) process.
     pub async fn set(&self, name: impl Into<String>, value: impl Into<Bytes>) -> Result<Version, LockError> {
         self.put(name.into(), Some(value.into()), None).await
     }
 
-    /// Sets a value if its version is `expected`; with [`Version::NONE`], if there is none. Returns the new version.
+    /// Sets the value if its version is `expected`, and returns the new version. Pass [`Version::NONE`] to
+    /// set it only if it does not exist.
     ///
     /// # Errors
-    /// [`LockError::Conflict`]: nothing was changed. Else as for [`set`](Self::set).
+    /// Returns [`LockError::Conflict`] and changes nothing if the version differs. Otherwise the same as
+    /// [`set`](Self::set).
     pub async fn compare_and_set(
         &self,
         name: impl Into<String>,
@@ -67,10 +79,10 @@ impl Values {
         self.put(name.into(), Some(value.into()), Some(expected)).await
     }
 
-    /// Removes the value of a name, if it has this version.
+    /// Deletes the value if its version is `expected`.
     ///
     /// # Errors
-    /// As for [`compare_and_set`](Self::compare_and_set).
+    /// Same as [`compare_and_set`](Self::compare_and_set).
     pub async fn delete(&self, name: impl Into<String>, expected: Version) -> Result<(), LockError> {
         self.put(name.into(), None, Some(expected)).await.map(drop)
     }
@@ -84,23 +96,25 @@ impl Values {
         put(&self.session, self::name(name)?, value, expected, None).await
     }
 
-    /// The values whose names begin with `prefix`, in the order of names, and the version to [watch](Self::watch) from.
+    /// Returns the values whose names start with `prefix`, sorted by name, and the version to
+    /// [watch](Self::watch) from.
     ///
     /// # Errors
-    /// [`LockError::Unavailable`].
-    pub async fn list(&self, prefix: impl Into<String>) -> Result<(Vec<Value>, Version), LockError> {
+    /// Returns [`LockError::Unavailable`] if no leader responds.
+    pub async fn list(&self, prefix: impl Into<String>) -> Result<(Vec<VersionedValue>, Version), LockError> {
         let (prefix, mut all, mut first) = (prefix.into(), Vec::new(), None);
         loop {
-            let ask = Ask::List {
-                what: Listed::Values,
+            let request = LockServiceRequest::List {
+                what: ListKind::Values,
                 prefix: prefix.clone(),
-                after: all.last().map(|last: &Value| last.name.to_string()),
+                after: all.last().map(|last: &VersionedValue| last.name.to_string()),
             };
-            let (page, version) = match self.session.locks(ask, PATIENCE).await? {
-                Answer::Values(page, version) => (page, version),
+            let (page, version) = match self.session.locks(request, REQUEST_TIMEOUT).await? {
+                LockServiceResponse::Values(page, version) => (page, version),
                 other => return Err(unexpected(other)),
             };
-            // Changes during the reading of later pages will be reported by the watch as well.
+            // Use the first page's version, so that a watch also reports changes made while later pages are
+            // read.
             let version = *first.get_or_insert(version);
             if page.is_empty() {
                 return Ok((all, version));
@@ -109,8 +123,9 @@ impl Values {
         }
     }
 
-    /// The changes after this version of all values whose names begin with `prefix`. The version is that of
-    /// [`list`](Self::list), or of the last change that was seen. Some thousand changes are remembered.
+    /// Watches the values whose names start with `prefix` for changes after version `after`. Pass the version
+    /// returned by [`list`](Self::list) or that of the last change seen. The coordinator retains at most
+    /// 10,000 changes, and fewer if they exceed 4 MiB in total.
     #[must_use]
     pub fn watch(&self, prefix: impl Into<String>, after: Version) -> Watch {
         Watch {
@@ -121,7 +136,8 @@ impl Values {
         }
     }
 
-    /// Who is [elected](super::Lease::campaign) under a name, now and later; or what a value is.
+    /// Observes a single value, such as that of the process currently [elected](super::Lease::campaign) under
+    /// `name`.
     #[must_use]
     pub fn observe(&self, name: impl Into<String>) -> Observer {
         let name = name.into();
@@ -133,55 +149,57 @@ impl Values {
     }
 }
 
-/// Changes a value, and returns its new version. `token`: of the lock whose holder owns the value, if any.
+/// Writes or deletes a value and returns its new version. If a lock holder owns the value, `token` is that
+/// lock's fencing token.
 pub(super) async fn put(
     session: &SessionHandle,
-    name: Name,
+    name: LockName,
     value: Option<Bytes>,
     expected: Option<Version>,
     token: Option<FencingToken>,
 ) -> Result<Version, LockError> {
-    let put = Change::Put(Put {
+    let put = LockCommand::Put(PutValue {
         name,
         value,
         expected,
         token,
         id: random_u64() | 1,
     });
-    match change(session, put, PATIENCE).await? {
-        Answer::Put(version) => Ok(version),
+    match change(session, put, REQUEST_TIMEOUT).await? {
+        LockServiceResponse::Put(version) => Ok(version),
         other => Err(unexpected(other)),
     }
 }
 
-/// Changes of values, as they come. See [`Values::watch`].
+/// A stream of value changes, created by [`Values::watch`].
 #[derive(Debug)]
 pub struct Watch {
     session: SessionHandle,
     prefix: String,
     after: Version,
-    ready: std::vec::IntoIter<Changed>,
+    ready: std::vec::IntoIter<ValueChange>,
 }
 
 impl Watch {
-    /// The next change. Waits for ever, also while no replica leads. Dropping the future loses nothing.
+    /// Returns the next change. Waits indefinitely, even while there is no leader. This method is cancel
+    /// safe.
     ///
     /// # Errors
-    /// [`LockError::Forgotten`]: this program was away for too long, and some changes are not known any more.
-    /// [`LockError::Unavailable`]: the participant was shut down.
-    pub async fn next(&mut self) -> Result<Changed, LockError> {
+    /// - [`LockError::Compacted`] if the watcher fell too far behind and some changes were compacted.
+    /// - [`LockError::Unavailable`] if the participant was shut down.
+    pub async fn next(&mut self) -> Result<ValueChange, LockError> {
         loop {
             if let Some(changed) = self.ready.next() {
                 return Ok(changed);
             }
-            let ask = Ask::Watch {
+            let request = LockServiceRequest::Watch {
                 prefix: self.prefix.clone(),
                 after: self.after,
             };
-            let answer = self.session.locks(ask, WATCH_PATIENCE).await;
-            let is_closed = matches!(answer, Err(Failure::Closed));
-            match answer.map_err(LockError::from) {
-                Ok(Answer::Changes { changes, up_to }) => {
+            let response = self.session.locks(request, WATCH_TIMEOUT).await;
+            let is_closed = matches!(response, Err(RequestError::Closed));
+            match response.map_err(LockError::from) {
+                Ok(LockServiceResponse::Changes { changes, up_to }) => {
                     (self.after, self.ready) = (up_to, changes.into_iter());
                 }
                 Ok(other) => return Err(unexpected(other)),
@@ -194,7 +212,7 @@ impl Watch {
     }
 }
 
-/// One value, now and whenever it changes. See [`Values::observe`].
+/// A stream of the states of one value, created by [`Values::observe`].
 #[derive(Debug)]
 pub struct Observer {
     values: Values,
@@ -203,11 +221,11 @@ pub struct Observer {
 }
 
 impl Observer {
-    /// The value: the first call returns at once, later ones when the value has changed. `None`: there is no value, or
-    /// nobody is elected. Quick changes may be reported as one.
+    /// Returns the current value on the first call, and waits for a change on later calls. Returns `None` if
+    /// the value does not exist or no process is elected. Rapid changes may be coalesced.
     ///
     /// # Errors
-    /// [`LockError::Invalid`], [`LockError::Unavailable`]: call again.
+    /// Returns [`LockError::Invalid`], or [`LockError::Unavailable`], after which the call can be retried.
     pub async fn next(&mut self) -> Result<Option<Bytes>, LockError> {
         loop {
             let Some(watch) = &mut self.watch else {
@@ -219,7 +237,7 @@ impl Observer {
             match watch.next().await {
                 Ok(changed) if changed.name.as_str() == self.name => return Ok(changed.value),
                 Ok(_) => {}
-                Err(LockError::Forgotten { .. }) => self.watch = None,
+                Err(LockError::Compacted { .. }) => self.watch = None,
                 Err(error) => return Err(error),
             }
         }

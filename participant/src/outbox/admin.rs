@@ -1,20 +1,21 @@
 //! The operator's gRPC service of an outbox.
 
 use synod_proto::ids::{MessageId, Position, Sequence, UnixMillis};
-use synod_proto::limits::MESSAGE_BYTES_MAX;
+use synod_proto::limits::MAX_MESSAGE_BYTES;
 use synod_proto::v1;
 use synod_proto::v1::outbox_admin_server::OutboxAdminServer;
 use tonic::{Request, Response, Status};
 
-use super::admin_ops::Action;
-use super::{Attempts, DeadLetter, MessageHead, Queues};
-use crate::admin::{check_name, page, records};
+use super::admin_ops::AdminAction;
+use super::{DeadLetter, DeliveryAttempts, MessageHead, OutboxHandle};
+use crate::admin::{check_name, page_size, records};
 
-/// Answers operators about one outbox: status, list, dead letters, a message's content, requeue, discard, scheduled
-/// messages, cancel, readmit, unsubscribe, records. It asks for no credentials: serve it where only operators come.
+/// The admin service of one outbox: status, list, dead letters, a message's content, requeue, discard, scheduled
+/// messages, cancel, readmit, unsubscribe, audit log. It has no authentication, so expose it only to
+/// operators.
 #[derive(Clone)]
 pub struct OutboxAdmin {
-    queues: Queues,
+    handle: OutboxHandle,
 }
 
 impl std::fmt::Debug for OutboxAdmin {
@@ -23,26 +24,26 @@ impl std::fmt::Debug for OutboxAdmin {
     }
 }
 
-impl Queues {
+impl OutboxHandle {
     /// The operator's service, to be added to the service's server.
     #[must_use]
     pub fn admin_server(&self) -> OutboxAdminServer<OutboxAdmin> {
-        OutboxAdminServer::new(OutboxAdmin { queues: self.clone() })
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        OutboxAdminServer::new(OutboxAdmin { handle: self.clone() })
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
     }
 }
 
 /// A page ends at this many bytes, however many rows were asked for: with one row more it stays below 4 MiB, gRPC
 /// clients' default limit.
-const PAGE_BYTES_FULL: usize = 3 << 20;
+const PAGE_BYTES_TARGET: usize = 3 << 20;
 
 /// Cuts a page that is too large, and returns where the next one begins. Rows of one position stay together.
-fn end_page<T: prost::Message>(rows: &mut Vec<T>, position: impl Fn(&T) -> u64) -> Option<u64> {
+fn truncate_page<T: prost::Message>(rows: &mut Vec<T>, position: impl Fn(&T) -> u64) -> Option<u64> {
     let mut byte_count = 0;
     let mut last = None;
     let end = rows.iter().position(|row| {
         let is_next = last.replace(position(row)) != Some(position(row));
-        if is_next && byte_count >= PAGE_BYTES_FULL {
+        if is_next && byte_count >= PAGE_BYTES_TARGET {
             return true;
         }
         byte_count += row.encoded_len();
@@ -57,20 +58,24 @@ fn position_of(letter: &v1::DeadLetterEntry) -> u64 {
 }
 
 /// Some consumer may have more dead letters than were asked for. Then the page is complete only up to this position.
-fn complete_up_to(letters: &[DeadLetter], count_max: usize) -> Option<Position> {
+fn complete_up_to(letters: &[DeadLetter], max_count: usize) -> Option<Position> {
     let of_consumers = letters.chunk_by(|one, next| one.consumer == next.consumer);
-    let full = of_consumers.filter(|of_consumer| of_consumer.len() >= count_max);
+    let full = of_consumers.filter(|of_consumer| of_consumer.len() >= max_count);
     full.filter_map(|of_consumer| of_consumer.last())
         .map(|last| last.position)
         .min()
 }
 
-fn some(consumer: &str) -> Option<&str> {
+fn non_empty(consumer: &str) -> Option<&str> {
     (!consumer.is_empty()).then_some(consumer)
 }
 
-fn entry(position: Position, message: MessageHead, states: Vec<(String, Attempts)>) -> v1::OutboxEntry {
-    let state = |(consumer, attempts): (String, Attempts)| v1::EntryState {
+fn entry(
+    position: Position,
+    message: MessageHead,
+    states: Vec<(String, DeliveryAttempts)>,
+) -> v1::OutboxEntry {
+    let state = |(consumer, attempts): (String, DeliveryAttempts)| v1::EntryState {
         consumer,
         state: if attempts.is_dead { "dead" } else { "pending" }.to_owned(),
         attempt_count: attempts.failed_count,
@@ -106,7 +111,7 @@ fn letter(letter: DeadLetter) -> v1::DeadLetterEntry {
         entry: Some(entry(letter.position, letter.message, Vec::new())),
         attempt_count: letter.failed_count,
         reason: letter.reason,
-        died_at_unix_ms: letter.died_at.0,
+        dead_lettered_at_unix_ms: letter.dead_lettered_at.0,
     }
 }
 
@@ -126,17 +131,17 @@ fn message_id(field: &str, bytes: &[u8]) -> Result<MessageId, Status> {
 impl OutboxAdmin {
     async fn settle(
         &self,
-        action: Action,
+        action: AdminAction,
         request: v1::DeadLetterRequest,
-    ) -> Result<Response<v1::DeadLetterReply>, Status> {
+    ) -> Result<Response<v1::DeadLetterResponse>, Status> {
         check_names(&request.consumer, "")?;
         let id = message_id("DeadLetterRequest.id", &request.id)?;
-        let words = (&*request.author, &*request.reason);
+        let audit_info = (&*request.author, &*request.reason);
         let settled = self
-            .queues
-            .settle_letter(action, id, some(&request.consumer), words);
+            .handle
+            .settle_dead_letter(action, id, non_empty(&request.consumer), audit_info);
         let consumers = settled.await?;
-        Ok(Response::new(v1::DeadLetterReply { consumers }))
+        Ok(Response::new(v1::DeadLetterResponse { consumers }))
     }
 }
 
@@ -145,8 +150,8 @@ impl v1::outbox_admin_server::OutboxAdmin for OutboxAdmin {
     async fn status(
         &self,
         _: Request<v1::OutboxStatusRequest>,
-    ) -> Result<Response<v1::OutboxStatusReply>, Status> {
-        let status = self.queues.status().await?;
+    ) -> Result<Response<v1::OutboxStatusResponse>, Status> {
+        let status = self.handle.status().await?;
         let consumers = status.consumers.into_iter().map(|consumer| v1::ConsumerStatus {
             consumer: consumer.consumer,
             endpoint: consumer.address,
@@ -156,7 +161,7 @@ impl v1::outbox_admin_server::OutboxAdmin for OutboxAdmin {
             dead_count: consumer.dead_count,
             last_error: consumer.last_error,
         });
-        Ok(Response::new(v1::OutboxStatusReply {
+        Ok(Response::new(v1::OutboxStatusResponse {
             source: status.source.id.0.to_vec().into(),
             source_name: status.source.name.to_string(),
             next_position: status.next_position.0,
@@ -169,57 +174,57 @@ impl v1::outbox_admin_server::OutboxAdmin for OutboxAdmin {
     async fn list(
         &self,
         request: Request<v1::OutboxListRequest>,
-    ) -> Result<Response<v1::OutboxListReply>, Status> {
+    ) -> Result<Response<v1::OutboxListResponse>, Status> {
         let request = request.into_inner();
         check_names(&request.consumer, "")?;
-        let count_max = page(request.count_max);
+        let max_count = page_size(request.max_count);
         let entries = self
-            .queues
-            .list(some(&request.consumer), Position(request.after), count_max)
+            .handle
+            .list(non_empty(&request.consumer), Position(request.after), max_count)
             .await?;
         let last = entries.last().map(|entry| entry.position.0);
-        let last = last.filter(|_| entries.len() == count_max);
+        let last = last.filter(|_| entries.len() == max_count);
         let entries = entries.into_iter();
         let entries = entries.map(|found| entry(found.position, found.message, found.states));
         let mut entries: Vec<_> = entries.collect();
-        Ok(Response::new(v1::OutboxListReply {
-            next_after: end_page(&mut entries, |entry| entry.position).or(last),
+        Ok(Response::new(v1::OutboxListResponse {
+            next_after: truncate_page(&mut entries, |entry| entry.position).or(last),
             entries,
         }))
     }
 
-    async fn dead(
+    async fn list_dead_letters(
         &self,
-        request: Request<v1::OutboxDeadRequest>,
-    ) -> Result<Response<v1::OutboxDeadReply>, Status> {
+        request: Request<v1::ListDeadLettersRequest>,
+    ) -> Result<Response<v1::ListDeadLettersResponse>, Status> {
         let request = request.into_inner();
         check_names(&request.consumer, "")?;
-        let count_max = page(request.count_max);
-        let mut letters = self
-            .queues
-            .dead_letters(some(&request.consumer), Position(request.after), count_max)
+        let max_count = page_size(request.max_count);
+        let mut dead_letters = self
+            .handle
+            .dead_letters(non_empty(&request.consumer), Position(request.after), max_count)
             .await?;
-        let last = complete_up_to(&letters, count_max);
-        letters.retain(|letter| last.is_none_or(|last| letter.position <= last));
-        letters.sort_by_key(|letter| letter.position);
-        let mut letters: Vec<v1::DeadLetterEntry> = letters.into_iter().map(letter).collect();
-        Ok(Response::new(v1::OutboxDeadReply {
-            next_after: end_page(&mut letters, position_of).or(last.map(|last| last.0)),
-            letters,
+        let last = complete_up_to(&dead_letters, max_count);
+        dead_letters.retain(|letter| last.is_none_or(|last| letter.position <= last));
+        dead_letters.sort_by_key(|letter| letter.position);
+        let mut dead_letters: Vec<v1::DeadLetterEntry> = dead_letters.into_iter().map(letter).collect();
+        Ok(Response::new(v1::ListDeadLettersResponse {
+            next_after: truncate_page(&mut dead_letters, position_of).or(last.map(|last| last.0)),
+            dead_letters,
         }))
     }
 
-    async fn content(
+    async fn get_content(
         &self,
         request: Request<v1::OutboxContentRequest>,
-    ) -> Result<Response<v1::OutboxContentReply>, Status> {
+    ) -> Result<Response<v1::OutboxContentResponse>, Status> {
         let id = message_id("OutboxContentRequest.id", &request.into_inner().id)?;
-        let Some(content) = self.queues.content(id).await? else {
+        let Some(content) = self.handle.content(id).await? else {
             return Err(Status::not_found(format!(
                 "the outbox holds no message {id}: it was delivered or given up, or its transaction has not committed"
             )));
         };
-        Ok(Response::new(v1::OutboxContentReply {
+        Ok(Response::new(v1::OutboxContentResponse {
             headers: content.headers.into_iter().collect(),
             body: content.body,
         }))
@@ -228,46 +233,46 @@ impl v1::outbox_admin_server::OutboxAdmin for OutboxAdmin {
     async fn requeue(
         &self,
         request: Request<v1::DeadLetterRequest>,
-    ) -> Result<Response<v1::DeadLetterReply>, Status> {
-        self.settle(Action::Requeue, request.into_inner()).await
+    ) -> Result<Response<v1::DeadLetterResponse>, Status> {
+        self.settle(AdminAction::Requeue, request.into_inner()).await
     }
 
     async fn discard(
         &self,
         request: Request<v1::DeadLetterRequest>,
-    ) -> Result<Response<v1::DeadLetterReply>, Status> {
-        self.settle(Action::Discard, request.into_inner()).await
+    ) -> Result<Response<v1::DeadLetterResponse>, Status> {
+        self.settle(AdminAction::Discard, request.into_inner()).await
     }
 
     async fn requeue_all(
         &self,
         request: Request<v1::OutboxRequeueAllRequest>,
-    ) -> Result<Response<v1::OutboxRequeueAllReply>, Status> {
+    ) -> Result<Response<v1::OutboxRequeueAllResponse>, Status> {
         let request = request.into_inner();
         check_names(&request.consumer, &request.topic)?;
-        let requeued = self.queues.requeue_all(
+        let requeued = self.handle.requeue_all(
             &request.consumer,
-            some(&request.topic),
+            non_empty(&request.topic),
             &request.author,
             &request.reason,
         );
         let count = requeued.await?;
-        Ok(Response::new(v1::OutboxRequeueAllReply { count }))
+        Ok(Response::new(v1::OutboxRequeueAllResponse { count }))
     }
 
-    async fn scheduled(
+    async fn list_scheduled(
         &self,
         request: Request<v1::OutboxScheduledRequest>,
-    ) -> Result<Response<v1::OutboxScheduledReply>, Status> {
+    ) -> Result<Response<v1::OutboxScheduledResponse>, Status> {
         let request = request.into_inner();
         let (at, sequence) = (
             UnixMillis(request.after_deliver_at_unix_ms),
             Sequence(request.after_sequence),
         );
         let after = request.after_id.map(|_| (at, sequence));
-        let tables = &self.queues.inner.tables;
-        let entries = tables.scheduled(after, page(request.count_max)).await?;
-        Ok(Response::new(v1::OutboxScheduledReply {
+        let tables = &self.handle.inner.tables;
+        let entries = tables.scheduled(after, page_size(request.max_count)).await?;
+        Ok(Response::new(v1::OutboxScheduledResponse {
             entries: entries.into_iter().map(scheduled).collect(),
         }))
     }
@@ -275,29 +280,29 @@ impl v1::outbox_admin_server::OutboxAdmin for OutboxAdmin {
     async fn cancel(
         &self,
         request: Request<v1::OutboxCancelRequest>,
-    ) -> Result<Response<v1::OutboxCancelReply>, Status> {
+    ) -> Result<Response<v1::OutboxCancelResponse>, Status> {
         let request = request.into_inner();
         let id = message_id("OutboxCancelRequest.id", &request.id)?;
-        self.queues.cancel(id, &request.author, &request.reason).await?;
-        Ok(Response::new(v1::OutboxCancelReply {}))
+        self.handle.cancel(id, &request.author, &request.reason).await?;
+        Ok(Response::new(v1::OutboxCancelResponse {}))
     }
 
     async fn readmit(
         &self,
         request: Request<v1::OutboxReadmitRequest>,
-    ) -> Result<Response<v1::OutboxReadmitReply>, Status> {
+    ) -> Result<Response<v1::OutboxReadmitResponse>, Status> {
         let request = request.into_inner();
         check_names(&request.consumer, "")?;
-        self.queues
+        self.handle
             .readmit(&request.consumer, &request.author, &request.reason)
             .await?;
-        Ok(Response::new(v1::OutboxReadmitReply {}))
+        Ok(Response::new(v1::OutboxReadmitResponse {}))
     }
 
     async fn unsubscribe(
         &self,
         request: Request<v1::OutboxUnsubscribeRequest>,
-    ) -> Result<Response<v1::OutboxUnsubscribeReply>, Status> {
+    ) -> Result<Response<v1::OutboxUnsubscribeResponse>, Status> {
         let v1::OutboxUnsubscribeRequest {
             consumer,
             topic,
@@ -305,34 +310,39 @@ impl v1::outbox_admin_server::OutboxAdmin for OutboxAdmin {
             reason,
         } = request.into_inner();
         check_names(&consumer, &topic)?;
-        let dropped = self.queues.unsubscribe(&consumer, some(&topic), &author, &reason);
+        let dropped = self
+            .handle
+            .unsubscribe(&consumer, non_empty(&topic), &author, &reason);
         let count = dropped.await?;
-        Ok(Response::new(v1::OutboxUnsubscribeReply { count }))
+        Ok(Response::new(v1::OutboxUnsubscribeResponse { count }))
     }
 
-    async fn undelivered_count(
+    async fn count_undelivered(
         &self,
         request: Request<v1::OutboxUndeliveredCountRequest>,
-    ) -> Result<Response<v1::OutboxUndeliveredCountReply>, Status> {
+    ) -> Result<Response<v1::OutboxUndeliveredCountResponse>, Status> {
         let v1::OutboxUndeliveredCountRequest { consumer, topic } = request.into_inner();
         check_names(&consumer, &topic)?;
-        let count = self.queues.undelivered_count(&consumer, some(&topic)).await?;
-        Ok(Response::new(v1::OutboxUndeliveredCountReply { count }))
+        let count = self
+            .handle
+            .undelivered_count(&consumer, non_empty(&topic))
+            .await?;
+        Ok(Response::new(v1::OutboxUndeliveredCountResponse { count }))
     }
 
-    async fn records(
+    async fn list_audit_records(
         &self,
-        request: Request<v1::RecordsRequest>,
-    ) -> Result<Response<v1::RecordsReply>, Status> {
+        request: Request<v1::ListAuditRecordsRequest>,
+    ) -> Result<Response<v1::ListAuditRecordsResponse>, Status> {
         let request = request.into_inner();
-        let count_max = page(request.count_max);
+        let max_count = page_size(request.max_count);
         let found = self
-            .queues
+            .handle
             .inner
             .tables
-            .records(request.before, count_max)
+            .audit_log(request.before, max_count)
             .await?;
-        Ok(Response::new(records(found, count_max)))
+        Ok(Response::new(records(found, max_count)))
     }
 }
 
@@ -342,7 +352,7 @@ mod tests {
 
     /// A20: however long names and reasons are, clients take each page, and the pages together have all rows.
     #[test]
-    fn a_page_of_long_rows_ends_early() {
+    fn page_of_long_rows_is_truncated() {
         let letter = |(position, consumer): (u64, usize)| v1::DeadLetterEntry {
             consumer: format!("{consumer:0128}"),
             entry: Some(v1::OutboxEntry {
@@ -353,12 +363,12 @@ mod tests {
             reason: "x".repeat(512),
             ..v1::DeadLetterEntry::default()
         };
-        let places = (1..=1000).flat_map(|position| (0..20).map(move |consumer| (position, consumer)));
-        let mut left: Vec<_> = places.map(letter).collect();
+        let positions = (1..=1000).flat_map(|position| (0..20).map(move |consumer| (position, consumer)));
+        let mut left: Vec<_> = positions.map(letter).collect();
         let (count, mut seen, mut page_count) = (left.len(), 0, 0);
         loop {
             let mut page = left.clone();
-            let next_after = end_page(&mut page, position_of);
+            let next_after = truncate_page(&mut page, position_of);
             assert!(page.iter().map(prost::Message::encoded_len).sum::<usize>() < 4_000_000);
             seen += page.len();
             page_count += 1;

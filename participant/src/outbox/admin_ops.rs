@@ -1,22 +1,24 @@
 //! What operators do to an outbox's messages and consumers. Author and reason are recorded.
 
 use synod_proto::ids::{MessageId, Position};
-use synod_proto::message::Watermark;
+use synod_proto::message::OutboxWatermark;
 
 use super::queue::QueueWriter;
-use super::store::{ARRIVED, Attempts, Change, Find, Page, Queued, Subscription};
-use super::{Content, OutboxError, Queues};
+use super::store::{
+    DeliveryAttempts, PENDING_QUEUE, QueueChange, QueueFilter, QueuePage, QueuedMessage, SubscriptionChange,
+};
+use super::{MessageContent, OutboxError, OutboxHandle};
 use crate::admin;
 use crate::resource::ResourceError;
 
 /// The most dead letters that one local transaction requeues, so that others get their turn in between.
-const REQUEUE_COUNT_MAX: usize = 512;
+const MAX_REQUEUE_COUNT: usize = 512;
 /// The most messages that one local transaction drops, for the same reason.
-const DROP_COUNT_MAX: usize = 4096;
+const MAX_DROPS: usize = 4096;
 
 /// What an operator does to messages of a consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Action {
+pub enum AdminAction {
     /// Sends dead letters again, as if they had never been tried.
     Requeue,
     /// Gives dead letters up.
@@ -28,15 +30,15 @@ pub enum Action {
 /// An operator's action on a part of a consumer's messages.
 #[derive(Clone, Debug)]
 #[allow(missing_docs)]
-pub struct Operation {
-    pub find: Find,
-    pub action: Action,
+pub struct AdminOperation {
+    pub filter: QueueFilter,
+    pub action: AdminAction,
     pub author: String,
     pub reason: String,
 }
 
-impl Operation {
-    fn record(&self, consumer: &str, found: &[Queued]) -> String {
+impl AdminOperation {
+    fn audit_record(&self, consumer: &str, found: &[QueuedMessage]) -> String {
         let what = match found {
             [] => "no messages".to_owned(),
             [only] => format!("message {} (position {})", only.message.id, only.position),
@@ -48,11 +50,11 @@ impl Operation {
                 )
             }
         };
-        let did = match (self.action, &self.find.topic) {
-            (Action::Requeue, _) => "requeued".to_owned(),
-            (Action::Discard, _) => "discarded".to_owned(),
-            (Action::Unsubscribe, None) => "unsubscribed all topics and dropped".to_owned(),
-            (Action::Unsubscribe, Some(topic)) => format!("unsubscribed topic {topic} and dropped"),
+        let did = match (self.action, &self.filter.topic) {
+            (AdminAction::Requeue, _) => "requeued".to_owned(),
+            (AdminAction::Discard, _) => "discarded".to_owned(),
+            (AdminAction::Unsubscribe, None) => "unsubscribed all topics and dropped".to_owned(),
+            (AdminAction::Unsubscribe, Some(topic)) => format!("unsubscribed topic {topic} and dropped"),
         };
         let Self { author, reason, .. } = self;
         format!("{author} {did} {what} for consumer {consumer}: {reason}")
@@ -60,7 +62,7 @@ impl Operation {
 }
 
 /// Changes the store and tells the relay, in a task of its own: both happen, even if the operator hangs up.
-async fn to_its_end<T: Send + 'static>(
+async fn run_to_completion<T: Send + 'static>(
     change: impl Future<Output = Result<T, OutboxError>> + Send + 'static,
 ) -> Result<T, OutboxError> {
     let ended = tokio::spawn(change).await;
@@ -74,24 +76,24 @@ impl QueueWriter {
     /// The store failed: it may or may not be done.
     pub async fn operate(
         &mut self,
-        operation: &Operation,
-    ) -> Result<(Page, Option<Watermark>), ResourceError> {
-        let page = self.queue().page(&operation.find).await?;
-        if page.rows.is_empty() && !(page.is_end && operation.action == Action::Unsubscribe) {
+        operation: &AdminOperation,
+    ) -> Result<(QueuePage, Option<OutboxWatermark>), ResourceError> {
+        let page = self.queue().page(&operation.filter).await?;
+        if page.rows.is_empty() && !(page.is_end && operation.action == AdminAction::Unsubscribe) {
             return Ok((page, None));
         }
         let positions = page.rows.iter().map(|queued| queued.position);
-        let mut change = Change {
-            record: Some(operation.record(self.queue().consumer(), &page.rows)),
-            ..Change::default()
+        let mut change = QueueChange {
+            audit_record: Some(operation.audit_record(self.queue().consumer(), &page.rows)),
+            ..QueueChange::default()
         };
         match operation.action {
-            Action::Requeue => {
+            AdminAction::Requeue => {
                 change.attempts = positions
-                    .map(|position| (position, Attempts::default()))
+                    .map(|position| (position, DeliveryAttempts::default()))
                     .collect();
             }
-            Action::Discard | Action::Unsubscribe => change.settled = positions.collect(),
+            AdminAction::Discard | AdminAction::Unsubscribe => change.settled = positions.collect(),
         }
         let watermark = self.write(change).await?;
         Ok((page, Some(watermark)))
@@ -99,38 +101,38 @@ impl QueueWriter {
 }
 
 /// Another process has opened the outbox with a new consumer since this one did.
-fn attached_later(consumer: &str) -> OutboxError {
+fn subscribed_later_error(consumer: &str) -> OutboxError {
     OutboxError::Invalid(format!(
         "the process that relays does not know `{consumer}`, which was subscribed after its start: restart that process"
     ))
 }
 
-impl Queues {
+impl OutboxHandle {
     /// Checks author and reason, and that this process relays: another process would not know of the change.
     fn check(&self, author: &str, reason: &str) -> Result<(), OutboxError> {
-        admin::check_words(author, reason).map_err(OutboxError::Invalid)?;
-        match *self.inner.has_turn.borrow() {
+        admin::check_audit_info(author, reason).map_err(OutboxError::Invalid)?;
+        match *self.inner.is_relay.borrow() {
             true => Ok(()),
             false => Err(OutboxError::RelayedElsewhere),
         }
     }
 
     /// Does the action in the store, and tells the consumer's relay.
-    async fn operate(&self, consumer: &str, operation: Operation) -> Result<Page, OutboxError> {
+    async fn operate(&self, consumer: &str, operation: AdminOperation) -> Result<QueuePage, OutboxError> {
         let (inner, consumer) = (self.inner.clone(), consumer.to_owned());
-        to_its_end(async move {
+        run_to_completion(async move {
             let Some(writer) = inner.writers.get(&consumer) else {
-                return Err(attached_later(&consumer));
+                return Err(subscribed_later_error(&consumer));
             };
             let mut writer = writer.lock().await;
             let done = writer.operate(&operation).await;
             if let Some(worker) = inner.workers.get(&consumer) {
                 match &done {
                     Ok((page, Some(watermark))) => {
-                        worker.on_operated(operation.action, &page.rows, watermark);
+                        worker.on_admin_action(operation.action, &page.rows, watermark);
                     }
                     Ok((_, None)) => {}
-                    Err(_) => worker.begin_again(),
+                    Err(_) => worker.reset(),
                 }
             }
             Ok(done?.0)
@@ -139,33 +141,37 @@ impl Queues {
     }
 
     /// Reads pages until it has as many messages of a queue as are wanted, or the queue ends.
-    pub(super) async fn find(&self, queue: &str, mut find: Find) -> Result<Vec<Queued>, ResourceError> {
+    pub(super) async fn find(
+        &self,
+        queue: &str,
+        mut find: QueueFilter,
+    ) -> Result<Vec<QueuedMessage>, ResourceError> {
         let mut found = Vec::new();
         loop {
             let page = self.inner.tables.find(queue, &find).await?;
-            find.count_max -= page.rows.len();
+            find.max_count -= page.rows.len();
             find.after = page.up_to;
             found.extend(page.rows);
-            if page.is_end || find.count_max == 0 {
+            if page.is_end || find.max_count == 0 {
                 return Ok(found);
             }
         }
     }
 
     /// The names of all consumers, or only this one. An unknown name is an error.
-    pub(super) async fn names(&self, consumer: Option<&str>) -> Result<Vec<String>, OutboxError> {
+    pub(super) async fn consumer_names(&self, consumer: Option<&str>) -> Result<Vec<String>, OutboxError> {
         let known = self.inner.tables.consumers().await?.rows.into_keys();
         let Some(consumer) = consumer else {
             return Ok(known.collect());
         };
-        let (asked, others): (Vec<_>, Vec<_>) = known.partition(|name| name == consumer);
-        if asked.is_empty() {
+        let (requested, others): (Vec<_>, Vec<_>) = known.partition(|name| name == consumer);
+        if requested.is_empty() {
             return Err(OutboxError::UnknownConsumer {
                 consumer: consumer.to_owned(),
                 known: others,
             });
         }
-        Ok(asked)
+        Ok(requested)
     }
 
     /// The content of a message, by the id that [`publish`](super::Outbox::publish) returned; `None` if the message is
@@ -173,15 +179,15 @@ impl Queues {
     ///
     /// # Errors
     /// [`OutboxError::Resource`].
-    pub async fn content(&self, id: MessageId) -> Result<Option<Content>, OutboxError> {
-        let find = Find {
+    pub async fn content(&self, id: MessageId) -> Result<Option<MessageContent>, OutboxError> {
+        let find = QueueFilter {
             id: Some(id),
-            count_max: 1,
-            ..Find::default()
+            max_count: 1,
+            ..QueueFilter::default()
         };
         // Scheduled messages come first: one whose time comes meanwhile is then found in a queue.
-        let waiting = [ARRIVED.to_owned()].into_iter();
-        for queue in waiting.chain(self.names(None).await?) {
+        let waiting = [PENDING_QUEUE.to_owned()].into_iter();
+        for queue in waiting.chain(self.consumer_names(None).await?) {
             if let Some(found) = self.find(&queue, find.clone()).await?.pop() {
                 let mut read = self.inner.tables.read(&queue, &[found.position]).await?;
                 if let Some((_, content)) = read.pop_first().map(|(_, message)| message) {
@@ -207,7 +213,7 @@ impl Queues {
         author: &str,
         reason: &str,
     ) -> Result<Vec<String>, OutboxError> {
-        self.settle_letter(Action::Requeue, id, consumer, (author, reason))
+        self.settle_dead_letter(AdminAction::Requeue, id, consumer, (author, reason))
             .await
     }
 
@@ -223,31 +229,31 @@ impl Queues {
         author: &str,
         reason: &str,
     ) -> Result<Vec<String>, OutboxError> {
-        self.settle_letter(Action::Discard, id, consumer, (author, reason))
+        self.settle_dead_letter(AdminAction::Discard, id, consumer, (author, reason))
             .await
     }
 
-    pub(super) async fn settle_letter(
+    pub(super) async fn settle_dead_letter(
         &self,
-        action: Action,
+        action: AdminAction,
         id: MessageId,
         consumer: Option<&str>,
         (author, reason): (&str, &str),
     ) -> Result<Vec<String>, OutboxError> {
         self.check(author, reason)?;
         let mut settled = Vec::new();
-        for consumer in self.names(consumer).await? {
-            let find = Find {
+        for consumer in self.consumer_names(consumer).await? {
+            let find = QueueFilter {
                 id: Some(id),
                 is_dead: true,
-                count_max: 1,
-                ..Find::default()
+                max_count: 1,
+                ..QueueFilter::default()
             };
             let Some(letter) = self.find(&consumer, find.clone()).await?.pop() else {
                 continue;
             };
-            let operation = Operation {
-                find: Find {
+            let operation = AdminOperation {
+                filter: QueueFilter {
                     after: Position(letter.position.0 - 1),
                     ..find
                 },
@@ -279,15 +285,15 @@ impl Queues {
         reason: &str,
     ) -> Result<u64, OutboxError> {
         self.check(author, reason)?;
-        self.names(Some(consumer)).await?;
-        let operation = Operation {
-            find: Find {
+        self.consumer_names(Some(consumer)).await?;
+        let operation = AdminOperation {
+            filter: QueueFilter {
                 topic: topic.map(str::to_owned),
                 is_dead: true,
-                count_max: REQUEUE_COUNT_MAX,
-                ..Find::default()
+                max_count: MAX_REQUEUE_COUNT,
+                ..QueueFilter::default()
             },
-            action: Action::Requeue,
+            action: AdminAction::Requeue,
             author: author.to_owned(),
             reason: reason.to_owned(),
         };
@@ -295,7 +301,11 @@ impl Queues {
     }
 
     /// Does the action in parts, each with a record. Returns the number of messages.
-    async fn operate_on_all(&self, consumer: &str, mut operation: Operation) -> Result<u64, OutboxError> {
+    async fn operate_on_all(
+        &self,
+        consumer: &str,
+        mut operation: AdminOperation,
+    ) -> Result<u64, OutboxError> {
         let mut count = 0;
         loop {
             let done = self.operate(consumer, operation.clone()).await?;
@@ -303,7 +313,7 @@ impl Queues {
             if done.is_end {
                 return Ok(count);
             }
-            operation.find.after = done.up_to;
+            operation.filter.after = done.up_to;
         }
     }
 
@@ -317,14 +327,14 @@ impl Queues {
     /// [`OutboxError::NotScheduled`]; [`OutboxError::Invalid`] without author or reason; [`OutboxError::Resource`].
     pub async fn cancel(&self, id: MessageId, author: &str, reason: &str) -> Result<(), OutboxError> {
         self.check(author, reason)?;
-        let _alone = self.inner.numbering.lock().await;
-        let find = Find {
+        let _guard = self.inner.position_lock.lock().await;
+        let find = QueueFilter {
             id: Some(id),
-            count_max: 1,
-            ..Find::default()
+            max_count: 1,
+            ..QueueFilter::default()
         };
-        let found = self.find(ARRIVED, find).await?.pop();
-        let Some(Queued {
+        let found = self.find(PENDING_QUEUE, find).await?.pop();
+        let Some(QueuedMessage {
             position, message, ..
         }) = found.filter(|found| found.message.deliver_at.0 != 0)
         else {
@@ -334,11 +344,11 @@ impl Queues {
             "{author} cancelled message {id}, which was scheduled for {} ms: {reason}",
             message.deliver_at.0
         );
-        let change = Change {
-            queue: ARRIVED.to_owned(),
+        let change = QueueChange {
+            queue: PENDING_QUEUE.to_owned(),
             settled: vec![position],
-            record: Some(record),
-            ..Change::default()
+            audit_record: Some(record),
+            ..QueueChange::default()
         };
         Ok(self.inner.tables.change(change).await?)
     }
@@ -353,14 +363,14 @@ impl Queues {
     /// [`OutboxError::UnknownConsumer`]; [`OutboxError::Invalid`] without author or reason; [`OutboxError::Resource`].
     pub async fn readmit(&self, consumer: &str, author: &str, reason: &str) -> Result<(), OutboxError> {
         self.check(author, reason)?;
-        self.names(Some(consumer)).await?;
+        self.consumer_names(Some(consumer)).await?;
         let (inner, name) = (self.inner.clone(), consumer.to_owned());
         let (author, reason) = (author.to_owned(), reason.to_owned());
-        to_its_end(async move {
+        run_to_completion(async move {
             match (inner.workers.get(&name), inner.writers.get(&name)) {
                 (Some(worker), _) => worker.readmit(&author, &reason).await?,
                 (None, Some(writer)) => writer.lock().await.readmit(&author, &reason).await?,
-                (None, None) => return Err(attached_later(&name)),
+                (None, None) => return Err(subscribed_later_error(&name)),
             }
             Ok(())
         })
@@ -383,34 +393,34 @@ impl Queues {
         reason: &str,
     ) -> Result<u64, OutboxError> {
         self.check(author, reason)?;
-        self.check_not_named(consumer, topic)?;
-        self.names(Some(consumer)).await?;
+        self.check_not_configured(consumer, topic)?;
+        self.consumer_names(Some(consumer)).await?;
         if !self.inner.writers.contains_key(consumer) {
-            return Err(attached_later(consumer));
+            return Err(subscribed_later_error(consumer));
         }
         // First the subscription ends: otherwise new messages would follow while the old ones are dropped.
         {
-            let _alone = self.inner.numbering.lock().await;
+            let _guard = self.inner.position_lock.lock().await;
             let known = self.inner.tables.consumers().await?.rows.remove(consumer);
             let mut topics = known.map(|row| row.topics).unwrap_or_default();
-            topics.retain(|taken| topic.is_some_and(|asked| asked != taken));
-            let left = [(consumer.to_owned(), Subscription::Set(topics))].into();
+            topics.retain(|taken| topic.is_some_and(|requested| requested != taken));
+            let left = [(consumer.to_owned(), SubscriptionChange::Set(topics))].into();
             self.inner.tables.subscribe(left).await?;
         }
-        let operation = Operation {
-            find: Find {
+        let operation = AdminOperation {
+            filter: QueueFilter {
                 topic: topic.map(str::to_owned),
-                count_max: DROP_COUNT_MAX,
-                ..Find::default()
+                max_count: MAX_DROPS,
+                ..QueueFilter::default()
             },
-            action: Action::Unsubscribe,
+            action: AdminAction::Unsubscribe,
             author: author.to_owned(),
             reason: reason.to_owned(),
         };
         let count = self.operate_on_all(consumer, operation).await?;
         if topic.is_none() {
-            let _alone = self.inner.numbering.lock().await;
-            let forgotten = [(consumer.to_owned(), Subscription::End)].into();
+            let _guard = self.inner.position_lock.lock().await;
+            let forgotten = [(consumer.to_owned(), SubscriptionChange::End)].into();
             self.inner.tables.subscribe(forgotten).await?;
         }
         Ok(count)
@@ -421,15 +431,15 @@ impl Queues {
     /// # Errors
     /// As for that, except that there is no author and no reason.
     pub async fn undelivered_count(&self, consumer: &str, topic: Option<&str>) -> Result<u64, OutboxError> {
-        self.check_not_named(consumer, topic)?;
-        self.names(Some(consumer)).await?;
+        self.check_not_configured(consumer, topic)?;
+        self.consumer_names(Some(consumer)).await?;
         if topic.is_none() {
             return Ok(self.inner.tables.count(consumer).await?.0);
         }
-        let mut find = Find {
+        let mut find = QueueFilter {
             topic: topic.map(str::to_owned),
-            count_max: DROP_COUNT_MAX,
-            ..Find::default()
+            max_count: MAX_DROPS,
+            ..QueueFilter::default()
         };
         let mut count = 0;
         loop {
@@ -442,14 +452,14 @@ impl Queues {
         }
     }
 
-    /// Refuses what is still named where the outbox was opened: it would be subscribed again at the next start.
-    fn check_not_named(&self, consumer: &str, topic: Option<&str>) -> Result<(), OutboxError> {
+    /// Rejects what is still named where the outbox was opened: it would be subscribed again at the next start.
+    fn check_not_configured(&self, consumer: &str, topic: Option<&str>) -> Result<(), OutboxError> {
         let Some(worker) = self.inner.workers.get(consumer) else {
             return Ok(());
         };
         let what = match topic {
             None => format!("`{consumer}` is named"),
-            Some(topic) if worker.takes(topic) => format!("`{topic}` is named for `{consumer}`"),
+            Some(topic) if worker.is_subscribed(topic) => format!("`{topic}` is named for `{consumer}`"),
             Some(_) => return Ok(()),
         };
         let text = format!("{what} where the outbox is opened: take it away there first");

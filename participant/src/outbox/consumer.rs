@@ -17,7 +17,7 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The most topics of one consumer.
-const TOPIC_COUNT_MAX: usize = 1000;
+const MAX_TOPICS: usize = 1000;
 
 /// A service that consumes messages: a name, an address, and topics.
 #[derive(Clone, Debug)]
@@ -45,7 +45,7 @@ impl Consumer {
 
     /// Subscribes the consumer to this topic; at most 1000. It gets every message that becomes visible while it is
     /// subscribed, however late. So when you remove a topic, keep its handler until [no message of it is
-    /// left](super::Queues::list), or [drop](super::Queues::unsubscribe) the rest. A scheduled message, or one of a
+    /// left](super::OutboxHandle::list), or [drop](super::OutboxHandle::unsubscribe) the rest. A scheduled message, or one of a
     /// branch in doubt, goes to those subscribed when it becomes visible; if there are none, to the last subscribers.
     #[must_use]
     pub fn topic(mut self, topic: impl Into<String>) -> Self {
@@ -54,14 +54,14 @@ impl Consumer {
     }
 
     /// After this many failed attempts a message becomes a dead letter; 20 by default, at least 1. With the default
-    /// [waits](Self::backoff) that takes five to eleven minutes. A refusal does not count as an attempt: the consumer
+    /// [waits](Self::backoff) that takes five to eleven minutes. A rejection does not count as an attempt: the consumer
     /// had no handler or no room, or its store could not do the work at that moment.
     ///
     /// An attempt also counts if the stream ended before the answer, since the message may have killed the consumer's
     /// process. Such attempts make a dead letter only after 20 at least, so that restarts do not.
     #[must_use]
-    pub fn attempt_count_max(mut self, count: u32) -> Self {
-        self.options.attempt_count_max = count.max(1);
+    pub fn max_attempts(mut self, count: u32) -> Self {
+        self.options.max_attempts = count.max(1);
         self
     }
 
@@ -76,16 +76,16 @@ impl Consumer {
     /// ms and 60 s by default, with jitter.
     #[must_use]
     pub fn backoff(mut self, first: Duration, longest: Duration) -> Self {
-        self.options.backoff_first = first;
-        self.options.backoff_max = longest.max(first);
+        self.options.initial_backoff = first;
+        self.options.max_backoff = longest.max(first);
         self
     }
 
     /// A connected consumer that answers nothing for this long gets a new stream; 45 s by default. Should be longer
     /// than the inbox's [handler timeout](crate::inbox::InboxBuilder::handler_timeout).
     #[must_use]
-    pub fn answer_timeout(mut self, timeout: Duration) -> Self {
-        self.options.answer_timeout = timeout;
+    pub fn response_timeout(mut self, timeout: Duration) -> Self {
+        self.options.response_timeout = timeout;
         self
     }
 
@@ -106,11 +106,8 @@ impl Consumer {
         if self.topics.is_empty() {
             return invalid(format!("the consumer `{}` takes no topic", self.name));
         }
-        if self.topics.len() > TOPIC_COUNT_MAX {
-            let text = format!(
-                "the consumer `{}` takes more than {TOPIC_COUNT_MAX} topics",
-                self.name
-            );
+        if self.topics.len() > MAX_TOPICS {
+            let text = format!("the consumer `{}` takes more than {MAX_TOPICS} topics", self.name);
             return invalid(text);
         }
         for topic in &self.topics {

@@ -3,10 +3,10 @@
 use synod_proto::ids::MessageId;
 use tonic::{Code, Status};
 
-use crate::error::text::{debug_for_people, reason_of};
+use crate::error::text::{error_message, impl_debug_as_display};
 use crate::resource::ResourceError;
 
-debug_for_people!(OutboxError);
+impl_debug_as_display!(OutboxError);
 
 /// An operation of an [`Outbox`](super::Outbox) that did not happen.
 #[derive(thiserror::Error)]
@@ -23,7 +23,7 @@ pub enum OutboxError {
     #[error("{0}")]
     Invalid(String),
     /// The outbox has no consumer of this name.
-    #[error("the outbox has no consumer `{consumer}`; it has: {}", listed(.known))]
+    #[error("the outbox has no consumer `{consumer}`; it has: {}", format_names(.known))]
     UnknownConsumer {
         /// The name.
         consumer: String,
@@ -45,13 +45,13 @@ pub enum OutboxError {
         /// The message.
         id: MessageId,
     },
-    /// The store refused. What to do: [`ResourceError::remedy`].
+    /// The resource manager returned an error. See [`ResourceError::retry_advice`].
     #[error(transparent)]
     Resource(#[from] ResourceError),
 }
 
 /// Names in a sentence.
-fn listed(names: &[String]) -> String {
+fn format_names(names: &[String]) -> String {
     if names.is_empty() {
         return "none".to_owned();
     }
@@ -69,6 +69,6 @@ impl From<OutboxError> for Status {
             | OutboxError::NotScheduled { .. } => Code::NotFound,
             OutboxError::Resource(error) => return error.into(),
         };
-        Self::new(code, reason_of(&error))
+        Self::new(code, error_message(&error))
     }
 }

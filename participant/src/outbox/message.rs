@@ -7,12 +7,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use synod_proto::ids::UnixMillis;
 use synod_proto::limits::{
-    HEADER_BYTES_MAX, HEADER_COUNT_MAX, MESSAGE_BODY_BYTES_MAX, MESSAGE_KEY_BYTES_MAX, TOPIC_BYTES_MAX,
+    MAX_HEADER_BYTES, MAX_HEADERS, MAX_MESSAGE_BODY_BYTES, MAX_MESSAGE_KEY_BYTES, MAX_TOPIC_BYTES,
 };
 use tonic::{Code, Status};
 
 use super::store::header_bytes;
-use crate::error::text::{debug_for_people, reason_of};
+use crate::error::text::{error_message, impl_debug_as_display};
 use crate::resource::ResourceError;
 
 /// A message to be published: a topic, which decides who gets it; a key, by which it is ordered; and a body.
@@ -22,18 +22,18 @@ pub struct Message {
     pub(crate) key: Bytes,
     pub(crate) body: Bytes,
     pub(crate) headers: BTreeMap<String, String>,
-    pub(crate) time: Time,
+    pub(crate) time: DeliveryTime,
 }
 
 /// When a message goes out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Time {
+pub(crate) enum DeliveryTime {
     Now,
     After(Duration),
     At(UnixMillis),
 }
 
-impl Time {
+impl DeliveryTime {
     /// Milliseconds, and whether they count from now and not from 1970. 0 since 1970 for a message without a time.
     pub(crate) fn parts(self) -> (u64, bool) {
         match self {
@@ -54,7 +54,7 @@ impl Message {
             key: Bytes::copy_from_slice(key.as_ref()),
             body: body.into(),
             headers: BTreeMap::new(),
-            time: Time::Now,
+            time: DeliveryTime::Now,
         }
     }
 
@@ -70,7 +70,7 @@ impl Message {
     /// the order in which they were published, unless the clock is set back between them.
     #[must_use]
     pub fn delay(mut self, delay: Duration) -> Self {
-        self.time = Time::After(delay);
+        self.time = DeliveryTime::After(delay);
         self
     }
 
@@ -79,31 +79,31 @@ impl Message {
     /// does.
     #[must_use]
     pub fn deliver_at(mut self, at: UnixMillis) -> Self {
-        self.time = Time::At(at);
+        self.time = DeliveryTime::At(at);
         self
     }
 
     pub(super) fn check(&self) -> Result<(), PublishError> {
         check_name("topic", &self.topic)?;
-        for (what, bytes, bytes_max) in [
-            ("the message's key", self.key.len(), MESSAGE_KEY_BYTES_MAX),
-            ("the message's body", self.body.len(), MESSAGE_BODY_BYTES_MAX),
+        for (what, bytes, max_bytes) in [
+            ("the message's key", self.key.len(), MAX_MESSAGE_KEY_BYTES),
+            ("the message's body", self.body.len(), MAX_MESSAGE_BODY_BYTES),
             (
                 "the message's headers",
                 header_bytes(&self.headers),
-                HEADER_BYTES_MAX,
+                MAX_HEADER_BYTES,
             ),
         ] {
-            if bytes > bytes_max {
+            if bytes > max_bytes {
                 return Err(PublishError::TooLarge {
                     what,
                     bytes,
-                    bytes_max,
+                    max_bytes,
                 });
             }
         }
-        if self.headers.len() > HEADER_COUNT_MAX {
-            let text = format!("a message has at most {HEADER_COUNT_MAX} headers");
+        if self.headers.len() > MAX_HEADERS {
+            let text = format!("a message has at most {MAX_HEADERS} headers");
             return Err(PublishError::Invalid(text));
         }
         Ok(())
@@ -111,9 +111,9 @@ impl Message {
 }
 
 pub(super) fn check_name(what: &'static str, name: &str) -> Result<(), PublishError> {
-    if name.is_empty() || name.len() > TOPIC_BYTES_MAX {
+    if name.is_empty() || name.len() > MAX_TOPIC_BYTES {
         let text = format!(
-            "the name of a {what} has 1 to {TOPIC_BYTES_MAX} bytes, and `{name}` has {}",
+            "the name of a {what} has 1 to {MAX_TOPIC_BYTES} bytes, and `{name}` has {}",
             name.len()
         );
         return Err(PublishError::Invalid(text));
@@ -126,7 +126,7 @@ pub(super) fn check_name(what: &'static str, name: &str) -> Result<(), PublishEr
     Ok(())
 }
 
-debug_for_people!(PublishError);
+impl_debug_as_display!(PublishError);
 
 /// A message that was not published. Unless it says otherwise the local transaction is as it was: roll it back, or go
 /// on without the message.
@@ -141,19 +141,19 @@ pub enum PublishError {
         topic: String,
     },
     /// Above a documented limit: store the content elsewhere, and send a reference to it.
-    #[error("{what}: {bytes} bytes, and at most {bytes_max} are allowed")]
+    #[error("{what}: {bytes} bytes, and at most {max_bytes} are allowed")]
     TooLarge {
         /// What is too large.
         what: &'static str,
         /// Its size.
         bytes: usize,
         /// The limit.
-        bytes_max: usize,
+        max_bytes: usize,
     },
     /// The call breaks a rule: a bug to fix.
     #[error("{0}")]
     Invalid(String),
-    /// The store refused it; the local transaction is rolled back. What to do: [`ResourceError::remedy`].
+    /// The store rejected it, and the local transaction is rolled back. See [`ResourceError::retry_advice`].
     #[error("the message could not be written: {0}")]
     Resource(#[from] ResourceError),
 }
@@ -165,7 +165,7 @@ impl From<PublishError> for Status {
             PublishError::TooLarge { .. } | PublishError::Invalid(_) => Code::InvalidArgument,
             PublishError::Resource(error) => return error.into(),
         };
-        let mut status = Self::new(code, reason_of(&error));
+        let mut status = Self::new(code, error_message(&error));
         status.set_source(Arc::new(error));
         status
     }

@@ -35,14 +35,14 @@
 //!   takes its place when its time comes, and other messages of its key do not wait for it. Of two such messages of one
 //!   key, the one published first goes first if its time is the same or earlier.
 //! - **Messages do not expire.** Each is delivered, or is a [dead letter](DeadLetter) with a reason, which an operator
-//!   [requeues](Queues::requeue) or [discards](Queues::discard). A consumer that is away makes none.
+//!   [requeues](OutboxHandle::requeue) or [discards](OutboxHandle::discard). A consumer that is away makes none.
 //! - A topic that no consumer takes is an error where it is published, not a loss later.
 //! - **A message is for the consumers that take its topic when it becomes visible**, and is deleted when each of them
 //!   has got it. Topics may change at each start. The change holds for messages that become visible later. In a
 //!   database on a server, a topic that is taken from a consumer stays with it until it is
-//!   [unsubscribed](Queues::unsubscribe), since processes of two versions may run at once. If a consumer is no longer
+//!   [unsubscribed](OutboxHandle::unsubscribe), since processes of two versions may run at once. If a consumer is no longer
 //!   named when the outbox is opened, messages of its topics are still kept for it, **without end**, until it is named
-//!   again or unsubscribed. The outbox warns of that when it is opened, and in its [status](Queues::status).
+//!   again or unsubscribed. The outbox warns of that when it is opened, and in its [status](OutboxHandle::status).
 //!
 //! # What is not there
 //! - Order between keys, topics or consumers; delivery at the same instant everywhere.
@@ -55,8 +55,8 @@
 //!   letter if that happened to it twenty times.
 //! - A bound on what is kept for a consumer that is away, or behind a dead letter until an operator decides.
 //! - Old messages for a new consumer: it gets those that become visible after the outbox was opened with it.
-//! - A place for messages without a consumer: if a topic's last consumer was [unsubscribed](Queues::unsubscribe) before
-//!   a message became visible, the message is dropped, with a [record](Queues::records).
+//! - A place for messages without a consumer: if a topic's last consumer was [unsubscribed](OutboxHandle::unsubscribe) before
+//!   a message became visible, the message is dropped, with a [record](OutboxHandle::audit_log).
 //!
 //! # Limits
 //! A body of 512 KiB, a key of 512 bytes, 64 headers of 8 KiB together, names of 128 bytes.
@@ -105,9 +105,9 @@ use tokio::task::JoinHandle;
 
 use crate::resource::ResourceError;
 use crate::session::Participant;
-use queue::{Queue, QueueWriter};
-use store::{Connection, OutboxStore, OutboxTables, Subscription};
-use supervisor::run_again;
+use queue::{ConsumerQueue, QueueWriter};
+use store::{Connection, OutboxStore, OutboxTables, SubscriptionChange};
+use supervisor::supervise;
 use worker::ConsumerWorker;
 
 pub use admin::OutboxAdmin;
@@ -115,40 +115,40 @@ pub use consumer::Consumer;
 pub use error::OutboxError;
 pub use message::{Message, PublishError};
 pub use relay::Relay;
-pub use status::{ConsumerStatus, Content, DeadLetter, Entry, OutboxStatus};
-pub use store::{Attempts, MessageHead};
+pub use status::{ConsumerStatus, DeadLetter, MessageContent, OutboxEntry, OutboxStatus};
+pub use store::{DeliveryAttempts, MessageHead};
 pub use synod_participant_core::relay::DeadLetterPolicy;
 
 /// The first wait before a store that fails is asked again, which doubles with each failure.
-const STORE_RETRY_FIRST: Duration = Duration::from_millis(50);
+const STORE_RETRY_INITIAL: Duration = Duration::from_millis(50);
 
 /// The longest such wait.
-const STORE_RETRY_MAX: Duration = Duration::from_secs(5);
+const MAX_STORE_RETRY: Duration = Duration::from_secs(5);
 
 /// How often a process that does not relay looks whether it may.
-const TURN_INTERVAL: Duration = Duration::from_secs(1);
+const TAKEOVER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// After a relay hangs for this long, another one is elected.
 const RELAY_TTL: Duration = Duration::from_secs(5);
 
 /// How long a database may take to end a connection.
-const END_WAIT: Duration = Duration::from_millis(100);
+const DISCONNECT_WAIT: Duration = Duration::from_millis(100);
 
 /// The longest sleep until a scheduled message is due: the clock may be set meanwhile.
-const DUE_SLEEP_MAX: Duration = Duration::from_secs(1);
+const MAX_DUE_SLEEP: Duration = Duration::from_secs(1);
 
 /// The outbox of one store. The [module](self) says what it guarantees. Cheap to clone. It dereferences to its
-/// [`Queues`], which can do everything except publish.
+/// [`OutboxHandle`], which can do everything except publish.
 pub struct Outbox<S> {
     store: S,
-    queues: Queues,
+    handle: OutboxHandle,
 }
 
 impl<S: Clone> Clone for Outbox<S> {
     fn clone(&self) -> Self {
         Self {
             store: self.store.clone(),
-            queues: self.queues.clone(),
+            handle: self.handle.clone(),
         }
     }
 }
@@ -163,47 +163,47 @@ impl<S> std::fmt::Debug for Outbox<S> {
 }
 
 impl<S> Deref for Outbox<S> {
-    type Target = Queues;
+    type Target = OutboxHandle;
 
-    fn deref(&self) -> &Queues {
-        &self.queues
+    fn deref(&self) -> &OutboxHandle {
+        &self.handle
     }
 }
 
 /// The messages that an [`Outbox`] holds for its consumers, for relays and operators. Cheap to clone.
 #[derive(Clone)]
-pub struct Queues {
-    inner: Arc<Inner>,
+pub struct OutboxHandle {
+    inner: Arc<OutboxInner>,
 }
 
-struct Inner {
+struct OutboxInner {
     tables: Arc<dyn OutboxTables>,
-    has_turn: Turn,
+    is_relay: RelayOwnership,
     source: Database,
     workers: BTreeMap<String, Arc<ConsumerWorker>>,
     /// The writers of all consumers, also of those that are not named any more.
-    writers: BTreeMap<String, Writer>,
-    numbering: Numbering,
-    _running: Running,
+    writers: BTreeMap<String, SharedQueueWriter>,
+    position_lock: PositionLock,
+    _tasks: OutboxTasks,
 }
 
 /// Held while something is written for a consumer, until its relay knows of that. So an old result is never written
 /// after a readmission, and a relay that starts never misses a change.
-type Writer = Arc<Mutex<QueueWriter>>;
+type SharedQueueWriter = Arc<Mutex<QueueWriter>>;
 
 /// Held while messages get their positions, and while an operator changes subscriptions or cancels a scheduled message.
-type Numbering = Arc<Mutex<()>>;
+type PositionLock = Arc<Mutex<()>>;
 
 /// Whether this process relays. Others may have the same database open.
-type Turn = watch::Receiver<bool>;
+type RelayOwnership = watch::Receiver<bool>;
 
 /// The tasks and tables of an open outbox. Dropping this ends the tasks and closes the tables.
-struct Running {
+struct OutboxTasks {
     tables: Arc<dyn OutboxTables>,
     tasks: Vec<JoinHandle<()>>,
 }
 
-impl Drop for Running {
+impl Drop for OutboxTasks {
     fn drop(&mut self) {
         for task in &self.tasks {
             task.abort();
@@ -217,7 +217,7 @@ impl Drop for Running {
 pub struct OutboxBuilder<S> {
     store: S,
     consumers: Vec<Consumer>,
-    voters: Option<Participant>,
+    election: Option<Participant>,
 }
 
 impl<S> std::fmt::Debug for OutboxBuilder<S> {
@@ -239,13 +239,13 @@ impl<S: OutboxStore> OutboxBuilder<S> {
     /// relays for as long as its connection to the database lasts, which may be hours if its machine hangs. An elected
     /// one is replaced within six seconds. Messages also go out while the coordinator cannot be reached.
     pub fn elected_by(mut self, participant: &Participant) -> Self {
-        self.voters = Some(participant.clone());
+        self.election = Some(participant.clone());
         self
     }
 
     /// Opens the outbox, and subscribes its consumers in the store: from then on messages are kept for them, whether or
     /// not they can be reached. Messages are also kept for consumers that were named earlier and are not any more,
-    /// until they are [unsubscribed](Queues::unsubscribe): a warning names them. Must be called within a tokio runtime.
+    /// until they are [unsubscribed](OutboxHandle::unsubscribe): a warning names them. Must be called within a tokio runtime.
     /// If the future is dropped, the outbox stays closed.
     ///
     /// # Errors
@@ -264,56 +264,70 @@ impl<S: OutboxStore> OutboxBuilder<S> {
             }
         }
         let tables = self.store.outbox().ok_or(OutboxError::AlreadyOpen)?;
-        let mut running = Running {
+        let mut running = OutboxTasks {
             tables: tables.clone(),
             tasks: Vec::new(),
         };
         let identity = self.store.identity(None).await?;
         subscribe(&*tables, topics).await?;
-        let turn = watch::Sender::new(tables.try_relay().await?);
+        let ownership = watch::Sender::new(tables.try_relay().await?);
         let (mut workers, mut writers) = (BTreeMap::new(), BTreeMap::new());
         for name in tables.consumers().await?.rows.into_keys() {
-            let queue = Queue::new(tables.clone(), &name);
+            let queue = ConsumerQueue::new(tables.clone(), &name);
             let writer = Arc::new(Mutex::new(QueueWriter::new(queue.clone())));
             match self.consumers.iter().find(|consumer| consumer.name == name) {
                 Some(consumer) => {
-                    let turn = turn.subscribe();
-                    let worker = ConsumerWorker::new(queue, &writer, identity.clone(), consumer, turn);
-                    if *worker.turn.borrow() {
-                        worker.keep_up().await?;
+                    let ownership = ownership.subscribe();
+                    let worker = ConsumerWorker::new(queue, &writer, identity.clone(), consumer, ownership);
+                    if *worker.ownership.borrow() {
+                        worker.ensure_initialized().await?;
                     }
                     let worker = Arc::new(worker);
                     running.tasks.extend(ConsumerWorker::start(&worker));
                     workers.insert(name.clone(), worker);
                 }
-                None => tracing::warn!("the consumer `{name}` is {}", status::not_named(&name)),
+                None => tracing::warn!("the consumer `{name}` is {}", status::not_configured(&name)),
             }
             writers.insert(name, writer);
         }
-        let numbering = Numbering::default();
-        let has_turn = turn.subscribe();
-        let (told, held, numbered, turned) = (
+        let position_lock = PositionLock::default();
+        let is_relay = ownership.subscribe();
+        let (task_workers, task_lock, task_tables, task_is_relay) = (
             workers.clone(),
-            numbering.clone(),
+            position_lock.clone(),
             tables.clone(),
-            has_turn.clone(),
+            is_relay.clone(),
         );
-        let run = move || number(numbered.clone(), held.clone(), told.clone(), turned.clone());
+        let run = move || {
+            assign_positions(
+                task_tables.clone(),
+                task_lock.clone(),
+                task_workers.clone(),
+                task_is_relay.clone(),
+            )
+        };
         // The workers that this task wakes report their own errors.
-        running.tasks.push(tokio::spawn(run_again(run, drop)));
-        let elected = self.voters.map(|voters| {
-            let (elected, told) = watch::channel(false);
+        running.tasks.push(tokio::spawn(supervise(run, drop)));
+        let elected = self.election.map(|election| {
+            let (elected, is_elected) = watch::channel(false);
             let name = format!("synod/outbox/{}", identity.resource);
             let elected = Arc::new(elected);
-            let run = move || stand(voters.clone(), name.clone(), elected.clone());
-            running.tasks.push(tokio::spawn(run_again(run, drop)));
-            told
+            let run = move || campaign(election.clone(), name.clone(), elected.clone());
+            running.tasks.push(tokio::spawn(supervise(run, drop)));
+            is_elected
         });
-        let (turn, own, told) = (Arc::new(turn), tables.clone(), workers.clone());
-        let run = move || take_turns(own.clone(), turn.clone(), elected.clone(), told.clone());
-        running.tasks.push(tokio::spawn(run_again(run, drop)));
-        let inner = Inner {
-            has_turn,
+        let (ownership, task_tables, task_workers) = (Arc::new(ownership), tables.clone(), workers.clone());
+        let run = move || {
+            maintain_ownership(
+                task_tables.clone(),
+                ownership.clone(),
+                elected.clone(),
+                task_workers.clone(),
+            )
+        };
+        running.tasks.push(tokio::spawn(supervise(run, drop)));
+        let inner = OutboxInner {
+            is_relay,
             tables,
             source: Database {
                 id: identity.resource,
@@ -321,12 +335,12 @@ impl<S: OutboxStore> OutboxBuilder<S> {
             },
             workers,
             writers,
-            numbering,
-            _running: running,
+            position_lock,
+            _tasks: running,
         };
         Ok(Outbox {
             store: self.store,
-            queues: Queues {
+            handle: OutboxHandle {
                 inner: Arc::new(inner),
             },
         })
@@ -358,9 +372,9 @@ async fn subscribe(
         }
     }
     let subscription = if is_shared {
-        Subscription::Add
+        SubscriptionChange::Add
     } else {
-        Subscription::Set
+        SubscriptionChange::Set
     };
     let consumers = topics
         .into_iter()
@@ -369,46 +383,46 @@ async fn subscribe(
 }
 
 /// Stands for election as the relay of an outbox, again and again.
-async fn stand(voters: Participant, name: String, is_elected: Arc<watch::Sender<bool>>) {
+async fn campaign(election: Participant, name: String, is_elected: Arc<watch::Sender<bool>>) {
     // It may run again after a panic.
     is_elected.send_replace(false);
     loop {
-        if let Ok(lease) = voters.lease(RELAY_TTL).await
+        if let Ok(lease) = election.lease(RELAY_TTL).await
             && let Ok(elected) = lease.lock(&*name).await
         {
             is_elected.send_replace(true);
             elected.lost().await;
             is_elected.send_replace(false);
         }
-        tokio::time::sleep(TURN_INTERVAL).await;
+        tokio::time::sleep(TAKEOVER_POLL_INTERVAL).await;
     }
 }
 
 /// Relays when no other process does, or when this one was elected, until another takes over. Then tries again.
-async fn take_turns(
+async fn maintain_ownership(
     tables: Arc<dyn OutboxTables>,
-    turn: Arc<watch::Sender<bool>>,
-    elected: Option<Turn>,
+    ownership: Arc<watch::Sender<bool>>,
+    elected: Option<RelayOwnership>,
     workers: BTreeMap<String, Arc<ConsumerWorker>>,
 ) {
     let is_elected = || elected.as_ref().map(|elected| *elected.borrow());
     loop {
-        if *turn.borrow() {
+        if *ownership.borrow() {
             tables.relay_lost().await;
-            turn.send_replace(false);
+            ownership.send_replace(false);
             workers.values().for_each(|worker| worker.end());
             if is_elected() == Some(false) {
                 // The elected process goes first.
-                tokio::time::sleep(2 * TURN_INTERVAL).await;
+                tokio::time::sleep(2 * TAKEOVER_POLL_INTERVAL).await;
             }
         }
         // An error of the store, which other tasks report.
         if let Ok(true) = tables.try_relay().await {
-            turn.send_replace(true);
+            ownership.send_replace(true);
         } else if is_elected() == Some(true) && tables.end_relay().await.is_ok() {
-            tokio::time::sleep(END_WAIT).await;
+            tokio::time::sleep(DISCONNECT_WAIT).await;
         } else {
-            tokio::time::sleep(TURN_INTERVAL).await;
+            tokio::time::sleep(TAKEOVER_POLL_INTERVAL).await;
         }
     }
 }
@@ -419,7 +433,7 @@ impl<S: OutboxStore> Outbox<S> {
         OutboxBuilder {
             store: store.clone(),
             consumers: Vec::new(),
-            voters: None,
+            election: None,
         }
     }
 
@@ -432,7 +446,7 @@ impl<S: OutboxStore> Outbox<S> {
     pub async fn publish(&self, tx: &mut Connection<S>, message: Message) -> Result<MessageId, PublishError> {
         message.check()?;
         let mut workers = self.inner.workers.values();
-        if !workers.any(|worker| worker.takes(&message.topic)) {
+        if !workers.any(|worker| worker.is_subscribed(&message.topic)) {
             return Err(PublishError::NoRoute { topic: message.topic });
         }
         let id = MessageId(crate::random::random_id());
@@ -441,7 +455,7 @@ impl<S: OutboxStore> Outbox<S> {
     }
 }
 
-impl Queues {
+impl OutboxHandle {
     /// A relay. Nothing is sent unless one runs. Several relays of one outbox share the work.
     #[must_use]
     pub fn relay(&self) -> Relay {
@@ -456,33 +470,33 @@ impl Queues {
 }
 
 /// Gives visible messages their positions, and wakes the workers.
-async fn number(
+async fn assign_positions(
     tables: Arc<dyn OutboxTables>,
-    numbering: Numbering,
+    position_lock: PositionLock,
     workers: BTreeMap<String, Arc<ConsumerWorker>>,
-    mut has_turn: Turn,
+    mut is_relay: RelayOwnership,
 ) {
-    let (mut retry, mut is_unsure) = (STORE_RETRY_FIRST, false);
-    while has_turn.wait_for(|has_turn| *has_turn).await.is_ok() {
+    let (mut retry, mut is_uncertain) = (STORE_RETRY_INITIAL, false);
+    while is_relay.wait_for(|is_relay| *is_relay).await.is_ok() {
         let numbered = {
-            let _alone = numbering.lock().await;
-            tables.number().await
+            let _guard = position_lock.lock().await;
+            tables.assign_positions().await
         };
         let wait = match numbered {
             Ok(numbered) => {
-                retry = STORE_RETRY_FIRST;
-                if std::mem::take(&mut is_unsure) || numbered.has_new {
+                retry = STORE_RETRY_INITIAL;
+                if std::mem::take(&mut is_uncertain) || numbered.has_new {
                     workers.values().for_each(|worker| worker.on_published());
                 }
-                numbered.next_due.map(|due| due.min(DUE_SLEEP_MAX))
+                numbered.next_due.map(|due| due.min(MAX_DUE_SLEEP))
             }
             Err(error) => {
                 tracing::warn!(error = %error, "messages cannot be given their positions, trying again");
                 // The positions may have been given all the same, and only the answer was lost.
-                is_unsure = true;
+                is_uncertain = true;
                 // Not cut short by `published`, which returns at once while messages lack positions.
                 tokio::time::sleep(retry).await;
-                retry = (retry * 2).min(STORE_RETRY_MAX);
+                retry = (retry * 2).min(MAX_STORE_RETRY);
                 continue;
             }
         };

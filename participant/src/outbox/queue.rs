@@ -4,48 +4,49 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use synod_participant_core::relay::{
-    Of, Read, Relay, RelayOptions, Row, Rows, Send, Settlement, WatermarkTracker,
+    AckBatch, OutboxRow, ReadRequest, Relay, RelayOptions, RowFilter, RowPage, SendCommand, WatermarkTracker,
 };
-use synod_proto::ids::{Fence, Position, ResourceId};
-use synod_proto::limits::DELIVERY_BYTES_FULL;
-use synod_proto::message::{Delivery, Watermark, Welcome};
-use synod_proto::text::clip_text;
+use synod_proto::ids::{Position, ResourceId, SendId};
+use synod_proto::limits::TARGET_FRAME_BYTES;
+use synod_proto::message::{InboxWelcome, MessageDelivery, OutboxWatermark};
+use synod_proto::text::truncate_text;
 
 use super::store::{
-    Attempts, Change, Consumers, Find, OutboxTables, Page, Queued, Reached, header_bytes, name, split_name,
+    ConsumerCursor, ConsumerRows, DeliveryAttempts, OutboxTables, QueueChange, QueueFilter, QueuePage,
+    QueuedMessage, header_bytes, ordering_key, split_ordering_key,
 };
 use crate::error::BoxError;
 use crate::resource::ResourceError;
 
 /// How many messages the first read for a new watermark asks for. Mostly the watermark stops at the first message.
-const LOOKED_COUNT: usize = 4;
+const FIRST_SCAN_LIMIT: usize = 4;
 /// The same for each further read.
-const LATER_COUNT: usize = 1024;
+const SCAN_LIMIT: usize = 1024;
 
 /// The queue of one consumer. Cheap to clone.
 #[derive(Clone)]
-pub struct Queue {
+pub struct ConsumerQueue {
     tables: Arc<dyn OutboxTables>,
     consumer: String,
 }
 
 /// What is to be sent, as the store has it now.
 #[derive(Clone, Debug, Default)]
-pub struct Frames {
+pub struct OutgoingFrames {
     /// Each is full, except the last one.
-    pub frames: Vec<Vec<Delivery>>,
+    pub frames: Vec<Vec<MessageDelivery>>,
     /// These are not in the queue any more.
-    pub dropped: Vec<Send>,
+    pub dropped: Vec<SendCommand>,
 }
 
 /// What was known of a consumer's database before a stream began. Its welcome on that stream must not say less.
 #[derive(Clone, Copy, Debug)]
-pub struct Told {
+pub struct ConsumerProgress {
     confirmed: Position,
     acknowledged: Position,
 }
 
-impl Queue {
+impl ConsumerQueue {
     /// The queue of this consumer.
     #[must_use]
     pub fn new(tables: Arc<dyn OutboxTables>, consumer: &str) -> Self {
@@ -61,7 +62,7 @@ impl Queue {
         &self.consumer
     }
 
-    pub(super) async fn page(&self, find: &Find) -> Result<Page, ResourceError> {
+    pub(super) async fn page(&self, find: &QueueFilter) -> Result<QueuePage, ResourceError> {
         self.tables.find(&self.consumer, find).await
     }
 
@@ -69,25 +70,25 @@ impl Queue {
     ///
     /// # Errors
     /// The store's.
-    pub async fn find(&self, asked: &Read) -> Result<Rows, ResourceError> {
+    pub async fn find(&self, request: &ReadRequest) -> Result<RowPage, ResourceError> {
         let text = |topic: &[u8]| Some(String::from_utf8_lossy(topic).into_owned());
-        let (topic, key) = match &asked.of {
-            Of::All => (None, None),
-            Of::Topic(topic) => (text(topic), None),
-            Of::Key(key) => {
-                let (topic, key) = split_name(key);
+        let (topic, key) = match &request.filter {
+            RowFilter::All => (None, None),
+            RowFilter::Topic(topic) => (text(topic), None),
+            RowFilter::Key(key) => {
+                let (topic, key) = split_ordering_key(key);
                 (text(&topic), Some(key))
             }
         };
-        let find = Find {
-            after: asked.after,
-            count_max: asked.count_max,
+        let find = QueueFilter {
+            after: request.after,
+            max_count: request.limit,
             topic,
             key,
-            ..Find::default()
+            ..QueueFilter::default()
         };
         let page = self.page(&find).await?;
-        Ok(Rows {
+        Ok(RowPage {
             rows: page.rows.iter().map(row).collect(),
             up_to: page.up_to,
             is_end: page.is_end,
@@ -98,11 +99,11 @@ impl Queue {
     ///
     /// # Errors
     /// The store's.
-    pub async fn frames(&self, sends: Vec<Send>) -> Result<Frames, ResourceError> {
+    pub async fn frames(&self, sends: Vec<SendCommand>) -> Result<OutgoingFrames, ResourceError> {
         let positions: Vec<_> = sends.iter().map(|send| send.position).collect();
         let mut found = self.tables.read(&self.consumer, &positions).await?;
         let written_ahead = sends.iter().filter_map(|send| {
-            let attempts = Attempts {
+            let attempts = DeliveryAttempts {
                 failed_count: send.written_ahead?,
                 ..found.get(&send.position)?.0.attempts.clone()
             };
@@ -110,26 +111,26 @@ impl Queue {
         });
         let attempts: Vec<_> = written_ahead.collect();
         if !attempts.is_empty() {
-            let change = Change {
+            let change = QueueChange {
                 queue: self.consumer.clone(),
                 attempts,
-                ..Change::default()
+                ..QueueChange::default()
             };
             self.tables.change(change).await?;
         }
-        let mut ready = Frames::default();
+        let mut ready = OutgoingFrames::default();
         let (mut frame, mut byte_count) = (Vec::new(), 0);
         for send in sends {
             // The core may not have heard yet that the message was settled or dropped.
-            let Some((Queued { message, .. }, content)) = found.remove(&send.position) else {
+            let Some((QueuedMessage { message, .. }, content)) = found.remove(&send.position) else {
                 ready.dropped.push(send);
                 continue;
             };
             byte_count += header_bytes(&content.headers) + content.body.len() + message.key.len();
-            frame.push(Delivery {
+            frame.push(MessageDelivery {
                 id: message.id,
                 position: send.position,
-                fence: send.fence,
+                send_id: send.send_id,
                 attempt: send.attempt,
                 previous: send.previous,
                 topic: message.topic,
@@ -139,7 +140,7 @@ impl Queue {
                 body: content.body,
                 published_at: message.published_at,
             });
-            if byte_count >= DELIVERY_BYTES_FULL {
+            if byte_count >= TARGET_FRAME_BYTES {
                 ready.frames.push(std::mem::take(&mut frame));
                 byte_count = 0;
             }
@@ -152,13 +153,13 @@ impl Queue {
 
     // ---- the consumer's database ----
 
-    async fn reached(&self) -> Result<(Reached, Position), ResourceError> {
-        let Consumers {
+    async fn load_cursor(&self) -> Result<(ConsumerCursor, Position), ResourceError> {
+        let ConsumerRows {
             mut rows,
             next_position,
         } = self.tables.consumers().await?;
         match rows.remove(&self.consumer) {
-            Some(row) => Ok((row.reached, next_position)),
+            Some(row) => Ok((row.cursor, next_position)),
             None => Err(ResourceError::Invalid(format!(
                 "the consumer `{}` was unsubscribed",
                 self.consumer
@@ -170,34 +171,34 @@ impl Queue {
     ///
     /// # Errors
     /// The store's, or there is no such consumer.
-    pub async fn told(&self) -> Result<Told, ResourceError> {
-        let (reached, _) = self.reached().await?;
-        Ok(Told {
-            confirmed: reached.confirmed,
-            acknowledged: reached.acknowledged,
+    pub async fn progress(&self) -> Result<ConsumerProgress, ResourceError> {
+        let (cursor, _) = self.load_cursor().await?;
+        Ok(ConsumerProgress {
+            confirmed: cursor.confirmed,
+            acknowledged: cursor.acknowledged,
         })
     }
 
-    /// Compares the consumer's database with what is known of it. Refuses another database than before, one that has
+    /// Compares the consumer's database with what is known of it. Rejects another database than before, one that has
     /// lost confirmed messages, and one that knows messages which this outbox has lost.
     ///
     /// # Errors
-    /// It refuses, or the store cannot be read.
-    pub async fn check(&self, told: Told, welcome: &Welcome) -> Result<(), BoxError> {
+    /// Fails if the consumer's database is rejected or the store cannot be read.
+    pub async fn check(&self, progress: ConsumerProgress, welcome: &InboxWelcome) -> Result<(), BoxError> {
         let name = &self.consumer;
-        let (reached, next) = self.reached().await?;
+        let (cursor, next) = self.load_cursor().await?;
         // If the consumer was readmitted since, less is known of its database than before.
-        let confirmed = told.confirmed.min(reached.confirmed);
-        let acknowledged = told.acknowledged.min(reached.acknowledged);
-        if let Some(known) = reached.resource.filter(|known| *known != welcome.resource) {
-            return Err(another_database(name, welcome, known));
+        let confirmed = progress.confirmed.min(cursor.confirmed);
+        let acknowledged = progress.acknowledged.min(cursor.acknowledged);
+        if let Some(known) = cursor.resource.filter(|known| *known != welcome.resource) {
+            return Err(wrong_database_error(name, welcome, known));
         }
         // The outbox has each watermark on disk before it tells the consumer.
-        if welcome.watermark > reached.watermark {
+        if welcome.watermark > cursor.watermark {
             return Err(format!(
                 "this outbox has lost data: it told `{name}` once that messages below {} are settled, and knows only of {}; bring its \
                  later state back, or publish from a new database",
-                welcome.watermark, reached.watermark
+                welcome.watermark, cursor.watermark
             )
             .into());
         }
@@ -238,9 +239,9 @@ fn readmit(name: &str) -> String {
     format!("`synod outbox readmit {name} --service HOST:PORT --author WHO --reason WHY`")
 }
 
-pub(super) fn another_database(name: &str, welcome: &Welcome, known: ResourceId) -> BoxError {
+pub(super) fn wrong_database_error(name: &str, welcome: &InboxWelcome, known: ResourceId) -> BoxError {
     format!(
-        "`{name}` answers from database {}, and it was {known} before: mend the address, or {}",
+        "`{name}` answers from database {}, and it was {known} before: check the address, or {}",
         welcome.resource,
         readmit(name)
     )
@@ -249,12 +250,12 @@ pub(super) fn another_database(name: &str, welcome: &Welcome, known: ResourceId)
 
 /// A message as the relay sees it.
 #[must_use]
-pub fn row(queued: &Queued) -> Row {
+pub fn row(queued: &QueuedMessage) -> OutboxRow {
     let message = &queued.message;
-    let key = name(&message.topic, &message.key);
-    Row {
+    let key = ordering_key(&message.topic, &message.key);
+    OutboxRow {
         position: queued.position,
-        topic: split_name(&key).0,
+        topic: split_ordering_key(&key).0,
         key,
         byte_count: message.body_bytes + message.key.len(),
         failed_count: queued.attempts.failed_count,
@@ -264,19 +265,19 @@ pub fn row(queued: &Queued) -> Row {
 
 /// Changes one consumer's queue, and moves its watermark with each change. There is only one writer of a queue.
 pub struct QueueWriter {
-    queue: Queue,
+    queue: ConsumerQueue,
     /// What the store knows of the consumer; `None` until that is read.
-    known: Option<(Reached, WatermarkTracker)>,
+    known: Option<(ConsumerCursor, WatermarkTracker)>,
 }
 
 impl QueueWriter {
     /// The writer of this queue.
     #[must_use]
-    pub fn new(queue: Queue) -> Self {
+    pub fn new(queue: ConsumerQueue) -> Self {
         Self { queue, known: None }
     }
 
-    pub(super) fn queue(&self) -> &Queue {
+    pub(super) fn queue(&self) -> &ConsumerQueue {
         &self.queue
     }
 
@@ -290,42 +291,44 @@ impl QueueWriter {
         seed: u64,
     ) -> Result<(Relay, Option<ResourceId>), ResourceError> {
         self.known = None;
-        let (reached, next_position) = self.queue.reached().await?;
-        let watermark = self.write(Change::default()).await?;
-        // This makes fences higher than those of every earlier relay: no run sends 2^40 messages.
-        let fence = Fence(self.queue.tables.next_run().await? << 40);
+        let (cursor, next_position) = self.queue.load_cursor().await?;
+        let watermark = self.write(QueueChange::default()).await?;
+        // This makes send ids higher than those of every earlier relay: no run sends 2^40 messages.
+        let fence = SendId(self.queue.tables.next_run().await? << 40);
         let relay = Relay::new(options, seed, fence, next_position, watermark);
-        Ok((relay, reached.resource))
+        Ok((relay, cursor.resource))
     }
 
     /// Writes the results of attempts. May be repeated.
     ///
     /// # Errors
     /// The store's: it may or may not be done.
-    pub async fn settle(&mut self, settlement: &Settlement) -> Result<Watermark, ResourceError> {
+    pub async fn settle(&mut self, settlement: &AckBatch) -> Result<OutboxWatermark, ResourceError> {
         let failed = settlement.failed.iter().map(|failure| (failure, false));
         let dead = settlement.dead.iter().map(|failure| (failure, true));
         let attempts = failed.chain(dead).map(|(failure, is_dead)| {
-            let attempts = Attempts {
+            let attempts = DeliveryAttempts {
                 is_dead,
                 failed_count: failure.failed_count,
                 reason: match &*failure.reason {
                     "" => "no reason was given".to_owned(),
-                    reason => clip_text(reason.to_owned()),
+                    reason => truncate_text(reason.to_owned()),
                 },
             };
             (failure.position, attempts)
         });
-        let mut reached = self.known().await?.0.clone();
-        reached.confirmed = reached.confirmed.max(settlement.confirmed.unwrap_or_default());
-        reached.resource = reached.resource.or(settlement.resource);
+        let mut cursor = self.known().await?.0.clone();
+        cursor.confirmed = cursor
+            .confirmed
+            .max(settlement.acked_watermark.unwrap_or_default());
+        cursor.resource = cursor.resource.or(settlement.resource);
         let acknowledged = settlement.delivered.iter().copied().max();
-        reached.acknowledged = reached.acknowledged.max(acknowledged.unwrap_or_default());
-        let change = Change {
+        cursor.acknowledged = cursor.acknowledged.max(acknowledged.unwrap_or_default());
+        let change = QueueChange {
             settled: settlement.delivered.clone(),
             attempts: attempts.collect(),
-            reached: Some(reached),
-            ..Change::default()
+            cursor: Some(cursor),
+            ..QueueChange::default()
         };
         self.write(change).await
     }
@@ -340,22 +343,22 @@ impl QueueWriter {
             "{author} readmitted consumer {}, which had acknowledged position {acknowledged}: {reason}",
             self.queue.consumer
         );
-        let change = Change {
-            reached: Some(Reached::default()),
-            record: Some(record),
-            ..Change::default()
+        let change = QueueChange {
+            cursor: Some(ConsumerCursor::default()),
+            audit_record: Some(record),
+            ..QueueChange::default()
         };
         self.write(change).await.map(drop)
     }
 
-    async fn known(&mut self) -> Result<&mut (Reached, WatermarkTracker), ResourceError> {
+    async fn known(&mut self) -> Result<&mut (ConsumerCursor, WatermarkTracker), ResourceError> {
         let known = match self.known.take() {
             Some(known) => known,
             None => {
                 // This comes before the queue is read: messages that get their position meanwhile are above `next`.
-                let (reached, next) = self.queue.reached().await?;
-                let tracker = WatermarkTracker::new(reached.watermark, next);
-                (reached, tracker)
+                let (cursor, next) = self.queue.load_cursor().await?;
+                let tracker = WatermarkTracker::new(cursor.watermark, next);
+                (cursor, tracker)
             }
         };
         Ok(self.known.insert(known))
@@ -365,29 +368,33 @@ impl QueueWriter {
     ///
     /// # Errors
     /// The store's: it may or may not be done.
-    pub async fn write(&mut self, mut change: Change) -> Result<Watermark, ResourceError> {
+    pub async fn write(&mut self, mut change: QueueChange) -> Result<OutboxWatermark, ResourceError> {
         self.known().await?;
         // If the change fails, the state of the store is unknown, and is read again.
         let (before, mut tracker) = self.known.take().expect("just read");
         self.advance(&mut tracker, &change).await?;
         let watermark = tracker.watermark();
-        let reached = Reached {
+        let cursor = ConsumerCursor {
             watermark: watermark.up_to,
-            ..change.reached.take().unwrap_or_else(|| before.clone())
+            ..change.cursor.take().unwrap_or_else(|| before.clone())
         };
-        if reached != before {
-            change.reached = Some(reached.clone());
+        if cursor != before {
+            change.cursor = Some(cursor.clone());
         }
         change.queue.clone_from(&self.queue.consumer);
         if !change.is_empty() {
             self.queue.tables.change(change).await?;
         }
-        self.known = Some((reached, tracker));
+        self.known = Some((cursor, tracker));
         Ok(watermark)
     }
 
     /// Moves the watermark on through the queue, as it is after the change.
-    async fn advance(&self, tracker: &mut WatermarkTracker, change: &Change) -> Result<(), ResourceError> {
+    async fn advance(
+        &self,
+        tracker: &mut WatermarkTracker,
+        change: &QueueChange,
+    ) -> Result<(), ResourceError> {
         let settled: BTreeSet<_> = change.settled.iter().copied().collect();
         let noted: BTreeMap<_, _> = change
             .attempts
@@ -395,10 +402,10 @@ impl QueueWriter {
             .map(|(position, noted)| (*position, noted))
             .collect();
         settled.iter().for_each(|position| tracker.settle(*position));
-        let mut find = Find {
-            after: tracker.looked_up_to(),
-            count_max: settled.len() + LOOKED_COUNT,
-            ..Find::default()
+        let mut find = QueueFilter {
+            after: tracker.scanned_up_to(),
+            max_count: settled.len() + FIRST_SCAN_LIMIT,
+            ..QueueFilter::default()
         };
         loop {
             let page = self.queue.page(&find).await?;
@@ -418,7 +425,7 @@ impl QueueWriter {
                 return Ok(());
             }
             find.after = page.up_to;
-            find.count_max = LATER_COUNT;
+            find.max_count = SCAN_LIMIT;
         }
     }
 }

@@ -9,23 +9,23 @@ use crate::resource::ResourceError;
 pub(super) struct Readmission {
     /// How many readmissions have begun.
     count: u64,
-    is_under_way: bool,
+    is_in_progress: bool,
 }
 
 /// When a stream began to ask for the consumer's database.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Began(u64);
+pub(super) struct ReadmissionGeneration(u64);
 
 impl Readmission {
-    pub(super) fn admits(&self, began: Began) -> bool {
-        !self.is_under_way && self.count == began.0
+    pub(super) fn admits(&self, began: ReadmissionGeneration) -> bool {
+        !self.is_in_progress && self.count == began.0
     }
 }
 
 impl ConsumerWorker {
     /// To be called when a stream begins, before it asks for the consumer's database.
-    pub(super) fn begin_stream(&self) -> Began {
-        Began(self.state().readmission.count)
+    pub(super) fn begin_stream(&self) -> ReadmissionGeneration {
+        ReadmissionGeneration(self.state().readmission.count)
     }
 
     /// Forgets what is known of the consumer's database, on disk as well. Streams to it end: the next ones ask again.
@@ -38,7 +38,7 @@ impl ConsumerWorker {
         self.begin_readmission();
         let readmitted = async {
             // Written later, these results would count as answers of the next database.
-            while self.write_gathered(&mut writer).await? {}
+            while self.write_pending(&mut writer).await? {}
             writer.readmit(author, reason).await
         };
         let readmitted = readmitted.await;
@@ -51,7 +51,7 @@ impl ConsumerWorker {
         let closed = {
             let mut state = self.state();
             state.readmission.count += 1;
-            state.readmission.is_under_way = true;
+            state.readmission.is_in_progress = true;
             state.end_streams("the consumer was readmitted")
         };
         self.step(|relay, now| {
@@ -62,7 +62,7 @@ impl ConsumerWorker {
     }
 
     fn end_readmission(&self, is_done: bool) {
-        self.state().readmission.is_under_way = false;
+        self.state().readmission.is_in_progress = false;
         if is_done {
             self.state().resource = None;
             self.step(|relay, now| relay.on_readmitted(now));

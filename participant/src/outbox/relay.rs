@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use synod_participant_core::relay::RelayStream;
-use synod_proto::limits::{DELIVERY_COUNT_MAX, MESSAGE_BYTES_MAX};
-use synod_proto::message::{Hello, InboxFrame, RelayFrame};
+use synod_proto::limits::{MAX_DELIVERIES_PER_FRAME, MAX_MESSAGE_BYTES};
+use synod_proto::message::{InboxFrame, RelayFrame, RelayHello};
 use synod_proto::random::Random;
 use synod_proto::v1;
 use synod_proto::v1::messages_client::MessagesClient;
@@ -16,28 +16,28 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
-use super::Queues;
-use super::queue::Frames;
-use super::supervisor::run_again;
-use super::worker::{ConsumerWorker, Opened, ToStream};
+use super::OutboxHandle;
+use super::queue::OutgoingFrames;
+use super::supervisor::supervise;
+use super::worker::{ConsumerWorker, StreamCommand, StreamReceivers};
 use crate::error::BoxError;
-use crate::error::text::reason_of;
+use crate::error::text::error_message;
 use crate::random::random_u64;
 
 /// The waits between two attempts to reach a consumer: doubled from the first to the last, jittered.
-const RECONNECT_FIRST: Duration = Duration::from_millis(50);
-/// See [`RECONNECT_FIRST`].
-const RECONNECT_MAX: Duration = Duration::from_secs(5);
+const RECONNECT_INITIAL: Duration = Duration::from_millis(50);
+/// See [`RECONNECT_INITIAL`].
+const MAX_RECONNECT: Duration = Duration::from_secs(5);
 
 /// How long a consumer may take for its welcome.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The frames that may wait for the transport.
-const FRAME_COUNT_MAX: usize = 4;
+const MAX_FRAMES: usize = 4;
 
 /// Sends an outbox's messages to its consumers. Several relays of one outbox share the work.
 pub struct Relay {
-    queues: Queues,
+    handle: OutboxHandle,
 }
 
 impl std::fmt::Debug for Relay {
@@ -47,53 +47,54 @@ impl std::fmt::Debug for Relay {
 }
 
 impl Relay {
-    pub(super) fn new(queues: Queues) -> Self {
-        Self { queues }
+    pub(super) fn new(handle: OutboxHandle) -> Self {
+        Self { handle }
     }
 
     /// Serves every consumer until this future is dropped. Broken streams are opened again, after growing waits.
     /// Dropping the future loses nothing, since a message counts as delivered only when the consumer has answered.
     pub async fn run(self) -> Infallible {
         let mut consumers = JoinSet::new();
-        for worker in self.queues.inner.workers.values() {
-            let (served, told) = (worker.clone(), worker.clone());
+        for worker in self.handle.inner.workers.values() {
+            let (served, supervised) = (worker.clone(), worker.clone());
             let serve = move || {
                 let worker = served.clone();
                 async move { match serve(worker).await {} }
             };
-            consumers.spawn(run_again(serve, move |panic| told.on_relay_panicked(panic)));
+            consumers.spawn(supervise(serve, move |panic| supervised.on_relay_panicked(panic)));
         }
         // The tasks end when this future is dropped.
         std::future::pending().await
     }
 }
 
-/// Serves one consumer for ever.
+/// Serves one consumer forever.
 async fn serve(worker: Arc<ConsumerWorker>) -> Infallible {
-    let mut wait = RECONNECT_FIRST;
+    let mut wait = RECONNECT_INITIAL;
     loop {
-        worker.begun().await;
+        worker.initialized().await;
         let begun = Instant::now();
-        let mut has_answered = false;
-        if let Err(error) = stream(&worker, &mut has_answered).await {
-            worker.set_last_error(in_words(&worker.consumer.address, &error));
+        let mut has_responded = false;
+        if let Err(error) = stream(&worker, &mut has_responded).await {
+            worker.set_last_error(format_error(&worker.consumer.address, &error));
         }
         // A welcome alone does not reset the wait: the next message may break the stream each time.
-        if has_answered || begun.elapsed() > RECONNECT_MAX {
-            wait = RECONNECT_FIRST;
+        if has_responded || begun.elapsed() > MAX_RECONNECT {
+            wait = RECONNECT_INITIAL;
         }
         tokio::time::sleep(Random::new(random_u64()).jittered(wait)).await;
-        wait = (wait * 2).min(RECONNECT_MAX);
+        wait = (wait * 2).min(MAX_RECONNECT);
     }
 }
 
-/// The error in words, for the operator.
-fn in_words(address: &str, error: &BoxError) -> String {
-    let text = reason_of(error.as_ref());
+/// Formats the error as a message for the operator.
+fn format_error(address: &str, error: &BoxError) -> String {
+    let text = error_message(error.as_ref());
     match error.downcast_ref::<Status>() {
         Some(status) if status.code() == Code::Unimplemented => {
             format!(
-                "{address}: the server there has no inbox: mend the address, or add the inbox to the server"
+                "{address}: the server there has no inbox: check the address, or add the inbox to the \
+                 server"
             )
         }
         None if !error.is::<tonic::transport::Error>() => text,
@@ -102,30 +103,30 @@ fn in_words(address: &str, error: &BoxError) -> String {
 }
 
 /// An open stream. Tells the core when it has ended, in whatever way.
-struct Open<'a> {
+struct RelayStreamGuard<'a> {
     worker: &'a ConsumerWorker,
     stream: RelayStream,
 }
 
-impl Drop for Open<'_> {
+impl Drop for RelayStreamGuard<'_> {
     fn drop(&mut self) {
         self.worker.close_stream(self.stream);
     }
 }
 
 /// One stream, from its opening to its end.
-async fn stream(worker: &Arc<ConsumerWorker>, has_answered: &mut bool) -> Result<(), BoxError> {
+async fn stream(worker: &Arc<ConsumerWorker>, has_responded: &mut bool) -> Result<(), BoxError> {
     let began = worker.begin_stream();
-    let told = worker.queue.told().await?;
+    let progress = worker.queue.progress().await?;
     let endpoint = worker.consumer.endpoint()?;
     let channel = worker.consumer.connector.connect(&endpoint).await?;
     let mut client = MessagesClient::new(channel)
-        .max_decoding_message_size(MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(MESSAGE_BYTES_MAX);
-    let (frames, outgoing) = mpsc::channel(FRAME_COUNT_MAX);
-    let hello = RelayFrame::Hello(Hello {
+        .max_decoding_message_size(MAX_MESSAGE_BYTES)
+        .max_encoding_message_size(MAX_MESSAGE_BYTES);
+    let (frames, outgoing) = mpsc::channel(MAX_FRAMES);
+    let hello = RelayFrame::Hello(RelayHello {
         source: worker.identity.resource,
-        lineage: worker.identity.lineage,
+        cluster_id: worker.identity.cluster_id,
         consumer: worker.consumer.name.clone(),
     });
     frames.send(hello.into()).await?;
@@ -139,12 +140,16 @@ async fn stream(worker: &Arc<ConsumerWorker>, has_answered: &mut bool) -> Result
     let (incoming, welcome) = tokio::time::timeout(WELCOME_TIMEOUT, opening)
         .await
         .map_err(|_| "the consumer did not answer in time")??;
-    worker.queue.check(told, &welcome).await?;
-    let Opened { stream, orders, end } = worker.open_stream(began, &welcome)?;
-    let open = Open { worker, stream };
+    worker.queue.check(progress, &welcome).await?;
+    let StreamReceivers {
+        stream,
+        commands,
+        end,
+    } = worker.open_stream(began, &welcome)?;
+    let open = RelayStreamGuard { worker, stream };
     tokio::select! {
-        sent = send(open.worker, orders, frames) => sent,
-        received = receive(open.worker, stream, incoming, has_answered) => received,
+        sent = send(open.worker, commands, frames) => sent,
+        received = receive(open.worker, stream, incoming, has_responded) => received,
         Ok(reason) = end => Err(reason.into()),
     }
 }
@@ -160,15 +165,15 @@ async fn receive(
     worker: &ConsumerWorker,
     stream: RelayStream,
     mut incoming: Streaming<v1::InboxFrame>,
-    has_answered: &mut bool,
+    has_responded: &mut bool,
 ) -> Result<(), BoxError> {
     loop {
         let frame = next(&mut incoming).await?;
-        *has_answered |= matches!(frame, Some(InboxFrame::Answers(_)));
+        *has_responded |= matches!(frame, Some(InboxFrame::Responses(_)));
         match frame {
             None => return Err("the consumer has ended the stream".into()),
-            Some(InboxFrame::Answers(answers)) => worker.on_answers(stream, answers),
-            Some(InboxFrame::WatermarkReached(watermark)) => worker.on_watermark_reached(stream, watermark),
+            Some(InboxFrame::Responses(responses)) => worker.on_responses(stream, responses),
+            Some(InboxFrame::WatermarkAcked(watermark)) => worker.on_watermark_reached(stream, watermark),
             Some(InboxFrame::Welcome(_)) => return Err("the consumer has sent a second welcome".into()),
         }
     }
@@ -177,29 +182,29 @@ async fn receive(
 /// Sends messages in batches: all that were ordered while the last frame was on its way.
 async fn send(
     worker: &ConsumerWorker,
-    mut orders: mpsc::UnboundedReceiver<ToStream>,
+    mut commands: mpsc::UnboundedReceiver<StreamCommand>,
     frames: mpsc::Sender<v1::RelayFrame>,
 ) -> Result<(), BoxError> {
     let mut batch = Vec::new();
-    while let Some(order) = orders.recv().await {
+    while let Some(command) = commands.recv().await {
         let mut other = None;
-        match order {
-            ToStream::Send(first) => {
+        match command {
+            StreamCommand::Send(first) => {
                 batch.push(first);
-                while batch.len() < DELIVERY_COUNT_MAX && other.is_none() {
-                    match orders.try_recv() {
-                        Ok(ToStream::Send(send)) => batch.push(send),
-                        Ok(order) => other = Some(order),
+                while batch.len() < MAX_DELIVERIES_PER_FRAME && other.is_none() {
+                    match commands.try_recv() {
+                        Ok(StreamCommand::Send(send)) => batch.push(send),
+                        Ok(command) => other = Some(command),
                         Err(_) => break,
                     }
                 }
             }
-            order => other = Some(order),
+            command => other = Some(command),
         }
         if !batch.is_empty() {
             let sends = std::mem::take(&mut batch);
             // No lock of the store is held while the frames wait for the transport.
-            let Frames {
+            let OutgoingFrames {
                 frames: ready,
                 dropped,
             } = worker.queue.frames(sends).await?;
@@ -209,10 +214,10 @@ async fn send(
             }
         }
         match other {
-            Some(ToStream::Watermark(watermark)) => {
+            Some(StreamCommand::Watermark(watermark)) => {
                 frames.send(RelayFrame::Watermark(watermark).into()).await?;
             }
-            Some(ToStream::Send(_)) | None => {}
+            Some(StreamCommand::Send(_)) | None => {}
         }
     }
     Ok(())

@@ -5,24 +5,24 @@ use std::sync::Arc;
 
 use synod_participant_core::relay::{Relay, RelayOptions};
 use synod_proto::ids::MessageId;
-use synod_proto::message::Hello;
+use synod_proto::message::RelayHello;
 
 use super::store::{OutboxStore, OutboxTables};
 use super::{Message, OutboxError, PublishError, subscribe};
-use crate::resource::{Connection, Identity, ResourceError};
+use crate::resource::{Connection, ResourceError, ResourceIdentity};
 
-pub use super::admin_ops::{Action, Operation};
-pub use super::queue::{Frames, Queue, QueueWriter, Told, row};
+pub use super::admin_ops::{AdminAction, AdminOperation};
+pub use super::queue::{ConsumerProgress, ConsumerQueue, OutgoingFrames, QueueWriter, row};
 
 /// The outbox of one store, open for good.
 #[derive(Clone)]
-pub struct OpenStore<S> {
+pub struct SimulatedOutbox<S> {
     store: S,
     tables: Arc<dyn OutboxTables>,
-    identity: Identity,
+    identity: ResourceIdentity,
 }
 
-impl<S: OutboxStore> OpenStore<S> {
+impl<S: OutboxStore> SimulatedOutbox<S> {
     /// Subscribes the consumers, each with its topics.
     ///
     /// # Errors
@@ -55,8 +55,8 @@ impl<S: OutboxStore> OpenStore<S> {
         consumer: &str,
         options: RelayOptions,
         seed: u64,
-    ) -> Result<(Queue, QueueWriter, Relay), ResourceError> {
-        let queue = Queue::new(self.tables.clone(), consumer);
+    ) -> Result<(ConsumerQueue, QueueWriter, Relay), ResourceError> {
+        let queue = ConsumerQueue::new(self.tables.clone(), consumer);
         let mut writer = QueueWriter::new(queue.clone());
         let (relay, _) = writer.begin(options, seed).await?;
         Ok((queue, writer, relay))
@@ -78,10 +78,10 @@ impl<S: OutboxStore> OpenStore<S> {
 
     /// The first frame of a stream.
     #[must_use]
-    pub fn hello(&self, consumer: &str) -> Hello {
-        Hello {
+    pub fn hello(&self, consumer: &str) -> RelayHello {
+        RelayHello {
             source: self.identity.resource,
-            lineage: self.identity.lineage,
+            cluster_id: self.identity.cluster_id,
             consumer: consumer.to_owned(),
         }
     }

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use synod_proto::database::Database;
 use synod_proto::ids::{Position, UnixMillis};
-use synod_proto::limits::LIST_COUNT_MAX;
+use synod_proto::limits::MAX_PAGE_SIZE;
 
-use super::store::{ARRIVED, Attempts, Find, MessageHead, Queued};
+use super::store::{DeliveryAttempts, MessageHead, PENDING_QUEUE, QueueFilter, QueuedMessage};
 use super::worker::ConsumerWorker;
-use super::{OutboxError, Queues};
+use super::{OutboxError, OutboxHandle};
 use crate::resource::ResourceError;
 
 /// An outbox at a glance.
@@ -25,7 +25,7 @@ pub struct OutboxStatus {
     /// Scheduled messages; in a server's database also those that were published a moment ago. When this and
     /// `stored_count` are 0, everything is delivered.
     pub scheduled_count: u64,
-    /// The consumers, by name; also those that the program no longer names, until they are unsubscribed.
+    /// The consumers, by name; also those that the application no longer names, until they are unsubscribed.
     pub consumers: Vec<ConsumerStatus>,
 }
 
@@ -38,7 +38,7 @@ pub struct ConsumerStatus {
     /// Where it is reached; empty for one that is not named any more.
     pub address: String,
     /// The topics that it is subscribed to. One that was taken away from it stays here until another consumer is
-    /// subscribed to it, or in a database on a server until it is [unsubscribed](super::Queues::unsubscribe).
+    /// subscribed to it, or in a database on a server until it is [unsubscribed](super::OutboxHandle::unsubscribe).
     pub topics: Vec<String>,
     /// All messages below this position were delivered or are held back: dead letters, messages that are to be tried
     /// again, and those behind them in their keys.
@@ -54,13 +54,13 @@ pub struct ConsumerStatus {
 /// A message in the outbox.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Entry {
+pub struct OutboxEntry {
     /// Its place.
     pub position: Position,
     /// The message.
     pub message: MessageHead,
     /// The attempts so far, for each consumer that has not got it. Attempts without an answer count, too.
-    pub states: Vec<(String, Attempts)>,
+    pub states: Vec<(String, DeliveryAttempts)>,
 }
 
 /// A message that was given up for one consumer until an operator decides.
@@ -78,12 +78,12 @@ pub struct DeadLetter {
     /// Why the last one did.
     pub reason: String,
     /// When it did, by the database's clock.
-    pub died_at: UnixMillis,
+    pub dead_lettered_at: UnixMillis,
 }
 
-/// The content of a message, which [lists](Queues::list) do not show.
+/// The content of a message, which [lists](OutboxHandle::list) do not show.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Content {
+pub struct MessageContent {
     /// Its headers.
     pub headers: BTreeMap<String, String>,
     /// Its body.
@@ -91,7 +91,7 @@ pub struct Content {
 }
 
 /// The warning about a consumer that is subscribed and no longer named.
-pub(super) fn not_named(consumer: &str) -> String {
+pub(super) fn not_configured(consumer: &str) -> String {
     format!(
         "not named where the outbox is opened, and all messages of its topics are kept for it: name it, or `synod outbox unsubscribe \
          {consumer} --service HOST:PORT`"
@@ -100,19 +100,19 @@ pub(super) fn not_named(consumer: &str) -> String {
 
 impl ConsumerWorker {
     /// Why the consumer gets nothing, or not all.
-    async fn why_not(&self) -> Result<String, ResourceError> {
+    async fn stall_reason(&self) -> Result<String, ResourceError> {
         let last_error = self.last_error();
         let Some(position) = self.failing().filter(|_| last_error.is_empty()) else {
             return Ok(last_error);
         };
-        let find = Find {
+        let find = QueueFilter {
             after: Position(position.0 - 1),
-            count_max: 1,
-            ..Find::default()
+            max_count: 1,
+            ..QueueFilter::default()
         };
         let failing = self.queue.page(&find).await?.rows.pop();
         Ok(match failing.filter(|row| row.position == position) {
-            Some(Queued {
+            Some(QueuedMessage {
                 message, attempts, ..
             }) if !attempts.is_dead && !attempts.reason.is_empty() => format!(
                 "message {} of the topic {} (position {position}) waits, and so do later messages of its key: {}",
@@ -123,7 +123,7 @@ impl ConsumerWorker {
     }
 }
 
-impl Queues {
+impl OutboxHandle {
     /// The outbox and its consumers.
     ///
     /// # Errors
@@ -131,20 +131,20 @@ impl Queues {
     pub async fn status(&self) -> Result<OutboxStatus, OutboxError> {
         let inner = &self.inner;
         // Counted first: messages move from here to the consumers' queues, and none must be missed.
-        let scheduled_count = inner.tables.count(ARRIVED).await?.0;
+        let scheduled_count = inner.tables.count(PENDING_QUEUE).await?.0;
         let known = inner.tables.consumers().await?;
         let mut consumers = Vec::new();
         for (name, row) in known.rows {
             let (undelivered_count, dead_count) = inner.tables.count(&name).await?;
             let (address, last_error) = match inner.workers.get(&name) {
-                Some(worker) => (worker.consumer.address.clone(), worker.why_not().await?),
-                None => (String::new(), not_named(&name)),
+                Some(worker) => (worker.consumer.address.clone(), worker.stall_reason().await?),
+                None => (String::new(), not_configured(&name)),
             };
             consumers.push(ConsumerStatus {
                 consumer: name,
                 address,
                 topics: row.topics.into_iter().collect(),
-                watermark: row.reached.watermark,
+                watermark: row.cursor.watermark,
                 undelivered_count,
                 dead_count,
                 last_error,
@@ -159,7 +159,7 @@ impl Queues {
         })
     }
 
-    /// Messages after `after`, in the order of their positions; at most `count_max`, and at most 1000. With a consumer:
+    /// Messages after `after`, in the order of their positions; at most `max_count`, and at most 1000. With a consumer:
     /// only those that it has not got.
     ///
     /// # Errors
@@ -168,17 +168,17 @@ impl Queues {
         &self,
         consumer: Option<&str>,
         after: Position,
-        count_max: usize,
-    ) -> Result<Vec<Entry>, OutboxError> {
-        let find = Find {
+        max_count: usize,
+    ) -> Result<Vec<OutboxEntry>, OutboxError> {
+        let find = QueueFilter {
             after,
-            count_max: count_max.min(LIST_COUNT_MAX as usize),
-            ..Find::default()
+            max_count: max_count.min(MAX_PAGE_SIZE as usize),
+            ..QueueFilter::default()
         };
         let mut entries = BTreeMap::new();
-        for name in self.names(consumer).await? {
+        for name in self.consumer_names(consumer).await? {
             for queued in self.find(&name, find.clone()).await? {
-                let entry = entries.entry(queued.position).or_insert(Entry {
+                let entry = entries.entry(queued.position).or_insert(OutboxEntry {
                     position: queued.position,
                     message: queued.message,
                     states: Vec::new(),
@@ -186,10 +186,10 @@ impl Queues {
                 entry.states.push((name.clone(), queued.attempts));
             }
         }
-        Ok(entries.into_values().take(find.count_max).collect())
+        Ok(entries.into_values().take(find.max_count).collect())
     }
 
-    /// Dead letters after `after`, of one consumer or of all; at most `count_max` of each.
+    /// Dead letters after `after`, of one consumer or of all; at most `max_count` of each.
     ///
     /// # Errors
     /// [`OutboxError::UnknownConsumer`]; [`OutboxError::Resource`].
@@ -197,15 +197,15 @@ impl Queues {
         &self,
         consumer: Option<&str>,
         after: Position,
-        count_max: usize,
+        max_count: usize,
     ) -> Result<Vec<DeadLetter>, OutboxError> {
         let mut letters = Vec::new();
-        for name in self.names(consumer).await? {
-            let find = Find {
+        for name in self.consumer_names(consumer).await? {
+            let find = QueueFilter {
                 after,
-                count_max,
+                max_count,
                 is_dead: true,
-                ..Find::default()
+                ..QueueFilter::default()
             };
             for queued in self.find(&name, find).await? {
                 letters.push(DeadLetter {
@@ -214,14 +214,14 @@ impl Queues {
                     message: queued.message,
                     failed_count: queued.attempts.failed_count,
                     reason: queued.attempts.reason,
-                    died_at: queued.attempted_at,
+                    dead_lettered_at: queued.attempted_at,
                 });
             }
         }
         Ok(letters)
     }
 
-    /// Scheduled messages after `after`, in the order in which they become visible; at most `count_max`, and at most
+    /// Scheduled messages after `after`, in the order in which they become visible; at most `max_count`, and at most
     /// 1000.
     ///
     /// # Errors
@@ -229,19 +229,19 @@ impl Queues {
     pub async fn scheduled(
         &self,
         after: Option<&MessageHead>,
-        count_max: usize,
+        max_count: usize,
     ) -> Result<Vec<MessageHead>, OutboxError> {
         let after = after.map(|last| (last.deliver_at, last.sequence));
-        let count_max = count_max.min(LIST_COUNT_MAX as usize);
-        Ok(self.inner.tables.scheduled(after, count_max).await?)
+        let max_count = max_count.min(MAX_PAGE_SIZE as usize);
+        Ok(self.inner.tables.scheduled(after, max_count).await?)
     }
 
-    /// The records of what operators did, the latest first; the last 10,000 are kept.
+    /// Returns the audit log of operator actions, newest first. The last 10,000 records are retained.
     ///
     /// # Errors
     /// [`OutboxError::Resource`].
-    pub async fn records(&self, count_max: usize) -> Result<Vec<String>, OutboxError> {
-        let records = self.inner.tables.records(None, count_max).await?;
+    pub async fn audit_log(&self, max_count: usize) -> Result<Vec<String>, OutboxError> {
+        let records = self.inner.tables.audit_log(None, max_count).await?;
         Ok(records.into_iter().map(|(_, text)| text).collect())
     }
 }

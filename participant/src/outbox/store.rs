@@ -3,7 +3,7 @@
 //!
 //! Each consumer has a queue of its own. A message that becomes visible is put into the queue of every consumer that
 //! takes its topic, at the same position in all. When a consumer has got it, it is deleted from that queue. A message
-//! without a position lies in the queue [`ARRIVED`], ordered by its number of arrival: for a moment, or until its
+//! without a position lies in the queue [`PENDING_QUEUE`], ordered by its number of arrival: for a moment, or until its
 //! scheduled time.
 //!
 //! # Contract
@@ -26,12 +26,12 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use synod_proto::ids::{MessageId, Position, ResourceId, Sequence, UnixMillis};
 
-use super::{Content, Message, PublishError};
+use super::{Message, MessageContent, PublishError};
 pub use crate::resource::Connection;
 use crate::resource::{ResourceError, ResourceManager};
 
 /// Where messages wait that have no position yet. No consumer has this name.
-pub const ARRIVED: &str = "";
+pub const PENDING_QUEUE: &str = "";
 
 /// A database that can hold an outbox.
 pub trait OutboxStore: ResourceManager + Clone {
@@ -53,7 +53,7 @@ pub trait OutboxStore: ResourceManager + Clone {
 
 /// What becomes of a consumer's topics.
 #[derive(Clone, Debug)]
-pub enum Subscription {
+pub enum SubscriptionChange {
     /// It takes these, and keeps all others.
     Add(BTreeSet<String>),
     /// It takes these, and no others.
@@ -66,16 +66,16 @@ pub enum Subscription {
 #[tonic::async_trait]
 pub trait OutboxTables: Send + Sync {
     /// The consumers, by name.
-    async fn consumers(&self) -> Result<Consumers, ResourceError>;
+    async fn consumers(&self) -> Result<ConsumerRows, ResourceError>;
 
     /// Changes these consumers, and no others. A new consumer's watermark begins at the next position.
-    async fn subscribe(&self, consumers: BTreeMap<String, Subscription>) -> Result<(), ResourceError>;
+    async fn subscribe(&self, consumers: BTreeMap<String, SubscriptionChange>) -> Result<(), ResourceError>;
 
     /// A number that is higher than every one returned before.
     async fn next_run(&self) -> Result<u64, ResourceError>;
 
     /// A part of a queue, in the order of its positions.
-    async fn find(&self, queue: &str, find: &Find) -> Result<Page, ResourceError>;
+    async fn find(&self, queue: &str, find: &QueueFilter) -> Result<QueuePage, ResourceError>;
 
     /// How many messages a queue has, and how many of them are dead letters.
     async fn count(&self, queue: &str) -> Result<(u64, u64), ResourceError>;
@@ -85,31 +85,31 @@ pub trait OutboxTables: Send + Sync {
         &self,
         queue: &str,
         positions: &[Position],
-    ) -> Result<BTreeMap<Position, (Queued, Content)>, ResourceError>;
+    ) -> Result<BTreeMap<Position, (QueuedMessage, MessageContent)>, ResourceError>;
 
     /// Changes a queue.
-    async fn change(&self, change: Change) -> Result<(), ResourceError>;
+    async fn change(&self, change: QueueChange) -> Result<(), ResourceError>;
 
     /// Gives positions to what has become visible, and to scheduled messages whose time has come: to a part of them, if
     /// they are many or large. A message whose topic no consumer takes is dropped, with a record.
-    async fn number(&self) -> Result<Numbered, ResourceError>;
+    async fn assign_positions(&self) -> Result<PositionAssignment, ResourceError>;
 
-    /// Returns when messages may have become visible since [`number`](Self::number) was called.
+    /// Returns when messages may have become visible since [`assign_positions`](Self::assign_positions) was called.
     async fn published(&self);
 
     /// Scheduled messages in the order of their times, then of their arrival, after such a pair.
     async fn scheduled(
         &self,
         after: Option<(UnixMillis, Sequence)>,
-        count_max: usize,
+        max_count: usize,
     ) -> Result<Vec<MessageHead>, ResourceError>;
 
-    /// What operators did in this database, the latest first: of the records with a number below `before`, or of all.
+    /// Returns this database's audit log, newest first. If `before` is given, returns only records with a lower number.
     /// Each text begins with its time, as `1700000000000 ms: `. The last 10,000 are kept.
-    async fn records(
+    async fn audit_log(
         &self,
         before: Option<u64>,
-        count_max: usize,
+        max_count: usize,
     ) -> Result<Vec<(u64, String)>, ResourceError>;
 
     /// Whether other processes may have the outbox open as well.
@@ -138,7 +138,7 @@ pub trait OutboxTables: Send + Sync {
 
 /// See [`OutboxTables::consumers`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Consumers {
+pub struct ConsumerRows {
     pub rows: BTreeMap<String, ConsumerRow>,
     /// The position that the next visible message gets.
     pub next_position: Position,
@@ -149,12 +149,12 @@ pub struct Consumers {
 pub struct ConsumerRow {
     /// The topics that it is subscribed to.
     pub topics: BTreeSet<String>,
-    pub reached: Reached,
+    pub cursor: ConsumerCursor,
 }
 
 /// How far a consumer has got.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reached {
+pub struct ConsumerCursor {
     /// The watermark: below it the consumer's inbox need only remember messages that are still in the queue.
     pub watermark: Position,
     /// The last watermark that the consumer's inbox has confirmed.
@@ -167,9 +167,9 @@ pub struct Reached {
 
 /// Which messages of a queue are wanted.
 #[derive(Clone, Debug, Default)]
-pub struct Find {
+pub struct QueueFilter {
     pub after: Position,
-    pub count_max: usize,
+    pub max_count: usize,
     pub topic: Option<String>,
     /// Only together with a topic.
     pub key: Option<Bytes>,
@@ -180,8 +180,8 @@ pub struct Find {
 
 /// See [`OutboxTables::find`].
 #[derive(Clone, Debug, Default)]
-pub struct Page {
-    pub rows: Vec<Queued>,
+pub struct QueuePage {
+    pub rows: Vec<QueuedMessage>,
     /// Every message up to here was looked at, whether or not it is among the rows. A page may end early.
     pub up_to: Position,
     /// There was nothing after `up_to`.
@@ -190,10 +190,10 @@ pub struct Page {
 
 /// A message in a queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Queued {
+pub struct QueuedMessage {
     pub position: Position,
     pub message: MessageHead,
-    pub attempts: Attempts,
+    pub attempts: DeliveryAttempts,
     /// When the last attempt was noted.
     pub attempted_at: UnixMillis,
 }
@@ -220,48 +220,51 @@ pub struct MessageHead {
 
 /// The attempts to deliver a message to a consumer that has not got it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Attempts {
+pub struct DeliveryAttempts {
     /// It is a dead letter: no attempt follows unless an operator requeues it.
     pub is_dead: bool,
     /// How many attempts have failed or got no answer.
     pub failed_count: u32,
-    /// Why the last attempt failed, or why the consumer refused the message: for example it has no handler for the
+    /// Why the last attempt failed, or why the consumer rejected the message: for example it has no handler for the
     /// topic. Empty before the first answer.
     pub reason: String,
 }
 
 /// One change of a queue.
 #[derive(Clone, Debug, Default)]
-pub struct Change {
+pub struct QueueChange {
     pub queue: String,
     /// These are deleted.
     pub settled: Vec<Position>,
     /// Written for messages that are still in the queue.
-    pub attempts: Vec<(Position, Attempts)>,
+    pub attempts: Vec<(Position, DeliveryAttempts)>,
     /// How far the consumer has got, unless it was removed.
-    pub reached: Option<Reached>,
+    pub cursor: Option<ConsumerCursor>,
     /// What an operator did.
-    pub record: Option<String>,
+    pub audit_record: Option<String>,
 }
 
-/// See [`OutboxTables::number`].
+/// See [`OutboxTables::assign_positions`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Numbered {
+pub struct PositionAssignment {
     /// Messages may have got positions since the last call.
     pub has_new: bool,
     /// When the next scheduled message is due.
     pub next_due: Option<Duration>,
 }
 
-impl Change {
+impl QueueChange {
     pub(super) fn is_empty(&self) -> bool {
-        self.settled.is_empty() && self.attempts.is_empty() && self.reached.is_none() && self.record.is_none()
+        self.settled.is_empty()
+            && self.attempts.is_empty()
+            && self.cursor.is_none()
+            && self.audit_record.is_none()
     }
 }
 
-impl Find {
+impl QueueFilter {
     /// Whether this message of the queue is among those that are wanted.
-    pub(crate) fn takes(&self, row: &Queued) -> bool {
+    pub(crate) fn matches(&self, row: &QueuedMessage) -> bool {
         self.topic
             .as_ref()
             .is_none_or(|topic| *topic == row.message.topic)
@@ -272,7 +275,7 @@ impl Find {
 }
 
 /// The record of a message that was dropped when it became visible, because its topic has no subscriber any more.
-pub(crate) fn dropped(id: MessageId, topic: &str) -> String {
+pub(crate) fn dropped_audit_record(id: MessageId, topic: &str) -> String {
     format!("message {id} became visible and was dropped: no consumer takes the topic {topic} any more")
 }
 
@@ -280,16 +283,16 @@ pub(crate) fn header_bytes(headers: &BTreeMap<String, String>) -> usize {
     headers.iter().map(|(name, value)| name.len() + value.len()).sum()
 }
 
-/// A topic and a key in one name, each with its length before it. Messages with the same name are delivered in order.
-pub(crate) fn name(topic: &str, key: &[u8]) -> Bytes {
+/// Encodes a topic and a key, each prefixed with its length. Messages with the same ordering key are delivered in order.
+pub(crate) fn ordering_key(topic: &str, key: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(topic.len() + key.len() + 4);
     put_short(&mut out, topic.as_bytes());
     put_short(&mut out, key);
     out.freeze()
 }
 
-/// The topic and the key in a name.
-pub(crate) fn split_name(name: &Bytes) -> (Bytes, Bytes) {
+/// Splits an ordering key into its topic and key.
+pub(crate) fn split_ordering_key(name: &Bytes) -> (Bytes, Bytes) {
     let count = usize::from(name.clone().get_u16());
     (name.slice(2..2 + count), name.slice(4 + count..))
 }

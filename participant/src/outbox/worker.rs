@@ -8,45 +8,45 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use synod_participant_core::Timestamp;
-use synod_participant_core::relay::{Relay, RelayStream, Send, WAITING_COUNT_MAX};
-use synod_proto::ids::{Fence, Position, ResourceId};
-use synod_proto::message::{Answered, Watermark, Welcome};
+use synod_participant_core::relay::{MAX_WAITING_KEYS, Relay, RelayStream, SendCommand};
+use synod_proto::ids::{Position, ResourceId, SendId};
+use synod_proto::message::{DeliveryResponse, InboxWelcome, OutboxWatermark};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::admin_ops::Action;
-use super::queue::{Queue, another_database, row};
-use super::readmission::{Began, Readmission};
-use super::store::Queued;
-use super::supervisor::run_again;
+use super::admin_ops::AdminAction;
+use super::queue::{ConsumerQueue, row, wrong_database_error};
+use super::readmission::{Readmission, ReadmissionGeneration};
+use super::store::QueuedMessage;
+use super::supervisor::supervise;
 use super::worker_storage;
-use super::{Consumer, Turn, Writer};
+use super::{Consumer, RelayOwnership, SharedQueueWriter};
 use crate::error::BoxError;
-use crate::resource::Identity;
+use crate::resource::ResourceIdentity;
 
 /// What a worker orders a stream to send.
 #[derive(Debug)]
-pub(super) enum ToStream {
-    Send(Send),
-    Watermark(Watermark),
+pub(super) enum StreamCommand {
+    Send(SendCommand),
+    Watermark(OutboxWatermark),
 }
 
 /// A stream, as its relay holds it.
-pub(super) struct Opened {
+pub(super) struct StreamReceivers {
     pub(super) stream: RelayStream,
-    pub(super) orders: mpsc::UnboundedReceiver<ToStream>,
+    pub(super) commands: mpsc::UnboundedReceiver<StreamCommand>,
     /// Says why the stream is to end. Separate from the orders, which are not read while the transport is full.
     pub(super) end: oneshot::Receiver<&'static str>,
 }
 
 /// A stream, as its worker holds it.
-pub(super) struct Stream {
-    orders: mpsc::UnboundedSender<ToStream>,
+pub(super) struct StreamSenders {
+    commands: mpsc::UnboundedSender<StreamCommand>,
     end: Option<oneshot::Sender<&'static str>>,
 }
 
-impl Stream {
+impl StreamSenders {
     fn end(&mut self, reason: &'static str) {
         if let Some(end) = self.end.take() {
             // A stream that has just ended says so itself.
@@ -56,22 +56,22 @@ impl Stream {
 }
 
 pub(super) struct ConsumerWorker {
-    pub(super) queue: Queue,
-    pub(super) identity: Identity,
+    pub(super) queue: ConsumerQueue,
+    pub(super) identity: ResourceIdentity,
     pub(super) consumer: Consumer,
-    state: Mutex<State>,
-    pub(super) writer: Writer,
-    pub(super) turn: Turn,
+    state: Mutex<WorkerState>,
+    pub(super) writer: SharedQueueWriter,
+    pub(super) ownership: RelayOwnership,
     /// While this is `false` the core is not used: it is to be built from the store, see `restart.rs`.
-    pub(super) has_begun: watch::Sender<bool>,
+    pub(super) is_initialized: watch::Sender<bool>,
     pub(super) started: Instant,
     pub(super) to_read: Notify,
     pub(super) to_settle: Notify,
 }
 
-pub(super) struct State {
+pub(super) struct WorkerState {
     pub(super) relay: Relay,
-    pub(super) streams: BTreeMap<RelayStream, Stream>,
+    pub(super) streams: BTreeMap<RelayStream, StreamSenders>,
     stream_count: u64,
     /// The consumer's database, once it is known.
     pub(super) resource: Option<ResourceId>,
@@ -85,7 +85,7 @@ pub(super) struct State {
 
 const NO_RELAY: &str = "no relay is connected";
 
-impl State {
+impl WorkerState {
     /// Ends all streams, and returns them, for the core to be told.
     pub(super) fn end_streams(&mut self, reason: &'static str) -> Vec<RelayStream> {
         let mut ended = std::mem::take(&mut self.streams);
@@ -102,23 +102,23 @@ impl State {
 impl ConsumerWorker {
     /// Its core begins when this process relays.
     pub(super) fn new(
-        queue: Queue,
-        writer: &Writer,
-        identity: Identity,
+        queue: ConsumerQueue,
+        writer: &SharedQueueWriter,
+        identity: ResourceIdentity,
         consumer: &Consumer,
-        turn: Turn,
+        ownership: RelayOwnership,
     ) -> Self {
         Self {
             queue,
             identity,
             consumer: consumer.clone(),
-            state: Mutex::new(State {
+            state: Mutex::new(WorkerState {
                 relay: Relay::new(
                     consumer.options.clone(),
                     0,
-                    Fence(0),
+                    SendId(0),
                     Position(0),
-                    Watermark::default(),
+                    OutboxWatermark::default(),
                 ),
                 streams: BTreeMap::new(),
                 stream_count: 0,
@@ -129,8 +129,8 @@ impl ConsumerWorker {
                 write_error: String::new(),
             }),
             writer: writer.clone(),
-            turn,
-            has_begun: watch::Sender::new(false),
+            ownership,
+            is_initialized: watch::Sender::new(false),
             started: Instant::now(),
             to_read: Notify::new(),
             to_settle: Notify::new(),
@@ -147,14 +147,14 @@ impl ConsumerWorker {
     fn spawn<Fut: Future<Output = ()> + std::marker::Send + 'static>(
         worker: &Arc<Self>,
         task: fn(Arc<Self>) -> Fut,
-        last_error: fn(&mut State) -> &mut String,
+        last_error: fn(&mut WorkerState) -> &mut String,
     ) -> JoinHandle<()> {
-        let (run, told) = (worker.clone(), worker.clone());
-        let tell = move |panic| told.on_task_panicked(last_error, panic);
-        tokio::spawn(run_again(move || task(run.clone()), tell))
+        let (run, observer) = (worker.clone(), worker.clone());
+        let notify = move |panic| observer.on_task_panicked(last_error, panic);
+        tokio::spawn(supervise(move || task(run.clone()), notify))
     }
 
-    pub(super) fn takes(&self, topic: &str) -> bool {
+    pub(super) fn is_subscribed(&self, topic: &str) -> bool {
         self.consumer.topics.contains(topic)
     }
 
@@ -162,10 +162,10 @@ impl ConsumerWorker {
         Timestamp::default().plus_duration(self.started.elapsed())
     }
 
-    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+    pub(super) fn state(&self) -> MutexGuard<'_, WorkerState> {
         self.state.lock().unwrap_or_else(|poisoned| {
             self.state.clear_poison();
-            self.begin_again();
+            self.reset();
             poisoned.into_inner()
         })
     }
@@ -174,24 +174,24 @@ impl ConsumerWorker {
     pub(super) fn step(&self, step: impl FnOnce(&mut Relay, Timestamp)) {
         let now = self.now();
         let mut state = self.state();
-        if !*self.has_begun.borrow() {
+        if !*self.is_initialized.borrow() {
             return;
         }
-        let State { relay, streams, .. } = &mut *state;
+        let WorkerState { relay, streams, .. } = &mut *state;
         step(relay, now);
-        let tell = |stream: RelayStream, what: ToStream| {
+        let notify = |stream: RelayStream, what: StreamCommand| {
             // A stream that has just ended says so itself.
             if let Some(stream) = streams.get(&stream) {
-                let _ = stream.orders.send(what);
+                let _ = stream.commands.send(what);
             }
         };
         while let Some(send) = relay.poll_send(now) {
-            tell(send.stream, ToStream::Send(send));
+            notify(send.stream, StreamCommand::Send(send));
         }
         while let Some((stream, watermark)) = relay.poll_watermark() {
-            tell(stream, ToStream::Watermark(watermark));
+            notify(stream, StreamCommand::Watermark(watermark));
         }
-        while let Some(stream) = relay.poll_lost() {
+        while let Some(stream) = relay.poll_timed_out() {
             if let Some(stream) = streams.get_mut(&stream) {
                 stream.end("the consumer has answered nothing for too long");
             }
@@ -205,9 +205,13 @@ impl ConsumerWorker {
 
     /// Keeps an open stream, unless another database than this one is known for the consumer, or an operator has
     /// readmitted the consumer since the stream `began`.
-    pub(super) fn open_stream(&self, began: Began, welcome: &Welcome) -> Result<Opened, BoxError> {
+    pub(super) fn open_stream(
+        &self,
+        began: ReadmissionGeneration,
+        welcome: &InboxWelcome,
+    ) -> Result<StreamReceivers, BoxError> {
         // The core bounds what is in flight on one stream, and with that this channel.
-        let (orders, receiver) = mpsc::unbounded_channel();
+        let (commands, receiver) = mpsc::unbounded_channel();
         let (end, ended) = oneshot::channel();
         let stream = {
             let mut state = self.state();
@@ -216,25 +220,25 @@ impl ConsumerWorker {
             }
             match state.resource {
                 Some(known) if known != welcome.resource => {
-                    return Err(another_database(&self.consumer.name, welcome, known));
+                    return Err(wrong_database_error(&self.consumer.name, welcome, known));
                 }
                 Some(_) => {}
                 None => {
                     state.resource = Some(welcome.resource);
-                    state.relay.on_database_met(welcome.resource);
+                    state.relay.on_consumer_identified(welcome.resource);
                 }
             }
             state.stream_count += 1;
             let stream = RelayStream(state.stream_count);
             let end = Some(end);
-            state.streams.insert(stream, Stream { orders, end });
+            state.streams.insert(stream, StreamSenders { commands, end });
             state.last_error.clear();
             stream
         };
         self.step(|relay, now| relay.on_stream_opened(now, stream));
-        Ok(Opened {
+        Ok(StreamReceivers {
             stream,
-            orders: receiver,
+            commands: receiver,
             end: ended,
         })
     }
@@ -250,15 +254,15 @@ impl ConsumerWorker {
         self.step(|relay, now| relay.on_stream_closed(now, stream));
     }
 
-    pub(super) fn on_answers(&self, stream: RelayStream, answers: Vec<Answered>) {
+    pub(super) fn on_responses(&self, stream: RelayStream, responses: Vec<DeliveryResponse>) {
         self.step(|relay, now| {
-            for answered in answers {
-                let Answered {
+            for response in responses {
+                let DeliveryResponse {
                     position,
-                    fence,
-                    answer,
-                } = answered;
-                if let Err(ignored) = relay.on_answer(now, stream, position, fence, answer) {
+                    send_id,
+                    result,
+                } = response;
+                if let Err(ignored) = relay.on_response(now, stream, position, send_id, result) {
                     tracing::debug!(%position, ?ignored, "an answer came too late");
                 }
             }
@@ -266,7 +270,7 @@ impl ConsumerWorker {
     }
 
     pub(super) fn on_watermark_reached(&self, stream: RelayStream, watermark: Position) {
-        self.step(|relay, _| relay.on_watermark_reached(stream, watermark));
+        self.step(|relay, _| relay.on_watermark_acked(stream, watermark));
     }
 
     pub(super) fn on_published(&self) {
@@ -274,11 +278,16 @@ impl ConsumerWorker {
     }
 
     /// What an operator did to these messages, which is on disk.
-    pub(super) fn on_operated(&self, action: Action, messages: &[Queued], watermark: &Watermark) {
+    pub(super) fn on_admin_action(
+        &self,
+        action: AdminAction,
+        messages: &[QueuedMessage],
+        watermark: &OutboxWatermark,
+    ) {
         self.step(|relay, now| {
             for row in messages.iter().map(row) {
                 match action {
-                    Action::Requeue => relay.on_requeued(now, &row, watermark.clone()),
+                    AdminAction::Requeue => relay.on_requeued(now, &row, watermark.clone()),
                     _ if row.is_dead => relay.on_discarded(now, &row, watermark.clone()),
                     // The core learns this from the store when the message is to be sent.
                     _ => {}
@@ -288,10 +297,10 @@ impl ConsumerWorker {
     }
 
     /// These messages are not in the queue any more.
-    pub(super) fn on_dropped(&self, sends: &[Send]) {
+    pub(super) fn on_dropped(&self, sends: &[SendCommand]) {
         self.step(|relay, now| {
             for send in sends {
-                if let Err(ignored) = relay.on_dropped(now, send.stream, send.position, send.fence) {
+                if let Err(ignored) = relay.on_dropped(now, send.stream, send.position, send.send_id) {
                     tracing::debug!(position = %send.position, ?ignored, "it was not in flight any more");
                 }
             }
@@ -299,7 +308,11 @@ impl ConsumerWorker {
     }
 
     /// Notes for the operator why the store fails; an empty text when it works again.
-    pub(super) fn set_store_error(&self, last_error: impl FnOnce(&mut State) -> &mut String, now: String) {
+    pub(super) fn set_store_error(
+        &self,
+        last_error: impl FnOnce(&mut WorkerState) -> &mut String,
+        now: String,
+    ) {
         let mut state = self.state();
         let last_error = last_error(&mut state);
         if *last_error != now {
@@ -333,13 +346,13 @@ impl ConsumerWorker {
         }
         let full: Vec<_> = full.iter().map(|topic| String::from_utf8_lossy(topic)).collect();
         format!(
-            "no new keys of the topic {} are sent: {WAITING_COUNT_MAX} of its keys wait for their next attempt or an operator; see \
+            "no new keys of the topic {} are sent: {MAX_WAITING_KEYS} of its keys wait for their next attempt or an operator; see \
              the reasons of its messages",
             full.join(", ")
         )
     }
 
-    /// The first message that has failed or was refused for long.
+    /// The first message that has failed or was rejected for long.
     pub(super) fn failing(&self) -> Option<Position> {
         self.state().relay.failing()
     }

@@ -8,22 +8,22 @@ use synod_participant_core::relay::Relay;
 
 use super::queue::QueueWriter;
 use super::worker::ConsumerWorker;
-use super::{STORE_RETRY_FIRST, STORE_RETRY_MAX};
+use super::{MAX_STORE_RETRY, STORE_RETRY_INITIAL};
 use crate::resource::ResourceError;
 
 /// Reads what the core asks for, and tells it the time.
 pub(super) async fn read_rows(worker: Arc<ConsumerWorker>) {
-    let mut retry = STORE_RETRY_FIRST;
+    let mut retry = STORE_RETRY_INITIAL;
     loop {
-        if let Err(error) = worker.keep_up().await {
+        if let Err(error) = worker.ensure_initialized().await {
             worker.wait_to_read(&error, &mut retry).await;
             continue;
         }
-        let asked = worker.state().relay.poll_read();
-        if let Some(asked) = asked {
-            match worker.queue.find(&asked).await {
+        let request = worker.state().relay.poll_read();
+        if let Some(request) = request {
+            match worker.queue.find(&request).await {
                 Ok(found) => {
-                    retry = STORE_RETRY_FIRST;
+                    retry = STORE_RETRY_INITIAL;
                     worker.set_store_error(|state| &mut state.read_error, String::new());
                     // The core's timers must fire even while there is always more to read.
                     worker.step(|relay, now| {
@@ -57,15 +57,15 @@ pub(super) async fn read_rows(worker: Arc<ConsumerWorker>) {
 
 /// Writes results: all that have gathered during the last write, in one local transaction.
 pub(super) async fn settle(worker: Arc<ConsumerWorker>) {
-    let mut retry = STORE_RETRY_FIRST;
+    let mut retry = STORE_RETRY_INITIAL;
     loop {
         let written = {
             let mut writer = worker.writer.lock().await;
-            worker.write_gathered(&mut writer).await
+            worker.write_pending(&mut writer).await
         };
         match written {
             Ok(true) => {
-                retry = STORE_RETRY_FIRST;
+                retry = STORE_RETRY_INITIAL;
                 worker.set_store_error(|state| &mut state.write_error, String::new());
             }
             Ok(false) => worker.to_settle.notified().await,
@@ -73,7 +73,7 @@ pub(super) async fn settle(worker: Arc<ConsumerWorker>) {
                 let text = format!("results cannot be written: {error}");
                 worker.set_store_error(|state| &mut state.write_error, text);
                 tokio::time::sleep(retry).await;
-                retry = (retry * 2).min(STORE_RETRY_MAX);
+                retry = (retry * 2).min(MAX_STORE_RETRY);
             }
         }
     }
@@ -81,23 +81,23 @@ pub(super) async fn settle(worker: Arc<ConsumerWorker>) {
 
 impl ConsumerWorker {
     /// Writes what the core has gathered, and answers whether there was anything.
-    pub(super) async fn write_gathered(&self, writer: &mut QueueWriter) -> Result<bool, ResourceError> {
-        if !*self.has_begun.borrow() {
+    pub(super) async fn write_pending(&self, writer: &mut QueueWriter) -> Result<bool, ResourceError> {
+        if !*self.is_initialized.borrow() {
             return Ok(false);
         }
-        let gathered = self.state().relay.poll_settlement();
-        let Some(settlement) = gathered else {
+        let pending = self.state().relay.poll_acks();
+        let Some(settlement) = pending else {
             return Ok(false);
         };
         let delivered_count = settlement.delivered.len();
         tracing::trace!(consumer = %self.consumer.name, delivered_count, "writes what came of attempts");
         match writer.settle(&settlement).await {
             Ok(watermark) => {
-                self.step(|relay, now| relay.on_settled(now, &settlement, watermark));
+                self.step(|relay, now| relay.on_acks_written(now, &settlement, watermark));
                 Ok(true)
             }
             Err(error) => {
-                self.state().relay.on_settle_failed(settlement);
+                self.state().relay.on_acks_write_failed(settlement);
                 Err(error)
             }
         }
@@ -108,6 +108,6 @@ impl ConsumerWorker {
         let text = format!("the outbox cannot be read: {error}");
         self.set_store_error(|state| &mut state.read_error, text);
         tokio::time::sleep(*retry).await;
-        *retry = (*retry * 2).min(STORE_RETRY_MAX);
+        *retry = (*retry * 2).min(MAX_STORE_RETRY);
     }
 }

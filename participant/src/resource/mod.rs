@@ -1,228 +1,250 @@
-//! Resource managers: how a database takes part in global transactions (steps 2, 3 and 5).
+//! Resource managers: the adapters through which databases take part in global transactions (steps 2, 3 and
+//! 5).
 //!
-//! A new kind of store implements [`ResourceManager`]. That trait's documentation is the contract, and the package
-//! `synod-conformance` tests whether a store keeps it. [`redb`](crate::stores::redb) is the embedded store that needs no server; `postgres` and `mariadb` are
-//! there with the features `postgres` and `mysql`.
+//! To support a new database, implement [`ResourceManager`]. The trait's documentation specifies the
+//! contract, and the `synod-conformance` crate tests an implementation against it.
+//! [`redb`](crate::stores::redb) is the embedded store; `postgres` and `mariadb` are enabled by the
+//! `postgres` and `mysql` features.
 //!
-//! The trait is enough for transactions. Only the stores of this crate also have tables for messages: see
-//! [outbox](crate::outbox) and [inbox](crate::inbox).
+//! The trait covers transactions only. The [outbox](crate::outbox) and [inbox](crate::inbox) are available
+//! only with the built-in stores.
 
 use std::error::Error;
 use std::future::Future;
 use std::ops::{Deref, DerefMut};
 
-use synod_proto::ids::{BranchId, FencingToken, Gtid, Lineage, ResourceId};
+use synod_proto::ids::{BranchId, ClusterId, FencingToken, Gtid, ResourceId};
 
-pub use crate::error::{Remedy, ResourceError};
-pub use synod_participant_core::store::{BranchContext, Effect, InDoubtBranch, Prepared, Watermark};
+pub use crate::error::{ResourceError, RetryAdvice};
+pub use synod_participant_core::store::{
+    BranchContext, FinishResult, InDoubtBranch, PrepareResult, Watermark,
+};
 pub use synod_proto::session::Outcome;
 
-/// What a database says of itself.
+/// The identity stored in a database.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Identity {
-    /// The database's random id, made with its tables.
+pub struct ResourceIdentity {
+    /// The database's random resource id, generated when its tables are created.
     pub resource: ResourceId,
-    /// The coordinator that it belongs to; `None` before it first met one.
-    pub lineage: Option<Lineage>,
+    /// Cluster id of the coordinator that the database is bound to, or `None` if it is unbound.
+    pub cluster_id: Option<ClusterId>,
 }
 
-/// What a store knows of one branch.
+/// The state of a branch according to its resource manager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BranchState {
-    /// Its local transaction is open, or just being prepared.
+    /// The local transaction is open or being prepared.
     Working,
-    /// Durable, waiting for the outcome.
+    /// The branch is durably prepared and waiting for the outcome.
     Prepared,
-    /// Its local transaction has committed: proven.
+    /// The store has proof that the branch committed.
     Committed,
-    /// Rolled back: proven.
+    /// The store has proof that the branch was rolled back.
     Aborted,
-    /// The store has no row about the branch. The branch may never have been here, may have been rolled back while
-    /// working, or lies below the watermark. A store that keeps no rows about outcomes may say so of every branch that
-    /// is over.
+    /// The store has no record of the branch. It may never have run here, may have been rolled back before it
+    /// was prepared, or may be below the watermark. A store that does not record outcomes may report this for
+    /// every finished branch.
     Unknown,
 }
 
-/// A database that takes part in global transactions. One value stands for one database; it is shared by all
-/// tasks of the process.
+/// The adapter through which a database takes part in two-phase commit. One value represents one database and
+/// is shared by all tasks of the process.
 ///
 /// # The contract
-/// An implementation that breaks one of these breaks atomicity for every transaction that it takes part in. *Durable*
-/// means: still there after the power failed. If several processes may have the database open at once, the rules about
-/// locks, `abort` and the watermark MUST hold across all of them, so a process's own memory is not enough. A store that
-/// cannot do that admits one process at a time ([`ResourceError::AlreadyOpen`]).
+/// An implementation that violates any of these rules breaks atomicity for every transaction it takes part
+/// in. *Durable* means surviving a power failure. If several processes can open the database concurrently,
+/// the rules on locks, `abort` and the watermark MUST hold across all of them, so in-memory state is not
+/// sufficient. A store that cannot ensure this admits one process at a time ([`ResourceError::AlreadyOpen`]).
 ///
 /// **Work**
-/// 1. Nothing that a [`Transaction`](Self::Transaction) writes MUST be visible to others, or durable, before
-///    `commit`. Dropping a transaction MUST roll it back and release its locks, also in a panic.
-/// 2. `begin` and `prepare` MUST refuse a context of another lineage than the database's
-///    ([`ResourceError::ForeignLineage`]), one whose deadline has passed
-///    ([`ResourceError::DeadlineExceeded`]), and, where `forget` deletes rows about aborts, a transaction that began below the
-///    watermark ([`ResourceError::BelowWatermark`]); `prepare` MUST check the watermark in the local transaction that
-///    it makes durable, not before.
-/// 3. Waiting for a lock MUST end: at the context's deadline at the latest, and with an error.
+/// 1. The writes of a [`Transaction`](Self::Transaction) MUST NOT become visible to others, or be durably
+///    applied, before `commit`. Dropping a transaction MUST roll it back and release its locks, even during a
+///    panic.
+/// 2. `begin` and `prepare` MUST reject a context whose cluster id differs from the database's
+///    ([`ResourceError::ForeignClusterId`]) or whose deadline has expired
+///    ([`ResourceError::DeadlineExceeded`]). If `forget` deletes records of aborts, they MUST also reject a
+///    transaction that began below the watermark ([`ResourceError::BelowWatermark`]). `prepare` MUST check
+///    the watermark inside the local transaction that it makes durable, not before.
+/// 3. Lock waits MUST be bounded: they fail with an error no later than the context's deadline.
 ///
 /// **Prepare**
-/// 4. When `prepare` returns [`Prepared::Durable`], the branch MUST be durable together with its context, and
-///    `commit` MUST succeed from then on whatever crashes (constraints checked, space taken, locks held). The
-///    locks MUST survive a restart: they are held again before new work begins.
-/// 5. A prepared branch MUST be neither committed nor rolled back by the store's own decision, at no age.
-/// 6. [`Prepared::ReadOnly`] MUST be returned only if nothing was written and no locking read was made. The branch is over then.
-/// 7. An error of `prepare` is a vote to abort: the branch MUST NOT be prepared. After [`abort`](Self::abort) of a
-///    branch, its `prepare` MUST fail ([`ResourceError::Aborted`]). Where the store cannot know (a broken connection,
-///    no row about the abort), `in_doubt` lists the branch: then the participant asks for the outcome, and is told
-///    Aborted. An execution runs once: a second `prepare` under the id of a prepared branch MUST fail, and so MUST one
-///    under the id of a committed branch, where the store keeps a row about it.
+/// 4. When `prepare` returns [`PrepareResult::Durable`], the branch and its context MUST be durable, and a later
+///    `commit` MUST succeed despite any crash (constraints checked, space reserved, locks held). The locks
+///    MUST survive a restart: they are reacquired before new work begins.
+/// 5. The store MUST NOT commit or roll back a prepared branch on its own (a heuristic decision), however old
+///    the branch is.
+/// 6. [`PrepareResult::ReadOnly`] MUST be returned only if the branch wrote nothing and made no locking read. The
+///    branch is then finished.
+/// 7. An error from `prepare` is a vote to abort: the branch MUST NOT be prepared. After
+///    [`abort`](Self::abort), `prepare` of the same branch MUST fail ([`ResourceError::Aborted`]). If the
+///    store cannot ensure this (the connection broke, or the abort left no record), `in_doubt` lists the
+///    branch; the participant then inquires and learns that it is aborted. An execution runs once: a second
+///    `prepare` with the id of a prepared branch MUST fail, as MUST one with the id of a committed branch if
+///    the store keeps a record of it.
 ///
-/// **Finish**
-/// 8. `commit` MUST apply the whole branch and record its proof in one local transaction, durable before it
-///    returns [`Effect::Applied`].
-/// 9. `commit` and `abort` MUST be idempotent, at any later time, from any process that reaches the database,
-///    and while another call for the same branch runs. A repeated commit answers
-///    [`Effect::AlreadyApplied`], from proof: a marker row of the branch's own local transaction, or the
-///    database's status of the transaction that the number `proof` names. "No such prepared transaction" is **not** proof:
-///    without any, answer [`Effect::Unknown`]. A repeated abort may answer [`Effect::Applied`] each time.
-/// 10. While the branch's `prepare` still runs, `commit` MUST wait for it or answer [`ResourceError::Busy`], never
-///     `Unknown`. Both calls MUST NOT wait for anything that working branches hold, such as the last connection: those
-///     branches may wait for the lock that this very outcome frees. `abort` may answer `Busy` while the branch works in
-///     another process.
-/// 11. Proof MUST be kept until `forget` allows its deletion; never deleted by age.
-/// 12. `in_doubt` MUST list every prepared branch of this database, each with its proof, and only those with an id that
-///     Synod made; if the list would be partial, it MUST return an error.
+/// **Commit and abort**
+/// 8. `commit` MUST apply the whole branch and record its proof of commit in one local transaction, which is
+///    durable before it returns [`FinishResult::Applied`].
+/// 9. `commit` and `abort` MUST be idempotent: at any later time, from any process that can reach the
+///    database, and concurrently with another call for the same branch. A repeated commit returns
+///    [`FinishResult::AlreadyApplied`] based on proof of commit: a commit marker written in the branch's own local
+///    transaction, or the database's status for the transaction identified by `proof`. "No such prepared
+///    transaction" is **not** proof; without proof, return [`FinishResult::Unknown`]. A repeated abort may return
+///    [`FinishResult::Applied`] each time.
+/// 10. While the branch's `prepare` is running, `commit` MUST wait for it or return [`ResourceError::Busy`],
+///     never `Unknown`. `commit` and `abort` MUST NOT wait for a resource that active branches hold, such as
+///     the last connection, because those branches may be waiting for a lock that this call would release.
+///     `abort` may return `Busy` while the branch is active in another process.
+/// 11. Proof of commit MUST be kept until `forget` allows its deletion. It is never deleted by age.
+/// 12. `in_doubt` MUST list all of this database's prepared branches that Synod created, and no others, each
+///     with its proof. If the list would be incomplete, it MUST return an error.
 ///
 /// **Identity**
-/// 13. The id in `identity` MUST lie in the database itself, be random, and be the same for ever.
-///     `identity(Some(lineage))` MUST bind an unbound database durably, and MUST refuse to change an existing binding.
+/// 13. The id returned by `identity` MUST be random, be stored in the database itself, and never change.
+///     `identity(Some(cluster_id))` MUST durably bind an unbound database, and MUST reject an attempt to
+///     change an existing binding.
 ///
-/// **Futures**
-/// 14. Dropping the future of `prepare`, `commit` or `abort` MUST leave the operation either not begun or
-///     running to its end: hand the work to a task or thread of its own.
+/// **Cancellation**
+/// 14. Dropping the future of `prepare`, `commit` or `abort` MUST leave the operation either not started or
+///     running to completion. Run the work in a separate task or thread.
 ///
-/// **After a restore of the coordinator from a backup**
-/// 15. `committed` MUST name only branches of which the store has proof that they have committed. It may leave out any.
-/// 16. The number that `note_restore` stores MUST be durable when it returns, and never become lower. A store may store none.
+/// **Recovery after the coordinator is restored from a backup**
+/// 15. `committed` MUST return only branches for which the store has proof of commit. It may omit any of
+///     them.
+/// 16. The count stored by `record_restore_count` MUST be durable when the call returns, and never decrease. A store
+///     may choose not to store it.
 ///
-/// # Example: a store of one's own
-/// A file that is replaced as a whole, with one lock for all its rows. Slow, but it keeps every MUST
-/// above, which is what makes it a resource manager. The package `synod-conformance` tests that of
-/// any store; the library's own tests run it on this one, too.
+/// # Example: a custom resource manager
+/// This store rewrites a whole file on every change and has a single lock for all rows. It is slow, but
+/// satisfies the contract. The `synod-conformance` crate can verify that for any store, and the library's
+/// tests run it on this one.
 ///
 /// ```
 #[doc = include_str!("../doctest/file_store.rs")]
 /// ```
 pub trait ResourceManager: Send + Sync + 'static {
-    /// An open local transaction. Users work with what it dereferences to: for an SQL database, the driver's own connection. Where that is
-    /// a type of the store's own, a `Box` of it will do. Rolled back when dropped.
+    /// An open local transaction, which rolls back when dropped. User code works with its `Deref` target,
+    /// which for an SQL database is the driver's connection. For a type defined by the store itself, use a
+    /// `Box`.
     type Transaction: DerefMut<Target: Send> + Send + 'static;
 
-    /// Opens a local transaction for a branch.
+    /// Begins a local transaction for a branch.
     ///
     /// # Errors
-    /// Contract 2; the store is unavailable. Nothing was begun.
+    /// Fails if the context is rejected (contract 2) or the store is unavailable. No transaction was begun.
     fn begin(
         &self,
         context: &BranchContext,
     ) -> impl Future<Output = Result<Self::Transaction, ResourceError>> + Send;
 
-    /// Makes the branch durable and able to commit.
+    /// Prepares the branch (phase 1): makes it durable and guarantees that it can commit.
     ///
     /// # Errors
-    /// The branch votes to abort, and is rolled back (contract 7).
+    /// An error is a vote to abort, and the branch is rolled back (contract 7).
     fn prepare(
         &self,
         context: &BranchContext,
         tx: Self::Transaction,
-    ) -> impl Future<Output = Result<Prepared, ResourceError>> + Send;
+    ) -> impl Future<Output = Result<PrepareResult, ResourceError>> + Send;
 
-    /// Commits a prepared branch; durable when it returns. `proof` is the number that `prepare` answered, in whichever process.
+    /// Commits a prepared branch (phase 2). The commit is durable when this returns. `proof` is the value
+    /// returned by `prepare`, possibly in another process.
     ///
     /// # Errors
-    /// Not known whether it took effect: call again.
+    /// After an error it is unknown whether the commit took effect; retry the call.
     fn commit(
         &self,
         branch: &BranchId,
         proof: u64,
-    ) -> impl Future<Output = Result<Effect, ResourceError>> + Send;
+    ) -> impl Future<Output = Result<FinishResult, ResourceError>> + Send;
 
-    /// Rolls a branch back, prepared or still working. (A dropped transaction is rolled back by itself and needs no
-    /// call.) After a crash a prepared branch may be there again, as with MariaDB: then it is [in
-    /// doubt](Self::in_doubt), and is rolled back once more. [`Effect::Unknown`] means that the store has proof of a
-    /// commit.
+    /// Rolls back a prepared or active branch. A dropped transaction rolls back automatically and does not
+    /// need this call.
+    ///
+    /// The rollback need not be durable: after a crash the prepared branch may reappear, as with MariaDB. It
+    /// is then [in doubt](Self::in_doubt) and is rolled back again. [`FinishResult::Unknown`] means that the store
+    /// has proof that the branch committed.
     ///
     /// # Errors
-    /// Not known whether it took effect: call again.
-    fn abort(&self, branch: &BranchId) -> impl Future<Output = Result<Effect, ResourceError>> + Send;
+    /// After an error it is unknown whether the rollback took effect; retry the call.
+    fn abort(&self, branch: &BranchId) -> impl Future<Output = Result<FinishResult, ResourceError>> + Send;
 
-    /// What the store knows of a branch.
+    /// Returns the state of a branch.
     ///
     /// # Errors
-    /// The store is unavailable.
+    /// Fails if the store is unavailable.
     fn status(&self, branch: &BranchId) -> impl Future<Output = Result<BranchState, ResourceError>> + Send;
 
-    /// Every prepared branch, in the order of their ids.
+    /// Returns all prepared branches, sorted by id.
     ///
     /// # Errors
-    /// The store is unavailable, or the list would be partial.
+    /// Fails if the store is unavailable or the list would be incomplete.
     fn in_doubt(&self) -> impl Future<Output = Result<Vec<InDoubtBranch>, ResourceError>> + Send;
 
-    /// The database's identity. With a lineage: binds a database that has none yet, durably.
+    /// Returns the database's identity. If `bind` is given and the database is unbound, first binds it
+    /// durably to that cluster id.
     ///
     /// # Errors
-    /// [`ResourceError::ForeignLineage`] when it is bound to another one.
-    fn identity(&self, bind: Option<Lineage>)
-    -> impl Future<Output = Result<Identity, ResourceError>> + Send;
+    /// Returns [`ResourceError::ForeignClusterId`] if the database is bound to a different cluster id.
+    fn identity(
+        &self,
+        bind: Option<ClusterId>,
+    ) -> impl Future<Output = Result<ResourceIdentity, ResourceError>> + Send;
 
-    /// The database's name in the coordinator's lists and in errors: at most 64 bytes. It identifies nothing, and may change at the next start.
-    /// Without a name the id is shown.
+    /// Returns the database's display name for the coordinator's listings and error messages, at most 64
+    /// bytes. The name is not an identifier and may change across restarts. If it is empty, the id is shown.
     fn name(&self) -> String {
         String::new()
     }
 
-    /// What to do about an error of the database's own driver that the user's work returned: [`Remedy::Fix`] if the database would refuse the
-    /// same work again, such as a row that exists already. `None`, the default, for other errors.
-    fn remedy(&self, error: &(dyn Error + 'static)) -> Option<Remedy> {
+    /// Classifies a database driver error returned by user code. Return [`RetryAdvice::Permanent`] if the
+    /// same work would fail again, for example on a duplicate key, and `None` (the default) for errors that
+    /// the store does not recognize.
+    fn retry_advice(&self, error: &(dyn Error + 'static)) -> Option<RetryAdvice> {
         let _ = error;
         None
     }
 
-    /// Records the watermark and deletes proof below it, except for what is listed. From then on new work below the watermark is refused. A watermark
-    /// below the recorded one is not recorded, and may still delete. Returns how many rows were deleted; a store may leave some to the next
-    /// call.
+    /// Records the watermark and deletes proofs of commit below it, except for the transactions it lists as
+    /// unfinished. New work below the watermark is then rejected. A watermark lower than the recorded one is
+    /// not recorded, but may still delete rows. Returns the number of rows deleted; a store may leave some
+    /// for the next call.
     ///
     /// # Errors
-    /// The store is unavailable.
+    /// Fails if the store is unavailable.
     fn forget(&self, watermark: &Watermark) -> impl Future<Output = Result<u64, ResourceError>> + Send;
 
-    /// The branches of these transactions that are proven to have committed here. A coordinator that was restored from a backup has lost these
-    /// outcomes, and other databases wait for them. The default returns none.
+    /// Returns the branches of the given transactions for which this database has proof of commit. A
+    /// coordinator restored from a backup uses this to recover lost outcomes that other databases are waiting
+    /// for. The default returns none.
     ///
     /// # Errors
-    /// The store is unavailable.
+    /// Fails if the store is unavailable.
     fn committed(&self, gtids: &[Gtid]) -> impl Future<Output = Result<Vec<BranchId>, ResourceError>> + Send {
         let _ = gtids;
         async { Ok(Vec::new()) }
     }
 
-    /// Stores how often the coordinator was restored from a backup, if that is higher than the stored number, and
-    /// returns the highest. With this number a service refuses replicas from before the restore, also after its own
-    /// restart. The default stores nothing.
+    /// Raises the stored count of coordinator restores to `count`, and returns the higher of the two. The
+    /// count lets a service reject replicas from before a restore, even after the service restarts. The
+    /// default stores nothing.
     ///
     /// # Errors
-    /// Not known whether it is stored: call again.
-    fn note_restore(&self, count: u32) -> impl Future<Output = Result<u32, ResourceError>> + Send {
+    /// After an error it is unknown whether the count was stored; retry the call.
+    fn record_restore_count(&self, count: u32) -> impl Future<Output = Result<u32, ResourceError>> + Send {
         async move { Ok(count) }
     }
 }
 
-/// A database that can refuse a holder who has lost a [lock](crate::locks).
+/// A resource manager that can check the fencing tokens of [locks](crate::locks).
 pub trait FencingStore: ResourceManager {
-    /// Stores the token of the lock `name`, in the local transaction that the lock's holder changes this database with. Returns the highest
-    /// token that was stored for this lock: a holder with a lower one has lost it. Another transaction that stores a token of the same lock MUST
-    /// wait for the end of this one.
+    /// Records a fencing token for the lock `name` in the holder's local transaction, and returns the highest
+    /// token recorded for that lock. A holder with a lower token has lost the lock. Another transaction that
+    /// records a token for the same lock MUST block until this one ends.
     ///
     /// # Errors
-    /// The store refused: roll back.
-    fn note_token(
+    /// After an error, roll back the local transaction.
+    fn record_token(
         &self,
         tx: &mut Connection<Self>,
         name: &str,
@@ -230,17 +252,17 @@ pub trait FencingStore: ResourceManager {
     ) -> impl Future<Output = Result<FencingToken, ResourceError>> + Send;
 }
 
-/// What a store's local transactions dereference to: for an SQL database, the driver's own connection.
+/// The `Deref` target of a store's local transactions. For an SQL database, this is the driver's connection.
 pub type Connection<S> = <<S as ResourceManager>::Transaction as Deref>::Target;
 
-/// The remedy for the first error of the database's driver, in this error or among its causes; `None` if there is none.
-pub(crate) fn driver_remedy<R: ResourceManager>(
+/// Returns the retry advice for the first database driver error in the source chain, if there is one.
+pub(crate) fn driver_retry_advice<R: ResourceManager>(
     manager: &R,
     error: &(dyn Error + 'static),
-) -> Option<Remedy> {
+) -> Option<RetryAdvice> {
     let mut next = Some(error);
     while let Some(error) = next {
-        let found = manager.remedy(error);
+        let found = manager.retry_advice(error);
         if found.is_some() {
             return found;
         }
@@ -250,14 +272,15 @@ pub(crate) fn driver_remedy<R: ResourceManager>(
 }
 
 impl ResourceError {
-    /// Turns an error of the user's work into one of the database, if it came from there and may pass. Otherwise returns it as `Err`.
-    pub(crate) fn of_driver<R: ResourceManager>(
+    /// Wraps an error from the user's closure in [`Driver`](Self::Driver) if it is a transient database
+    /// error. Otherwise returns it unchanged as `Err`.
+    pub(crate) fn from_driver_error<R: ResourceManager>(
         manager: &R,
         source: Box<dyn Error + Send + Sync>,
     ) -> Result<Self, Box<dyn Error + Send + Sync>> {
-        match driver_remedy(manager, source.as_ref()) {
-            None | Some(Remedy::Fix) => Err(source),
-            Some(remedy) => Ok(Self::Driver { remedy, source }),
+        match driver_retry_advice(manager, source.as_ref()) {
+            None | Some(RetryAdvice::Permanent) => Err(source),
+            Some(retry_advice) => Ok(Self::Driver { retry_advice, source }),
         }
     }
 }

@@ -1,12 +1,12 @@
-//! The session's task. It owns the stream and the clock, steps the core and does what the core says.
+//! The session driver: the task that owns the stream and the clock, steps the core and executes its effects.
 
 use super::handle::{SessionOptions, unpoisoned};
-use super::logging::Trace;
+use super::logging::NoticeLog;
 use super::resource::ErasedResource;
-use super::shared_branch::OpenHost;
+use super::shared_branch::SharedBranchRegistry;
 use super::stream;
 use crate::error::AttachError;
-use crate::panic::payload_text;
+use crate::panic::payload_message;
 use crate::random::random_u64;
 use crate::resource::{InDoubtBranch, ResourceError, Watermark};
 use futures::FutureExt;
@@ -16,50 +16,51 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use synod_participant_core::session::{
-    Config, ConnectionId, Effect, Input, Question, Reply, Session, Ticket,
+    CallerReply, CallerRequest, ConnectionId, RequestTicket, Session, SessionConfig, SessionEffect,
+    SessionInput,
 };
 use synod_proto::database::Database;
 use synod_proto::environment::{Clocks, Connector};
-use synod_proto::ids::{BranchId, Gtid, Lineage, ResourceId};
-use synod_proto::limits::RESOURCE_COUNT_MAX;
-use synod_proto::session::{Outcome, Refusal, Request};
+use synod_proto::ids::{BranchId, ClusterId, Gtid, ResourceId};
+use synod_proto::limits::MAX_RESOURCES;
+use synod_proto::session::{Outcome, Rejection, SessionRequest};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// The most inputs that are taken in one turn of the loop.
-const TURN_COUNT_MAX: usize = 256;
+/// Maximum number of inputs taken from each channel per loop iteration.
+const MAX_INPUTS_PER_ITERATION: usize = 256;
 
-/// How many messages of the coordinator wait for the driver before the transport holds the rest back.
-const EVENT_COUNT_MAX: usize = 64;
+/// Number of coordinator messages queued for the driver before backpressure applies to the transport.
+const MAX_QUEUED_EVENTS: usize = 64;
 
-/// How long a shutdown waits for branches that are being finished; a stuck store must not hold it up.
+/// Time that a shutdown waits for in-progress commits and rollbacks, so that a hung store cannot block it.
 const FINISH_GRACE: Duration = Duration::from_secs(5);
 
-/// The pause before a store is asked again to bind its new database.
-pub(super) const BIND_PAUSE: Duration = Duration::from_secs(1);
+/// Delay before retrying to bind a new database.
+pub(super) const BIND_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// How long a shutdown waits for the stream to take the last acknowledgements.
+/// Time that a shutdown waits for the last acknowledgements to be sent.
 const FLUSH_GRACE: Duration = Duration::from_secs(1);
 
-/// What a handle tells the driver.
+/// A command from a handle to the driver.
 #[derive(Debug)]
-pub(super) enum Command {
-    Input(Input),
+pub(super) enum SessionCommand {
+    Input(SessionInput),
     Attach {
         resource: Database,
-        /// How many restores of the coordinator it knows of.
+        /// The coordinator restore count recorded in the database.
         restore_count: u32,
-        /// Whether the database belongs to this session's coordinator already.
+        /// Whether the database is already bound to this session's coordinator.
         is_bound: bool,
-        attached: oneshot::Sender<Result<(), Refusal>>,
+        attached: oneshot::Sender<Result<(), Rejection>>,
     },
-    Ask {
-        ticket: Ticket,
-        question: Question,
-        patience: Duration,
-        answer: oneshot::Sender<Reply>,
+    Request {
+        ticket: RequestTicket,
+        query: CallerRequest,
+        timeout: Duration,
+        response: oneshot::Sender<CallerReply>,
     },
     Started {
         branch: BranchId,
@@ -73,36 +74,36 @@ pub(super) enum Command {
     },
 }
 
-/// What handles read without asking the driver.
-pub(super) struct Shared {
-    /// Stepped by the driver only; handles look at it.
+/// State that handles read directly, without a round trip to the driver.
+pub(super) struct SharedSessionState {
+    /// Only the driver steps the core; handles inspect it.
     core: Mutex<Session>,
     resources: Mutex<BTreeMap<ResourceId, Arc<dyn ErasedResource>>>,
     pub(super) clocks: Arc<Clocks>,
     ticket_count: AtomicU64,
-    pub(super) open: OpenHost,
+    pub(super) shared_branches: SharedBranchRegistry,
 }
 
-impl Shared {
+impl SharedSessionState {
     pub(super) fn core(&self) -> MutexGuard<'_, Session> {
         unpoisoned(self.core.lock())
     }
 
-    pub(super) fn ticket(&self) -> Ticket {
-        Ticket(self.ticket_count.fetch_add(1, Ordering::Relaxed))
+    pub(super) fn ticket(&self) -> RequestTicket {
+        RequestTicket(self.ticket_count.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// `Err` if the session has as many databases as it may attach.
+    /// Registers a resource manager. Fails if the session has reached its database limit.
     pub(super) fn add_resource(&self, id: ResourceId, resource: Arc<dyn ErasedResource>) -> Result<(), ()> {
         let mut resources = unpoisoned(self.resources.lock());
-        if resources.len() >= RESOURCE_COUNT_MAX && !resources.contains_key(&id) {
+        if resources.len() >= MAX_RESOURCES && !resources.contains_key(&id) {
             return Err(());
         }
         resources.insert(id, resource);
         Ok(())
     }
 
-    /// The database with its name.
+    /// Returns a database's id and display name.
     fn database(&self, id: ResourceId) -> Database {
         let name = self.resource(id).map(|store| store.database_name());
         let name = name.unwrap_or_default();
@@ -114,33 +115,37 @@ impl Shared {
     }
 }
 
-type Spawned = (
-    mpsc::UnboundedSender<Command>,
-    Arc<Shared>,
-    watch::Receiver<Option<Lineage>>,
+type SessionChannels = (
+    mpsc::UnboundedSender<SessionCommand>,
+    Arc<SharedSessionState>,
+    watch::Receiver<Option<ClusterId>>,
 );
 
-/// Starts the task. It ends with a `Shutdown`, or when every sender of commands is dropped.
-pub(super) fn spawn(config: Config, options: SessionOptions) -> Spawned {
+/// Spawns the driver task. It exits on `Shutdown` or when all command senders are dropped.
+pub(super) fn spawn(config: SessionConfig, options: SessionOptions) -> SessionChannels {
     let SessionOptions {
         outcome_timeout: _,
         clock,
         connector,
-        open_idle_timeout,
+        shared_branch_idle_timeout,
     } = options;
     let (commands, command_receiver) = mpsc::unbounded_channel();
-    let (events, event_receiver) = mpsc::channel(EVENT_COUNT_MAX);
+    let (events, event_receiver) = mpsc::channel(MAX_QUEUED_EVENTS);
     let (results, result_receiver) = mpsc::unbounded_channel();
-    let (met, met_receiver) = watch::channel(None);
+    let (connected, connected_receiver) = watch::channel(None);
     let clocks = Arc::new(Clocks::new(clock));
-    let shared = Arc::new(Shared {
+    let shared = Arc::new(SharedSessionState {
         core: Mutex::new(Session::new(config, random_u64())),
         resources: Mutex::default(),
-        open: OpenHost::new(results.clone(), clocks.clone(), open_idle_timeout),
+        shared_branches: SharedBranchRegistry::new(
+            results.clone(),
+            clocks.clone(),
+            shared_branch_idle_timeout,
+        ),
         clocks,
         ticket_count: AtomicU64::new(1),
     });
-    let driver = Driver {
+    let driver = SessionDriver {
         shared: shared.clone(),
         connector,
         commands: command_receiver,
@@ -148,10 +153,10 @@ pub(super) fn spawn(config: Config, options: SessionOptions) -> Spawned {
         events,
         result_receiver,
         results,
-        met,
-        trace: Trace::default(),
+        connected,
+        notice_log: NoticeLog::default(),
         stream: None,
-        answers: BTreeMap::new(),
+        responders: BTreeMap::new(),
         working: BTreeMap::new(),
         unbound: Vec::new(),
         attaching: BTreeMap::new(),
@@ -161,75 +166,76 @@ pub(super) fn spawn(config: Config, options: SessionOptions) -> Spawned {
     tokio::spawn(async move {
         if let Err(panic) = AssertUnwindSafe(driver.run()).catch_unwind().await {
             tracing::error!(
-                panic = payload_text(panic),
-                "the session with the coordinator has panicked, which is a bug: restart this process, or its branches in doubt keep their locks"
+                panic = payload_message(panic),
+                "the coordinator session panicked, which is a bug; restart this process, or its \
+                 in-doubt branches will keep their locks"
             );
         }
     });
-    (commands, shared, met_receiver)
+    (commands, shared, connected_receiver)
 }
 
-struct OpenStream {
+struct ActiveStream {
     connection: ConnectionId,
-    requests: mpsc::UnboundedSender<Request>,
+    requests: mpsc::UnboundedSender<SessionRequest>,
     task: JoinHandle<()>,
 }
 
-struct Shutdown {
+struct ShutdownState {
     until: Instant,
     done: Vec<oneshot::Sender<()>>,
 }
 
-struct Driver {
-    shared: Arc<Shared>,
+struct SessionDriver {
+    shared: Arc<SharedSessionState>,
     connector: Connector,
-    commands: mpsc::UnboundedReceiver<Command>,
-    event_receiver: mpsc::Receiver<Vec<Input>>,
-    /// Responses from streams, and how streams end.
-    events: mpsc::Sender<Vec<Input>>,
-    /// What stores answered, and what open branches voted.
-    result_receiver: mpsc::UnboundedReceiver<Input>,
-    results: mpsc::UnboundedSender<Input>,
-    met: watch::Sender<Option<Lineage>>,
-    trace: Trace,
-    stream: Option<OpenStream>,
-    answers: BTreeMap<Ticket, oneshot::Sender<Reply>>,
+    commands: mpsc::UnboundedReceiver<SessionCommand>,
+    event_receiver: mpsc::Receiver<Vec<SessionInput>>,
+    /// Responses and disconnections reported by stream tasks.
+    events: mpsc::Sender<Vec<SessionInput>>,
+    /// Results of store operations, and votes of shared branches.
+    result_receiver: mpsc::UnboundedReceiver<SessionInput>,
+    results: mpsc::UnboundedSender<SessionInput>,
+    connected: watch::Sender<Option<ClusterId>>,
+    notice_log: NoticeLog,
+    stream: Option<ActiveStream>,
+    responders: BTreeMap<RequestTicket, oneshot::Sender<CallerReply>>,
     working: BTreeMap<BranchId, CancellationToken>,
-    /// New databases, which belong to no coordinator yet.
+    /// New databases that are not yet bound to a coordinator.
     unbound: Vec<Database>,
-    /// The callers that wait until a database is attached.
-    attaching: BTreeMap<ResourceId, Vec<oneshot::Sender<Result<(), Refusal>>>>,
+    /// Callers waiting for a database to be attached.
+    attaching: BTreeMap<ResourceId, Vec<oneshot::Sender<Result<(), Rejection>>>>,
     finishing_count: usize,
-    shutdown: Option<Shutdown>,
+    shutdown: Option<ShutdownState>,
 }
 
-impl Driver {
+impl SessionDriver {
     async fn run(mut self) {
-        let mut commands = Vec::with_capacity(TURN_COUNT_MAX);
-        let mut events = Vec::with_capacity(TURN_COUNT_MAX);
-        let mut results = Vec::with_capacity(TURN_COUNT_MAX);
-        let mut inputs = Vec::with_capacity(TURN_COUNT_MAX);
+        let mut commands = Vec::with_capacity(MAX_INPUTS_PER_ITERATION);
+        let mut events = Vec::with_capacity(MAX_INPUTS_PER_ITERATION);
+        let mut results = Vec::with_capacity(MAX_INPUTS_PER_ITERATION);
+        let mut inputs = Vec::with_capacity(MAX_INPUTS_PER_ITERATION);
         let timer = tokio::time::sleep_until(Instant::now());
         tokio::pin!(timer);
-        while !self.is_over() {
+        while !self.should_exit() {
             let wake_at = self.wake_at();
-            // A timer that fires too early costs little. Resetting it in every turn would cost more.
+            // An early wakeup is cheaper than resetting the timer on every iteration.
             if timer.is_elapsed() || wake_at < timer.deadline() {
                 timer.as_mut().reset(wake_at);
             }
             tokio::select! {
-                count = self.commands.recv_many(&mut commands, TURN_COUNT_MAX), if self.shutdown.is_none() => {
+                count = self.commands.recv_many(&mut commands, MAX_INPUTS_PER_ITERATION), if self.shutdown.is_none() => {
                     if count == 0 {
                         // The last handle was dropped.
                         self.begin_shutdown(Vec::new(), &mut inputs);
                     }
                 }
-                _count = self.event_receiver.recv_many(&mut events, TURN_COUNT_MAX) => {}
-                _count = self.result_receiver.recv_many(&mut results, TURN_COUNT_MAX) => {}
-                () = &mut timer => inputs.push(Input::Tick),
+                _count = self.event_receiver.recv_many(&mut events, MAX_INPUTS_PER_ITERATION) => {}
+                _count = self.result_receiver.recv_many(&mut results, MAX_INPUTS_PER_ITERATION) => {}
+                () = &mut timer => inputs.push(SessionInput::Tick),
             }
             for result in results.drain(..) {
-                self.finishing_count -= usize::from(matches!(result, Input::Finished { .. }));
+                self.finishing_count -= usize::from(matches!(result, SessionInput::Finished { .. }));
                 inputs.push(result);
             }
             inputs.extend(events.drain(..).flatten());
@@ -241,7 +247,7 @@ impl Driver {
         self.end().await;
     }
 
-    fn is_over(&self) -> bool {
+    fn should_exit(&self) -> bool {
         self.shutdown
             .as_ref()
             .is_some_and(|shutdown| self.finishing_count == 0 || Instant::now() >= shutdown.until)
@@ -258,16 +264,16 @@ impl Driver {
             .map_or(next, |shutdown| next.min(shutdown.until))
     }
 
-    fn take_command(&mut self, command: Command, inputs: &mut Vec<Input>) {
+    fn take_command(&mut self, command: SessionCommand, inputs: &mut Vec<SessionInput>) {
         match command {
-            Command::Input(input) => {
-                if let Input::Abandon { ticket } = input {
-                    // Nobody waits for the answer, and none will come.
-                    self.answers.remove(&ticket);
+            SessionCommand::Input(input) => {
+                if let SessionInput::Abandon { ticket } = input {
+                    // The caller stopped waiting, and the core will not respond.
+                    self.responders.remove(&ticket);
                 }
                 inputs.push(input);
             }
-            Command::Attach {
+            SessionCommand::Attach {
                 resource,
                 restore_count,
                 is_bound,
@@ -275,7 +281,7 @@ impl Driver {
             } => {
                 self.attaching.entry(resource.id).or_default().push(attached);
                 if is_bound {
-                    inputs.push(Input::Attach {
+                    inputs.push(SessionInput::Attach {
                         resource,
                         restore_count,
                     });
@@ -284,44 +290,44 @@ impl Driver {
                     self.bind_new_databases();
                 }
             }
-            Command::Ask {
+            SessionCommand::Request {
                 ticket,
-                question,
-                patience,
-                answer,
+                query,
+                timeout,
+                response: responder,
             } => {
-                self.answers.insert(ticket, answer);
-                inputs.push(Input::Ask {
+                self.responders.insert(ticket, responder);
+                inputs.push(SessionInput::Request {
                     ticket,
-                    question,
-                    patience,
+                    body: query,
+                    timeout,
                 });
             }
-            Command::Started { branch, cancelled } => {
+            SessionCommand::Started { branch, cancelled } => {
                 self.working.insert(branch, cancelled);
-                inputs.push(Input::Started { branch });
+                inputs.push(SessionInput::Started { branch });
             }
-            Command::Ended { branch } => {
+            SessionCommand::Ended { branch } => {
                 self.working.remove(&branch);
-                inputs.push(Input::Ended { branch });
+                inputs.push(SessionInput::Ended { branch });
             }
-            Command::Shutdown { done } => match &mut self.shutdown {
+            SessionCommand::Shutdown { done } => match &mut self.shutdown {
                 Some(shutdown) => shutdown.done.push(done),
                 None => self.begin_shutdown(vec![done], inputs),
             },
         }
     }
 
-    fn begin_shutdown(&mut self, done: Vec<oneshot::Sender<()>>, inputs: &mut Vec<Input>) {
-        self.shutdown = Some(Shutdown {
+    fn begin_shutdown(&mut self, done: Vec<oneshot::Sender<()>>, inputs: &mut Vec<SessionInput>) {
+        self.shutdown = Some(ShutdownState {
             until: Instant::now() + FINISH_GRACE,
             done,
         });
-        inputs.push(Input::Close);
+        inputs.push(SessionInput::Close);
     }
 
-    /// Steps the core once per input, then does all the effects in their order.
-    fn step(&mut self, inputs: &mut Vec<Input>) {
+    /// Steps the core once per input, then executes the effects in order.
+    fn step(&mut self, inputs: &mut Vec<SessionInput>) {
         let now = self.shared.clocks.now();
         let mut effects = Vec::new();
         {
@@ -335,10 +341,10 @@ impl Driver {
         }
     }
 
-    fn apply(&mut self, effect: Effect) {
+    fn apply(&mut self, effect: SessionEffect) {
         match effect {
-            Effect::Connect { connection, address } => self.connect(connection, address),
-            Effect::Disconnect { connection } => {
+            SessionEffect::Connect { connection, address } => self.connect(connection, address),
+            SessionEffect::Disconnect { connection } => {
                 if self
                     .stream
                     .as_ref()
@@ -347,58 +353,62 @@ impl Driver {
                     self.disconnect();
                 }
             }
-            Effect::Send(request) => {
+            SessionEffect::Send(request) => {
                 if let Some(stream) = &self.stream {
-                    // A stream that has just ended says so itself. Until then this counts as sent, which is safe.
+                    // If the stream just closed, its task reports that. Until then the request counts as
+                    // sent, which is safe.
                     let _is_lost = stream.requests.send(request);
                 }
             }
-            Effect::Reply { ticket, reply } => {
-                if let Some(answer) = self.answers.remove(&ticket) {
-                    let _caller_is_gone = answer.send(reply);
+            SessionEffect::Reply { ticket, reply } => {
+                if let Some(responder) = self.responders.remove(&ticket) {
+                    let _caller_is_gone = responder.send(reply);
                 }
             }
-            Effect::Finish {
+            SessionEffect::Finish {
                 branch,
                 resource,
                 outcome,
                 proof,
             } => self.finish(branch, resource, outcome, proof),
-            Effect::Prepare {
+            SessionEffect::Prepare {
                 branch,
                 resource,
                 token,
                 call_count,
-            } => self.shared.open.prepare(branch, resource, token, call_count),
-            Effect::Cancel { branch } => {
+            } => self
+                .shared
+                .shared_branches
+                .prepare(branch, resource, token, call_count),
+            SessionEffect::Cancel { branch } => {
                 if let Some(cancelled) = self.working.get(&branch) {
                     cancelled.cancel();
                 }
             }
-            Effect::List { resource } => self.list(resource),
-            Effect::Forget { resource, watermark } => self.forget(resource, watermark),
-            Effect::Prove {
+            SessionEffect::List { resource } => self.list(resource),
+            SessionEffect::Forget { resource, watermark } => self.forget(resource, watermark),
+            SessionEffect::Prove {
                 resource,
-                question,
+                query_id: query,
                 gtids,
-            } => self.prove(resource, question, gtids),
-            Effect::NoteRestore {
+            } => self.prove(resource, query, gtids),
+            SessionEffect::RecordRestore {
                 resource,
                 restore_count,
-            } => self.note_restore(resource, restore_count),
-            Effect::Ready(lineage) => {
-                self.met.send_replace(Some(lineage));
+            } => self.record_restore_count(resource, restore_count),
+            SessionEffect::Ready(cluster_id) => {
+                self.connected.send_replace(Some(cluster_id));
                 self.bind_new_databases();
-                self.trace.connected(lineage);
+                self.notice_log.connected(cluster_id);
             }
-            Effect::Attached { resource } => self.answer_attach(resource, &Ok(())),
-            Effect::AttachmentRefused { resource, refusal } => {
+            SessionEffect::Attached { resource } => self.complete_attach(resource, &Ok(())),
+            SessionEffect::AttachmentRejected { resource, rejection } => {
                 let database = self.shared.database(resource);
-                tracing::warn!(%database, %refusal, "the coordinator does not take this database now");
-                self.answer_attach(resource, &Err(refusal));
+                tracing::warn!(%database, %rejection, "the coordinator rejected the database for now");
+                self.complete_attach(resource, &Err(rejection));
             }
-            Effect::Notice(notice) => self.trace.note(notice, |id| self.shared.database(id)),
-            Effect::Ignored(ignored) => tracing::trace!(?ignored, "ignored"),
+            SessionEffect::Notice(notice) => self.notice_log.log(notice, |id| self.shared.database(id)),
+            SessionEffect::Ignored(ignored) => tracing::trace!(?ignored, "ignored"),
         }
     }
 
@@ -413,7 +423,7 @@ impl Driver {
             request_receiver,
             self.events.clone(),
         ));
-        self.stream = Some(OpenStream {
+        self.stream = Some(ActiveStream {
             connection,
             requests,
             task,
@@ -426,9 +436,9 @@ impl Driver {
         }
     }
 
-    /// A new database belongs to the coordinator that its process meets first.
+    /// Binds new databases to the first coordinator that this process connects to.
     fn bind_new_databases(&mut self) {
-        let Some(lineage) = *self.met.borrow() else {
+        let Some(cluster_id) = *self.connected.borrow() else {
             return;
         };
         for resource in self.unbound.drain(..) {
@@ -437,25 +447,26 @@ impl Driver {
             };
             let results = self.results.clone();
             tokio::spawn(async move {
-                while let Err(error) = store.identity_bound_to(Some(lineage)).await {
-                    if let ResourceError::ForeignLineage { expected, found } = error {
-                        // Another process was faster. `attach` has returned already, so only the trace can tell.
+                while let Err(error) = store.identity_bound_to(Some(cluster_id)).await {
+                    if let ResourceError::ForeignClusterId { expected, found } = error {
+                        // Another process bound it first. `attach` has already returned, so the error can
+                        // only be logged.
                         let database = resource;
-                        let error = AttachError::ForeignLineage {
+                        let error = AttachError::ForeignClusterId {
                             database,
                             expected,
                             found,
                         };
-                        tracing::error!(%error, "an attached database takes no part in transactions");
+                        tracing::error!(%error, "an attached database cannot take part in transactions");
                         return;
                     }
-                    tracing::warn!(database = %resource, %error, "the new database could not be bound to the coordinator; it is tried again");
-                    tokio::time::sleep(BIND_PAUSE).await;
+                    tracing::warn!(database = %resource, %error, "failed to bind the new database to the coordinator; retrying");
+                    tokio::time::sleep(BIND_RETRY_DELAY).await;
                     if results.is_closed() {
                         return;
                     }
                 }
-                let _driver_is_gone = results.send(Input::Attach {
+                let _driver_is_gone = results.send(SessionInput::Attach {
                     resource,
                     restore_count: 0,
                 });
@@ -463,34 +474,35 @@ impl Driver {
         }
     }
 
-    fn answer_attach(&mut self, resource: ResourceId, answer: &Result<(), Refusal>) {
+    fn complete_attach(&mut self, resource: ResourceId, result: &Result<(), Rejection>) {
         for waiting in self.attaching.remove(&resource).into_iter().flatten() {
-            let _caller_is_gone = waiting.send(answer.clone());
+            let _caller_is_gone = waiting.send(result.clone());
         }
     }
 
-    /// Asks a store in a task of its own: one slow store delays no other branch, and nothing cancels it half way.
-    fn ask<Fut>(&self, resource: ResourceId, ask: impl FnOnce(Arc<dyn ErasedResource>) -> Fut)
+    /// Runs a store operation in its own task, so that a slow store does not delay other branches and the
+    /// operation cannot be cancelled partway.
+    fn spawn_store_call<Fut>(&self, resource: ResourceId, call: impl FnOnce(Arc<dyn ErasedResource>) -> Fut)
     where
-        Fut: Future<Output = Option<Input>> + Send + 'static,
+        Fut: Future<Output = Option<SessionInput>> + Send + 'static,
     {
         let Some(store) = self.shared.resource(resource) else {
             return;
         };
-        let (asking, results) = (ask(store), self.results.clone());
+        let (operation, results) = (call(store), self.results.clone());
         tokio::spawn(async move {
-            if let Some(answer) = asking.await {
-                let _driver_is_gone = results.send(answer);
+            if let Some(input) = operation.await {
+                let _driver_is_gone = results.send(input);
             }
         });
     }
 
     fn finish(&mut self, branch: BranchId, resource: ResourceId, outcome: Outcome, proof: u64) {
         self.finishing_count += 1;
-        self.ask(resource, move |store| async move {
+        self.spawn_store_call(resource, move |store| async move {
             let finishing = AssertUnwindSafe(store.finish(branch, outcome, proof)).catch_unwind();
             let panicked = |_| Err("the resource manager panicked".to_owned());
-            Some(Input::Finished {
+            Some(SessionInput::Finished {
                 branch,
                 outcome,
                 finished: finishing.await.unwrap_or_else(panicked),
@@ -499,66 +511,67 @@ impl Driver {
     }
 
     fn list(&self, resource: ResourceId) {
-        self.ask(resource, move |store| async move {
-            let branches = listed(resource, store).await;
-            Some(Input::Listed { resource, branches })
+        self.spawn_store_call(resource, move |store| async move {
+            let branches = list_in_doubt(resource, store).await;
+            Some(SessionInput::Listed { resource, branches })
         });
     }
 
     fn forget(&self, resource: ResourceId, watermark: Watermark) {
-        self.ask(resource, move |store| async move {
+        self.spawn_store_call(resource, move |store| async move {
             match store.forget_below(watermark).await {
-                Ok(count) => tracing::debug!(%resource, count, "deleted proofs below the watermark"),
-                // The coordinator repeats the watermark. Until then the rows only take space.
+                Ok(count) => tracing::debug!(%resource, count, "deleted commit markers below the watermark"),
+                // The coordinator resends the watermark. Until then, the rows only use disk space.
                 Err(error) => {
-                    tracing::warn!(%resource, %error, "proofs below the watermark were not deleted");
+                    tracing::warn!(%resource, %error, "failed to delete commit markers below the watermark");
                 }
             }
             None
         });
     }
 
-    fn prove(&self, resource: ResourceId, question: u64, gtids: Vec<Gtid>) {
-        self.ask(resource, move |store| async move {
-            let proven = store.proven(gtids).await.inspect_err(|error| {
-                tracing::warn!(%resource, %error, "the store cannot say what has committed; the coordinator asks again");
+    fn prove(&self, resource: ResourceId, query: u64, gtids: Vec<Gtid>) {
+        self.spawn_store_call(resource, move |store| async move {
+            let proven = store.committed_branches(gtids).await.inspect_err(|error| {
+                tracing::warn!(%resource, %error, "failed to query the store for committed branches; the coordinator will retry");
             });
-            Some(Input::Proved {
+            Some(SessionInput::Proved {
                 resource,
-                question,
+                query_id: query,
                 branches: proven.ok()?,
             })
         });
     }
 
-    fn note_restore(&self, resource: ResourceId, restore_count: u32) {
+    fn record_restore_count(&self, resource: ResourceId, restore_count: u32) {
         let database = self.shared.database(resource);
-        self.ask(resource, move |store| async move {
-            match store.restore_noted(restore_count).await {
+        self.spawn_store_call(resource, move |store| async move {
+            match store.raise_restore_count(restore_count).await {
                 Ok(restore_count) => {
-                    tracing::info!(%database, restore_count, "the coordinator was restored from a backup, and the database has noted that");
-                    Some(Input::RestoreNoted {
+                    tracing::info!(%database, restore_count, "recorded in the database that the coordinator was restored from a backup");
+                    Some(SessionInput::RestoreRecorded {
                         resource,
                         restore_count,
                     })
                 }
                 Err(error) => {
-                    tracing::warn!(%database, %error, "this service waits until the database has noted that the coordinator was restored from a backup");
+                    tracing::warn!(%database, %error, "failed to record that the coordinator was restored from a backup; this \
+                         service waits until that succeeds");
                     None
                 }
             }
         });
     }
 
-    /// Lets the stream take what is queued, then closes it.
+    /// Flushes the queued requests and closes the stream.
     async fn end(&mut self) {
-        if let Some(OpenStream {
+        if let Some(ActiveStream {
             requests, mut task, ..
         }) = self.stream.take()
         {
             drop(requests);
             let flushed = async {
-                // Later messages of the coordinator are ignored, but must be read so that the stream can end.
+                // Drain and ignore further coordinator messages, so that the stream can close.
                 loop {
                     tokio::select! {
                         _ended = &mut task => break,
@@ -581,11 +594,11 @@ impl Driver {
     }
 }
 
-async fn listed(resource: ResourceId, store: Arc<dyn ErasedResource>) -> Option<Vec<InDoubtBranch>> {
+async fn list_in_doubt(resource: ResourceId, store: Arc<dyn ErasedResource>) -> Option<Vec<InDoubtBranch>> {
     match AssertUnwindSafe(store.list()).catch_unwind().await {
         Ok(Ok(branches)) => Some(branches),
         Ok(Err(error)) => {
-            tracing::warn!(%resource, %error, "the store cannot list its prepared branches; it is asked again");
+            tracing::warn!(%resource, %error, "failed to list the store's prepared branches; retrying");
             None
         }
         Err(_panic) => {

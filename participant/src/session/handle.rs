@@ -1,172 +1,187 @@
-//! What the rest of the library calls. A handle moves values to the driver and waits for answers; it decides nothing.
+//! The session's interface to the rest of the library. A handle sends commands to the driver and awaits the
+//! responses; it makes no protocol decisions.
 
-use super::driver::{self, Command, Shared};
+use super::driver::{self, SessionCommand, SharedSessionState};
 use super::resource::ErasedResource;
-use super::shared_branch::OpenHost;
+use super::shared_branch::SharedBranchRegistry;
 use crate::error::{AttachError, BranchFailure, ConnectError};
 use crate::resource::BranchContext;
 use std::fmt::Display;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
-use synod_participant_core::session::{Config, Failure, Input, Question, Reply, Ticket};
-use synod_participant_core::transaction::Commit;
+use synod_participant_core::session::{
+    CallerReply, CallerRequest, RequestError, RequestTicket, SessionConfig, SessionInput,
+};
+use synod_participant_core::transaction::CommitSubmission;
 use synod_proto::command::Decide;
 use synod_proto::database::Database;
 use synod_proto::environment::{Connector, WallClock};
-use synod_proto::ids::{BranchId, Gtid, Lineage, ResourceId, UnixMillis};
-use synod_proto::limits::RESOURCE_COUNT_MAX;
-use synod_proto::locks::{Answer, Ask};
+use synod_proto::ids::{BranchId, ClusterId, Gtid, ResourceId, UnixMillis};
+use synod_proto::limits::MAX_RESOURCES;
+use synod_proto::locks::{LockServiceRequest, LockServiceResponse};
 use synod_proto::session::{Decision, TransactionStatus};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
-/// How long a question about an outcome waits before it is "unavailable".
-const OUTCOME_PATIENCE: Duration = Duration::from_secs(5);
+/// Timeout of an outcome query, after which the coordinator is reported as unavailable.
+const OUTCOME_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long to wait for the attachment of a database: a leader change must fit in.
-const ATTACH_PATIENCE: Duration = Duration::from_secs(10);
+/// Time to wait for a database to be attached. Long enough to cover a failover.
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug)]
 pub(crate) struct SessionOptions {
-    /// How long a proposal waits for its answer before the outcome is in doubt.
+    /// Time that a proposal waits for a response before its outcome is in doubt.
     pub(crate) outcome_timeout: Duration,
     pub(crate) clock: WallClock,
     pub(crate) connector: Connector,
-    /// How long an open branch waits for its next call, or for the commit.
-    pub(crate) open_idle_timeout: Duration,
+    /// Time that a shared branch waits for the next call or the commit.
+    pub(crate) shared_branch_idle_timeout: Duration,
 }
 
-/// The library's way to the coordinator. Cheap to clone; the session ends with [`shutdown`](Self::shutdown), or when
-/// the last handle is dropped.
+/// Handle to the coordinator session. Cheap to clone. The session ends on [`shutdown`](Self::shutdown) or
+/// when the last handle is dropped.
 #[derive(Clone)]
 pub(crate) struct SessionHandle {
-    commands: mpsc::UnboundedSender<Command>,
-    shared: Arc<Shared>,
-    /// The lineage of the first leader that has attached this session.
-    met: watch::Receiver<Option<Lineage>>,
+    commands: mpsc::UnboundedSender<SessionCommand>,
+    shared: Arc<SharedSessionState>,
+    /// Cluster id reported by the first leader that accepted this session.
+    connected: watch::Receiver<Option<ClusterId>>,
     outcome_timeout: Duration,
 }
 
 impl SessionHandle {
-    /// Starts the session's task, with the replicas' addresses as `http://host:port`. It connects in the background.
+    /// Starts the session driver, which connects in the background. Replica addresses have the form
+    /// `http://host:port`.
     ///
     /// # Errors
-    /// [`ConnectError::Invalid`]; nothing was started.
+    /// Returns [`ConnectError::Invalid`] without starting the driver if there is no address or one is
+    /// malformed.
     pub(crate) fn start(addresses: Vec<String>, options: SessionOptions) -> Result<Self, ConnectError> {
-        Self::start_with(Config::new(addresses), options)
+        Self::start_with(SessionConfig::new(addresses), options)
     }
 
-    pub(crate) fn start_with(config: Config, options: SessionOptions) -> Result<Self, ConnectError> {
+    pub(crate) fn start_with(config: SessionConfig, options: SessionOptions) -> Result<Self, ConnectError> {
         let invalid = |text| Err(ConnectError::Invalid(text));
         if config.addresses.is_empty() {
             return invalid("no coordinator address".to_owned());
         }
         for address in &config.addresses {
             if let Err(reason) = super::stream::endpoint(address) {
-                return invalid(format!("`{address}` is no address of a replica: {reason}"));
+                return invalid(format!("invalid replica address `{address}`: {reason}"));
             }
         }
         let outcome_timeout = options.outcome_timeout;
-        let (commands, shared, met) = driver::spawn(config, options);
+        let (commands, shared, connected) = driver::spawn(config, options);
         Ok(Self {
             commands,
             shared,
-            met,
+            connected,
             outcome_timeout,
         })
     }
 
-    /// Proposes a commit, as [`decide`](Self::decide) does. The transaction's open branches are prepared first.
-    pub(crate) async fn commit(&self, commit: &Commit) -> Result<Decision, Failure> {
-        let Commit { decide, open } = commit;
-        let question = match &open[..] {
+    /// Proposes a commit, like [`decide`](Self::decide). The transaction's shared branches are prepared
+    /// first.
+    pub(crate) async fn commit(&self, commit: &CommitSubmission) -> Result<Decision, RequestError> {
+        let CommitSubmission { decide, shared } = commit;
+        let query = match &shared[..] {
             [] => proposal(decide),
-            open => Question::PrepareAndDecide {
+            shared => CallerRequest::PrepareAndDecide {
                 gtid: decide.gtid,
                 command: decide.encode(),
-                open: open.to_vec(),
+                shared: shared.to_vec(),
             },
         };
-        self.ask(question, self.outcome_timeout).await.decision()
+        self.request(query, self.outcome_timeout).await.decision()
     }
 
-    /// Proposes an outcome, and waits for what the log says, at most for the configured time. Once this has been called
-    /// the proposal goes on even if the future is dropped.
-    pub(crate) async fn decide(&self, decide: Decide) -> Result<Decision, Failure> {
-        let question = proposal(&decide);
-        self.ask(question, self.outcome_timeout).await.decision()
+    /// Proposes an outcome and waits, up to the outcome timeout, for the decided one. Once submitted, the
+    /// proposal continues even if the future is dropped.
+    pub(crate) async fn decide(&self, decide: Decide) -> Result<Decision, RequestError> {
+        let query = proposal(&decide);
+        self.request(query, self.outcome_timeout).await.decision()
     }
 
-    /// Proposes an outcome, and waits for nothing: for dropped transactions. If it is lost, the branches inquire.
+    /// Proposes an outcome without waiting, for dropped transactions. If the proposal is lost, the branches
+    /// inquire.
     pub(crate) fn decide_in_background(&self, decide: &Decide) {
-        let _unawaited = self.hand_over(proposal(decide), self.outcome_timeout);
+        let _unawaited = self.submit(proposal(decide), self.outcome_timeout);
     }
 
-    /// The outcome of a transaction, as the coordinator's log has it.
-    pub(crate) async fn outcome(&self, gtid: Gtid) -> Result<TransactionStatus, Failure> {
-        self.ask(Question::Outcome(gtid), OUTCOME_PATIENCE).await.status()
+    /// Returns a transaction's status according to the coordinator's replicated log.
+    pub(crate) async fn outcome(&self, gtid: Gtid) -> Result<TransactionStatus, RequestError> {
+        self.request(CallerRequest::Outcome(gtid), OUTCOME_TIMEOUT)
+            .await
+            .status()
     }
 
-    /// Waits until every branch of a committed transaction has taken effect. There are at most `branch_count`.
+    /// Waits until all branches of a committed transaction have committed. `branch_count` is an upper bound
+    /// on their number.
     pub(crate) async fn await_delivery(
         &self,
         gtid: Gtid,
         branch_count: usize,
         timeout: Duration,
-    ) -> Result<(), Failure> {
-        let question = Question::AwaitDelivery { gtid, branch_count };
-        self.ask(question, timeout).await.delivered()
+    ) -> Result<(), RequestError> {
+        let query = CallerRequest::AwaitDelivery { gtid, branch_count };
+        self.request(query, timeout).await.delivered()
     }
 
-    /// Asks about leases, locks and values.
-    pub(crate) async fn locks(&self, ask: Ask, patience: Duration) -> Result<Answer, Failure> {
-        self.ask(Question::Locks(ask), patience).await.locks()
+    /// Sends a request about leases, locks or values.
+    pub(crate) async fn locks(
+        &self,
+        request: LockServiceRequest,
+        timeout: Duration,
+    ) -> Result<LockServiceResponse, RequestError> {
+        self.request(CallerRequest::Locks(request), timeout).await.locks()
     }
 
-    /// As [`locks`](Self::locks), and waits for nothing.
-    pub(crate) fn locks_in_background(&self, ask: Ask, patience: Duration) {
-        let _unawaited = self.hand_over(Question::Locks(ask), patience);
+    /// Like [`locks`](Self::locks), without waiting for the response.
+    pub(crate) fn locks_in_background(&self, request: LockServiceRequest, timeout: Duration) {
+        let _unawaited = self.submit(CallerRequest::Locks(request), timeout);
     }
 
-    /// The lineage of this process's coordinator, once a leader was met or a database has named it.
-    pub(crate) fn lineage(&self) -> Option<Lineage> {
-        self.shared.core().lineage()
+    /// Returns the cluster id, once it is known from a leader or an attached database.
+    pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
+        self.shared.core().cluster_id()
     }
 
-    /// The last thing that was seen of the coordinator, for people.
+    /// Returns a human-readable description of the last contact with the coordinator.
     pub(crate) fn last_seen(&self) -> String {
-        self.shared.core().last_seen().to_owned()
+        self.shared.core().last_status().to_owned()
     }
 
-    /// Waits for the first attachment.
-    pub(crate) async fn ready(&self, timeout: Duration) -> Result<Lineage, Failure> {
-        let mut met = self.met.clone();
-        let known = tokio::time::timeout(timeout, met.wait_for(Option::is_some)).await;
+    /// Waits until a leader first accepts the session.
+    pub(crate) async fn ready(&self, timeout: Duration) -> Result<ClusterId, RequestError> {
+        let mut connected = self.connected.clone();
+        let known = tokio::time::timeout(timeout, connected.wait_for(Option::is_some)).await;
         match known {
-            Ok(Ok(known)) => known.ok_or(Failure::Closed),
-            Ok(Err(_closed)) => Err(Failure::Closed),
-            Err(_elapsed) => Err(Failure::NotHandedOver {
-                last: self.last_seen(),
+            Ok(Ok(known)) => known.ok_or(RequestError::Closed),
+            Ok(Err(_closed)) => Err(RequestError::Closed),
+            Err(_elapsed) => Err(RequestError::NotSent {
+                last_status: self.last_seen(),
             }),
         }
     }
 
-    /// Serves a database: binds it to the coordinator if it is new, attaches it for deliveries, and resolves every
-    /// prepared branch that it lists, now and later. All of that waits for the coordinator in the background, for ever.
-    /// Once a leader was met, this waits for the attachment, so that the first branch is not refused.
+    /// Attaches a database: binds it to the coordinator if it is new, registers it for deliveries, and
+    /// resolves all its prepared branches, now and later. If the coordinator is unreachable, this is retried
+    /// in the background indefinitely. If a leader has already been reached, waits for the attachment so that
+    /// the first branch is not rejected.
     pub(crate) async fn attach(&self, store: Arc<dyn ErasedResource>) -> Result<ResourceId, AttachError> {
-        let met = *self.met.borrow();
+        let connected = *self.connected.borrow();
         let mut identity = store.identity_bound_to(None).await?;
-        if identity.lineage.is_none() && met.is_some() {
-            identity = store.identity_bound_to(met).await?;
+        if identity.cluster_id.is_none() && connected.is_some() {
+            identity = store.identity_bound_to(connected).await?;
         }
         let id = identity.resource;
         let name = store.database_name();
         let database = Database { id, name };
-        if let Some(found) = identity.lineage {
-            let expected = self.shared.core().belong_to(found);
+        if let Some(found) = identity.cluster_id {
+            let expected = self.shared.core().bind(found);
             if expected != found {
-                return Err(AttachError::ForeignLineage {
+                return Err(AttachError::ForeignClusterId {
                     database,
                     expected,
                     found,
@@ -174,27 +189,27 @@ impl SessionHandle {
             }
         }
         let restore_count = self.shared.core().restore_count();
-        let restore_count = store.restore_noted(restore_count).await?;
-        let refused = |text: &dyn Display| Err(AttachError::Refused(text.to_string()));
+        let restore_count = store.raise_restore_count(restore_count).await?;
+        let rejected = |text: &dyn Display| Err(AttachError::Rejected(text.to_string()));
         if self.shared.add_resource(id, store).is_err() {
-            return refused(&format_args!(
-                "more than {RESOURCE_COUNT_MAX} databases in one process"
+            return rejected(&format_args!(
+                "more than {MAX_RESOURCES} databases in one process"
             ));
         }
-        let (answer, attached) = oneshot::channel();
-        self.send(Command::Attach {
+        let (responder, attached) = oneshot::channel();
+        self.send(SessionCommand::Attach {
             resource: database,
             restore_count,
-            is_bound: identity.lineage.is_some(),
-            attached: answer,
+            is_bound: identity.cluster_id.is_some(),
+            attached: responder,
         });
-        if met.is_none() {
+        if connected.is_none() {
             return Ok(id);
         }
-        match tokio::time::timeout(ATTACH_PATIENCE, attached).await {
-            Ok(Ok(Err(refusal))) => refused(&refusal),
-            Ok(Err(_ended)) => refused(&Failure::Closed),
-            // Without an answer the attachment goes on in the background.
+        match tokio::time::timeout(ATTACH_TIMEOUT, attached).await {
+            Ok(Ok(Err(rejection))) => rejected(&rejection),
+            Ok(Err(_ended)) => rejected(&RequestError::Closed),
+            // On timeout, the attachment continues in the background.
             Ok(Ok(Ok(()))) | Err(_) => Ok(id),
         }
     }
@@ -203,15 +218,15 @@ impl SessionHandle {
         self.shared.clocks.now().wall
     }
 
-    pub(crate) fn open(&self) -> &OpenHost {
-        &self.shared.open
+    pub(crate) fn shared_branches(&self) -> &SharedBranchRegistry {
+        &self.shared.shared_branches
     }
 
-    /// Work on a branch begins. The guard tells when the transaction has its outcome without this branch. Dropping the
-    /// guard says that the work is over, which changes nothing for a prepared branch.
+    /// Registers the start of a branch's work. The guard signals if the transaction is decided without this
+    /// branch. Dropping it marks the end of the work, which does not affect a prepared branch.
     pub(crate) fn branch_started(&self, branch: BranchId) -> WorkGuard {
         let cancelled = CancellationToken::new();
-        self.send(Command::Started {
+        self.send(SessionCommand::Started {
             branch,
             cancelled: cancelled.clone(),
         });
@@ -222,35 +237,36 @@ impl SessionHandle {
         }
     }
 
-    /// The branch is durable: from now on the session asks for its outcome.
+    /// Registers a durably prepared branch, whose outcome the session then obtains.
     pub(crate) fn branch_prepared(&self, context: &BranchContext, resource: ResourceId, proof: u64) {
-        self.send(Command::Input(Input::Prepared {
+        self.send(SessionCommand::Input(SessionInput::Prepared {
             resource,
             context: context.clone(),
             proof,
         }));
     }
 
-    /// Whether the transaction is known to have its outcome, so that work that begins now could never be part of it.
-    /// Only an optimisation: "no" proves nothing.
-    pub(crate) fn is_settled(&self, gtid: Gtid) -> bool {
-        self.shared.core().is_settled(gtid)
+    /// Returns whether the transaction is known to be decided, so that new work can never be part of it. This
+    /// is only an optimization: `false` proves nothing.
+    pub(crate) fn is_decided(&self, gtid: Gtid) -> bool {
+        self.shared.core().is_decided(gtid)
     }
 
-    /// Whether a branch may begin on this database. Returns the lineage of the coordinator that will decide.
-    pub(crate) fn admit(&self, gtid: Gtid, resource: ResourceId) -> Result<Lineage, BranchFailure> {
+    /// Checks that a branch may begin on this database, and returns the cluster id of the coordinator that
+    /// will decide it.
+    pub(crate) fn admit(&self, gtid: Gtid, resource: ResourceId) -> Result<ClusterId, BranchFailure> {
         let core = self.shared.core();
-        match core.lineage() {
-            _ if core.is_settled(gtid) => Err(BranchFailure::Closed {
+        match core.cluster_id() {
+            _ if core.is_decided(gtid) => Err(BranchFailure::Closed {
                 gtid,
-                text: "it has its outcome already".to_owned(),
+                message: "it is already decided".to_owned(),
             }),
-            Some(lineage) if core.is_attached(resource) => Ok(lineage),
-            _ => Err(BranchFailure::NotAttached(core.last_seen().to_owned())),
+            Some(cluster_id) if core.is_attached(resource) => Ok(cluster_id),
+            _ => Err(BranchFailure::NotAttached(core.last_status().to_owned())),
         }
     }
 
-    /// The prepared branches that wait for their outcome or its application, with their age.
+    /// Returns the prepared branches whose outcome is unknown or not yet applied, with their ages.
     pub(crate) fn in_doubt(&self) -> Vec<(BranchId, ResourceId, Duration)> {
         let unfinished = self.shared.core().unfinished(self.now());
         unfinished
@@ -259,57 +275,58 @@ impl SessionHandle {
             .collect()
     }
 
-    /// Ends the session: no more questions, branches whose outcome is being applied at this moment are waited for (a
-    /// few seconds at most), acknowledgements are flushed. Prepared branches stay in their databases.
+    /// Closes the session: stops accepting requests, waits a few seconds at most for in-progress commits and
+    /// rollbacks, and flushes acknowledgements. Prepared branches remain in their databases.
     pub(crate) async fn shutdown(&self) {
         let (done, is_done) = oneshot::channel();
-        self.send(Command::Shutdown { done });
+        self.send(SessionCommand::Shutdown { done });
         let _closed = is_done.await;
     }
 
-    fn send(&self, command: Command) {
-        // A session that was shut down serves nobody: its branches wait in their databases for the next one.
+    fn send(&self, command: SessionCommand) {
+        // After a shutdown, commands are dropped. Prepared branches remain in their databases for the next
+        // session.
         let _is_shut_down = self.commands.send(command);
     }
 
-    /// `None` if the session was shut down: nothing was sent.
-    fn hand_over(
+    /// Submits a request to the driver. Returns `None` without sending if the session was shut down.
+    fn submit(
         &self,
-        question: Question,
-        patience: Duration,
-    ) -> Option<(Ticket, oneshot::Receiver<Reply>)> {
+        query: CallerRequest,
+        timeout: Duration,
+    ) -> Option<(RequestTicket, oneshot::Receiver<CallerReply>)> {
         let ticket = self.shared.ticket();
-        let (answer, answered) = oneshot::channel();
-        let ask = Command::Ask {
+        let (responder, response) = oneshot::channel();
+        let command = SessionCommand::Request {
             ticket,
-            question,
-            patience,
-            answer,
+            query,
+            timeout,
+            response: responder,
         };
-        self.commands.send(ask).ok()?;
-        Some((ticket, answered))
+        self.commands.send(command).ok()?;
+        Some((ticket, response))
     }
 
-    async fn ask(&self, question: Question, patience: Duration) -> Reply {
-        let Some((ticket, answered)) = self.hand_over(question, patience) else {
-            return Reply::Failed(Failure::Closed);
+    async fn request(&self, query: CallerRequest, timeout: Duration) -> CallerReply {
+        let Some((ticket, response)) = self.submit(query, timeout) else {
+            return CallerReply::Failed(RequestError::Closed);
         };
-        let mut asked = Asked {
+        let mut pending = SessionRequestGuard {
             handle: self,
             ticket,
-            is_answered: false,
+            is_complete: false,
         };
-        let reply = answered.await;
-        asked.is_answered = true;
+        let reply = response.await;
+        pending.is_complete = true;
         reply.unwrap_or_else(|_closed| {
-            let last = "the session ended".to_owned();
-            Reply::Failed(Failure::Unanswered { last })
+            let last_status = "the session ended".to_owned();
+            CallerReply::Failed(RequestError::NoResponse { last_status })
         })
     }
 }
 
-fn proposal(decide: &Decide) -> Question {
-    Question::Decide {
+fn proposal(decide: &Decide) -> CallerRequest {
+    CallerRequest::Decide {
         gtid: decide.gtid,
         command: decide.encode(),
     }
@@ -318,37 +335,38 @@ fn proposal(decide: &Decide) -> Question {
 impl std::fmt::Debug for SessionHandle {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("SessionHandle")
-            .field("lineage", &self.lineage())
+            .field("cluster_id", &self.cluster_id())
             .finish_non_exhaustive()
     }
 }
 
-/// Tells the session when the caller no longer waits. A proposal goes on.
-struct Asked<'a> {
+/// Guard that notifies the session when the caller stops waiting. It does not cancel a proposal.
+struct SessionRequestGuard<'a> {
     handle: &'a SessionHandle,
-    ticket: Ticket,
-    is_answered: bool,
+    ticket: RequestTicket,
+    is_complete: bool,
 }
 
-impl Drop for Asked<'_> {
+impl Drop for SessionRequestGuard<'_> {
     fn drop(&mut self) {
-        if !self.is_answered {
-            self.handle
-                .send(Command::Input(Input::Abandon { ticket: self.ticket }));
+        if !self.is_complete {
+            self.handle.send(SessionCommand::Input(SessionInput::Abandon {
+                ticket: self.ticket,
+            }));
         }
     }
 }
 
-/// Work on one branch, while it lasts. See [`SessionHandle::branch_started`].
+/// Guard for a branch's work in progress. See [`SessionHandle::branch_started`].
 #[derive(Debug)]
 pub(crate) struct WorkGuard {
     branch: BranchId,
     cancelled: CancellationToken,
-    commands: mpsc::UnboundedSender<Command>,
+    commands: mpsc::UnboundedSender<SessionCommand>,
 }
 
 impl WorkGuard {
-    /// Waits until the transaction is known to have its outcome without this branch.
+    /// Completes when the transaction is known to be decided without this branch.
     pub(crate) async fn cancelled(&self) {
         self.cancelled.cancelled().await;
     }
@@ -356,11 +374,11 @@ impl WorkGuard {
 
 impl Drop for WorkGuard {
     fn drop(&mut self) {
-        let _is_shut_down = self.commands.send(Command::Ended { branch: self.branch });
+        let _is_shut_down = self.commands.send(SessionCommand::Ended { branch: self.branch });
     }
 }
 
-/// Ignores poisoning: the core is changed only by calls that do not panic half way.
+/// Ignores mutex poisoning: the core is modified only by calls that do not panic partway.
 pub(super) fn unpoisoned<T>(locked: Result<T, PoisonError<T>>) -> T {
     locked.unwrap_or_else(PoisonError::into_inner)
 }

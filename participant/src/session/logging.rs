@@ -1,90 +1,99 @@
-//! Writes the core's notices to the trace.
+//! Logging of the session core's notices.
 
-use synod_participant_core::session::Notice;
+use synod_participant_core::session::SessionNotice;
 use synod_proto::database::Database;
-use synod_proto::ids::{Lineage, ResourceId};
+use synod_proto::ids::{ClusterId, ResourceId};
 
-/// The most lines about failed connections, until one succeeds.
-const FAILED_COUNT_MAX: usize = 32;
+/// Maximum number of connection failures logged between two successful connections.
+const MAX_LOGGED_FAILURES: usize = 32;
 
-/// While the coordinator cannot be reached, there are ten attempts a second, which mostly fail in the same way. Each
-/// kind of failure is written once.
+/// Logs notices and deduplicates connection failures. While the coordinator is unreachable there are ten
+/// attempts per second, so each distinct failure is logged only once.
 #[derive(Default)]
-pub(super) struct Trace {
-    /// What was written about failed connections since the last successful one.
-    failed: Vec<Notice>,
+pub(super) struct NoticeLog {
+    /// Connection failures logged since the last successful connection.
+    failed: Vec<SessionNotice>,
 }
 
-impl Trace {
-    pub(super) fn connected(&mut self, lineage: Lineage) {
+impl NoticeLog {
+    pub(super) fn connected(&mut self, cluster_id: ClusterId) {
         if !std::mem::take(&mut self.failed).is_empty() {
-            tracing::info!(%lineage, "connected to the coordinator");
+            tracing::info!(%cluster_id, "connected to the coordinator");
         }
     }
 
-    pub(super) fn note(&mut self, notice: Notice, database: impl Fn(ResourceId) -> Database) {
-        let is_of_connection = matches!(
+    pub(super) fn log(&mut self, notice: SessionNotice, database: impl Fn(ResourceId) -> Database) {
+        let is_connection_failure = matches!(
             notice,
-            Notice::Lost { .. } | Notice::Refused { .. } | Notice::ForeignCoordinator { .. }
+            SessionNotice::Lost { .. }
+                | SessionNotice::Rejected { .. }
+                | SessionNotice::ForeignCoordinator { .. }
         );
-        if !is_of_connection {
+        if !is_connection_failure {
             return write(&notice, database);
         }
-        if !self.failed.contains(&notice) && self.failed.len() < FAILED_COUNT_MAX {
+        if !self.failed.contains(&notice) && self.failed.len() < MAX_LOGGED_FAILURES {
             write(&notice, database);
             self.failed.push(notice);
         }
     }
 }
 
-fn write(notice: &Notice, database: impl Fn(ResourceId) -> Database) {
+fn write(notice: &SessionNotice, database: impl Fn(ResourceId) -> Database) {
     match notice {
-        Notice::Lost { address, reason } => {
+        SessionNotice::Lost { address, reason } => {
             tracing::info!(%address, %reason, "not connected to the coordinator");
         }
-        Notice::Refused { address, refusal } => {
-            tracing::warn!(%address, %refusal, "the coordinator refused the session");
+        SessionNotice::Rejected { address, rejection } => {
+            tracing::warn!(%address, %rejection, "the coordinator rejected the session");
         }
-        Notice::ForeignCoordinator {
+        SessionNotice::ForeignCoordinator {
             address,
             expected,
             found,
         } => {
-            tracing::error!(%address, "this replica belongs to coordinator {found}, and this process's databases to {expected}: no transaction reaches them. Mend the addresses. If the databases are to go on with this coordinator, end the service, and run `synod-rebind DATABASE --from {expected} --to {found} --author NAME --reason TEXT` for each, where DATABASE is its redb file, or its URL");
+            tracing::error!(%address, "this replica belongs to coordinator {found}, but this process's databases belong to \
+                 {expected}, so they cannot run transactions; check the addresses. To move the \
+                 databases to this coordinator, stop the service and run `synod-rebind DATABASE --from \
+                 {expected} --to {found} --author NAME --reason TEXT` for each, where DATABASE is its \
+                 redb file or URL");
         }
-        Notice::FinishFailed {
+        SessionNotice::FinishFailed {
             branch,
             resource,
             text,
             ..
         } => {
             let database = database(*resource);
-            tracing::warn!(%branch, %database, error = %text, "an outcome could not be applied; it is tried again");
+            tracing::warn!(%branch, %database, error = %text, "failed to apply an outcome; retrying");
         }
-        Notice::LongInDoubt {
+        SessionNotice::LongInDoubt {
             resource,
             branch,
             age_ms,
             count,
         } => {
             let (database, seconds) = (database(*resource), age_ms / 1000);
-            tracing::warn!(%database, count, "{} has waited for its outcome for {seconds} s: its rows stay locked, and the database cannot clean up behind it. Is the coordinator reachable? `synod txn get {}` says what became of it", branch, branch.gtid);
+            tracing::warn!(%database, count, "{} has been in doubt for {seconds} s; its rows stay locked and the database cannot \
+                 purge old row versions. Check that the coordinator is reachable; `synod txn get {}` \
+                 shows the outcome", branch, branch.gtid);
         }
-        Notice::Hazard {
+        SessionNotice::Hazard {
             branch,
             resource,
             text,
         } => {
             let database = database(*resource);
-            tracing::error!(%branch, %database, %text, "HAZARD: this branch did not end as its transaction did: `synod txn get {}` shows its outcome; an operator must look", branch.gtid);
+            tracing::error!(%branch, %database, %text, "HAZARD: this branch did not follow its transaction's outcome (heuristic hazard) and \
+                 needs an operator; `synod txn get {}` shows the outcome", branch.gtid);
         }
-        Notice::Contradiction {
+        SessionNotice::Contradiction {
             branch,
             resource,
             first,
         } => {
             let database = database(*resource);
-            tracing::error!(%branch, %database, %first, "the coordinator told two outcomes for one branch; the first stands");
+            tracing::error!(%branch, %database, %first, "the coordinator reported two different outcomes for one branch; keeping the first");
         }
     }
 }

@@ -1,15 +1,15 @@
-//! This process's session with the coordinator (steps 4 and 5): one task that owns one bidirectional stream and moves
-//! data and time for `synod_participant_core::session`, which decides.
+//! The process's session with the coordinator (steps 4 and 5). One task owns a bidirectional gRPC stream and
+//! provides I/O and time to `synod_participant_core::session`, which makes all protocol decisions.
 //!
-//! | file | holds |
+//! | file | contents |
 //! |---|---|
 //! | `participant.rs` | [`Participant`], the public handle of the session, and its builder |
-//! | `handle.rs` | what the rest of the library calls |
-//! | `driver.rs` | the task: steps the core, does its effects |
-//! | `shared_branch.rs` | the open branches of this process, between their calls |
-//! | `stream.rs` | opening one stream, batching requests into messages, reading answers |
-//! | `resource.rs` | what the driver needs of a resource manager, object-safe |
-//! | `logging.rs` | writes the core's notices to the trace |
+//! | `handle.rs` | the interface to the rest of the library |
+//! | `driver.rs` | the task that steps the core and executes its effects |
+//! | `shared_branch.rs` | this process's shared branches, between their calls |
+//! | `stream.rs` | opening a stream, batching requests and decoding responses |
+//! | `resource.rs` | a type-erased resource manager for the driver |
+//! | `logging.rs` | logging of the core's notices |
 
 mod driver;
 mod handle;
@@ -21,7 +21,7 @@ mod stream;
 
 pub(crate) use handle::{SessionHandle, SessionOptions, WorkGuard};
 pub use participant::{Participant, ParticipantBuilder};
-pub(crate) use shared_branch::{OpenTask, branch_of};
+pub(crate) use shared_branch::{BranchTaskHandle, branch_of};
 pub(crate) use stream::endpoint;
 
 #[cfg(test)]

@@ -1,9 +1,10 @@
-//! The [`Participant`]: a process's connection to its coordinator, where transactions begin and databases are attached.
+//! The [`Participant`]: a process's connection to the coordinator, used to begin transactions and attach
+//! databases.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use synod_participant_core::open::Limits;
+use synod_participant_core::shared_branch::SharedBranchLimits;
 use synod_proto::environment::{Connector, WallClock};
 use synod_proto::ids::{BranchId, Gtid, ResourceId, UnixMillis};
 use synod_proto::session::TransactionStatus;
@@ -11,15 +12,17 @@ use synod_proto::session::TransactionStatus;
 use super::{SessionHandle, SessionOptions};
 use crate::error::{ConnectError, OutcomeError};
 
-/// How long [`ParticipantBuilder::connect`] waits for a leader unless told otherwise.
+/// Default time that [`ParticipantBuilder::connect`] waits for a leader.
 const CONNECT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 
-/// How long a commit waits for the log's answer before it is in doubt, unless told otherwise. Well above the
-/// time in which a cluster replaces a dead leader, so that such a change is a delay and not an error.
+/// Default time that a commit waits for the outcome before it is reported as in doubt. Well above the
+/// failover time, so that a leader failure causes a delay rather than an error.
 const OUTCOME_TIMEOUT_DEFAULT: Duration = Duration::from_secs(15);
 
-/// This process's connection to the coordinator: begins transactions, and takes part in those of others.
-/// Cheap to clone; one per process is enough, and its session is shared by everything in it.
+/// A process's connection to the coordinator. Begins global transactions and takes part in those begun by
+/// other processes.
+///
+/// Cheap to clone. All clones share one session, and one participant per process is enough.
 #[derive(Clone)]
 pub struct Participant {
     session: Arc<SessionHandle>,
@@ -33,7 +36,7 @@ impl std::fmt::Debug for Participant {
     }
 }
 
-/// Configures a [`Participant`].
+/// Builder for a [`Participant`].
 #[derive(Clone, Debug)]
 pub struct ParticipantBuilder {
     coordinators: Vec<String>,
@@ -42,38 +45,41 @@ pub struct ParticipantBuilder {
 }
 
 impl ParticipantBuilder {
-    /// The coordinator's replicas, each as `http://host:port`. Name them all: one that answers is enough to find the leader, but it must be
-    /// alive. Once connected, the participant learns the addresses of all replicas from the leader, also of those that join later.
+    /// Sets the addresses of the coordinator's replicas, each as `http://host:port`. List all of them,
+    /// although one live replica is enough to find the leader. Once connected, the participant learns all
+    /// replica addresses from the leader, including those of replicas added later.
     #[must_use]
     pub fn coordinators(mut self, addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.coordinators = addresses.into_iter().map(Into::into).collect();
         self
     }
 
-    /// How long [`connect`](Self::connect) waits for a leader; 10 s by default.
+    /// Sets how long [`connect`](Self::connect) waits for a leader. Defaults to 10 s.
     #[must_use]
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
         self.connect_timeout = timeout;
         self
     }
 
-    /// How long a commit waits for the log's answer before it is [in doubt](crate::CommitError::InDoubt); 15
-    /// s by default. The request is repeated to each new leader in between.
+    /// Sets how long a commit waits for the outcome before it is reported as [in
+    /// doubt](crate::CommitError::InDoubt). Defaults to 15 s. During this time the request is resent to each
+    /// new leader.
     #[must_use]
     pub fn outcome_timeout(mut self, timeout: Duration) -> Self {
         self.session.outcome_timeout = timeout;
         self
     }
 
-    /// How long an [open branch](crate::Resource::open_branch) waits for its next call, or for the commit, before it is rolled back; 10 s by
-    /// default. It keeps its locks meanwhile, also when its callers are gone. The transaction's deadline ends it in any case.
+    /// Sets how long a [shared branch](crate::Resource::shared_branch) waits for the next call or the commit
+    /// before it is rolled back. Defaults to 10 s. The branch holds its locks while it waits, even if its
+    /// callers are gone. The transaction's deadline also applies.
     #[must_use]
-    pub fn open_idle_timeout(mut self, timeout: Duration) -> Self {
-        self.session.open_idle_timeout = timeout;
+    pub fn shared_branch_idle_timeout(mut self, timeout: Duration) -> Self {
+        self.session.shared_branch_idle_timeout = timeout;
         self
     }
 
-    /// The wall clock that deadlines are compared with; the system's by default.
+    /// Sets the wall clock used for deadlines. Defaults to the system clock.
     #[cfg(feature = "simulation")]
     #[doc(hidden)]
     #[must_use]
@@ -82,8 +88,8 @@ impl ParticipantBuilder {
         self
     }
 
-    /// How the coordinator is reached; by TCP unless told otherwise. Calls to other participants go through
-    /// channels of the caller's own.
+    /// Sets the transport to the coordinator. Defaults to TCP. Calls to other participants use the caller's
+    /// own channels.
     #[cfg(feature = "simulation")]
     #[doc(hidden)]
     #[must_use]
@@ -92,11 +98,12 @@ impl ParticipantBuilder {
         self
     }
 
-    /// Connects, and waits until a leader has answered: for programs that begin transactions at once.
+    /// Connects to the coordinator and waits for a leader. Use this in applications that begin transactions
+    /// immediately.
     ///
     /// # Errors
-    /// [`ConnectError::Invalid`]: no address was given, or a malformed one. [`ConnectError::Unavailable`]: no leader
-    /// answered in time.
+    /// - [`ConnectError::Invalid`] if there is no address or one is malformed.
+    /// - [`ConnectError::Unavailable`] if no leader responds in time.
     pub async fn connect(self) -> Result<Participant, ConnectError> {
         let timeout = self.connect_timeout;
         let participant = self.connect_lazy()?;
@@ -110,17 +117,18 @@ impl ParticipantBuilder {
         Ok(participant)
     }
 
-    /// Connects in the background: for services, which then start in any order. The participant stays connected across leader changes and
-    /// restarts of replicas.
+    /// Connects in the background, so that services can start in any order. The participant reconnects after
+    /// leader changes and replica restarts.
     ///
-    /// Until the coordinator can be reached, everything else works: calls outside of transactions, local transactions, messages. Branches, and
-    /// calls under a transaction, are refused with the status `UNAVAILABLE`, for which [`retry`](crate::retry) tries again.
+    /// Non-transactional calls, local transactions and messages work before the coordinator is reachable.
+    /// Branches and transactional calls are rejected with `UNAVAILABLE`, which [`retry`](crate::retry) treats
+    /// as retryable.
     ///
     /// # Errors
-    /// [`ConnectError::Invalid`]: no address was given, or a malformed one.
+    /// Returns [`ConnectError::Invalid`] if there is no address or one is malformed.
     ///
     /// # Panics
-    /// Outside of a tokio runtime.
+    /// Panics if called outside a tokio runtime.
     pub fn connect_lazy(self) -> Result<Participant, ConnectError> {
         let session = Arc::new(SessionHandle::start(self.coordinators, self.session)?);
         Ok(Participant { session })
@@ -128,7 +136,7 @@ impl ParticipantBuilder {
 }
 
 impl Participant {
-    /// Starts the configuration.
+    /// Returns a builder with the default options.
     #[must_use]
     pub fn builder() -> ParticipantBuilder {
         ParticipantBuilder {
@@ -138,15 +146,15 @@ impl Participant {
                 outcome_timeout: OUTCOME_TIMEOUT_DEFAULT,
                 clock: WallClock::system(),
                 connector: Connector::tcp(),
-                open_idle_timeout: Limits::default().idle_timeout,
+                shared_branch_idle_timeout: SharedBranchLimits::default().idle_timeout,
             },
         }
     }
 
-    /// The outcome of a transaction, as the coordinator's log has it.
+    /// Returns the status of a transaction according to the coordinator's replicated log.
     ///
     /// # Errors
-    /// No leader answered: ask again.
+    /// Returns an error if no leader responds. The query can be retried.
     pub async fn outcome(&self, gtid: Gtid) -> Result<TransactionStatus, OutcomeError> {
         let outcome = self.session.outcome(gtid).await;
         outcome.map_err(|source| OutcomeError {
@@ -155,15 +163,17 @@ impl Participant {
         })
     }
 
-    /// The branches of the attached databases that voted and wait for their outcome, with their age. An age above a few
-    /// seconds means that the coordinator cannot be reached, or that the initiator died before its deadline.
+    /// Returns the in-doubt branches of the attached databases, each with its age. An age of more than a few
+    /// seconds means that the coordinator is unreachable, or that the initiator crashed and the deadline has
+    /// not yet expired.
     #[must_use]
     pub fn in_doubt(&self) -> Vec<(BranchId, ResourceId, Duration)> {
         self.session.in_doubt()
     }
 
-    /// Ends the session, once the coordinator has heard of transactions that were dropped. Call it before the process ends, also
-    /// after an error. Prepared branches stay in their databases for the next process.
+    /// Notifies the coordinator of dropped transactions and closes the session. Call this before the process
+    /// exits, even after an error. Prepared branches remain in their databases for the next process to
+    /// recover.
     pub async fn shutdown(&self) {
         self.session.shutdown().await;
     }

@@ -1,34 +1,43 @@
-//! What the session needs of a [`ResourceManager`], object-safe: finishing branches and listing them.
+//! An object-safe subset of [`ResourceManager`] for the session: finishing and listing branches.
 
-use crate::error::text::reason_of;
-use crate::resource::{Effect, Identity, InDoubtBranch, ResourceError, ResourceManager, Watermark};
+use crate::error::text::error_message;
+use crate::resource::{
+    FinishResult, InDoubtBranch, ResourceError, ResourceIdentity, ResourceManager, Watermark,
+};
 use futures::future::BoxFuture;
 use synod_proto::database::DatabaseName;
-use synod_proto::ids::{BranchId, Gtid, Lineage};
+use synod_proto::ids::{BranchId, ClusterId, Gtid};
 use synod_proto::session::Outcome;
 
-/// What the session asks of a store, whatever its transactions look like.
+/// The resource manager operations that the session needs, with the transaction type erased.
 pub(crate) trait ErasedResource: Send + Sync + 'static {
-    /// Applies the outcome to a prepared branch. The core decides what follows from an error.
-    fn finish(&self, branch: BranchId, outcome: Outcome, proof: u64)
-    -> BoxFuture<'_, Result<Effect, String>>;
+    /// Commits or rolls back a prepared branch. The core decides how to handle an error.
+    fn finish(
+        &self,
+        branch: BranchId,
+        outcome: Outcome,
+        proof: u64,
+    ) -> BoxFuture<'_, Result<FinishResult, String>>;
 
-    /// The prepared branches of the database, whoever prepared them.
+    /// Lists the database's prepared branches from all processes.
     fn list(&self) -> BoxFuture<'_, Result<Vec<InDoubtBranch>, ResourceError>>;
 
-    /// Deletes proofs below the watermark.
+    /// Deletes commit markers below the watermark.
     fn forget_below(&self, watermark: Watermark) -> BoxFuture<'_, Result<u64, ResourceError>>;
 
-    /// The branches of these transactions that have committed, as the store proves.
-    fn proven(&self, gtids: Vec<Gtid>) -> BoxFuture<'_, Result<Vec<BranchId>, ResourceError>>;
+    /// Returns the branches of the given transactions for which the store has proof of commit.
+    fn committed_branches(&self, gtids: Vec<Gtid>) -> BoxFuture<'_, Result<Vec<BranchId>, ResourceError>>;
 
-    /// Has the store keep how often the coordinator was restored; answers the highest number that it knows.
-    fn restore_noted(&self, count: u32) -> BoxFuture<'_, Result<u32, ResourceError>>;
+    /// Records the coordinator's restore count and returns the highest count that the store has seen.
+    fn raise_restore_count(&self, count: u32) -> BoxFuture<'_, Result<u32, ResourceError>>;
 
-    /// The database's own identity. With a lineage: binds a database that has none yet.
-    fn identity_bound_to(&self, lineage: Option<Lineage>) -> BoxFuture<'_, Result<Identity, ResourceError>>;
+    /// Returns the database's identity. If a cluster id is given, first binds an unbound database to it.
+    fn identity_bound_to(
+        &self,
+        cluster_id: Option<ClusterId>,
+    ) -> BoxFuture<'_, Result<ResourceIdentity, ResourceError>>;
 
-    /// The database's name, for people.
+    /// Returns the database's display name.
     fn database_name(&self) -> DatabaseName;
 }
 
@@ -38,13 +47,13 @@ impl<R: ResourceManager> ErasedResource for R {
         branch: BranchId,
         outcome: Outcome,
         proof: u64,
-    ) -> BoxFuture<'_, Result<Effect, String>> {
+    ) -> BoxFuture<'_, Result<FinishResult, String>> {
         Box::pin(async move {
             let finished = match outcome {
                 Outcome::Committed => self.commit(&branch, proof).await,
                 Outcome::Aborted => self.abort(&branch).await,
             };
-            finished.map_err(|error| reason_of(&error))
+            finished.map_err(|error| error_message(&error))
         })
     }
 
@@ -56,16 +65,19 @@ impl<R: ResourceManager> ErasedResource for R {
         Box::pin(async move { self.forget(&watermark).await })
     }
 
-    fn proven(&self, gtids: Vec<Gtid>) -> BoxFuture<'_, Result<Vec<BranchId>, ResourceError>> {
+    fn committed_branches(&self, gtids: Vec<Gtid>) -> BoxFuture<'_, Result<Vec<BranchId>, ResourceError>> {
         Box::pin(async move { self.committed(&gtids).await })
     }
 
-    fn restore_noted(&self, count: u32) -> BoxFuture<'_, Result<u32, ResourceError>> {
-        Box::pin(self.note_restore(count))
+    fn raise_restore_count(&self, count: u32) -> BoxFuture<'_, Result<u32, ResourceError>> {
+        Box::pin(self.record_restore_count(count))
     }
 
-    fn identity_bound_to(&self, lineage: Option<Lineage>) -> BoxFuture<'_, Result<Identity, ResourceError>> {
-        Box::pin(self.identity(lineage))
+    fn identity_bound_to(
+        &self,
+        cluster_id: Option<ClusterId>,
+    ) -> BoxFuture<'_, Result<ResourceIdentity, ResourceError>> {
+        Box::pin(self.identity(cluster_id))
     }
 
     fn database_name(&self) -> DatabaseName {

@@ -1,5 +1,5 @@
-//! Keeps the open branches of this process between their calls: the core, which makes all decisions, and for each
-//! branch the queue of the task that holds its local transaction.
+//! Registry of this process's shared branches. Holds the core, which makes all decisions, and the command
+//! queue of the task that owns each branch's local transaction.
 
 use super::handle::unpoisoned;
 use crate::random::random_id;
@@ -8,87 +8,90 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use synod_participant_core::Now;
-use synod_participant_core::open::{Admission, Arrival, Effect, Limits, OpenBranches, Refused};
-use synod_participant_core::session::Input;
-use synod_participant_core::store::Prepared;
+use synod_participant_core::session::SessionInput;
+use synod_participant_core::shared_branch::{
+    CallAdmission, SharedBranchCall, SharedBranchEffect, SharedBranchLimits, SharedBranchRejection,
+    SharedBranches,
+};
+use synod_participant_core::store::PrepareResult;
 use synod_proto::environment::Clocks;
-use synod_proto::ids::{BranchId, Gtid, InstanceId, OpenToken, ResourceId};
+use synod_proto::ids::{BranchId, Gtid, InstanceId, ResourceId, SharedBranchToken};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// The way to the task that holds an open branch.
-pub(crate) struct OpenTask {
-    /// Its queue of work. Only the code that made the task knows the type.
-    pub(crate) orders: Box<dyn Any + Send>,
-    /// Puts "prepare" into that queue.
+/// Handle to the task that owns a shared branch.
+pub(crate) struct BranchTaskHandle {
+    /// The task's command queue, type-erased. Only the code that spawned the task knows its type.
+    pub(crate) commands: Box<dyn Any + Send>,
+    /// Enqueues a prepare command.
     pub(crate) prepare: Box<dyn Fn() + Send>,
-    /// Rolls it back, whatever runs in it.
+    /// Cancelling this rolls the branch back, even during a call.
     pub(crate) rolled_back: CancellationToken,
 }
 
-struct Kept {
-    core: OpenBranches,
-    tasks: BTreeMap<BranchId, OpenTask>,
+struct RegistryState {
+    core: SharedBranches,
+    tasks: BTreeMap<BranchId, BranchTaskHandle>,
     is_introduced: bool,
 }
 
-pub(crate) struct OpenHost {
-    kept: Mutex<Kept>,
-    /// To the session's driver.
-    inputs: mpsc::UnboundedSender<Input>,
+pub(crate) struct SharedBranchRegistry {
+    state: Mutex<RegistryState>,
+    /// Input channel of the session driver.
+    inputs: mpsc::UnboundedSender<SessionInput>,
     clocks: Arc<Clocks>,
 }
 
-impl OpenHost {
+impl SharedBranchRegistry {
     pub(super) fn new(
-        inputs: mpsc::UnboundedSender<Input>,
+        inputs: mpsc::UnboundedSender<SessionInput>,
         clocks: Arc<Clocks>,
         idle_timeout: Duration,
     ) -> Self {
         let instance = InstanceId(random_id());
-        let limits = Limits {
+        let limits = SharedBranchLimits {
             idle_timeout,
-            ..Limits::default()
+            ..SharedBranchLimits::default()
         };
-        let kept = Kept {
-            core: OpenBranches::new(instance, limits),
+        let state = RegistryState {
+            core: SharedBranches::new(instance, limits),
             tasks: BTreeMap::new(),
             is_introduced: false,
         };
         Self {
-            kept: Mutex::new(kept),
+            state: Mutex::new(state),
             inputs,
             clocks,
         }
     }
 
-    /// A call arrives. Returns the queue of the branch's task, which `make` starts for the first call; `None` if the
-    /// branch was opened under another type of resource manager.
+    /// Admits a call and returns the queue of the branch's task, which `make` spawns for the first call. The
+    /// queue is `None` if the branch was started with a different type of resource manager.
     pub(crate) fn admit<Q: Clone + 'static>(
         &self,
-        arrival: Arrival,
-        make: impl FnOnce(BranchId) -> OpenTask,
-    ) -> Result<(Admission, Option<Q>), Refused> {
-        let mut kept = self.kept();
+        arrival: SharedBranchCall,
+        make: impl FnOnce(BranchId) -> BranchTaskHandle,
+    ) -> Result<(CallAdmission, Option<Q>), SharedBranchRejection> {
+        let mut state = self.state();
         let mut effects = Vec::new();
-        kept.core.on_time(self.clocks.now(), &mut effects);
-        let admitted = kept.core.on_call(self.clocks.now(), arrival, &mut effects);
-        self.apply(&mut kept, effects);
+        state.core.on_time(self.clocks.now(), &mut effects);
+        let admitted = state.core.on_call(self.clocks.now(), arrival, &mut effects);
+        self.apply(&mut state, effects);
         let admission = admitted?;
         let branch = branch_of(arrival.gtid, &admission);
         if admission.is_first {
-            kept.tasks.insert(branch, make(branch));
-            // The coordinator is told of this process when it first holds an open branch.
-            if !std::mem::replace(&mut kept.is_introduced, true) {
-                let instance = kept.core.instance();
-                let _session_is_gone = self.inputs.send(Input::Introduce { instance });
+            state.tasks.insert(branch, make(branch));
+            // Register this instance with the coordinator when it starts its first shared branch.
+            if !std::mem::replace(&mut state.is_introduced, true) {
+                let instance = state.core.instance();
+                let _session_is_gone = self.inputs.send(SessionInput::Introduce { instance });
             }
         }
-        let queue = kept
+        let queue = state
             .tasks
             .get(&branch)
-            .and_then(|task| task.orders.downcast_ref::<Q>());
+            .and_then(|task| task.commands.downcast_ref::<Q>());
         Ok((admission, queue.cloned()))
     }
 
@@ -96,83 +99,90 @@ impl OpenHost {
         self.change(|core, now, effects| core.on_call_ended(now, branch, ended, effects));
     }
 
-    /// Rolls back a branch that has not voted. Its task must call this, or `prepared`, before it ends.
-    pub(crate) fn give_up(&self, branch: BranchId, cause: &str) {
+    /// Rolls back a branch that has not voted. Its task must call this or `prepared` before it exits.
+    pub(crate) fn abandon(&self, branch: BranchId, cause: &str) {
         self.change(|core, now, effects| {
-            core.give_up(now, branch, cause, effects);
-            // The branch may have been asked for its vote just before. The store will not be asked any more.
+            core.roll_back(now, branch, cause, effects);
+            // A prepare may just have been requested. Fail it, because it will no longer reach the store.
             core.on_prepared(now, branch, Err(cause.to_owned()), effects);
         });
-        self.kept().tasks.remove(&branch);
+        self.state().tasks.remove(&branch);
     }
 
-    /// The coordinator asks for the branch's vote.
-    pub(super) fn prepare(&self, branch: BranchId, resource: ResourceId, token: OpenToken, call_count: u32) {
+    /// Handles the coordinator's request for the branch's vote.
+    pub(super) fn prepare(
+        &self,
+        branch: BranchId,
+        resource: ResourceId,
+        token: SharedBranchToken,
+        call_count: u32,
+    ) {
         self.change(|core, now, effects| {
             core.on_prepare(now, branch, resource, (token, call_count), effects);
         });
     }
 
-    /// What the store answered.
-    pub(crate) fn prepared(&self, branch: BranchId, prepared: Result<Prepared, String>) {
+    /// Handles the result of the store's prepare.
+    pub(crate) fn prepared(&self, branch: BranchId, prepared: Result<PrepareResult, String>) {
         self.change(|core, now, effects| core.on_prepared(now, branch, prepared, effects));
-        self.kept().tasks.remove(&branch);
+        self.state().tasks.remove(&branch);
     }
 
     pub(crate) fn tick(&self) {
         self.change(|core, now, effects| core.on_time(now, effects));
     }
 
-    /// When to tick next for this branch: always in the future, so that a tick without effect makes no busy loop.
+    /// Returns the time of the branch's next tick. It is always in the future, so that a tick with no effect
+    /// cannot cause a busy loop.
     pub(crate) fn wake_at(&self, branch: BranchId) -> Instant {
         let soonest = Instant::now() + Duration::from_millis(1);
-        match self.kept().core.next_timeout_of(branch) {
+        match self.state().core.next_timeout_of(branch) {
             Some(at) => self.clocks.instant(at).max(soonest),
             None => soonest + Duration::from_secs(3600),
         }
     }
 
     pub(crate) fn cause(&self, branch: BranchId) -> String {
-        let cause = self.kept().core.cause(branch);
+        let cause = self.state().core.cause(branch);
         cause.unwrap_or_else(|| "the runtime shut down".to_owned())
     }
 
-    fn change(&self, change: impl FnOnce(&mut OpenBranches, Now, &mut Vec<Effect>)) {
-        let mut kept = self.kept();
+    fn change(&self, change: impl FnOnce(&mut SharedBranches, Now, &mut Vec<SharedBranchEffect>)) {
+        let mut state = self.state();
         let mut effects = Vec::new();
-        change(&mut kept.core, self.clocks.now(), &mut effects);
-        self.apply(&mut kept, effects);
+        change(&mut state.core, self.clocks.now(), &mut effects);
+        self.apply(&mut state, effects);
     }
 
-    fn apply(&self, kept: &mut Kept, effects: Vec<Effect>) {
+    fn apply(&self, state: &mut RegistryState, effects: Vec<SharedBranchEffect>) {
         for effect in effects {
             match effect {
-                Effect::Prepare { branch } => {
-                    if let Some(task) = kept.tasks.get(&branch) {
+                SharedBranchEffect::Prepare { branch } => {
+                    if let Some(task) = state.tasks.get(&branch) {
                         (task.prepare)();
                     }
                 }
-                Effect::RollBack { branch } => {
-                    if let Some(task) = kept.tasks.remove(&branch) {
+                SharedBranchEffect::RollBack { branch } => {
+                    if let Some(task) = state.tasks.remove(&branch) {
                         task.rolled_back.cancel();
                     }
                 }
-                Effect::Vote(vote) => {
-                    let _session_is_gone = self.inputs.send(Input::Voted(vote));
+                SharedBranchEffect::Vote(vote) => {
+                    let _session_is_gone = self.inputs.send(SessionInput::Voted(vote));
                 }
             }
         }
     }
 
-    fn kept(&self) -> MutexGuard<'_, Kept> {
-        unpoisoned(self.kept.lock())
+    fn state(&self) -> MutexGuard<'_, RegistryState> {
+        unpoisoned(self.state.lock())
     }
 }
 
-pub(crate) fn branch_of(gtid: Gtid, admission: &Admission) -> BranchId {
+pub(crate) fn branch_of(gtid: Gtid, admission: &CallAdmission) -> BranchId {
     BranchId {
         gtid,
-        call: admission.open.call,
-        execution: admission.open.execution,
+        call: admission.shared.call,
+        execution: admission.shared.execution,
     }
 }

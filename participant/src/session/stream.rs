@@ -1,51 +1,52 @@
-//! One stream to one replica: opening it, batching requests into messages without timers, reading answers.
+//! The gRPC stream to one replica: connecting, batching requests without timers, and decoding responses.
 
-use crate::error::text::reason_of;
+use crate::error::text::error_message;
 use futures::Stream;
 use prost::Message;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
-use synod_participant_core::session::{ConnectionId, Input};
+use synod_participant_core::session::{ConnectionId, SessionInput};
 use synod_proto::environment::{Connector, host_and_port};
 use synod_proto::ids::RequestId;
-use synod_proto::limits::{MESSAGE_BYTES_MAX, REPLICA_COUNT_MAX};
-use synod_proto::session::{Decision, Outcome, Request, Response};
+use synod_proto::limits::{MAX_MESSAGE_BYTES, MAX_REPLICAS};
+use synod_proto::session::{Decision, Outcome, SessionRequest, SessionResponse};
 use synod_proto::v1::coordinator_client::CoordinatorClient;
 use synod_proto::v1::session_response::Response as WireResponse;
-use synod_proto::wire::{BranchPacker, Malformed};
+use synod_proto::wire::{BranchPacker, MalformedMessage};
 use synod_proto::{v1, wire};
 use tokio::sync::mpsc;
 use tonic::transport::Endpoint;
 
-/// How long a TCP and HTTP/2 connection may take to open.
+/// Timeout for establishing the TCP and HTTP/2 connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// With the timeout below, how long it takes to notice that the replica of an idle stream is gone. Until then no
-/// outcomes come, and branches keep their locks. The timeout is far above the pauses of a live replica.
+/// Together with the timeout below, the time to detect a failed replica on an idle stream. Until then no
+/// outcomes arrive and branches keep their locks. The timeout is far longer than the pauses of a healthy
+/// replica.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// See [`KEEP_ALIVE_INTERVAL`].
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// What the other end may send before it is read. A burst of deliveries is many small messages.
+/// HTTP/2 flow control window, sized for a burst of deliveries in many small messages.
 const WINDOW_BYTES: u32 = 1 << 20;
 
-/// The most requests in one message, and the size at which a message is full. One request more may still be added below
-/// that size, and the sum must stay below the limit.
-const BATCH_COUNT_MAX: usize = 512;
-/// See [`BATCH_COUNT_MAX`].
-const BATCH_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 2;
-/// The most bytes that acknowledgements add: each may be of another database, whose id is added too.
-const ACKNOWLEDGED_BYTES_MAX: usize = BATCH_COUNT_MAX * (BranchPacker::BRANCH_BYTES + 32);
+/// Limits on the number of requests and the bytes in one message. A message may exceed the byte limit by one
+/// request, and must still fit the gRPC message limit.
+const MAX_BATCH_REQUESTS: usize = 512;
+/// See [`MAX_BATCH_REQUESTS`].
+const MAX_BATCH_BYTES: usize = MAX_MESSAGE_BYTES / 2;
+/// Maximum size of a message's acknowledgements. In the worst case, each one adds a different resource id.
+const MAX_ACKNOWLEDGED_BYTES: usize = MAX_BATCH_REQUESTS * (BranchPacker::BRANCH_BYTES + 32);
 const _: () = assert!(
-    BATCH_BYTES_MAX + synod_proto::limits::COMMAND_BYTES_MAX + ACKNOWLEDGED_BYTES_MAX + 1024
-        < MESSAGE_BYTES_MAX
+    MAX_BATCH_BYTES + synod_proto::limits::MAX_COMMAND_BYTES + MAX_ACKNOWLEDGED_BYTES + 1024
+        < MAX_MESSAGE_BYTES
 );
 
-/// The endpoint of a replica.
+/// Builds the endpoint of a replica.
 ///
 /// # Errors
-/// The text says what is wrong with the address.
+/// Returns a message describing why the address is invalid.
 fn replica(address: &str) -> Result<Endpoint, String> {
     Ok(endpoint(address)?
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
@@ -53,10 +54,10 @@ fn replica(address: &str) -> Result<Endpoint, String> {
         .keep_alive_while_idle(true))
 }
 
-/// The endpoint for a long-lived stream. The caller sets its keep-alive.
+/// Builds an endpoint for a long-lived stream. The caller configures keep-alives.
 ///
 /// # Errors
-/// The text says what is wrong with the address.
+/// Returns a message describing why the address is invalid.
 pub(crate) fn endpoint(address: &str) -> Result<Endpoint, String> {
     let address = format!("http://{}", host_and_port(address)?);
     Ok(Endpoint::from_shared(address)
@@ -67,44 +68,53 @@ pub(crate) fn endpoint(address: &str) -> Result<Endpoint, String> {
         .initial_connection_window_size(2 * WINDOW_BYTES))
 }
 
-/// Opens the stream and reads it until it ends. The last input is [`Input::Lost`], unless the task is aborted. The
-/// stream is closed in good order when the sender of `requests` is dropped.
+/// Opens the stream and reads it until it ends. The last input is [`SessionInput::Lost`], unless the task is
+/// aborted. Dropping the sender of `requests` closes the stream gracefully.
 pub(super) async fn run(
     connector: Connector,
     connection: ConnectionId,
     address: String,
-    requests: mpsc::UnboundedReceiver<Request>,
-    inputs: mpsc::Sender<Vec<Input>>,
+    requests: mpsc::UnboundedReceiver<SessionRequest>,
+    inputs: mpsc::Sender<Vec<SessionInput>>,
 ) {
-    let reason = match converse(&connector, connection, &address, requests, &inputs).await {
+    let reason = match run_stream(&connector, connection, &address, requests, &inputs).await {
         Ok(()) => "the replica closed the stream".to_owned(),
         Err(reason) => reason,
     };
-    let _driver_is_gone = inputs.send(vec![Input::Lost { connection, reason }]).await;
+    let _driver_is_gone = inputs.send(vec![SessionInput::Lost { connection, reason }]).await;
 }
 
-async fn converse(
+async fn run_stream(
     connector: &Connector,
     connection: ConnectionId,
     address: &str,
-    requests: mpsc::UnboundedReceiver<Request>,
-    inputs: &mpsc::Sender<Vec<Input>>,
+    requests: mpsc::UnboundedReceiver<SessionRequest>,
+    inputs: &mpsc::Sender<Vec<SessionInput>>,
 ) -> Result<(), String> {
     let channel = connector
         .connect(&replica(address)?)
         .await
-        .map_err(|error| reason_of(&error))?;
-    if inputs.send(vec![Input::Opened { connection }]).await.is_err() {
+        .map_err(|error| error_message(&error))?;
+    if inputs
+        .send(vec![SessionInput::Opened { connection }])
+        .await
+        .is_err()
+    {
         return Ok(());
     }
-    // The replica may read the attachment before it answers the call, so the requests are sent from here on.
-    let mut client = CoordinatorClient::new(channel).max_decoding_message_size(4 * MESSAGE_BYTES_MAX);
+    // The replica may read the attach request before it sends response headers, so start sending requests
+    // now.
+    let mut client = CoordinatorClient::new(channel).max_decoding_message_size(4 * MAX_MESSAGE_BYTES);
     let mut responses = client
-        .session(Batches::new(requests))
+        .session(RequestBatcher::new(requests))
         .await
-        .map_err(|status| reason_of(&status))?
+        .map_err(|status| error_message(&status))?
         .into_inner();
-    while let Some(message) = responses.message().await.map_err(|status| reason_of(&status))? {
+    while let Some(message) = responses
+        .message()
+        .await
+        .map_err(|status| error_message(&status))?
+    {
         if inputs.send(read_all(connection, message)).await.is_err() {
             return Ok(());
         }
@@ -112,17 +122,17 @@ async fn converse(
     Ok(())
 }
 
-fn read_all(connection: ConnectionId, message: v1::SessionResponses) -> Vec<Input> {
+fn read_all(connection: ConnectionId, message: v1::SessionResponses) -> Vec<SessionInput> {
     let mut inputs = Vec::with_capacity(message.responses.len());
     for response in message.responses {
         read(connection, response, &mut inputs);
     }
-    let received = |response| Input::Received {
+    let received = |response| SessionInput::Received {
         connection,
         response,
         leader: None,
     };
-    let committed = |request| Response::Recorded {
+    let committed = |request| SessionResponse::Recorded {
         request: RequestId(request),
         decision: Decision::Committed,
     };
@@ -130,7 +140,7 @@ fn read_all(connection: ConnectionId, message: v1::SessionResponses) -> Vec<Inpu
     for packed in &message.delivered {
         match wire::unpack_branches(packed) {
             Ok((resource, branches)) => {
-                let deliver = |branch| Response::Deliver {
+                let deliver = |branch| SessionResponse::Deliver {
                     branch,
                     resource,
                     outcome: Outcome::Committed,
@@ -144,22 +154,23 @@ fn read_all(connection: ConnectionId, message: v1::SessionResponses) -> Vec<Inpu
     inputs
 }
 
-/// Reads one response, and its addresses: a refusal may name the leader's, and an attachment names all replicas'.
-fn read(connection: ConnectionId, wire: v1::SessionResponse, inputs: &mut Vec<Input>) {
+/// Decodes one response and the addresses in it: a rejection may carry the leader's, and an attach response
+/// carries those of all replicas.
+fn read(connection: ConnectionId, wire: v1::SessionResponse, inputs: &mut Vec<SessionInput>) {
     let (mut leader, mut addresses) = (None, Vec::new());
     match &wire.response {
-        Some(WireResponse::Refused(v1::Refused {
-            refusal: Some(refusal),
+        Some(WireResponse::Rejected(v1::Rejected {
+            rejection: Some(rejection),
             ..
-        })) => leader = wire::leader_address(refusal).map(str::to_owned),
+        })) => leader = wire::leader_address(rejection).map(str::to_owned),
         Some(WireResponse::Attached(attached)) => {
-            let valid = attached.addresses.iter().take(REPLICA_COUNT_MAX);
+            let valid = attached.addresses.iter().take(MAX_REPLICAS);
             addresses.extend(valid.filter(|address| endpoint(address).is_ok()).cloned());
         }
         _ => {}
     }
-    match Response::try_from(wire) {
-        Ok(response) => inputs.push(Input::Received {
+    match SessionResponse::try_from(wire) {
+        Ok(response) => inputs.push(SessionInput::Received {
             connection,
             response,
             leader,
@@ -167,51 +178,56 @@ fn read(connection: ConnectionId, wire: v1::SessionResponse, inputs: &mut Vec<In
         Err(malformed) => return warn_unreadable(malformed),
     }
     if !addresses.is_empty() {
-        inputs.push(Input::Located(addresses));
+        inputs.push(SessionInput::AddressesUpdated(addresses));
     }
 }
 
-/// A newer coordinator may send messages that this program does not know. They are repeated or time out.
-fn warn_unreadable(malformed: Malformed) {
-    tracing::warn!(%malformed, "the coordinator sent something that this version cannot read");
+/// Logs an undecodable message, which may come from a newer coordinator. Such messages are resent or their
+/// requests time out.
+fn warn_unreadable(malformed: MalformedMessage) {
+    tracing::warn!(%malformed, "cannot decode a message from the coordinator");
 }
 
-/// Puts whatever is queued into one message, whenever the transport has room for one.
-struct Batches {
-    requests: mpsc::UnboundedReceiver<Request>,
-    /// The request that did not fit into the last message.
-    held: Option<v1::SessionRequest>,
+/// A stream that combines all queued requests into one message whenever the transport is ready.
+struct RequestBatcher {
+    requests: mpsc::UnboundedReceiver<SessionRequest>,
+    /// The request that did not fit into the previous message.
+    overflow: Option<v1::SessionRequest>,
 }
 
-impl Batches {
-    const fn new(requests: mpsc::UnboundedReceiver<Request>) -> Self {
-        Self { requests, held: None }
+impl RequestBatcher {
+    const fn new(requests: mpsc::UnboundedReceiver<SessionRequest>) -> Self {
+        Self {
+            requests,
+            overflow: None,
+        }
     }
 }
 
-impl Stream for Batches {
+impl Stream for RequestBatcher {
     type Item = v1::SessionRequests;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let mut batch: Vec<v1::SessionRequest> = self.held.take().into_iter().collect();
+        let mut batch: Vec<v1::SessionRequest> = self.overflow.take().into_iter().collect();
         let mut byte_count: usize = batch.iter().map(Message::encoded_len).sum();
-        // The coordinator reads these after the other requests, which does not matter: no request depends on them.
+        // The coordinator processes acknowledgements after the other requests. That is safe, because no
+        // request depends on them.
         let mut acknowledged = BranchPacker::default();
         let mut acknowledged_count = 0;
-        let is_over = loop {
-            if batch.len() + acknowledged_count >= BATCH_COUNT_MAX {
+        let is_closed = loop {
+            if batch.len() + acknowledged_count >= MAX_BATCH_REQUESTS {
                 break false;
             }
             match self.requests.poll_recv(context) {
-                Poll::Ready(Some(Request::Acknowledge { branch, resource })) => {
+                Poll::Ready(Some(SessionRequest::Acknowledge { branch, resource })) => {
                     acknowledged.push(resource, branch);
                     acknowledged_count += 1;
                 }
                 Poll::Ready(Some(request)) => {
                     let request = v1::SessionRequest::from(request);
                     byte_count += request.encoded_len();
-                    if byte_count > BATCH_BYTES_MAX && !batch.is_empty() {
-                        self.held = Some(request);
+                    if byte_count > MAX_BATCH_BYTES && !batch.is_empty() {
+                        self.overflow = Some(request);
                         break false;
                     }
                     batch.push(request);
@@ -220,7 +236,7 @@ impl Stream for Batches {
                 Poll::Pending => break false,
             }
         };
-        match (batch.is_empty() && acknowledged_count == 0, is_over) {
+        match (batch.is_empty() && acknowledged_count == 0, is_closed) {
             (false, _) => Poll::Ready(Some(v1::SessionRequests {
                 requests: batch,
                 acknowledged: acknowledged.finish(),

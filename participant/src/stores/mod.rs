@@ -12,22 +12,23 @@ pub mod redb;
 #[cfg(any(feature = "postgres", feature = "mysql"))]
 mod sql;
 
-use synod_proto::ids::Lineage;
+use synod_proto::ids::ClusterId;
 
 use crate::resource::ResourceError;
 
 pub use rebind::Rebind;
 
-/// Refuses a coordinator that the database does not belong to.
-fn check_lineage(found: Option<Lineage>, expected: Lineage) -> Result<(), ResourceError> {
+/// Checks that the database is bound to the expected cluster id.
+fn check_cluster_id(found: Option<ClusterId>, expected: ClusterId) -> Result<(), ResourceError> {
     match found {
         Some(found) if found == expected => Ok(()),
-        Some(found) => Err(ResourceError::ForeignLineage { expected, found }),
+        Some(found) => Err(ResourceError::ForeignClusterId { expected, found }),
         None => Err(ResourceError::Invalid(
-            "the database belongs to no coordinator yet: attach it to a participant first".into(),
+            "the database is not yet bound to a coordinator; attach it to a participant first".into(),
         )),
     }
 }
 
-/// A database stores the number of the coordinator's restores as the fencing token of this name. No lock has this name.
-const RESTORES: &str = "";
+/// Reserved lock name under which the coordinator's restore count is stored as a fencing token. No real lock
+/// has this name.
+const RESTORE_COUNT_KEY: &str = "";

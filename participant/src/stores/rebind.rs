@@ -1,48 +1,49 @@
-//! Binding a database to another coordinator, when an operator says so.
+//! Rebinding a database to a different coordinator, as an operator action.
 //!
-//! Two coordinators could give one transaction different outcomes. So a database obeys only the coordinator that it
-//! belongs to. An operator can bind it to another one when no branch is in doubt any more, since the new coordinator
-//! does not know the outcomes.
+//! Two coordinators could decide different outcomes for one transaction, so a database accepts outcomes only
+//! from the coordinator it is bound to. It can be rebound only when no branch is left in doubt, because the
+//! new coordinator does not know the outcomes.
 
 use std::collections::BTreeMap;
 
-use synod_proto::ids::{BranchId, Lineage};
+use synod_proto::ids::{BranchId, ClusterId};
 use synod_proto::session::Outcome;
 
 use crate::resource::ResourceError;
 
-/// The most branches that a refusal names.
-const NAMED_COUNT_MAX: usize = 20;
+/// Maximum number of branches listed in an error message.
+const MAX_LISTED_BRANCHES: usize = 20;
 
-/// An operator's order to bind a database to another coordinator, for example when a service moves to a new cluster. The program `synod-rebind`
-/// does that while the service is stopped.
+/// An operator's request to bind a database to a different coordinator, for example when a service moves to a
+/// new cluster. The `synod-rebind` tool does this while the service is stopped.
 ///
-/// A branch that waits for its outcome prevents that. If the old coordinator is gone for good, the operator gives each such branch an outcome.
-/// An outcome that differs from that of the transaction's other branches breaks that transaction.
+/// In-doubt branches prevent rebinding. If the old coordinator is permanently lost, the operator must choose
+/// an outcome for each of them. Choosing a different outcome than the transaction's other branches violates
+/// atomicity.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rebind {
-    /// The coordinator that the database belongs to.
-    pub from: Lineage,
-    /// The one that it will belong to.
-    pub to: Lineage,
-    /// The outcome of each branch in doubt.
+    /// Cluster id that the database is currently bound to.
+    pub from: ClusterId,
+    /// Cluster id to bind it to.
+    pub to: ClusterId,
+    /// The outcome to apply to each in-doubt branch.
     pub settled: BTreeMap<BranchId, Outcome>,
-    /// The operator.
+    /// The operator's name, for the audit log.
     pub author: String,
-    /// Why.
+    /// The reason, for the audit log.
     pub reason: String,
 }
 
 impl Rebind {
-    /// Refuses an order without an author or a reason.
+    /// Validates the author and reason.
     pub(super) fn check(&self) -> Result<(), ResourceError> {
-        crate::admin::check_words(&self.author, &self.reason).map_err(ResourceError::Invalid)
+        crate::admin::check_audit_info(&self.author, &self.reason).map_err(ResourceError::Invalid)
     }
 
-    /// Refuses unless `settled` names exactly the branches in doubt.
-    pub(super) fn refuse(&self, in_doubt: &[BranchId]) -> Option<ResourceError> {
+    /// Returns an error unless `settled` lists exactly the in-doubt branches.
+    pub(super) fn settlement_error(&self, in_doubt: &[BranchId]) -> Option<ResourceError> {
         if let Some(unknown) = self.settled.keys().find(|branch| !in_doubt.contains(branch)) {
-            let text = format!("the database holds no branch {unknown} that waits for its outcome");
+            let text = format!("the database has no in-doubt branch {unknown}");
             return Some(ResourceError::Invalid(text));
         }
         let open: Vec<_> = in_doubt
@@ -53,24 +54,25 @@ impl Rebind {
             return None;
         }
         let mut text = format!(
-            "the database waits for outcomes that only coordinator {} can tell: start the service with that one once more, and it \
-             finishes its branches. If that coordinator is gone for good, see what the other databases of each transaction did, and settle \
-             the branches alike, each by --commit or --abort and its name:",
+            "the database has in-doubt branches whose outcomes only coordinator {} knows; start the \
+             service with that coordinator once more to finish them. If it is permanently lost, check \
+             the outcome in each transaction's other databases and apply the same with --commit or \
+             --abort to each of these branches:",
             self.from
         );
-        for branch in open.iter().take(NAMED_COUNT_MAX) {
+        for branch in open.iter().take(MAX_LISTED_BRANCHES) {
             text.push_str(&format!("\n{branch}"));
         }
-        if let Some(more_count @ 1..) = open.len().checked_sub(NAMED_COUNT_MAX) {
+        if let Some(more_count @ 1..) = open.len().checked_sub(MAX_LISTED_BRANCHES) {
             text.push_str(&format!("\nand {more_count} more"));
         }
         Some(ResourceError::Invalid(text))
     }
 
-    /// The text that is recorded.
-    pub(super) fn record(&self) -> String {
+    /// Returns the message for the audit log.
+    pub(super) fn audit_record(&self) -> String {
         let mut text = format!(
-            "{} bound the database to coordinator {}, which had belonged to {}",
+            "{} bound the database to coordinator {}, previously {}",
             self.author, self.to, self.from
         );
         for (branch, outcome) in &self.settled {
@@ -79,7 +81,7 @@ impl Rebind {
         format!("{text}: {}", self.reason)
     }
 
-    pub(super) fn trace(&self) {
+    pub(super) fn log(&self) {
         let Self {
             from,
             to,

@@ -1,32 +1,35 @@
-//! Branches as closures (steps 2 and 3 of a transaction): the user's work in a local transaction, then its prepare.
+//! Branch execution (steps 2 and 3 of a transaction): runs the user's closure in a local transaction, then
+//! prepares it.
 //!
-//! Both run in a task of their own, so that a caller that goes away does not cancel them half way. If the caller goes
-//! away before the prepare, the branch votes to abort. After the prepare the branch is durable and waits for its
-//! outcome, even if nobody heard its vote.
+//! Both steps run in a spawned task, so a caller that disconnects cannot cancel them partway. If the caller
+//! disconnects before the prepare, the branch votes to abort. Once prepared, the branch is durable and waits
+//! for its outcome, even if its vote was lost.
 
 use std::future::Future;
 use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use synod_participant_core::branch::{Caller, GivenUp, Voted, may_prepare};
+use synod_participant_core::branch::{CallerStatus, LocalVote, PrepareRejection, may_prepare};
 use synod_proto::database::DatabaseName;
 use synod_proto::ids::{BranchId, CallId, FencingToken, Gtid, ResourceId};
-use synod_proto::text::clip_text;
+use synod_proto::text::truncate_text;
 use tokio_util::sync::CancellationToken;
 
 use super::Scope;
 use crate::error::{AttachError, BoxError, BranchError, BranchFailure, UnknownCall, caused_by};
 use crate::locks::FenceError;
-use crate::panic::panic_text;
+use crate::panic::panic_message;
 use crate::resource::{
-    BranchContext, Connection, FencingStore, Prepared, ResourceError, ResourceManager, driver_remedy,
+    BranchContext, Connection, FencingStore, PrepareResult, ResourceError, ResourceManager,
+    driver_retry_advice,
 };
 use crate::session::Participant;
 
-/// The reason for rolling back a branch whose transaction got its outcome before the branch could prepare.
-pub(crate) const DECIDED_WITHOUT: &str = "the transaction has its outcome, without this branch";
+/// Rollback reason for a branch whose transaction was decided before the branch could prepare.
+pub(crate) const ALREADY_DECIDED: &str = "the transaction was already decided without this branch";
 
-/// A database attached to the [`Participant`]. Branches on the database are made through this value. Cheap to clone.
+/// Handle to a database attached to the [`Participant`], used to run branches on that database. Cheap to
+/// clone.
 pub struct Resource<R: ResourceManager> {
     participant: Participant,
     manager: Arc<R>,
@@ -52,16 +55,19 @@ impl<R: ResourceManager> std::fmt::Debug for Resource<R> {
 }
 
 impl Participant {
-    /// Attaches a database: from now on it takes part in transactions. A new database is bound to this participant's coordinator, and only an
-    /// operator can [bind it](crate::stores::Rebind) to another one. This process then finishes every branch that is in doubt in the database,
-    /// also those that other processes prepared. The coordinator lists the database by its [name](ResourceManager::name).
+    /// Attaches a database so that it can take part in transactions.
     ///
-    /// While the coordinator cannot be reached, this happens in the background as soon as it can.
+    /// A new database is bound to this participant's coordinator, and only an operator can
+    /// [rebind](crate::stores::Rebind) it. The participant then recovers all in-doubt branches in the
+    /// database, including those prepared by other processes. The coordinator lists the database under its
+    /// [name](ResourceManager::name).
+    ///
+    /// If the coordinator is unreachable, attachment completes in the background once it is reachable.
     ///
     /// # Errors
-    /// [`AttachError::ForeignLineage`]: the database belongs to another coordinator. Before this process has reached a
-    /// leader, it cannot know that: then calls under a transaction are refused later, and the trace says why. For other
-    /// errors see [`AttachError`].
+    /// Returns [`AttachError::ForeignClusterId`] if the database belongs to a different coordinator. This
+    /// cannot be detected before the process has reached a leader; in that case transactional calls are
+    /// rejected later and the reason is logged. See [`AttachError`] for other errors.
     pub async fn attach<R: ResourceManager>(&self, manager: R) -> Result<Resource<R>, AttachError> {
         let manager = Arc::new(manager);
         let id = self.session().attach(manager.clone()).await?;
@@ -82,48 +88,50 @@ impl<R: ResourceManager> Resource<R> {
         &self.participant
     }
 
-    /// The database's id, which is stored in the database itself.
+    /// Returns the resource id, which is stored in the database itself.
     #[must_use]
     pub fn id(&self) -> ResourceId {
         self.id
     }
 
-    /// Why a branch was rolled back. A database's errors do not contain its name, so the name is added here for readers
-    /// in other services.
-    pub(crate) fn reason(&self, failure: &BranchFailure) -> String {
+    /// Formats the reason for a rollback. Appends the database's name to database errors, which omit it,
+    /// because the message is read in other services.
+    pub(crate) fn failure_reason(&self, failure: &BranchFailure) -> String {
         let name = DatabaseName::new(&self.manager.name());
-        let is_of_database = || {
-            caused_by::<ResourceError>(failure).is_some() || driver_remedy(&*self.manager, failure).is_some()
+        let is_database_error = || {
+            caused_by::<ResourceError>(failure).is_some()
+                || driver_retry_advice(&*self.manager, failure).is_some()
         };
-        match !name.is_empty() && is_of_database() {
+        match !name.is_empty() && is_database_error() {
             true => format!("{} ({name})", failure.reason()),
             false => failure.reason(),
         }
     }
 
-    /// The failure of a branch whose closure returned this error.
-    pub(crate) fn failed(&self, error: BoxError) -> BranchFailure {
-        ResourceError::of_driver(self.manager.as_ref(), error)
+    /// Converts an error returned by a branch's closure into a [`BranchFailure`].
+    pub(crate) fn classify_failure(&self, error: BoxError) -> BranchFailure {
+        ResourceError::from_driver_error(self.manager.as_ref(), error)
             .map_or_else(BranchFailure::Rejected, BranchFailure::Resource)
     }
 
-    /// The vote of a branch that was rolled back.
-    pub(crate) fn rolled_back(&self, branch: BranchId, failure: &BranchFailure) -> Voted {
-        Voted::to_abort(branch, self.id, clip_text(self.reason(failure)))
+    /// Returns the abort vote for a branch that was rolled back.
+    pub(crate) fn abort_vote(&self, branch: BranchId, failure: &BranchFailure) -> LocalVote {
+        LocalVote::to_abort(branch, self.id, truncate_text(self.failure_reason(failure)))
     }
 
-    /// The resource manager, for local reads and local transactions outside global ones.
+    /// Returns the resource manager, for reads and local transactions outside a global transaction.
     #[must_use]
     pub fn manager(&self) -> &R {
         &self.manager
     }
 
-    /// Checks the token of a lock in the local transaction that changes what the lock protects, in a branch or outside of any. From then on the
-    /// database refuses lower tokens of that lock, and so every earlier holder. For exclusive locks only: holders that share a lock have
-    /// different tokens.
+    /// Validates a lock's fencing token in the local transaction that modifies the protected data, inside or
+    /// outside a branch. The database then rejects lower tokens for that lock, which fences off all previous
+    /// holders. Use it only with exclusive locks, because holders of a shared lock have different tokens.
     ///
     /// # Errors
-    /// [`FenceError::Stale`]: the lock was lost. Roll the local transaction back; a branch whose closure returns the error does so.
+    /// Returns [`FenceError::Stale`] if the lock was lost. The local transaction must then be rolled back; in
+    /// a branch, return the error from the closure.
     pub async fn fence(
         &self,
         tx: &mut Connection<R>,
@@ -133,7 +141,7 @@ impl<R: ResourceManager> Resource<R> {
     where
         R: FencingStore,
     {
-        let seen = self.manager.note_token(tx, name, token).await?;
+        let seen = self.manager.record_token(tx, name, token).await?;
         if seen <= token {
             return Ok(());
         }
@@ -141,7 +149,7 @@ impl<R: ResourceManager> Resource<R> {
         Err(FenceError::Stale { name, token, seen })
     }
 
-    /// The same database, with other options for branches that are begun through the returned value.
+    /// Returns a handle to the same database whose branches use modified options.
     #[must_use]
     pub fn with(&self, change: impl FnOnce(R) -> R) -> Self
     where
@@ -154,12 +162,13 @@ impl<R: ResourceManager> Resource<R> {
     }
 }
 
-/// The local transaction of one branch, as its closure holds it: the store's own transaction (by dereference), and the way to further
-/// calls under the same global transaction.
+/// The local transaction passed to a branch's closure. Dereferences to the resource manager's own transaction
+/// type, and can make nested calls in the same global transaction.
 ///
-/// The closure owns this value. When the closure returns and has dropped it, the local transaction is prepared. It is not borrowed, because the
-/// work runs in a task of its own, and the future of an async closure that borrows its argument cannot be required to be `Send`. For the same
-/// reason [`retry`](crate::retry) passes an `Arc` of the global transaction.
+/// The closure owns this value. The local transaction is prepared once the closure has returned and dropped
+/// it. It is owned rather than borrowed because the closure runs in a spawned task, and the future of an
+/// async closure that borrows its argument cannot be required to be `Send`. For the same reason,
+/// [`retry`](crate::retry) passes the global transaction in an `Arc`.
 pub struct BranchTransaction<R: ResourceManager> {
     tx: Option<R::Transaction>,
     slot: Arc<Mutex<Option<R::Transaction>>>,
@@ -186,16 +195,17 @@ impl<R: ResourceManager> BranchTransaction<R> {
         &self.scope
     }
 
-    /// The global transaction.
+    /// Returns the id of the global transaction.
     #[must_use]
     pub fn gtid(&self) -> Gtid {
         self.branch.gtid
     }
 
-    /// Lets the transaction go on without this call: see [`Transaction::discard`](crate::Transaction::discard).
+    /// Allows the transaction to commit without the given call. See
+    /// [`Transaction::discard`](crate::Transaction::discard).
     ///
     /// # Errors
-    /// No such call was made from here.
+    /// Returns an error if no such call was made in this scope.
     pub fn discard(&self, call: CallId) -> Result<(), UnknownCall> {
         self.scope.discard(call)
     }
@@ -213,13 +223,15 @@ impl<R: ResourceManager> Deref for BranchTransaction<R> {
     type Target = <R::Transaction as Deref>::Target;
 
     fn deref(&self) -> &Self::Target {
-        self.tx.as_deref().expect("held until drop")
+        self.tx.as_deref().expect("the transaction is present until drop")
     }
 }
 
 impl<R: ResourceManager> DerefMut for BranchTransaction<R> {
     fn deref_mut(&mut self) -> &mut Self::Target {
-        self.tx.as_deref_mut().expect("held until drop")
+        self.tx
+            .as_deref_mut()
+            .expect("the transaction is present until drop")
     }
 }
 
@@ -241,26 +253,26 @@ where
     F: FnOnce(BranchTransaction<R>) -> Fut + Send + 'static,
     Fut: Future<Output = Result<T, BoxError>> + Send + 'static,
 {
-    let (call, id) = scope.open_branch("a local branch")?;
-    let caller_is_gone = CancellationToken::new();
-    // Dropped with this future; the task below looks at it before it prepares.
-    let _presence = caller_is_gone.clone().drop_guard();
+    let (call, id) = scope.begin_branch("a local branch")?;
+    let caller_dropped = CancellationToken::new();
+    // The guard is dropped with this future; the task checks the token before it prepares.
+    let _cancel_on_drop = caller_dropped.clone().drop_guard();
     let task = tokio::spawn(work_and_prepare(
         resource.clone(),
         scope.clone(),
         id,
-        caller_is_gone,
+        caller_dropped,
         work,
     ));
     let failure = match task.await {
         Ok(Ok((value, voted))) => {
-            call.answer_vote(voted, None);
+            call.complete_with_vote(voted, None);
             return Ok(value);
         }
         Ok(Err(failure)) => failure,
-        Err(error) => BranchFailure::Panicked(panic_text(error)),
+        Err(error) => BranchFailure::Panicked(panic_message(error)),
     };
-    call.answer_vote(resource.rolled_back(id, &failure), Some(&failure));
+    call.complete_with_vote(resource.abort_vote(id, &failure), Some(&failure));
     Err(BranchError {
         call: Some(id.call),
         failure,
@@ -271,9 +283,9 @@ async fn work_and_prepare<R, T, F, Fut>(
     resource: Resource<R>,
     scope: Arc<Scope>,
     branch: BranchId,
-    caller_is_gone: CancellationToken,
+    caller_dropped: CancellationToken,
     work: F,
-) -> Result<(T, Voted), BranchFailure>
+) -> Result<(T, LocalVote), BranchFailure>
 where
     R: ResourceManager,
     F: FnOnce(BranchTransaction<R>) -> Fut,
@@ -283,7 +295,7 @@ where
     let session = resource.participant.session();
     let context = BranchContext {
         branch,
-        lineage: session.admit(gtid, resource.id)?,
+        cluster_id: session.admit(gtid, resource.id)?,
         deadline: scope.deadline(),
     };
     let started = session.branch_started(branch);
@@ -291,17 +303,18 @@ where
     let working = async {
         let tx = resource.manager.begin(&context).await?;
         let tx = BranchTransaction::new(tx, slot.clone(), scope.clone(), branch);
-        work(tx).await.map_err(|error| resource.failed(error))
+        work(tx).await.map_err(|error| resource.classify_failure(error))
     };
-    // Dropping the work returns the local transaction to the slot, which rolls it back when dropped.
+    // If the future is dropped, the local transaction returns to the slot and is rolled back when the slot is
+    // dropped.
     let value = tokio::select! {
         worked = tokio::time::timeout(scope.remaining(), working) => match worked {
             Ok(worked) => worked?,
             Err(_elapsed) => return Err(BranchFailure::DeadlineExceeded { gtid }),
         },
         () = started.cancelled() => {
-            let text = DECIDED_WITHOUT.to_owned();
-            return Err(BranchFailure::Closed { gtid, text });
+            let message = ALREADY_DECIDED.to_owned();
+            return Err(BranchFailure::Closed { gtid, message });
         }
     };
     let tx = slot
@@ -309,24 +322,24 @@ where
         .unwrap_or_else(PoisonError::into_inner)
         .take()
         .ok_or(BranchFailure::StillHeld)?;
-    if let Some(failed) = scope.failure_below() {
+    if let Some(failed) = scope.nested_failure() {
         return Err(failed);
     }
-    let caller = if caller_is_gone.is_cancelled() {
-        Caller::IsGone
+    let caller = if caller_dropped.is_cancelled() {
+        CallerStatus::Disconnected
     } else {
-        Caller::Waits
+        CallerStatus::Waiting
     };
     let now = scope.participant().now();
     let preparing = may_prepare((branch, resource.id), caller, scope.deadline(), now);
     let preparing = preparing.map_err(|given_up| match given_up {
-        GivenUp::Abandoned => BranchFailure::Abandoned,
-        GivenUp::DeadlinePassed => BranchFailure::DeadlineExceeded { gtid },
+        PrepareRejection::Abandoned => BranchFailure::Abandoned,
+        PrepareRejection::DeadlinePassed => BranchFailure::DeadlineExceeded { gtid },
     })?;
     let prepared = resource.manager.prepare(&context, tx).await?;
-    if let Prepared::Durable { proof } = prepared {
+    if let PrepareResult::Durable { proof } = prepared {
         session.branch_prepared(&context, resource.id, proof);
     }
     drop(started);
-    Ok((value, preparing.answered(prepared)))
+    Ok((value, preparing.complete(prepared)))
 }

@@ -7,76 +7,81 @@ use synod_proto::session::{AbortCause, AbortKind};
 use tonic::{Code, Status};
 
 use super::InDoubt;
-use crate::error::text::debug_for_people;
+use crate::error::text::impl_debug_as_display;
 use crate::error::{
     BoxError, BranchError, BranchFailure, ResourceError, caused_by, is_retryable_code, is_retryable_status,
     resource_code,
 };
 
-debug_for_people!(CommitError);
+impl_debug_as_display!(CommitError);
 
-/// [`Transaction::commit`](crate::Transaction::commit) did not answer *committed*.
+/// Error returned by [`Transaction::commit`](crate::Transaction::commit).
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum CommitError {
-    /// The log says aborted: final. Nothing took effect anywhere; a new transaction may be tried.
+    /// The transaction is aborted. The outcome is final and no database was changed; the work may be retried
+    /// in a new transaction.
     #[error("{gtid} aborted: {cause}")]
     Aborted {
-        /// The transaction.
+        /// The global transaction id.
         gtid: Gtid,
-        /// Why it was aborted. Every participant is told the same.
+        /// The cause of the abort, which is the same for all participants.
         cause: AbortCause,
     },
-    /// The commit request was handed over and its answer is not known yet: ask with
-    /// [`InDoubt::resolve`]. Do not run the work again before that.
+    /// The commit request was sent, but the outcome is not yet known. Call [`InDoubt::resolve`], and do not
+    /// retry the work until it returns the outcome.
     #[error(transparent)]
     InDoubt(InDoubt),
-    /// Nothing was handed over, and nothing takes effect: the transaction is abandoned. Retry with a new one.
-    #[error("the coordinator did not take the commit: {0}")]
+    /// The commit request was not sent, or the coordinator could not accept it. The transaction is abandoned
+    /// and has no effect; retry in a new one.
+    #[error("the coordinator did not accept the commit request: {0}")]
     Unavailable(#[source] BoxError),
-    /// A call made under the transaction failed or has no vote, and was not discarded by name. The
-    /// transaction is aborted; nothing takes effect.
-    #[error("{gtid} cannot commit: {method} failed: {text}")]
+    /// A call in the transaction failed or returned no vote, and was not discarded. The transaction is
+    /// aborted and has no effect.
+    #[error("{gtid} cannot commit: {method} failed: {message}")]
     RollbackOnly {
-        /// The transaction.
+        /// The global transaction id.
         gtid: Gtid,
-        /// The call.
+        /// The failed call.
         call: CallId,
-        /// Its gRPC method, or the local branch.
+        /// The call's gRPC method, or a description of the local branch.
         method: String,
-        /// How it failed.
-        text: String,
-        /// Whether a new attempt may well succeed: the call ran into a conflict or an outage, not a refusal.
+        /// The call's error message.
+        message: String,
+        /// Whether a retry may succeed: the call failed because of a conflict or an outage, not an
+        /// application error.
         is_retryable: bool,
     },
-    /// The coordinator has no room; the transaction is abandoned. Back off, then retry with a new one.
+    /// The coordinator is at capacity and the transaction is abandoned. Back off, then retry in a new
+    /// transaction.
     #[error("the coordinator is overloaded: {0}")]
     Overloaded(String),
-    /// The request breaks a rule (no branch at all, more than 64 branches, a clock far ahead): a bug, or a
-    /// wrong clock. The transaction is abandoned; a retry would fail alike.
+    /// The request is invalid because of a bug or a wrong clock: for example, it has no branches or more than
+    /// 64, or the local clock is too far ahead. The transaction is abandoned, and a retry would fail in the
+    /// same way.
     #[error("the commit is invalid: {0}")]
     Invalid(String),
-    /// The log says committed, with other branches than this transaction's: somebody else proposed an
-    /// outcome under the same gtid. A bug in a participant; look at `synod txn get`.
-    #[error("{gtid} is committed with other branches than this transaction's")]
+    /// The transaction is committed with a different set of branches: another commit request used the same
+    /// gtid. This is a bug in a participant; inspect it with `synod txn get`.
+    #[error("{gtid} is committed with a different set of branches")]
     Mismatch {
-        /// The transaction.
+        /// The global transaction id.
         gtid: Gtid,
     },
-    /// The request was sent, and this process can no longer learn its outcome: asking again does not help. Look at the databases, or at `synod
-    /// txn get`, before the work runs again.
-    #[error("the outcome of {gtid} cannot be learned here: {text}")]
+    /// The commit request was sent, but this process can no longer determine the outcome, even by retrying.
+    /// Check the databases or `synod txn get` before running the work again.
+    #[error("the outcome of {gtid} cannot be determined by this process: {message}")]
     Unknown {
-        /// The transaction.
+        /// The global transaction id.
         gtid: Gtid,
-        /// Why.
-        text: String,
+        /// The reason the outcome cannot be determined.
+        message: String,
     },
 }
 
 impl CommitError {
-    /// Whether the same work may well succeed in a new transaction. Never for [`InDoubt`](Self::InDoubt) and [`Unknown`](Self::Unknown):
-    /// the work may have taken effect.
+    /// Returns whether a retry in a new transaction may succeed. Always `false` for
+    /// [`InDoubt`](Self::InDoubt) and [`Unknown`](Self::Unknown), because the work may have committed.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
@@ -92,7 +97,7 @@ impl CommitError {
 }
 
 impl BranchFailure {
-    /// Whether the same work may well succeed in a new transaction.
+    /// Returns whether a retry in a new transaction may succeed.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
@@ -109,7 +114,8 @@ impl BranchFailure {
     }
 }
 
-/// Whether the same work may succeed in a new transaction, by the first error in the chain of sources that tells.
+/// Returns whether a retry in a new transaction may succeed, according to the first error of a known type in
+/// the source chain.
 pub(crate) fn is_retryable(error: &(dyn Error + 'static)) -> bool {
     let mut next = Some(error);
     while let Some(error) = next {
@@ -130,8 +136,8 @@ pub(crate) fn is_retryable(error: &(dyn Error + 'static)) -> bool {
     false
 }
 
-/// The code of a closure's own error: that of the store's error or of the status that caused it. Any other error is a refusal by the business,
-/// which another attempt would meet again.
+/// Maps a closure's error to a gRPC code, using the resource manager error or status that caused it. Any
+/// other error is treated as a permanent application error.
 fn rejected_code(error: &(dyn Error + 'static)) -> Code {
     match caused_by(error) {
         Some(error) => resource_code(error),
@@ -155,7 +161,7 @@ pub(crate) fn failure_code(failure: &BranchFailure) -> Code {
     }
 }
 
-/// The code of an error that ended a transaction's work: that of the branch which failed, if one did.
+/// Maps an error that ended a transaction's work to a gRPC code, preferring the code of the failed branch.
 pub(crate) fn work_code(error: &(dyn Error + 'static)) -> Code {
     match caused_by::<BranchError>(error) {
         Some(error) => failure_code(&error.failure),

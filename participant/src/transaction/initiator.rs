@@ -1,4 +1,4 @@
-//! The initiator's side of a global transaction, from begin (step 1) to the effects' delivery (step 5).
+//! The initiator's side of a global transaction, from begin (step 1) to delivery of the outcome (step 5).
 
 use std::error::Error;
 use std::fmt;
@@ -6,24 +6,24 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use synod_participant_core::session::Failure;
-use synod_participant_core::transaction::Commit;
+use synod_participant_core::session::RequestError;
+use synod_participant_core::transaction::CommitSubmission;
 use synod_proto::ids::{CallId, Gtid};
-use synod_proto::limits::{DEADLINE_MS_DEFAULT, DEADLINE_MS_MAX, GUARD_COUNT_MAX};
+use synod_proto::limits::{DEFAULT_DEADLINE_MS, MAX_DEADLINE_MS, MAX_GUARDS};
 use synod_proto::random::Random;
-use synod_proto::session::{Decision, Refusal};
+use synod_proto::session::{Decision, Rejection};
 
 use super::branch::{self, BranchTransaction, Resource};
 use super::{CommitError, Scope, shared_branch};
-use crate::error::text::debug_for_people;
+use crate::error::text::impl_debug_as_display;
 use crate::error::{AbortError, BoxError, BranchError, DeliveryError, UnknownCall};
 use crate::locks::{Lock, LockError};
 use crate::random::{fill_random, random_u64};
 use crate::resource::ResourceManager;
 use crate::session::Participant;
-use crate::spawn_on_drop::to_its_end;
+use crate::spawn_on_drop::spawn_on_drop;
 
-/// How one transaction differs from the default.
+/// Options for [`Participant::begin_with`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TransactionOptions {
     deadline: Duration,
@@ -32,15 +32,17 @@ pub struct TransactionOptions {
 impl Default for TransactionOptions {
     fn default() -> Self {
         Self {
-            deadline: Duration::from_millis(DEADLINE_MS_DEFAULT),
+            deadline: Duration::from_millis(DEFAULT_DEADLINE_MS),
         }
     }
 }
 
 impl TransactionOptions {
-    /// How long after begin the branches may still work and vote; 30 s by default, at most 5 minutes. A branch that has
-    /// voted waits for the outcome, also after the deadline. From then on the coordinator aborts the transaction if
-    /// such a branch asks and there is no outcome yet.
+    /// Sets how long after the transaction begins its branches may work and vote. Defaults to 30 s; the
+    /// maximum is 5 minutes.
+    ///
+    /// A branch that has voted waits for the outcome even after the deadline. If such a branch inquires after
+    /// the deadline and the transaction is still undecided, the coordinator aborts it.
     #[must_use]
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = deadline;
@@ -49,21 +51,22 @@ impl TransactionOptions {
 }
 
 impl Participant {
-    /// Begins a global transaction with the default options. This costs no round trip, since the id is made here. If
-    /// this process has not reached the coordinator yet, the transaction refuses all work: begin another one later.
+    /// Begins a global transaction with the default options. The gtid is generated locally, so no round trip
+    /// is needed. If this process has not yet reached the coordinator, the transaction rejects all work;
+    /// begin a new one later.
     pub fn begin(&self) -> Transaction {
         self.begin_with(TransactionOptions::default())
     }
 
-    /// Begins a global transaction.
+    /// Begins a global transaction with the given options.
     pub fn begin_with(&self, options: TransactionOptions) -> Transaction {
         let now = self.now();
         let mut random = [0; 10];
         fill_random(&mut random);
         let deadline_ms = u64::try_from(options.deadline.as_millis())
             .unwrap_or(u64::MAX)
-            .clamp(1, DEADLINE_MS_MAX);
-        Transaction::new(Scope::begun(
+            .clamp(1, MAX_DEADLINE_MS);
+        Transaction::new(Scope::for_initiator(
             self.clone(),
             Gtid::new(now, random),
             now.plus(deadline_ms),
@@ -71,12 +74,14 @@ impl Participant {
     }
 }
 
-/// A global transaction, at its initiator. Begun by [`Participant::begin`].
+/// The initiator's handle to a global transaction, created by [`Participant::begin`].
 ///
-/// Work joins it by calls through a [bound client](Self::client) and by [branches](Self::branch) on the
-/// initiator's own databases. [`commit`](Self::commit) makes all of it take effect, or none. Dropping it
-/// without that aborts it, in the background. A process that ends right after that may not get to it, and then rows stay
-/// locked until the deadline: [`abort`](Self::abort), [`retry`](crate::retry) and [`Participant::shutdown`] wait.
+/// Add work with calls through a [bound client](Self::client) and with [branches](Self::branch) on the
+/// initiator's own databases. [`commit`](Self::commit) commits all of it atomically.
+///
+/// Dropping an uncommitted transaction aborts it in the background. If the process exits before the abort is
+/// sent, rows stay locked until the deadline. [`abort`](Self::abort), [`retry`](crate::retry) and
+/// [`Participant::shutdown`] wait for the abort.
 #[derive(Debug)]
 #[must_use = "dropping a transaction aborts it"]
 pub struct Transaction {
@@ -92,20 +97,21 @@ impl Transaction {
         &self.scope
     }
 
-    /// The transaction's id, the same in every service and every trace.
+    /// Returns the global transaction id, which is the same in all services and their logs.
     #[must_use]
     pub fn gtid(&self) -> Gtid {
         self.scope.gtid()
     }
 
-    /// A branch on one of the initiator's own databases. `Ok` prepares it, `Err` rolls it back.
+    /// Runs a branch on one of the initiator's own databases. The branch is prepared if `work` returns `Ok`,
+    /// and rolled back if it returns `Err`.
     ///
-    /// The closure owns the local transaction `tx`, see [`BranchTransaction`], and whatever else it uses (`async move`). It must not
-    /// start a second branch on the same rows: the two would wait for each other.
+    /// The closure owns the local transaction `tx` (see [`BranchTransaction`]) and everything else it uses
+    /// (`async move`). It must not start a second branch on the same rows, because the two would deadlock.
     ///
     /// # Errors
-    /// The branch was rolled back, with the closure's error in the chain; the transaction cannot commit unless
-    /// `discard(error.call)` says otherwise.
+    /// On error the branch is rolled back, and the closure's error is in the source chain. The transaction
+    /// cannot commit unless `error.call` is discarded.
     pub async fn branch<R, T, F, Fut>(&self, resource: &Resource<R>, work: F) -> Result<T, BranchError>
     where
         R: ResourceManager,
@@ -116,13 +122,13 @@ impl Transaction {
         branch::run(&self.scope, resource, work).await
     }
 
-    /// A branch on one of the initiator's own databases that stays open: every further such branch of this
-    /// transaction on this database continues the same local transaction, which is prepared by
-    /// [`commit`](Self::commit). See [`Resource::open_branch`].
+    /// Runs `work` in the transaction's shared branch on one of the initiator's own databases. Further such
+    /// calls on this database continue the same local transaction, which is prepared by
+    /// [`commit`](Self::commit). See [`Resource::shared_branch`].
     ///
     /// # Errors
-    /// As [`branch`](Self::branch); the whole open branch was rolled back.
-    pub async fn open_branch<R, T, F, Fut>(&self, resource: &Resource<R>, work: F) -> Result<T, BranchError>
+    /// Same as [`branch`](Self::branch). An error rolls back the whole shared branch.
+    pub async fn shared_branch<R, T, F, Fut>(&self, resource: &Resource<R>, work: F) -> Result<T, BranchError>
     where
         R: ResourceManager,
         T: Send + 'static,
@@ -132,96 +138,103 @@ impl Transaction {
         shared_branch::run(&self.scope, resource, work).await
     }
 
-    /// Commits only if this lock is still held when the commit enters the coordinator's log; else the transaction aborts, with
-    /// [`AbortKind::LockLost`](crate::AbortKind::LockLost). Nobody else gets the lock before the transaction has taken effect everywhere, even if
-    /// this process is gone by then.
+    /// Makes the commit conditional on `lock`. If the lock is no longer held when the commit enters the
+    /// coordinator's replicated log, the transaction aborts with
+    /// [`AbortKind::LockLost`](crate::AbortKind::LockLost). The lock is not granted to another holder until
+    /// all branches have committed, even if this process exits first.
     ///
     /// # Errors
-    /// [`LockError::Lost`]: the lock is known to be lost already. [`LockError::Invalid`]: more than 16 locks.
+    /// - [`LockError::Lost`] if the lock is already known to be lost.
+    /// - [`LockError::Invalid`] if the transaction would require more than 16 locks.
     pub fn require(&self, lock: &Lock) -> Result<(), LockError> {
         if !lock.is_held() {
-            return Err(LockError::Lost(lock.why()));
+            return Err(LockError::Lost(lock.lost_error()));
         }
         match self.scope.require(lock.guards()) {
             true => Ok(()),
             false => Err(LockError::Invalid(format!(
-                "a transaction requires at most {GUARD_COUNT_MAX} locks, before it is committed"
+                "a transaction can require at most {MAX_GUARDS} locks, and only before it is \
+                 committed"
             ))),
         }
     }
 
-    /// Takes a call out of the transaction by name: nothing below it will take effect, and its failure no
-    /// longer keeps the rest from committing. The id of a call is in its reply or status
-    /// ([`call_id`](crate::call_id)) and in [`BranchError::call`].
+    /// Excludes a call from the transaction. None of its work, including nested calls, will commit, and its
+    /// failure no longer prevents the rest from committing. Get the call id from the response or status with
+    /// [`call_id`](crate::call_id), or from [`BranchError::call`].
     ///
     /// # Errors
-    /// No such call was made under this transaction.
+    /// Returns an error if no such call was made in this transaction.
     pub fn discard(&self, call: CallId) -> Result<(), UnknownCall> {
         self.scope.discard(call)
     }
 
-    /// Asks the coordinator to commit. Returns when a quorum of replicas has the outcome on disk. From then on the
-    /// outcome is final, and every branch will take effect; [`Committed::delivered`] waits for that.
+    /// Commits the transaction. Returns once the outcome is durable on a quorum of replicas. The outcome is
+    /// then final and every branch will commit; use [`Committed::delivered`] to wait for that.
     ///
-    /// Dropping the returned future does not take the request back: from its first poll on, only the log
-    /// says what became of the transaction.
+    /// Dropping the future after its first poll does not cancel the request. From then on, only the
+    /// replicated log determines the outcome.
     ///
     /// # Errors
-    /// See [`CommitError`]: `Aborted` is final, and `InDoubt` must be resolved.
+    /// See [`CommitError`]. `Aborted` is final, and `InDoubt` must be resolved.
     pub async fn commit(self) -> Result<Committed, CommitError> {
-        self.commit_shared().await
+        self.commit_by_ref().await
     }
 
-    /// The ledger allows one commit request, also if the transaction is shared.
-    pub(crate) async fn commit_shared(&self) -> Result<Committed, CommitError> {
-        let commit = self.scope.hand_over().inspect_err(|_| self.scope.let_go())?;
+    /// Commits through a shared reference. The vote set still allows only one commit request.
+    pub(crate) async fn commit_by_ref(&self) -> Result<Committed, CommitError> {
+        let commit = self
+            .scope
+            .commit_request()
+            .inspect_err(|_| self.scope.release())?;
         let scope = self.scope.clone();
-        // The request goes on if the user's future is dropped.
-        let deciding = to_its_end(async move {
-            let answer = scope.participant().session().commit(&commit).await;
-            match &answer {
+        // The request continues even if the caller's future is dropped.
+        let deciding = spawn_on_drop(async move {
+            let result = scope.participant().session().commit(&commit).await;
+            match &result {
                 Ok(decision) => scope.on_decision(decision),
-                Err(Failure::Unanswered { .. }) => {}
-                Err(_) => scope.on_undone(),
+                Err(RequestError::NoResponse { .. }) => {}
+                Err(_) => scope.on_commit_not_accepted(),
             }
-            (answer, commit)
+            (result, commit)
         });
         let participant = self.scope.participant();
         match deciding.await {
-            (Ok(decision), commit) => told(participant, &commit, decision),
-            (Err(Failure::Unanswered { last }), commit) => Err(CommitError::InDoubt(InDoubt {
+            (Ok(decision), commit) => commit_result(participant, &commit, decision),
+            (Err(RequestError::NoResponse { last_status }), commit) => Err(CommitError::InDoubt(InDoubt {
                 gtid: self.gtid(),
                 commit: Box::new(commit),
                 participant: participant.clone(),
-                last,
+                last: last_status,
             })),
-            (Err(failure), _) => Err(undone(failure)),
+            (Err(failure), _) => Err(not_accepted_error(failure)),
         }
     }
 
-    /// Aborts, and waits until the log says so; the branches that are known to have prepared are told at once.
+    /// Aborts the transaction and waits until the abort is in the replicated log. Branches known to be
+    /// prepared are notified immediately.
     ///
     /// # Errors
-    /// See [`AbortError`]; nothing will take effect all the same.
+    /// See [`AbortError`]. The transaction does not commit even if this fails.
     pub async fn abort(self, reason: &str) -> Result<(), AbortError> {
-        self.abort_shared(reason).await
+        self.abort_by_ref(reason).await
     }
 
-    pub(crate) async fn abort_shared(&self, reason: &str) -> Result<(), AbortError> {
+    pub(crate) async fn abort_by_ref(&self, reason: &str) -> Result<(), AbortError> {
         let gtid = self.gtid();
         let Some(decide) = self.scope.propose_abort(reason) else {
             return Ok(());
         };
         let scope = self.scope.clone();
-        let deciding = to_its_end(async move {
-            let answer = scope.participant().session().decide(decide).await;
-            if let Ok(decision) = &answer {
+        let deciding = spawn_on_drop(async move {
+            let result = scope.participant().session().decide(decide).await;
+            if let Ok(decision) = &result {
                 scope.on_decision(decision);
             }
-            answer
+            result
         });
         match deciding.await {
-            // Expired: without a record, the transaction can never commit.
+            // Expired: the transaction has no outcome record and can never commit.
             Ok(Decision::Aborted(_) | Decision::Expired) => Ok(()),
             Ok(Decision::Committed | Decision::Mismatch | Decision::Done) => {
                 Err(AbortError::Committed { gtid })
@@ -236,16 +249,20 @@ impl Transaction {
 
 impl Drop for Transaction {
     fn drop(&mut self) {
-        self.scope.let_go();
+        self.scope.release();
     }
 }
 
-/// What the log's answer to a commit request says.
-fn told(participant: &Participant, commit: &Commit, decision: Decision) -> Result<Committed, CommitError> {
+/// Converts the coordinator's decision into the result of a commit.
+fn commit_result(
+    participant: &Participant,
+    commit: &CommitSubmission,
+    decision: Decision,
+) -> Result<Committed, CommitError> {
     let gtid = commit.decide.gtid;
     let unknown = |text: &str| CommitError::Unknown {
         gtid,
-        text: text.to_owned(),
+        message: text.to_owned(),
     };
     match decision {
         Decision::Committed => Ok(Committed {
@@ -256,59 +273,60 @@ fn told(participant: &Participant, commit: &Commit, decision: Decision) -> Resul
         Decision::Aborted(cause) => Err(CommitError::Aborted { gtid, cause }),
         Decision::Mismatch => Err(CommitError::Mismatch { gtid }),
         Decision::Expired => Err(unknown(
-            "the coordinator has forgotten the transaction, as it does after ten minutes. If it had just begun, this machine's clock is more \
-             than ten minutes behind the coordinator's, or the coordinator's were ahead: see `synod status`",
+            "the transaction has expired at the coordinator, which keeps outcomes for ten minutes. If \
+             it began only recently, this machine's clock is more than ten minutes behind the \
+             coordinator's, or the coordinator's clocks were ahead; see `synod status`",
         )),
-        Decision::Done => Err(unknown("the coordinator answered another question")),
+        Decision::Done => Err(unknown("the coordinator sent an unexpected response")),
     }
 }
 
-/// The error for a commit request that was not sent or was refused.
-fn undone(failure: Failure) -> CommitError {
-    let refusal = match failure {
-        Failure::Refused(refusal) => refusal,
-        Failure::Overloaded { .. } => return CommitError::Overloaded(failure.to_string()),
+/// Builds the error for a commit request that was rejected or not sent.
+fn not_accepted_error(failure: RequestError) -> CommitError {
+    let rejection = match failure {
+        RequestError::Rejected(rejection) => rejection,
+        RequestError::Overloaded { .. } => return CommitError::Overloaded(failure.to_string()),
         failure => return CommitError::Unavailable(failure.into()),
     };
-    match refusal {
-        Refusal::Overloaded { what } => CommitError::Overloaded(what),
-        Refusal::Invalid { text } => CommitError::Invalid(text),
-        Refusal::FromFuture { ahead_ms } => CommitError::Invalid(format!(
+    match rejection {
+        Rejection::Overloaded { what } => CommitError::Overloaded(what),
+        Rejection::Invalid { text } => CommitError::Invalid(text),
+        Rejection::FromFuture { ahead_ms } => CommitError::Invalid(format!(
             "this machine's clock is {ahead_ms} ms ahead of the coordinator's"
         )),
-        Refusal::ClocksUnconfirmed { .. } => CommitError::Unavailable(refusal.to_string().into()),
-        Refusal::ForeignLineage { expected } => CommitError::Invalid(format!(
-            "the coordinator is another one by now: its lineage is {expected}"
+        Rejection::ClocksUnconfirmed { .. } => CommitError::Unavailable(rejection.to_string().into()),
+        Rejection::ForeignClusterId { expected } => CommitError::Invalid(format!(
+            "the coordinator has been replaced; its cluster id is now {expected}"
         )),
-        Refusal::NotFound { text } => CommitError::Invalid(text),
-        Refusal::NotLeader { .. } => CommitError::Unavailable("no replica leads".into()),
-        Refusal::ReadOnly { text } => {
+        Rejection::NotFound { text } => CommitError::Invalid(text),
+        Rejection::NotLeader { .. } => CommitError::Unavailable("there is no leader".into()),
+        Rejection::ReadOnly { text } => {
             CommitError::Unavailable(format!("the coordinator cannot write: {text}").into())
         }
     }
 }
 
-/// A committed transaction. It takes effect everywhere, at the latest when every service is back.
+/// A committed transaction. Every branch will commit as soon as its service is available.
 #[derive(Clone, Debug)]
 pub struct Committed {
     gtid: Gtid,
-    /// The most branches that have to take effect.
+    /// Upper bound on the number of branches to commit.
     branch_count: usize,
     participant: Participant,
 }
 
 impl Committed {
-    /// The transaction.
+    /// Returns the global transaction id.
     #[must_use]
     pub fn gtid(&self) -> Gtid {
         self.gtid
     }
 
-    /// Waits until every branch has taken effect and said so, so that the next read anywhere sees it. A branch that an operator has marked as
-    /// settled is not waited for.
+    /// Waits until every branch has committed and acknowledged it, so that subsequent reads on any of the
+    /// databases see the changes. Does not wait for branches that an operator has settled.
     ///
     /// # Errors
-    /// Not every branch had acknowledged in time. The transaction stays committed.
+    /// Fails if not every branch acknowledges within `timeout`. The transaction remains committed.
     pub async fn delivered(&self, timeout: Duration) -> Result<(), DeliveryError> {
         let pending = |source| DeliveryError::Pending {
             gtid: self.gtid,
@@ -320,65 +338,72 @@ impl Committed {
             .await_delivery(self.gtid, self.branch_count, timeout)
             .await
         {
-            // The coordinator deletes the record of a commit only when every branch has acknowledged.
-            Ok(()) | Err(Failure::Refused(Refusal::NotFound { .. })) => Ok(()),
+            // The coordinator deletes a commit record only after every branch has acknowledged it.
+            Ok(()) | Err(RequestError::Rejected(Rejection::NotFound { .. })) => Ok(()),
             Err(error) => Err(pending(error.into())),
         }
     }
 }
 
-/// A commit request that was sent and not answered. The coordinator's log has the outcome, or will have it.
+/// A commit request that was sent but got no response. The transaction may have committed; call
+/// [`resolve`](Self::resolve) to get the outcome.
 #[derive(Clone)]
 pub struct InDoubt {
     gtid: Gtid,
-    commit: Box<Commit>,
+    commit: Box<CommitSubmission>,
     participant: Participant,
-    /// What the session saw last.
+    /// The session's most recent error.
     last: String,
 }
 
-/// The first pause between two questions, and the longest.
-const RESOLVE_PAUSE: Duration = Duration::from_millis(100);
-const RESOLVE_PAUSE_MAX: Duration = Duration::from_secs(5);
+/// Initial and maximum backoff between attempts to resolve.
+const RESOLVE_BACKOFF_INITIAL: Duration = Duration::from_millis(100);
+const MAX_RESOLVE_BACKOFF: Duration = Duration::from_secs(5);
 
 impl InDoubt {
-    /// The transaction.
+    /// Returns the global transaction id.
     #[must_use]
     pub fn gtid(&self) -> Gtid {
         self.gtid
     }
 
-    /// Repeats the commit request until there is an answer, which is always the same. Waits for ever while no quorum of the coordinator can be
-    /// reached: put a timeout around it, and call it again.
+    /// Resends the commit request until the outcome is known. The request is idempotent.
+    ///
+    /// This waits indefinitely while no coordinator quorum is reachable. Wrap it in a timeout, and call it
+    /// again if that expires.
     ///
     /// # Errors
-    /// [`CommitError::Aborted`], which is an answer too; [`CommitError::Mismatch`]; [`CommitError::Unknown`].
+    /// Returns [`CommitError::Aborted`] if the transaction aborted. May also return [`CommitError::Mismatch`]
+    /// or [`CommitError::Unknown`].
     pub async fn resolve(&self) -> Result<Committed, CommitError> {
         let gtid = self.gtid;
         let mut attempt = 0;
         loop {
             match self.participant.session().commit(&self.commit).await {
                 Ok(Decision::Done) => {}
-                Ok(decision) => return told(&self.participant, &self.commit, decision),
+                Ok(decision) => return commit_result(&self.participant, &self.commit, decision),
                 Err(
-                    failure @ (Failure::Closed
-                    | Failure::Refused(
-                        Refusal::Invalid { .. } | Refusal::ForeignLineage { .. } | Refusal::NotFound { .. },
+                    failure @ (RequestError::Closed
+                    | RequestError::Rejected(
+                        Rejection::Invalid { .. }
+                        | Rejection::ForeignClusterId { .. }
+                        | Rejection::NotFound { .. },
                     )),
                 ) => {
-                    let text = failure.to_string();
-                    return Err(CommitError::Unknown { gtid, text });
+                    let message = failure.to_string();
+                    return Err(CommitError::Unknown { gtid, message });
                 }
                 Err(_) => {}
             }
-            let pause = Random::new(random_u64()).backoff(attempt, RESOLVE_PAUSE, RESOLVE_PAUSE_MAX);
-            tokio::time::sleep(pause).await;
+            let delay =
+                Random::new(random_u64()).backoff(attempt, RESOLVE_BACKOFF_INITIAL, MAX_RESOLVE_BACKOFF);
+            tokio::time::sleep(delay).await;
             attempt += 1;
         }
     }
 }
 
-debug_for_people!(InDoubt);
+impl_debug_as_display!(InDoubt);
 
 impl fmt::Display for InDoubt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -1,6 +1,6 @@
 //! Global transactions and their branches, independent of the transport that carries calls between participants.
 //!
-//! | file | holds |
+//! | file | contents |
 //! |---|---|
 //! | `initiator.rs` | [`Transaction`]: begin, commit and abort |
 //! | `branch.rs` | [`Resource`], and branches that are prepared when their closure returns |
@@ -21,4 +21,4 @@ pub use error::CommitError;
 pub(crate) use error::failure_code;
 pub use initiator::{Committed, InDoubt, Transaction, TransactionOptions};
 pub use retry::{RetryError, RetryOptions, retry};
-pub(crate) use scope::{OpenCall, Scope};
+pub(crate) use scope::{PendingCall, Scope};

@@ -1,4 +1,4 @@
-//! Running a whole transaction again, where that may help.
+//! Automatic retry of whole transactions after transient errors.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -9,16 +9,16 @@ use tonic::{Code, Status};
 use super::error::{CommitError, is_retryable, work_code};
 use super::{Committed, Transaction, TransactionOptions};
 use crate::error::BoxError;
-use crate::error::text::{debug_for_people, reason_of};
+use crate::error::text::{error_message, impl_debug_as_display};
 use crate::random::random_u64;
 use crate::session::Participant;
 
-/// How often and how long [`retry`] tries.
+/// Retry limits and backoff for [`retry`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RetryOptions {
-    attempt_count_max: u32,
-    pause: Duration,
-    pause_max: Duration,
+    max_attempts: u32,
+    initial_backoff: Duration,
+    max_backoff: Duration,
     resolve_timeout: Duration,
     transaction: TransactionOptions,
 }
@@ -26,9 +26,9 @@ pub struct RetryOptions {
 impl Default for RetryOptions {
     fn default() -> Self {
         Self {
-            attempt_count_max: 20,
-            pause: Duration::from_millis(20),
-            pause_max: Duration::from_secs(1),
+            max_attempts: 20,
+            initial_backoff: Duration::from_millis(20),
+            max_backoff: Duration::from_secs(1),
             resolve_timeout: Duration::from_secs(30),
             transaction: TransactionOptions::default(),
         }
@@ -36,32 +36,32 @@ impl Default for RetryOptions {
 }
 
 impl RetryOptions {
-    /// The most attempts, the first one included; 20 by default. Their pauses take some seven seconds in all, in which
-    /// a called service may restart.
+    /// Sets the maximum number of attempts, including the first. Defaults to 20, for which the backoff totals
+    /// about 7 s: long enough for a called service to restart.
     #[must_use]
-    pub fn attempt_count_max(mut self, count: u32) -> Self {
-        self.attempt_count_max = count;
+    pub fn max_attempts(mut self, count: u32) -> Self {
+        self.max_attempts = count;
         self
     }
 
-    /// The longest pause before the second attempt, which is doubled for each further one, and the longest pause of all; 20 ms and 1 s by
-    /// default.
+    /// Sets the initial and the maximum backoff. Defaults to 20 ms and 1 s. Each delay is random, up to a
+    /// bound that starts at the initial backoff and doubles with each attempt.
     #[must_use]
-    pub fn pauses(mut self, pause: Duration, pause_max: Duration) -> Self {
-        self.pause = pause;
-        self.pause_max = pause_max;
+    pub fn backoff(mut self, initial_backoff: Duration, max_backoff: Duration) -> Self {
+        self.initial_backoff = initial_backoff;
+        self.max_backoff = max_backoff;
         self
     }
 
-    /// How long the log is asked for the outcome of a commit whose answer was lost; 30 s by default. A dead leader is
-    /// replaced in less than a second.
+    /// Sets how long to spend resolving a commit whose response was lost. Defaults to 30 s. Replacing a
+    /// crashed leader takes less than a second.
     #[must_use]
     pub fn resolve_timeout(mut self, timeout: Duration) -> Self {
         self.resolve_timeout = timeout;
         self
     }
 
-    /// The options of each transaction.
+    /// Sets the options for each attempt's transaction.
     #[must_use]
     pub fn transaction(mut self, options: TransactionOptions) -> Self {
         self.transaction = options;
@@ -69,39 +69,39 @@ impl RetryOptions {
     }
 }
 
-debug_for_people!(RetryError);
+impl_debug_as_display!(RetryError);
 
-/// [`retry`] gave up.
+/// Error returned by [`retry`].
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum RetryError {
-    /// The closure returned an error that another attempt would meet again, or the last attempt has failed. The transaction is aborted.
-    #[error("attempt {attempt_count} failed: {}", reason_of(.source.as_ref()))]
+    /// The closure returned a permanent error, or failed on the last attempt. The transaction is aborted.
+    #[error("attempt {attempt_count} failed: {}", error_message(.source.as_ref()))]
     Work {
-        /// How many attempts were made.
+        /// Number of attempts made.
         attempt_count: u32,
         /// The closure's error.
         source: BoxError,
     },
-    /// The commit was refused for good, or by the last attempt; or it is still [in doubt](CommitError::InDoubt), and then the work must not
-    /// run again before that is resolved.
+    /// The commit failed permanently or on the last attempt, or is still [in doubt](CommitError::InDoubt). An
+    /// in-doubt commit must be resolved before the work runs again.
     #[error("attempt {attempt_count} did not commit: {source}")]
     Commit {
-        /// How many attempts were made.
+        /// Number of attempts made.
         attempt_count: u32,
-        /// The commit's error.
+        /// The commit error.
         source: CommitError,
     },
 }
 
-/// For `?` in a gRPC method that begins a transaction. A refusal keeps its code and its words. `ABORTED` and
-/// `UNAVAILABLE` say that nothing took effect, and that the caller may try again. `UNKNOWN` says that the transaction may
-/// have committed.
+/// Enables `?` in a gRPC method that begins a transaction. An application error keeps its code and message.
+/// `ABORTED` and `UNAVAILABLE` mean that nothing was committed and the caller may retry. `UNKNOWN` means that
+/// the transaction may have committed.
 impl From<RetryError> for Status {
     fn from(error: RetryError) -> Self {
         let source = match error {
             RetryError::Work { source, .. } => {
-                return Self::new(work_code(source.as_ref()), reason_of(source.as_ref()));
+                return Self::new(work_code(source.as_ref()), error_message(source.as_ref()));
             }
             RetryError::Commit { source, .. } => source,
         };
@@ -116,16 +116,19 @@ impl From<RetryError> for Status {
     }
 }
 
-/// Runs `work` under a new transaction and commits it. After a conflict or an outage it does so again, with a new gtid
-/// each time: if [`CommitError::is_retryable`] says so, or if the error's chain has a status `ABORTED` or `UNAVAILABLE`
-/// or a broken connection. A refusal by the business is not tried again. The pause between two attempts is random, up
-/// to a bound that doubles, so that conflicting transactions do not meet again.
+/// Runs `work` in a new transaction and commits it, retrying after conflicts and outages.
 ///
-/// If the answer to a commit is lost, the log is [asked](crate::InDoubt::resolve) for it, for as long as
-/// [`resolve_timeout`](RetryOptions::resolve_timeout) says. The work runs again only after the answer *aborted*.
+/// Each attempt has a new gtid. An attempt is retried if [`CommitError::is_retryable`] returns `true`, or if
+/// the error's source chain contains an `ABORTED` or `UNAVAILABLE` status or a broken connection. Application
+/// errors are not retried. Attempts are separated by exponential backoff with jitter, so that conflicting
+/// transactions do not collide again.
 ///
-/// `work` is called once per attempt: `async |txn| {..}` with borrowed values, or `|txn| { let mine = mine.clone();
-/// async move {..} }` with owned ones. It does not commit; `retry` does.
+/// If the response to a commit is lost, the outcome is [resolved](crate::InDoubt::resolve) for up to
+/// [`resolve_timeout`](RetryOptions::resolve_timeout). The work runs again only if the transaction is known
+/// to have aborted.
+///
+/// `work` is called once per attempt. Write `async |txn| {..}` to borrow values, or
+/// `|txn| { let mine = mine.clone(); async move {..} }` to own them. `work` does not commit; `retry` does.
 ///
 /// # Errors
 /// See [`RetryError`].
@@ -142,7 +145,7 @@ where
     loop {
         let txn = Arc::new(participant.begin_with(options.transaction));
         let (error, is_retryable) = match work(txn.clone()).await {
-            Ok(value) => match decide(&txn, options.resolve_timeout).await {
+            Ok(value) => match commit_and_resolve(&txn, options.resolve_timeout).await {
                 Ok(committed) => return Ok((value, committed)),
                 Err(source) => {
                     let is_retryable = source.is_retryable();
@@ -154,10 +157,10 @@ where
                 }
             },
             Err(source) => {
-                // The next attempt would wait for this one's locks, so they are released first.
-                let reason = reason_of(source.as_ref());
-                let told = txn.abort_shared(&reason).await;
-                tracing::debug!(gtid = %txn.gtid(), attempt_count, %reason, ?told, "an attempt failed");
+                // Abort first, because the next attempt would block on this one's locks.
+                let reason = error_message(source.as_ref());
+                let aborted = txn.abort_by_ref(&reason).await;
+                tracing::debug!(gtid = %txn.gtid(), attempt_count, %reason, ?aborted, "an attempt failed");
                 let is_retryable = is_retryable(source.as_ref());
                 let error = RetryError::Work {
                     attempt_count,
@@ -166,29 +169,29 @@ where
                 (error, is_retryable)
             }
         };
-        if !is_retryable || attempt_count >= options.attempt_count_max {
+        if !is_retryable || attempt_count >= options.max_attempts {
             return Err(error);
         }
-        tokio::time::sleep(jittered(options, attempt_count)).await;
+        tokio::time::sleep(backoff_delay(options, attempt_count)).await;
         attempt_count += 1;
     }
 }
 
-/// Commits, and asks for the outcome if the answer is lost.
-async fn decide(txn: &Transaction, resolve_timeout: Duration) -> Result<Committed, CommitError> {
-    let in_doubt = match txn.commit_shared().await {
+/// Commits, and resolves the outcome if the response is lost.
+async fn commit_and_resolve(txn: &Transaction, resolve_timeout: Duration) -> Result<Committed, CommitError> {
+    let in_doubt = match txn.commit_by_ref().await {
         Err(CommitError::InDoubt(in_doubt)) => in_doubt,
-        answer => return answer,
+        result => return result,
     };
     let resolved = tokio::time::timeout(resolve_timeout, in_doubt.resolve()).await;
     resolved.unwrap_or(Err(CommitError::InDoubt(in_doubt)))
 }
 
-fn jittered(options: RetryOptions, attempt_count: u32) -> Duration {
+fn backoff_delay(options: RetryOptions, attempt_count: u32) -> Duration {
     let bound = options
-        .pause
+        .initial_backoff
         .saturating_mul(1 << (attempt_count - 1).min(16))
-        .min(options.pause_max);
+        .min(options.max_backoff);
     let micros = u64::try_from(bound.as_micros()).unwrap_or(u64::MAX).max(1);
     Duration::from_micros(random_u64() % micros)
 }

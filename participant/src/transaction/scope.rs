@@ -1,24 +1,25 @@
-//! One process's part of a running global transaction: the core's [`Part`], shared between tasks, with texts about
-//! its calls, for errors. The initiator's [`Transaction`](crate::Transaction) has one, and so has every call that
-//! arrives at a server.
+//! One process's scope in a running global transaction: the core's [`TransactionScope`], shared between tasks, plus
+//! per-call details for error messages. The initiator's [`Transaction`](crate::Transaction) has one scope, as
+//! does each incoming call at a server.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use synod_participant_core::arrival::CallContext;
-use synod_participant_core::branch::Voted;
-use synod_participant_core::part::Part;
+use synod_participant_core::branch::LocalVote;
+use synod_participant_core::call_context::CallContext;
+use synod_participant_core::scope::TransactionScope;
 use synod_participant_core::transaction::{
-    CallRefused, Commit, CommitRefused, FailedCall, Ignored, OpenCalls, Reply,
+    CallRejection, CallVotes, CommitRejection, CommitSubmission, FailedCall, SharedBranchCalls,
+    VoteIgnoreReason,
 };
-use synod_proto::command::{Decide, Guard};
+use synod_proto::command::{Decide, RequiredLock};
 use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid, UnixMillis};
 use synod_proto::session::{AbortCause, AbortKind, Decision};
 use tonic::Status;
 
 use super::CommitError;
-use crate::error::text::reason_of;
+use crate::error::text::error_message;
 use crate::error::{BranchError, BranchFailure, UnknownCall, is_retryable_status};
 use crate::random::random_u64;
 use crate::session::Participant;
@@ -27,48 +28,48 @@ pub(crate) struct Scope {
     participant: Participant,
     gtid: Gtid,
     deadline: UnixMillis,
-    noted: Mutex<Noted>,
+    state: Mutex<ScopeState>,
 }
 
-struct Noted {
-    part: Part,
-    /// What is kept about each call that was made here.
-    notes: BTreeMap<CallId, Note>,
-    /// The method is transactional.
+struct ScopeState {
+    part: TransactionScope,
+    /// Details of each call made in this scope.
+    calls: BTreeMap<CallId, CallInfo>,
+    /// Whether the method has joined the transaction.
     is_joined: bool,
 }
 
-struct Note {
+struct CallInfo {
     method: String,
-    /// Whether a new transaction may well succeed, if the call has failed.
+    /// Set if the call failed: whether a new transaction may succeed.
     is_retryable: Option<bool>,
 }
 
-impl Noted {
-    fn call(&mut self, method: &str) -> Result<CallId, CallRefused> {
+impl ScopeState {
+    fn call(&mut self, method: &str) -> Result<CallId, CallRejection> {
         let call = self.part.call()?;
-        self.note(call, method);
+        self.record_call(call, method);
         Ok(call)
     }
 
-    fn note(&mut self, call: CallId, method: &str) {
+    fn record_call(&mut self, call: CallId, method: &str) {
         let method = method.to_owned();
         let is_retryable = None;
-        self.notes.insert(call, Note { method, is_retryable });
+        self.calls.insert(call, CallInfo { method, is_retryable });
     }
 
-    fn note_failure(&mut self, call: CallId, is_retryable: bool) {
-        if let Some(note) = self.notes.get_mut(&call) {
+    fn record_failure(&mut self, call: CallId, is_retryable: bool) {
+        if let Some(note) = self.calls.get_mut(&call) {
             note.is_retryable = Some(is_retryable);
         }
     }
 
-    /// The method that failed, and whether a new transaction may well succeed.
+    /// Returns the failed call's method, and whether a new transaction may succeed.
     fn describe(&self, call: CallId) -> (String, bool) {
-        let note = self.notes.get(&call);
+        let note = self.calls.get(&call);
         let is_retryable = note.and_then(|note| note.is_retryable);
-        // A call that another service made has no note here. The call that reported its failure has one.
-        let any = || self.notes.values().any(|note| note.is_retryable == Some(true));
+        // A call made by another service has no entry here, but the call that reported its failure does.
+        let any = || self.calls.values().any(|note| note.is_retryable == Some(true));
         let method = note.map_or("a nested call", |note| &note.method);
         (method.to_owned(), is_retryable.unwrap_or_else(any))
     }
@@ -83,28 +84,29 @@ impl std::fmt::Debug for Scope {
 }
 
 impl Scope {
-    pub(crate) fn begun(participant: Participant, gtid: Gtid, deadline: UnixMillis) -> Arc<Self> {
-        let part = Part::begun(participant.session().lineage(), gtid, deadline, random_u64());
+    pub(crate) fn for_initiator(participant: Participant, gtid: Gtid, deadline: UnixMillis) -> Arc<Self> {
+        let part =
+            TransactionScope::for_initiator(participant.session().cluster_id(), gtid, deadline, random_u64());
         Self::new(participant, gtid, deadline, part)
     }
 
-    /// The scope of a call that arrived here: a new execution of it.
-    pub(crate) fn arrived(participant: Participant, context: &CallContext) -> Arc<Self> {
-        let part = Part::arrived(context, ExecutionId(random_u64()), random_u64());
+    /// Creates the scope of an incoming call, with a new execution id.
+    pub(crate) fn for_incoming_call(participant: Participant, context: &CallContext) -> Arc<Self> {
+        let part = TransactionScope::incoming(context, ExecutionId(random_u64()), random_u64());
         Self::new(participant, context.gtid, context.deadline, part)
     }
 
-    fn new(participant: Participant, gtid: Gtid, deadline: UnixMillis, part: Part) -> Arc<Self> {
-        let noted = Noted {
+    fn new(participant: Participant, gtid: Gtid, deadline: UnixMillis, part: TransactionScope) -> Arc<Self> {
+        let state = ScopeState {
             part,
-            notes: BTreeMap::new(),
+            calls: BTreeMap::new(),
             is_joined: false,
         };
         Arc::new(Self {
             participant,
             gtid,
             deadline,
-            noted: Mutex::new(noted),
+            state: Mutex::new(state),
         })
     }
 
@@ -120,141 +122,147 @@ impl Scope {
         self.deadline
     }
 
-    /// Until the deadline, by this machine's clock.
+    /// Returns the time left until the deadline, according to the local clock.
     pub(crate) fn remaining(&self) -> Duration {
         Duration::from_millis(self.deadline.0.saturating_sub(self.participant.now().0))
     }
 
-    /// Never held across an await; a panic inside cannot leave the ledger half changed.
-    fn noted(&self) -> MutexGuard<'_, Noted> {
-        self.noted.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Locks the state. The guard is never held across an await. Poisoning is ignored, because a panic cannot
+    /// leave the votes partially updated.
+    fn state(&self) -> MutexGuard<'_, ScopeState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     // ---- calls ----
 
-    pub(crate) fn open_call(self: &Arc<Self>, method: &str) -> Result<OpenCall, BranchError> {
-        let called = self.noted().call(method);
-        Ok(self.opened(called.map_err(|refused| self.refused(refused))?))
+    pub(crate) fn begin_call(self: &Arc<Self>, method: &str) -> Result<PendingCall, BranchError> {
+        let called = self.state().call(method);
+        Ok(self.pending_call(called.map_err(|rejected| self.rejection_error(rejected))?))
     }
 
-    pub(crate) fn open_branch(self: &Arc<Self>, what: &str) -> Result<(OpenCall, BranchId), BranchError> {
-        let mut noted = self.noted();
-        let begun = noted.part.branch(|| ExecutionId(random_u64()));
-        let branch = begun.map_err(|refused| self.refused(refused))?;
-        noted.note(branch.call, what);
-        Ok((self.opened(branch.call), branch))
+    pub(crate) fn begin_branch(self: &Arc<Self>, what: &str) -> Result<(PendingCall, BranchId), BranchError> {
+        let mut state = self.state();
+        let begun = state.part.branch(|| ExecutionId(random_u64()));
+        let branch = begun.map_err(|rejected| self.rejection_error(rejected))?;
+        state.record_call(branch.call, what);
+        Ok((self.pending_call(branch.call), branch))
     }
 
-    fn opened(self: &Arc<Self>, id: CallId) -> OpenCall {
-        OpenCall {
+    fn pending_call(self: &Arc<Self>, id: CallId) -> PendingCall {
+        PendingCall {
             scope: self.clone(),
             id,
             is_settled: false,
         }
     }
 
-    fn refused(&self, refused: CallRefused) -> BranchError {
-        let failure = match refused {
-            CallRefused::NoCoordinator => BranchFailure::NotAttached(self.participant.session().last_seen()),
-            refused => BranchFailure::Closed {
+    fn rejection_error(&self, rejected: CallRejection) -> BranchError {
+        let failure = match rejected {
+            CallRejection::NoCoordinator => {
+                BranchFailure::NotAttached(self.participant.session().last_seen())
+            }
+            rejected => BranchFailure::Closed {
                 gtid: self.gtid,
-                text: refused.to_string(),
+                message: rejected.to_string(),
             },
         };
         BranchError { call: None, failure }
     }
 
     pub(crate) fn discard(&self, call: CallId) -> Result<(), UnknownCall> {
-        let mut noted = self.noted();
-        match noted.part.ledger.discard(call) {
-            Ok(()) | Err(Ignored::Discarded) => {}
+        let mut state = self.state();
+        match state.part.votes.discard(call) {
+            Ok(()) | Err(VoteIgnoreReason::Discarded) => {}
             Err(_) => return Err(UnknownCall(call)),
         }
-        if let Some(note) = noted.notes.get_mut(&call) {
+        if let Some(note) = state.calls.get_mut(&call) {
             note.is_retryable = None;
         }
         Ok(())
     }
 
-    /// See [`Part::failure_below`].
-    pub(crate) fn failure_below(&self) -> Option<BranchFailure> {
-        let noted = self.noted();
-        let FailedCall { call, cause } = noted.part.failure_below()?;
-        let (method, is_retryable) = noted.describe(call);
+    /// See [`TransactionScope::nested_failure`].
+    pub(crate) fn nested_failure(&self) -> Option<BranchFailure> {
+        let state = self.state();
+        let FailedCall { call, cause } = state.part.nested_failure()?;
+        let (method, is_retryable) = state.describe(call);
         Some(BranchFailure::RollbackOnly {
             call,
             method,
-            text: cause.text,
+            message: cause.text,
             is_retryable,
         })
     }
 
-    // ---- at a server ----
+    // ---- server side ----
 
-    /// The method is transactional: its reply carries votes, even if there are none.
+    /// Marks the method as transactional, so that its response carries the votes header even if it is empty.
     pub(crate) fn join(&self) {
-        self.noted().is_joined = true;
+        self.state().is_joined = true;
     }
 
-    /// The votes for the reply; `None` if no transactional method ran. From now on this scope refuses new calls.
-    pub(crate) fn hand_up(&self) -> Option<Reply> {
-        let mut noted = self.noted();
-        let reply = noted.part.hand_up();
-        reply.filter(|_| noted.is_joined)
+    /// Takes the votes for the response, or returns `None` if no transactional method ran. The scope then
+    /// rejects new calls.
+    pub(crate) fn take_votes(&self) -> Option<CallVotes> {
+        let mut state = self.state();
+        let reply = state.part.take_votes();
+        reply.filter(|_| state.is_joined)
     }
 
-    // ---- at the initiator ----
+    // ---- initiator side ----
 
-    /// See [`Ledger::require`](synod_participant_core::transaction::Ledger::require).
-    pub(crate) fn require(&self, guards: impl Iterator<Item = Guard>) -> bool {
-        self.noted().part.ledger.require(guards)
+    /// See [`VoteSet::require`](synod_participant_core::transaction::VoteSet::require).
+    pub(crate) fn require(&self, guards: impl Iterator<Item = RequiredLock>) -> bool {
+        self.state().part.votes.require(guards)
     }
 
-    /// The commit request; see [`Ledger::hand_over`](synod_participant_core::transaction::Ledger::hand_over).
-    pub(crate) fn hand_over(&self) -> Result<Commit, CommitError> {
-        let mut noted = self.noted();
-        let refused = match noted.part.ledger.hand_over() {
+    /// Builds the commit request. See
+    /// [`VoteSet::submit_commit`](synod_participant_core::transaction::VoteSet::submit_commit).
+    pub(crate) fn commit_request(&self) -> Result<CommitSubmission, CommitError> {
+        let mut state = self.state();
+        let rejected = match state.part.votes.submit_commit() {
             Ok(commit) => return Ok(commit),
-            Err(refused) => refused,
+            Err(rejected) => rejected,
         };
-        let (call, text) = match refused {
-            CommitRefused::Unanswered { call } => (call, "the call was left unanswered".to_owned()),
-            CommitRefused::RollbackOnly(failed) => (failed.call, failed.cause.text),
-            refused => return Err(CommitError::Invalid(refused.to_string())),
+        let (call, message) = match rejected {
+            CommitRejection::PendingCall { call } => (call, "the call has no response".to_owned()),
+            CommitRejection::RollbackOnly(failed) => (failed.call, failed.cause.text),
+            rejected => return Err(CommitError::Invalid(rejected.to_string())),
         };
-        let (method, is_retryable) = noted.describe(call);
+        let (method, is_retryable) = state.describe(call);
         Err(CommitError::RollbackOnly {
             gtid: self.gtid,
             call,
             method,
-            text,
+            message,
             is_retryable,
         })
     }
 
-    /// The commit request was not sent, or was refused: aborts in the background.
-    pub(crate) fn on_undone(&self) {
-        let abort = self.noted().part.ledger.on_undone();
+    /// Aborts in the background after the commit request was rejected or could not be sent.
+    pub(crate) fn on_commit_not_accepted(&self) {
+        let abort = self.state().part.votes.retract_and_abort();
         self.abort_in_background(abort);
     }
 
-    /// `None` where no call was made: nobody else knows of the transaction.
+    /// Builds the abort request. Returns `None` if no call was made, since no other process knows of the
+    /// transaction.
     pub(crate) fn propose_abort(&self, reason: &str) -> Option<Decide> {
-        let ledger = &mut self.noted().part.ledger;
+        let ledger = &mut self.state().part.votes;
         let cause = AbortCause::new(AbortKind::Requested, reason);
         (!ledger.is_empty()).then(|| ledger.propose_abort(cause))
     }
 
     pub(crate) fn on_decision(&self, decision: &Decision) {
-        let told = self.noted().part.ledger.on_decision(decision.clone());
-        if told.is_err() {
-            tracing::error!(gtid = %self.gtid, ?decision, "a second outcome was told; the first one stands");
+        let recorded = self.state().part.votes.on_decision(decision.clone());
+        if recorded.is_err() {
+            tracing::error!(gtid = %self.gtid, ?decision, "received a second, different outcome; keeping the first");
         }
     }
 
-    /// The transaction was dropped: aborts in the background unless the commit was requested.
-    pub(crate) fn let_go(&self) {
-        let abort = self.noted().part.ledger.on_drop();
+    /// Aborts in the background unless a commit was requested. Called when the transaction is dropped.
+    pub(crate) fn release(&self) {
+        let abort = self.state().part.votes.on_drop();
         self.abort_in_background(abort);
     }
 
@@ -265,74 +273,75 @@ impl Scope {
     }
 }
 
-/// A call without a reply yet, or a branch without a vote. If this value is dropped before either, the call has failed.
+/// A call awaiting its response, or a branch awaiting its vote. Dropping it unresolved marks the call as
+/// failed.
 #[derive(Debug)]
-pub(crate) struct OpenCall {
+pub(crate) struct PendingCall {
     scope: Arc<Scope>,
     id: CallId,
     is_settled: bool,
 }
 
-impl OpenCall {
+impl PendingCall {
     pub(crate) fn id(&self) -> CallId {
         self.id
     }
 
-    /// What the request says of the transaction.
+    /// Returns the transaction context to send with the request.
     pub(crate) fn context(&self) -> CallContext {
-        self.scope.noted().part.ledger.context(self.id)
+        self.scope.state().part.votes.context(self.id)
     }
 
-    /// A reply has arrived whole.
-    pub(crate) fn answer(mut self, reply: Reply) {
+    /// Records a complete response.
+    pub(crate) fn complete(mut self, reply: CallVotes) {
         let is_retryable = (!reply.failed.is_empty()).then_some(false);
-        self.settle(is_retryable, |part, id| part.ledger.on_reply(id, reply));
+        self.settle(is_retryable, |part, id| part.votes.on_reply(id, reply));
     }
 
-    /// A branch of this process has voted, either way.
-    pub(crate) fn answer_vote(mut self, voted: Voted, failure: Option<&BranchFailure>) {
+    /// Records the vote of a local branch.
+    pub(crate) fn complete_with_vote(mut self, voted: LocalVote, failure: Option<&BranchFailure>) {
         let is_retryable = failure.map(BranchFailure::is_retryable);
         self.settle(is_retryable, |part, _| part.on_vote(voted));
     }
 
-    /// The work was done in a branch that stays open.
-    pub(crate) fn answer_open(mut self, branch: BranchId, calls: OpenCalls) {
-        self.settle(None, |part, _| part.on_left_open(branch, calls));
+    /// Records work done in a shared branch.
+    pub(crate) fn complete_shared(mut self, branch: BranchId, calls: SharedBranchCalls) {
+        self.settle(None, |part, _| part.on_shared_branch(branch, calls));
     }
 
-    /// The caller sees this call fail. Votes that came with the status are kept: they name the branch that voted to
-    /// abort, and the branches to tell.
-    pub(crate) fn fail(mut self, status: &Status, votes: Option<Reply>) {
-        let text = reason_of(status);
+    /// Records a failed call. Votes that came with the status are kept, because they identify the branch that
+    /// voted to abort and the branches to notify.
+    pub(crate) fn fail(mut self, status: &Status, votes: Option<CallVotes>) {
+        let text = error_message(status);
         self.settle(Some(is_retryable_status(status)), |part, id| match votes {
-            Some(reply) => part.ledger.on_failed_reply(id, reply, text),
-            None => part.ledger.on_failure(id, text),
+            Some(reply) => part.votes.on_failed_reply(id, reply, text),
+            None => part.votes.on_failure(id, text),
         });
     }
 
-    /// `is_retryable` is set where the call has failed.
+    /// Records the call's result. `is_retryable` is set if the call failed.
     fn settle(
         &mut self,
         is_retryable: Option<bool>,
-        settle: impl FnOnce(&mut Part, CallId) -> Result<(), Ignored>,
+        settle: impl FnOnce(&mut TransactionScope, CallId) -> Result<(), VoteIgnoreReason>,
     ) {
         self.is_settled = true;
-        let mut noted = self.scope.noted();
+        let mut state = self.scope.state();
         if let Some(is_retryable) = is_retryable {
-            noted.note_failure(self.id, is_retryable);
+            state.record_failure(self.id, is_retryable);
         }
-        if let Err(ignored) = settle(&mut noted.part, self.id) {
-            tracing::debug!(gtid = %self.scope.gtid, call = %self.id, %ignored, "an answer changes nothing");
+        if let Err(ignored) = settle(&mut state.part, self.id) {
+            tracing::debug!(gtid = %self.scope.gtid, call = %self.id, %ignored, "ignoring a response");
         }
     }
 }
 
-impl Drop for OpenCall {
+impl Drop for PendingCall {
     fn drop(&mut self) {
         if !self.is_settled {
-            // The own branch of an arrived call is not in the ledger: the reply reports it as failed.
-            let text = "the call was dropped before its reply";
-            self.settle(Some(false), |part, id| part.ledger.on_failure(id, text));
+            // An incoming call's own branch is not in the vote set; the response reports it as failed.
+            let text = "the call was dropped before its response arrived";
+            self.settle(Some(false), |part, id| part.votes.on_failure(id, text));
         }
     }
 }

@@ -1,9 +1,9 @@
-//! Branches that stay open (steps 2 and 3 of a transaction): several calls of one transaction work in one local
-//! transaction, which is prepared when the commit is asked for.
+//! Shared branches (steps 2 and 3 of a transaction): several calls of one global transaction share a local
+//! transaction, which is prepared when the commit is requested.
 //!
-//! The local transaction lives in a task of its own, which runs the calls in the order of their arrival. A caller that
-//! goes away cannot interrupt it. The core, `synod_participant_core::open`, decides which calls the branch takes and
-//! how it votes.
+//! A dedicated task owns the local transaction and runs the calls in arrival order, so a caller that
+//! disconnects cannot interrupt it. The core, `synod_participant_core::shared_branch`, decides which calls the branch
+//! admits and how it votes.
 
 use std::any::Any;
 use std::future::Future;
@@ -12,40 +12,40 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use synod_participant_core::open::{Admission, Arrival, Refused};
-use synod_participant_core::transaction::OpenCalls;
-use synod_proto::ids::{BranchId, OpenToken};
+use synod_participant_core::shared_branch::{CallAdmission, SharedBranchCall, SharedBranchRejection};
+use synod_participant_core::transaction::SharedBranchCalls;
+use synod_proto::ids::{BranchId, SharedBranchToken};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::Scope;
-use super::branch::{BranchTransaction, DECIDED_WITHOUT, Resource};
+use super::branch::{ALREADY_DECIDED, BranchTransaction, Resource};
 use crate::error::{BoxError, BranchError, BranchFailure};
 use crate::random::random_u64;
-use crate::resource::{BranchContext, Prepared, ResourceError, ResourceManager};
-use crate::session::{OpenTask, WorkGuard, branch_of};
+use crate::resource::{BranchContext, PrepareResult, ResourceError, ResourceManager};
+use crate::session::{BranchTaskHandle, WorkGuard, branch_of};
 
-/// Work of one call: takes the local transaction and gives it back, unless it failed.
-type Work<R> = Box<
+/// The work of one call. Takes the local transaction and returns it on success.
+type BranchJob<R> = Box<
     dyn FnOnce(
             <R as ResourceManager>::Transaction,
-        ) -> BoxFuture<'static, Worked<<R as ResourceManager>::Transaction>>
+        ) -> BoxFuture<'static, JobResult<<R as ResourceManager>::Transaction>>
         + Send,
 >;
 
-struct Worked<Tx> {
+struct JobResult<Tx> {
     tx: Result<Tx, BranchFailure>,
-    /// Answers the caller. Returns whether the caller still waited.
-    answer: Box<dyn FnOnce(Option<BranchFailure>) -> bool + Send>,
+    /// Sends the result to the caller. Returns whether the caller was still waiting.
+    respond: Box<dyn FnOnce(Option<BranchFailure>) -> bool + Send>,
 }
 
-enum Order<R: ResourceManager> {
-    Work(Work<R>),
+enum BranchCommand<R: ResourceManager> {
+    Job(BranchJob<R>),
     Prepare,
 }
 
-/// Runs one call in its transaction's open branch on this database. The first call opens the branch. The caller learns
-/// how many calls the branch has had, so that the commit notices a missing reply.
+/// Runs one call in the transaction's shared branch on this database, starting the branch on the first call.
+/// The response carries the branch's call count, so that a lost response is detected at commit.
 pub(crate) async fn run<R, T, F, Fut>(
     scope: &Arc<Scope>,
     resource: &Resource<R>,
@@ -57,18 +57,18 @@ where
     F: FnOnce(BranchTransaction<R>) -> Fut + Send + 'static,
     Fut: Future<Output = Result<T, BoxError>> + Send + 'static,
 {
-    let (call, id) = scope.open_branch("an open local branch")?;
+    let (call, id) = scope.begin_branch("a shared local branch")?;
     match run_admitted(resource, scope, id, work).await {
         Ok((value, admission)) => {
-            let calls = OpenCalls {
-                branch: admission.open,
+            let calls = SharedBranchCalls {
+                branch: admission.shared,
                 count_seen: admission.ordinal,
             };
-            call.answer_open(id, calls);
+            call.complete_shared(id, calls);
             Ok(value)
         }
         Err(failure) => {
-            call.answer_vote(resource.rolled_back(id, &failure), Some(&failure));
+            call.complete_with_vote(resource.abort_vote(id, &failure), Some(&failure));
             Err(BranchError {
                 call: Some(id.call),
                 failure,
@@ -82,7 +82,7 @@ async fn run_admitted<R, T, F, Fut>(
     scope: &Arc<Scope>,
     id: BranchId,
     work: F,
-) -> Result<(T, Admission), BranchFailure>
+) -> Result<(T, CallAdmission), BranchFailure>
 where
     R: ResourceManager,
     T: Send + 'static,
@@ -90,48 +90,50 @@ where
     Fut: Future<Output = Result<T, BoxError>> + Send + 'static,
 {
     let gtid = id.gtid;
-    let closed = |text: String| BranchFailure::Closed { gtid, text };
+    let closed = |message: String| BranchFailure::Closed { gtid, message };
     let session = resource.participant().session();
-    let lineage = session.admit(gtid, resource.id())?;
-    let arriving = Arrival {
+    let cluster_id = session.admit(gtid, resource.id())?;
+    let arriving = SharedBranchCall {
         gtid,
         resource: resource.id(),
         call: id.call,
         deadline: scope.deadline(),
         execution: id.execution,
-        token: OpenToken(random_u64()),
+        token: SharedBranchToken(random_u64()),
     };
     let admitted = session
-        .open()
-        .admit::<mpsc::UnboundedSender<Order<R>>>(arriving, |branch| {
+        .shared_branches()
+        .admit::<mpsc::UnboundedSender<BranchCommand<R>>>(arriving, |branch| {
             let deadline = scope.deadline();
             let context = BranchContext {
                 branch,
-                lineage,
+                cluster_id,
                 deadline,
             };
             start(resource.clone(), context)
         });
-    let (admission, orders) = admitted.map_err(|refused| match refused {
-        Refused::TooManyOpen => BranchFailure::Resource(ResourceError::Unavailable(refused.into())),
-        refused => closed(refused.to_string()),
+    let (admission, commands) = admitted.map_err(|rejected| match rejected {
+        SharedBranchRejection::TooManyOpen => {
+            BranchFailure::Resource(ResourceError::Unavailable(rejected.into()))
+        }
+        rejected => closed(rejected.to_string()),
     })?;
     let branch = branch_of(gtid, &admission);
-    let open = session.open();
-    let Some(orders) = orders else {
-        let text = "this database was attached twice, with different resource managers";
-        open.call_ended(branch, Err(text.to_owned()));
-        return Err(closed(text.to_owned()));
+    let open = session.shared_branches();
+    let Some(commands) = commands else {
+        let message = "this database was attached twice, with different resource managers";
+        open.call_ended(branch, Err(message.to_owned()));
+        return Err(closed(message.to_owned()));
     };
-    let (answer, answered) = oneshot::channel();
-    let order = Order::Work(job(resource.clone(), scope.clone(), branch, work, answer));
-    if orders.send(order).is_err() {
+    let (responder, response) = oneshot::channel();
+    let command = BranchCommand::Job(job(resource.clone(), scope.clone(), branch, work, responder));
+    if commands.send(command).is_err() {
         return Err(closed(open.cause(branch)));
     }
-    match answered.await {
+    match response.await {
         Ok(Ok(value)) => Ok((value, admission)),
         Ok(Err(failure)) => Err(failure),
-        // The branch's task has dropped the call: the branch was rolled back, or the task panicked.
+        // The branch task dropped the call, because the branch was rolled back or the task panicked.
         Err(_dropped) if scope.participant().now() >= scope.deadline() => {
             Err(BranchFailure::DeadlineExceeded { gtid })
         }
@@ -139,14 +141,14 @@ where
     }
 }
 
-/// Wraps the work of one call, so that the branch's task can run it and answer the caller.
+/// Boxes the work of one call so that the branch task can run it and respond to the caller.
 fn job<R, T, F, Fut>(
     resource: Resource<R>,
     scope: Arc<Scope>,
     branch: BranchId,
     work: F,
-    answer: oneshot::Sender<Result<T, BranchFailure>>,
-) -> Work<R>
+    responder: oneshot::Sender<Result<T, BranchFailure>>,
+) -> BranchJob<R>
 where
     R: ResourceManager,
     T: Send + 'static,
@@ -157,100 +159,96 @@ where
         async move {
             let slot = Arc::new(Mutex::new(None));
             let tx = BranchTransaction::new(tx, slot.clone(), scope.clone(), branch);
-            let worked = match work(tx).await {
-                Err(error) => Err(resource.failed(error)),
-                Ok(value) => match scope.failure_below() {
+            let result = match work(tx).await {
+                Err(error) => Err(resource.classify_failure(error)),
+                Ok(value) => match scope.nested_failure() {
                     Some(failed) => Err(failed),
                     None => Ok(value),
                 },
             };
             let tx = slot.lock().unwrap_or_else(PoisonError::into_inner).take();
-            let (tx, value) = match (worked, tx) {
+            let (tx, value) = match (result, tx) {
                 (Ok(value), Some(tx)) => (Ok(tx), Some(value)),
                 (Ok(_), None) => (Err(BranchFailure::StillHeld), None),
                 (Err(failure), _) => (Err(failure), None),
             };
-            let answer = move |failure: Option<BranchFailure>| {
-                let answered = match (failure, value) {
+            let respond = move |failure: Option<BranchFailure>| {
+                let response = match (failure, value) {
                     (None, Some(value)) => Ok(value),
                     (Some(failure), _) => Err(failure),
                     (None, None) => Err(BranchFailure::StillHeld),
                 };
-                answer.send(answered).is_ok()
+                responder.send(response).is_ok()
             };
-            let answer: Box<dyn FnOnce(Option<BranchFailure>) -> bool + Send> = Box::new(answer);
-            Worked { tx, answer }
+            let respond: Box<dyn FnOnce(Option<BranchFailure>) -> bool + Send> = Box::new(respond);
+            JobResult { tx, respond }
         }
         .boxed()
     })
 }
 
-fn start<R: ResourceManager>(resource: Resource<R>, context: BranchContext) -> OpenTask {
-    let (orders, received) = mpsc::unbounded_channel::<Order<R>>();
+fn start<R: ResourceManager>(resource: Resource<R>, context: BranchContext) -> BranchTaskHandle {
+    let (commands, received) = mpsc::unbounded_channel::<BranchCommand<R>>();
     let rolled_back = CancellationToken::new();
-    let keeper = Keeper {
+    let task = BranchTask {
         started: resource.participant().session().branch_started(context.branch),
         resource,
         context,
         rolled_back: rolled_back.clone(),
     };
     tokio::spawn(async move {
-        let branch = keeper.context.branch;
-        let session = keeper.resource.participant().session().clone();
-        // The end of the task drops the local transaction, which rolls it back.
-        if AssertUnwindSafe(keeper.keep(received))
-            .catch_unwind()
-            .await
-            .is_err()
-        {
+        let branch = task.context.branch;
+        let session = task.resource.participant().session().clone();
+        // When the task ends, the local transaction is dropped and rolls back.
+        if AssertUnwindSafe(task.run(received)).catch_unwind().await.is_err() {
             session
-                .open()
-                .give_up(branch, "a call of the open branch panicked");
+                .shared_branches()
+                .abandon(branch, "a call in the shared branch panicked");
         }
     });
-    let prepare = orders.clone();
-    OpenTask {
-        orders: Box::new(orders) as Box<dyn Any + Send>,
+    let prepare = commands.clone();
+    BranchTaskHandle {
+        commands: Box::new(commands) as Box<dyn Any + Send>,
         prepare: Box::new(move || {
-            let _task_has_ended = prepare.send(Order::Prepare);
+            let _task_has_ended = prepare.send(BranchCommand::Prepare);
         }),
         rolled_back,
     }
 }
 
-/// The task that holds an open local transaction.
-struct Keeper<R: ResourceManager> {
+/// The task that owns a shared branch's local transaction.
+struct BranchTask<R: ResourceManager> {
     resource: Resource<R>,
     context: BranchContext,
     started: WorkGuard,
     rolled_back: CancellationToken,
 }
 
-impl<R: ResourceManager> Keeper<R> {
-    async fn keep(self, mut orders: mpsc::UnboundedReceiver<Order<R>>) {
+impl<R: ResourceManager> BranchTask<R> {
+    async fn run(self, mut commands: mpsc::UnboundedReceiver<BranchCommand<R>>) {
         let branch = self.context.branch;
         let session = self.resource.participant().session();
-        let open = session.open();
+        let open = session.shared_branches();
         let mut held = None;
         loop {
             let wake_at = open.wake_at(branch);
-            let order = tokio::select! {
+            let command = tokio::select! {
                 biased;
                 () = self.rolled_back.cancelled() => return,
-                () = self.started.cancelled() => return open.give_up(branch, DECIDED_WITHOUT),
-                order = orders.recv() => order,
+                () = self.started.cancelled() => return open.abandon(branch, ALREADY_DECIDED),
+                command = commands.recv() => command,
                 () = tokio::time::sleep_until(wake_at) => {
                     open.tick();
                     continue;
                 }
             };
-            match order {
-                None => return open.give_up(branch, "the process let go of the branch"),
-                Some(Order::Work(work)) => match self.work(held.take(), work).await {
+            match command {
+                None => return open.abandon(branch, "the process dropped the branch"),
+                Some(BranchCommand::Job(work)) => match self.work(held.take(), work).await {
                     Some(tx) => held = Some(tx),
                     None => return,
                 },
-                Some(Order::Prepare) => {
+                Some(BranchCommand::Prepare) => {
                     let Some(tx) = held.take() else {
                         let cause = "the local transaction was lost".to_owned();
                         return open.prepared(branch, Err(cause));
@@ -261,10 +259,11 @@ impl<R: ResourceManager> Keeper<R> {
         }
     }
 
-    /// One call, as long as nothing ends the branch. Returns the local transaction if the branch goes on.
-    async fn work(&self, held: Option<R::Transaction>, work: Work<R>) -> Option<R::Transaction> {
+    /// Runs one call, unless the branch is cancelled first. Returns the local transaction if the branch
+    /// continues.
+    async fn work(&self, held: Option<R::Transaction>, work: BranchJob<R>) -> Option<R::Transaction> {
         let branch = self.context.branch;
-        let open = self.resource.participant().session().open();
+        let open = self.resource.participant().session().shared_branches();
         let working = async {
             let tx = match held {
                 Some(tx) => tx,
@@ -273,22 +272,22 @@ impl<R: ResourceManager> Keeper<R> {
             Ok::<_, ResourceError>(work(tx).await)
         };
         tokio::pin!(working);
-        let worked = loop {
+        let result = loop {
             let wake_at = open.wake_at(branch);
             tokio::select! {
                 biased;
                 () = self.rolled_back.cancelled() => return None,
                 () = self.started.cancelled() => {
-                    open.give_up(branch, DECIDED_WITHOUT);
+                    open.abandon(branch, ALREADY_DECIDED);
                     return None;
                 }
-                worked = &mut working => break worked,
+                result = &mut working => break result,
                 () = tokio::time::sleep_until(wake_at) => open.tick(),
             }
         };
-        let Worked { tx, answer } = match worked {
-            Ok(worked) => worked,
-            // The work was dropped, and its caller reads the cause.
+        let JobResult { tx, respond } = match result {
+            Ok(result) => result,
+            // The work was dropped; its caller reads the cause from the branch's state.
             Err(error) => {
                 open.call_ended(branch, Err(error.to_string()));
                 return None;
@@ -297,15 +296,15 @@ impl<R: ResourceManager> Keeper<R> {
         match tx {
             Ok(tx) => {
                 open.call_ended(branch, Ok(()));
-                // The caller is gone and will not count this call, so the branch cannot commit.
-                if !answer(None) {
+                // The caller disconnected and will not count this call, so the branch cannot commit.
+                if !respond(None) {
                     open.call_ended(branch, Err(BranchFailure::Abandoned.to_string()));
                 }
                 Some(tx)
             }
             Err(failure) => {
-                open.call_ended(branch, Err(self.resource.reason(&failure)));
-                let _caller_is_gone = answer(Some(failure));
+                open.call_ended(branch, Err(self.resource.failure_reason(&failure)));
+                let _caller_waiting = respond(Some(failure));
                 None
             }
         }
@@ -315,11 +314,11 @@ impl<R: ResourceManager> Keeper<R> {
         let branch = self.context.branch;
         let session = self.resource.participant().session();
         let prepared = self.resource.manager().prepare(&self.context, tx).await;
-        if let Ok(Prepared::Durable { proof }) = prepared {
+        if let Ok(PrepareResult::Durable { proof }) = prepared {
             session.branch_prepared(&self.context, self.resource.id(), proof);
         }
         session
-            .open()
+            .shared_branches()
             .prepared(branch, prepared.map_err(|error| error.to_string()));
     }
 }

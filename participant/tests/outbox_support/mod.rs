@@ -2,9 +2,9 @@
 //! took effect.
 #![allow(unreachable_pub, reason = "each test file uses a part of it")]
 
-pub mod line;
+pub mod log_capture;
+pub mod manual_relay;
 pub mod scripted;
-pub mod trace;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use crate::redb_support::in_memory;
 use synod::inbox::{Delivery, Inbox, InboxBuilder, InboxError, InboxTransaction};
-use synod::outbox::simulation::OpenStore;
+use synod::outbox::simulation::SimulatedOutbox;
 use synod::outbox::{Consumer, Message, Outbox, Relay};
 use synod::stores::redb::{RedbOptions, RedbResource};
 use synod::{BoxError, MessageId};
@@ -25,10 +25,10 @@ use tonic::transport::server::Router;
 
 pub const TOPIC: &str = "orders.placed";
 
-pub const OTHER: &str = "orders.refused";
+pub const OTHER: &str = "orders.rejected";
 
 /// Where nobody listens.
-pub const NOWHERE: &str = "http://127.0.0.1:1";
+pub const UNREACHABLE: &str = "http://127.0.0.1:1";
 
 pub async fn eventually(what: &str, mut is_reached: impl AsyncFnMut() -> bool) {
     let reached = async {
@@ -46,12 +46,12 @@ pub fn memory() -> RedbResource {
 }
 
 /// A server in a runtime of its own, which dies with everything in it when this is dropped, as if its process had been killed.
-pub struct Serving {
+pub struct TestServer {
     pub address: SocketAddr,
     runtime: Option<Runtime>,
 }
 
-impl Drop for Serving {
+impl Drop for TestServer {
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
@@ -59,7 +59,7 @@ impl Drop for Serving {
     }
 }
 
-impl Serving {
+impl TestServer {
     /// Streams and handlers end where they are.
     pub fn kill(self) -> SocketAddr {
         self.address
@@ -70,23 +70,23 @@ impl Serving {
     }
 }
 
-pub async fn serve(inbox: &Inbox) -> Serving {
+pub async fn serve(inbox: &Inbox) -> TestServer {
     serve_at(inbox, "127.0.0.1:0".parse().unwrap()).await
 }
 
-pub async fn serve_at(inbox: &Inbox, address: SocketAddr) -> Serving {
+pub async fn serve_at(inbox: &Inbox, address: SocketAddr) -> TestServer {
     let mut server = tonic::transport::Server::builder();
     serve_router(server.add_service(inbox.server()), address).await
 }
 
 /// A service that has an outbox and no inbox.
-pub async fn serve_admin(outbox: &Outbox<RedbResource>) -> Serving {
+pub async fn serve_admin(outbox: &Outbox<RedbResource>) -> TestServer {
     let mut server = tonic::transport::Server::builder();
     let any = "127.0.0.1:0".parse().unwrap();
     serve_router(server.add_service(outbox.admin_server()), any).await
 }
 
-async fn serve_router(router: Router, address: SocketAddr) -> Serving {
+async fn serve_router(router: Router, address: SocketAddr) -> TestServer {
     let listener = loop {
         match std::net::TcpListener::bind(address) {
             Ok(listener) => break listener,
@@ -108,7 +108,7 @@ async fn serve_router(router: Router, address: SocketAddr) -> Serving {
             .await
             .unwrap();
     });
-    Serving {
+    TestServer {
         address,
         runtime: Some(runtime),
     }
@@ -134,7 +134,7 @@ pub async fn append(
 }
 
 /// An inbox that appends every message of [`TOPIC`].
-pub fn appending(store: &RedbResource) -> Inbox {
+pub fn appending_inbox(store: &RedbResource) -> Inbox {
     next_inbox(|| {
         Inbox::builder(store).handle(TOPIC, async |delivery, mut tx| {
             append(&mut tx, &delivery.key, &delivery.body).await
@@ -142,17 +142,18 @@ pub fn appending(store: &RedbResource) -> Inbox {
     })
 }
 
-/// An inbox that appends every message of both topics, but refuses some of them until it is mended.
-pub fn mendable(
+/// Returns an inbox that appends every message of both topics, but rejects poison messages until `is_repaired`
+/// is set.
+pub fn poisonable_inbox(
     store: &RedbResource,
-    is_mended: &Arc<AtomicBool>,
+    is_repaired: &Arc<AtomicBool>,
     is_poison: fn(&Delivery) -> bool,
 ) -> Inbox {
-    let is_mended = is_mended.clone();
+    let is_repaired = is_repaired.clone();
     let handler = move |delivery: Delivery, mut tx: InboxTransaction<RedbResource>| {
-        let is_refused = is_poison(&delivery) && !is_mended.load(Ordering::SeqCst);
+        let is_rejected = is_poison(&delivery) && !is_repaired.load(Ordering::SeqCst);
         async move {
-            if is_refused {
+            if is_rejected {
                 return Err("poisoned".into());
             }
             append(&mut tx, &delivery.key, &delivery.body).await
@@ -168,7 +169,7 @@ pub fn is_poison(delivery: &Delivery) -> bool {
     delivery.body == "poison"
 }
 
-/// An inbox of a store that may still have an earlier one, which takes a moment to close after a [kill](Serving::kill).
+/// An inbox of a store that may still have an earlier one, which takes a moment to close after a [kill](TestServer::kill).
 pub fn next_inbox(builder: impl Fn() -> InboxBuilder<RedbResource>) -> Inbox {
     let begun = Instant::now();
     loop {
@@ -199,9 +200,9 @@ pub async fn open(
 }
 
 /// The outbox without its tasks, with one consumer.
-pub async fn open_parts(store: &RedbResource) -> OpenStore<RedbResource> {
+pub async fn open_parts(store: &RedbResource) -> SimulatedOutbox<RedbResource> {
     let consumers = vec![("billing".to_owned(), [TOPIC.to_owned()].into())];
-    OpenStore::open(store, consumers).await.unwrap()
+    SimulatedOutbox::open(store, consumers).await.unwrap()
 }
 
 /// A consumer that is retried fast.
@@ -212,36 +213,36 @@ pub fn consumer(name: &str, url: String) -> Consumer {
 }
 
 /// Serves the inbox, and has the outbox of the store send to it. A message is dead after so many attempts.
-pub async fn link(
+pub async fn start_pipeline(
     store: &RedbResource,
     inbox: &Inbox,
-    attempt_count_max: u32,
-) -> (Serving, Outbox<RedbResource>, Running) {
+    max_attempts: u32,
+) -> (TestServer, Outbox<RedbResource>, RelayTask) {
     let server = serve(inbox).await;
-    let billing = consumer("billing", server.url()).attempt_count_max(attempt_count_max);
+    let billing = consumer("billing", server.url()).max_attempts(max_attempts);
     let outbox = open(store, [billing]).await;
     let relay = run(outbox.relay());
     (server, outbox, relay)
 }
 
 /// A relay in a task, which ends with this.
-pub struct Running(JoinHandle<()>);
+pub struct RelayTask(JoinHandle<()>);
 
-pub fn run(relay: Relay) -> Running {
-    Running(tokio::spawn(async move {
+pub fn run(relay: Relay) -> RelayTask {
+    RelayTask(tokio::spawn(async move {
         let never = relay.run().await;
         match never {}
     }))
 }
 
-impl Running {
+impl RelayTask {
     pub async fn kill(mut self) {
         self.0.abort();
         let _ = (&mut self.0).await;
     }
 }
 
-impl Drop for Running {
+impl Drop for RelayTask {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -285,7 +286,7 @@ pub async fn stored(outbox: &Outbox<RedbResource>) -> (u64, u64, u64) {
     (status.stored_count, status.scheduled_count, dead)
 }
 
-pub async fn emptied(outbox: &Outbox<RedbResource>) {
+pub async fn wait_until_empty(outbox: &Outbox<RedbResource>) {
     eventually("nothing is left", async || stored(outbox).await == (0, 0, 0)).await;
 }
 
@@ -296,7 +297,7 @@ pub async fn last_error(outbox: &Outbox<RedbResource>) -> String {
 }
 
 /// Waits until the first consumer's last error has this text.
-pub async fn says(outbox: &Outbox<RedbResource>, text: &str) {
+pub async fn wait_for_error(outbox: &Outbox<RedbResource>, text: &str) {
     eventually(text, async || last_error(outbox).await.contains(text)).await;
 }
 

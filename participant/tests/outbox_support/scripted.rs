@@ -5,28 +5,28 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use synod_proto::v1;
-use synod_proto::v1::delivery_answer::Answer;
+use synod_proto::v1::delivery_response::Result as WireResult;
 use synod_proto::v1::messages_server::{Messages, MessagesServer};
 use tokio::sync::{Barrier, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Serving, serve_router};
+use super::{TestServer, serve_router};
 
 /// What becomes of a stream after its welcome.
 #[derive(Clone, Copy)]
-pub enum Script {
+pub enum InboxScript {
     /// Each delivery is answered at once.
-    Answer(fn(&v1::MessageDelivery) -> Answer),
+    Respond(fn(&v1::MessageDelivery) -> WireResult),
     /// Nothing is read, and nothing said.
-    Deaf,
+    Unresponsive,
     /// The first frame ends the stream.
-    End,
+    Close,
 }
 
 #[derive(Clone)]
-pub struct Scripted {
-    script: Script,
+pub struct ScriptedInbox {
+    script: InboxScript,
     /// These streams wait for each other, or for the test, before they get their welcome; others get it at once.
     held: Range<usize>,
     /// Each stream comes to a database of its own.
@@ -36,22 +36,22 @@ pub struct Scripted {
     delivered: Arc<Mutex<Vec<(usize, v1::MessageDelivery)>>>,
 }
 
-impl Scripted {
-    pub fn new(script: Script) -> Self {
+impl ScriptedInbox {
+    pub fn new(script: InboxScript) -> Self {
         Self::holding(script, 0..0, false)
     }
 
     /// So many streams get their welcome together, each from another database.
-    pub fn welcoming_together(script: Script, count: usize) -> Self {
+    pub fn welcoming_together(script: InboxScript, count: usize) -> Self {
         Self::holding(script, 0..count, true)
     }
 
     /// The second stream gets its welcome, which is as old as the first one's, when the test [says](Self::welcome) so.
-    pub fn holding_the_second(script: Script) -> Self {
+    pub fn holding_the_second(script: InboxScript) -> Self {
         Self::holding(script, 1..2, false)
     }
 
-    fn holding(script: Script, held: Range<usize>, has_databases: bool) -> Self {
+    fn holding(script: InboxScript, held: Range<usize>, has_databases: bool) -> Self {
         Self {
             script,
             barrier: Arc::new(Barrier::new(held.end)),
@@ -76,23 +76,23 @@ impl Scripted {
         self.delivered.lock().unwrap().clone()
     }
 
-    pub async fn serve(&self) -> Serving {
+    pub async fn serve(&self) -> TestServer {
         let service = MessagesServer::new(self.clone()).max_decoding_message_size(1 << 20);
         let router = tonic::transport::Server::builder().add_service(service);
         serve_router(router, "127.0.0.1:0".parse().unwrap()).await
     }
 
-    fn answer(&self, stream: usize, delivery: v1::MessageDelivery) -> Option<v1::DeliveryAnswer> {
-        let Script::Answer(script) = self.script else {
+    fn respond(&self, stream: usize, delivery: v1::MessageDelivery) -> Option<v1::DeliveryResponse> {
+        let InboxScript::Respond(script) = self.script else {
             return None;
         };
-        let answer = v1::DeliveryAnswer {
+        let response = v1::DeliveryResponse {
             position: delivery.position,
-            fence: delivery.fence,
-            answer: Some(script(&delivery)),
+            send_id: delivery.send_id,
+            result: Some(script(&delivery)),
         };
         self.delivered.lock().unwrap().push((stream, delivery));
-        Some(answer)
+        Some(response)
     }
 
     async fn follow(
@@ -101,7 +101,7 @@ impl Scripted {
         mut incoming: Streaming<v1::RelayFrame>,
         frames: mpsc::Sender<Result<v1::InboxFrame, Status>>,
     ) {
-        let say = |frame| frames.send(Ok(v1::InboxFrame { frame: Some(frame) }));
+        let send = |frame| frames.send(Ok(v1::InboxFrame { frame: Some(frame) }));
         let Ok(Some(_hello)) = incoming.message().await else {
             return;
         };
@@ -114,33 +114,33 @@ impl Scripted {
             watermark: 0,
             highest_applied: 0,
         };
-        let _ = say(v1::inbox_frame::Frame::Welcome(welcome)).await;
+        let _ = send(v1::inbox_frame::Frame::Welcome(welcome)).await;
         match self.script {
-            Script::End => return drop(incoming.message().await),
-            Script::Deaf => return frames.closed().await,
-            Script::Answer(_) => {}
+            InboxScript::Close => return drop(incoming.message().await),
+            InboxScript::Unresponsive => return frames.closed().await,
+            InboxScript::Respond(_) => {}
         }
         while let Ok(Some(frame)) = incoming.message().await {
-            let said = match frame.frame {
+            let response = match frame.frame {
                 Some(v1::relay_frame::Frame::Batch(batch)) => {
-                    let answers = batch.deliveries.into_iter();
-                    let answers = answers
-                        .filter_map(|delivery| self.answer(stream, delivery))
+                    let responses = batch.deliveries.into_iter();
+                    let responses = responses
+                        .filter_map(|delivery| self.respond(stream, delivery))
                         .collect();
-                    v1::inbox_frame::Frame::Answers(v1::DeliveryAnswers { answers })
+                    v1::inbox_frame::Frame::Responses(v1::DeliveryResponses { responses })
                 }
                 Some(v1::relay_frame::Frame::Watermark(watermark)) => {
-                    v1::inbox_frame::Frame::WatermarkReached(watermark.up_to)
+                    v1::inbox_frame::Frame::WatermarkAcked(watermark.up_to)
                 }
                 _ => return,
             };
-            let _ = say(said).await;
+            let _ = send(response).await;
         }
     }
 }
 
 #[tonic::async_trait]
-impl Messages for Scripted {
+impl Messages for ScriptedInbox {
     type DeliverStream = ReceiverStream<Result<v1::InboxFrame, Status>>;
 
     async fn deliver(

@@ -1,5 +1,5 @@
-//! Resource managers that are broken on purpose: redb, with one fault each. The conformance kit must find every one of
-//! them, by the check for its fault.
+//! Deliberately broken resource managers, each of which is redb with one injected fault. The conformance kit
+//! must detect each fault with the check that targets it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -8,37 +8,37 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use redb::StorageBackend;
 use synod::resource::{
-    BranchContext, BranchState, Effect, Identity, InDoubtBranch, Prepared, ResourceError, ResourceManager,
-    Watermark,
+    BranchContext, BranchState, FinishResult, InDoubtBranch, PrepareResult, ResourceError, ResourceIdentity,
+    ResourceManager, Watermark,
 };
 use synod::stores::redb::{RedbOptions, RedbResource, RedbTransaction};
-use synod::{BoxError, BranchId, Gtid, Lineage, ResourceId, UnixMillis};
-use synod_conformance::{Claims, Harness, Instances, MemoryDisk, MemoryDiskBackend, PowerLoss};
+use synod::{BoxError, BranchId, ClusterId, Gtid, ResourceId, UnixMillis};
+use synod_conformance::{Claims, Harness, InstanceSupport, MemoryDisk, MemoryDiskBackend, PowerLoss};
 
 use super::conformance;
 use crate::support::coordinator::now;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fault {
-    /// The disk acknowledges the sync of a prepare, and does it later.
+pub enum StoreFault {
+    /// The disk acknowledges a prepare's sync without performing it until later.
     VotesBeforeItIsDurable,
-    /// The same of a commit.
+    /// The disk acknowledges a commit's sync without performing it until later.
     CommitsBeforeItIsDurable,
-    /// A commit that comes again does its work again.
+    /// A repeated commit applies its work again.
     RepeatedCommitsAddUp,
-    /// The abort of an unknown branch writes no row.
+    /// Aborting an unknown branch writes no marker.
     EmptyAbortsLeaveNothing,
-    /// The commit of an unknown branch is acknowledged.
+    /// Committing an unknown branch is acknowledged.
     UnknownIsAcknowledged,
-    /// Only what this process prepared is in doubt.
+    /// Only branches prepared by this process are listed as in doubt.
     ListsOnlyItsOwn,
-    /// The branches in doubt are listed without their deadlines.
+    /// In-doubt branches are listed without their deadlines.
     ListsNoDeadlines,
-    /// Reads see prepared work before it is committed.
+    /// Reads see prepared but uncommitted work.
     ReadsAreDirty,
     /// `forget` aborts prepared branches below the watermark.
     ForgetEndsWhatIsPrepared,
-    /// Each process makes its own identity.
+    /// Each process generates its own resource id.
     IdentityIsMadeAtOpen,
     /// A branch that reads before it writes votes read-only.
     ReadersThatWriteAreReadOnly,
@@ -47,34 +47,34 @@ pub enum Fault {
     SettlesAtTheDeadline,
     /// Only the process that committed a branch can prove the commit.
     ProofIsInMemory,
-    /// A commit whose future is dropped leaves the branch busy for ever.
+    /// A commit whose future is dropped leaves the branch busy forever.
     DroppedCommitsStayBusy,
-    /// A commit that comes during the prepare is answered with Unknown.
+    /// A commit that arrives during the prepare returns `Unknown`.
     UnknownWhilePreparing,
-    /// Branches of any coordinator are taken.
-    TakesAnyLineage,
+    /// Branches from any coordinator are accepted.
+    TakesAnyClusterId,
     /// A branch is prepared after its deadline.
     PreparesPastTheDeadline,
     /// After a failed statement, `prepare` reports success and prepares nothing (D1).
     VotesWithNothingPrepared,
-    /// Prepared branches are named as proven commits.
+    /// Prepared branches are reported as committed.
     ProvesWhatIsPrepared,
 }
 
-/// The disk, and whether it lies.
+/// An in-memory disk that can be made to ignore syncs.
 #[derive(Clone, Default)]
-pub struct LyingDisk {
+pub struct SyncSkippingDisk {
     disk: MemoryDisk,
-    is_lying: Arc<AtomicBool>,
+    skips_syncs: Arc<AtomicBool>,
 }
 
 #[derive(Debug)]
-struct LyingBackend {
+struct SyncSkippingBackend {
     backend: MemoryDiskBackend,
-    is_lying: Arc<AtomicBool>,
+    skips_syncs: Arc<AtomicBool>,
 }
 
-impl StorageBackend for LyingBackend {
+impl StorageBackend for SyncSkippingBackend {
     fn len(&self) -> io::Result<u64> {
         self.backend.len()
     }
@@ -88,7 +88,7 @@ impl StorageBackend for LyingBackend {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        if self.is_lying.load(Ordering::SeqCst) {
+        if self.skips_syncs.load(Ordering::SeqCst) {
             return Ok(());
         }
         self.backend.sync_data()
@@ -99,27 +99,27 @@ impl StorageBackend for LyingBackend {
     }
 }
 
-/// A broken store, as one process sees it.
-pub struct Broken {
-    fault: Fault,
+/// One process's handle to a faulty store.
+pub struct FaultyStore {
+    fault: StoreFault,
     store: RedbResource,
-    is_lying: Arc<AtomicBool>,
-    memory: Arc<Mutex<Memory>>,
+    skips_syncs: Arc<AtomicBool>,
+    memory: Arc<Mutex<ProcessLocalState>>,
 }
 
-/// What only this process knows. Half of these faults come from relying on it.
+/// Process-local state. Half of the faults come from relying on it.
 #[derive(Default)]
-struct Memory {
+struct ProcessLocalState {
     resource: Option<ResourceId>,
-    /// What each branch prepared here works on.
+    /// Items written by each branch that this process prepared.
     prepared: BTreeMap<BranchId, Vec<String>>,
     committed: BTreeSet<BranchId>,
     busy: BTreeSet<BranchId>,
-    /// Work that reads see before its commit.
+    /// Uncommitted work that is visible to reads.
     dirty: BTreeMap<BranchId, Vec<String>>,
 }
 
-pub struct BrokenTransaction {
+pub struct FaultyTransaction {
     tx: Box<RedbTransaction>,
     items: Vec<String>,
     has_looked_first: bool,
@@ -127,35 +127,35 @@ pub struct BrokenTransaction {
     has_failed: bool,
 }
 
-impl Broken {
-    fn memory(&self) -> MutexGuard<'_, Memory> {
+impl FaultyStore {
+    fn memory(&self) -> MutexGuard<'_, ProcessLocalState> {
         self.memory.lock().unwrap()
     }
 
-    fn has(&self, fault: Fault) -> bool {
+    fn has(&self, fault: StoreFault) -> bool {
         self.fault == fault
     }
 
-    /// If the store has this fault, the disk skips its syncs until the returned value is dropped.
-    fn lie_during(&self, fault: Fault) -> Option<Lie> {
+    /// If the store has `fault`, makes the disk skip syncs until the returned guard is dropped.
+    fn skip_syncs_if(&self, fault: StoreFault) -> Option<SkipSyncGuard> {
         self.has(fault).then(|| {
-            self.is_lying.store(true, Ordering::SeqCst);
-            Lie(self.is_lying.clone())
+            self.skips_syncs.store(true, Ordering::SeqCst);
+            SkipSyncGuard(self.skips_syncs.clone())
         })
     }
 
-    /// The context that is passed on to the store.
-    async fn taken_for(&self, context: &BranchContext) -> Result<BranchContext, ResourceError> {
+    /// Returns the context to pass to the underlying store.
+    async fn effective_context(&self, context: &BranchContext) -> Result<BranchContext, ResourceError> {
         let mut context = context.clone();
-        if self.has(Fault::TakesAnyLineage) {
-            let own = self.store.identity(None).await?.lineage;
-            context.lineage = own.unwrap_or(context.lineage);
+        if self.has(StoreFault::TakesAnyClusterId) {
+            let own = self.store.identity(None).await?.cluster_id;
+            context.cluster_id = own.unwrap_or(context.cluster_id);
         }
         Ok(context)
     }
 
-    async fn settle_at_deadline(&self) -> Result<(), ResourceError> {
-        if self.has(Fault::SettlesAtTheDeadline) {
+    async fn abort_expired(&self) -> Result<(), ResourceError> {
+        if self.has(StoreFault::SettlesAtTheDeadline) {
             for listed in self.store.in_doubt().await? {
                 if listed.context.deadline < now() {
                     self.store.abort(&listed.context.branch).await?;
@@ -166,20 +166,20 @@ impl Broken {
     }
 }
 
-struct Lie(Arc<AtomicBool>);
+struct SkipSyncGuard(Arc<AtomicBool>);
 
-impl Drop for Lie {
+impl Drop for SkipSyncGuard {
     fn drop(&mut self) {
         self.0.store(false, Ordering::SeqCst);
     }
 }
 
-impl ResourceManager for Broken {
-    type Transaction = Box<BrokenTransaction>;
+impl ResourceManager for FaultyStore {
+    type Transaction = Box<FaultyTransaction>;
 
-    async fn begin(&self, context: &BranchContext) -> Result<Box<BrokenTransaction>, ResourceError> {
-        let context = self.taken_for(context).await?;
-        Ok(Box::new(BrokenTransaction {
+    async fn begin(&self, context: &BranchContext) -> Result<Box<FaultyTransaction>, ResourceError> {
+        let context = self.effective_context(context).await?;
+        Ok(Box::new(FaultyTransaction {
             tx: self.store.begin(&context).await?,
             items: Vec::new(),
             has_looked_first: false,
@@ -191,10 +191,10 @@ impl ResourceManager for Broken {
     async fn prepare(
         &self,
         context: &BranchContext,
-        mut tx: Box<BrokenTransaction>,
-    ) -> Result<Prepared, ResourceError> {
-        let mut context = self.taken_for(context).await?;
-        if self.has(Fault::PreparesPastTheDeadline) && context.deadline <= now() {
+        mut tx: Box<FaultyTransaction>,
+    ) -> Result<PrepareResult, ResourceError> {
+        let mut context = self.effective_context(context).await?;
+        if self.has(StoreFault::PreparesPastTheDeadline) && context.deadline <= now() {
             drop(tx.tx);
             context.deadline = now().plus(1_000);
             tx.tx = self.store.begin(&context).await?;
@@ -202,22 +202,22 @@ impl ResourceManager for Broken {
                 conformance::work(&mut tx.tx, item).await?;
             }
         }
-        if self.has(Fault::VotesWithNothingPrepared) && tx.has_failed {
-            return Ok(Prepared::Durable { proof: 0 });
+        if self.has(StoreFault::VotesWithNothingPrepared) && tx.has_failed {
+            return Ok(PrepareResult::Durable { proof: 0 });
         }
         let is_taken_for_reader = match self.fault {
-            Fault::ReadersThatWriteAreReadOnly => tx.has_looked_first,
-            Fault::LocksAreReadOnly => tx.has_locked && tx.items.is_empty(),
+            StoreFault::ReadersThatWriteAreReadOnly => tx.has_looked_first,
+            StoreFault::LocksAreReadOnly => tx.has_locked && tx.items.is_empty(),
             _ => false,
         };
         if is_taken_for_reader {
-            return Ok(Prepared::ReadOnly);
+            return Ok(PrepareResult::ReadOnly);
         }
-        let _lie = self.lie_during(Fault::VotesBeforeItIsDurable);
+        let _guard = self.skip_syncs_if(StoreFault::VotesBeforeItIsDurable);
         let prepared = self.store.prepare(&context, tx.tx).await?;
-        if let Prepared::Durable { .. } = prepared {
+        if let PrepareResult::Durable { .. } = prepared {
             let mut memory = self.memory();
-            if self.has(Fault::ReadsAreDirty) {
+            if self.has(StoreFault::ReadsAreDirty) {
                 memory.dirty.insert(context.branch, tx.items.clone());
             }
             memory.prepared.insert(context.branch, tx.items);
@@ -225,25 +225,30 @@ impl ResourceManager for Broken {
         Ok(prepared)
     }
 
-    async fn commit(&self, branch: &BranchId, proof: u64) -> Result<Effect, ResourceError> {
-        if self.has(Fault::DroppedCommitsStayBusy) {
+    async fn commit(&self, branch: &BranchId, proof: u64) -> Result<FinishResult, ResourceError> {
+        if self.has(StoreFault::DroppedCommitsStayBusy) {
             if !self.memory().busy.insert(*branch) {
                 return Err(ResourceError::Busy { branch: *branch });
             }
             tokio::task::yield_now().await;
         }
-        if self.has(Fault::UnknownWhilePreparing) && self.store.status(branch).await? == BranchState::Working
+        if self.has(StoreFault::UnknownWhilePreparing)
+            && self.store.status(branch).await? == BranchState::Working
         {
-            return Ok(Effect::Unknown("not prepared".into()));
+            return Ok(FinishResult::Unknown("not prepared".into()));
         }
-        let _lie = self.lie_during(Fault::CommitsBeforeItIsDurable);
+        let _guard = self.skip_syncs_if(StoreFault::CommitsBeforeItIsDurable);
         let mut effect = self.store.commit(branch, proof).await?;
         match (self.fault, &effect) {
-            (Fault::UnknownIsAcknowledged, Effect::Unknown { .. }) => effect = Effect::AlreadyApplied,
-            (Fault::ProofIsInMemory, Effect::AlreadyApplied) if !self.memory().committed.contains(branch) => {
-                effect = Effect::Unknown("no such branch".into());
+            (StoreFault::UnknownIsAcknowledged, FinishResult::Unknown { .. }) => {
+                effect = FinishResult::AlreadyApplied;
             }
-            (Fault::RepeatedCommitsAddUp, Effect::AlreadyApplied) => {
+            (StoreFault::ProofIsInMemory, FinishResult::AlreadyApplied)
+                if !self.memory().committed.contains(branch) =>
+            {
+                effect = FinishResult::Unknown("no such branch".into());
+            }
+            (StoreFault::RepeatedCommitsAddUp, FinishResult::AlreadyApplied) => {
                 let items = self.memory().prepared.get(branch).cloned().unwrap_or_default();
                 let mut tx = self.store.begin_local()?;
                 for item in &items {
@@ -256,36 +261,36 @@ impl ResourceManager for Broken {
         let mut memory = self.memory();
         memory.busy.remove(branch);
         memory.dirty.remove(branch);
-        if effect == Effect::Applied {
+        if effect == FinishResult::Applied {
             memory.committed.insert(*branch);
         }
         Ok(effect)
     }
 
-    async fn abort(&self, branch: &BranchId) -> Result<Effect, ResourceError> {
+    async fn abort(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {
         self.memory().dirty.remove(branch);
-        if self.has(Fault::EmptyAbortsLeaveNothing)
+        if self.has(StoreFault::EmptyAbortsLeaveNothing)
             && self.store.status(branch).await? == BranchState::Unknown
         {
-            return Ok(Effect::Applied);
+            return Ok(FinishResult::Applied);
         }
         self.store.abort(branch).await
     }
 
     async fn status(&self, branch: &BranchId) -> Result<BranchState, ResourceError> {
-        self.settle_at_deadline().await?;
+        self.abort_expired().await?;
         self.store.status(branch).await
     }
 
     async fn in_doubt(&self) -> Result<Vec<InDoubtBranch>, ResourceError> {
-        self.settle_at_deadline().await?;
+        self.abort_expired().await?;
         let mut listed = self.store.in_doubt().await?;
         match self.fault {
-            Fault::ListsOnlyItsOwn => {
+            StoreFault::ListsOnlyItsOwn => {
                 let memory = self.memory();
                 listed.retain(|branch| memory.prepared.contains_key(&branch.context.branch));
             }
-            Fault::ListsNoDeadlines => {
+            StoreFault::ListsNoDeadlines => {
                 listed
                     .iter_mut()
                     .for_each(|branch| branch.context.deadline = UnixMillis(0));
@@ -295,9 +300,9 @@ impl ResourceManager for Broken {
         Ok(listed)
     }
 
-    async fn identity(&self, bind: Option<Lineage>) -> Result<Identity, ResourceError> {
+    async fn identity(&self, bind: Option<ClusterId>) -> Result<ResourceIdentity, ResourceError> {
         let mut identity = self.store.identity(bind).await?;
-        if self.has(Fault::IdentityIsMadeAtOpen) {
+        if self.has(StoreFault::IdentityIsMadeAtOpen) {
             let made = self
                 .memory()
                 .resource
@@ -313,7 +318,7 @@ impl ResourceManager for Broken {
     }
 
     async fn forget(&self, watermark: &Watermark) -> Result<u64, ResourceError> {
-        if self.has(Fault::ForgetEndsWhatIsPrepared) {
+        if self.has(StoreFault::ForgetEndsWhatIsPrepared) {
             for listed in self.store.in_doubt().await? {
                 let gtid = listed.context.branch.gtid;
                 if gtid.began_at() < watermark.up_to && !watermark.unfinished.contains(&gtid) {
@@ -326,79 +331,79 @@ impl ResourceManager for Broken {
 
     async fn committed(&self, gtids: &[Gtid]) -> Result<Vec<BranchId>, ResourceError> {
         let mut committed = self.store.committed(gtids).await?;
-        if self.has(Fault::ProvesWhatIsPrepared) {
+        if self.has(StoreFault::ProvesWhatIsPrepared) {
             let prepared = self.store.in_doubt().await?.into_iter();
             committed.extend(prepared.map(|listed| listed.context.branch));
         }
         Ok(committed)
     }
 
-    async fn note_restore(&self, count: u32) -> Result<u32, ResourceError> {
-        self.store.note_restore(count).await
+    async fn record_restore_count(&self, count: u32) -> Result<u32, ResourceError> {
+        self.store.record_restore_count(count).await
     }
 }
 
-pub struct OnLyingDisk(pub Fault);
+pub struct FaultyStoreHarness(pub StoreFault);
 
-impl Harness for OnLyingDisk {
-    type Store = Broken;
-    type Database = LyingDisk;
+impl Harness for FaultyStoreHarness {
+    type Store = FaultyStore;
+    type Database = SyncSkippingDisk;
 
     fn claims(&self) -> Claims {
         Claims {
-            instances: Instances::NotTested,
+            instances: InstanceSupport::NotTested,
             ..conformance::CLAIMS
         }
     }
 
-    async fn create(&self, _check: &str) -> Result<LyingDisk, BoxError> {
-        Ok(LyingDisk::default())
+    async fn create(&self, _check: &str) -> Result<SyncSkippingDisk, BoxError> {
+        Ok(SyncSkippingDisk::default())
     }
 
-    async fn open(&self, database: &LyingDisk) -> Result<Broken, ResourceError> {
-        let LyingDisk { disk, is_lying } = database.clone();
+    async fn open(&self, database: &SyncSkippingDisk) -> Result<FaultyStore, ResourceError> {
+        let SyncSkippingDisk { disk, skips_syncs } = database.clone();
         let store = RedbOptions::default().open_backend({
-            let is_lying = is_lying.clone();
-            move || LyingBackend {
+            let skips_syncs = skips_syncs.clone();
+            move || SyncSkippingBackend {
                 backend: disk.backend(),
-                is_lying: is_lying.clone(),
+                skips_syncs: skips_syncs.clone(),
             }
         })?;
-        Ok(Broken {
+        Ok(FaultyStore {
             fault: self.0,
             store,
-            is_lying,
+            skips_syncs,
             memory: Arc::default(),
         })
     }
 
-    async fn crash(&self, database: &LyingDisk) -> Result<(), BoxError> {
+    async fn crash(&self, database: &SyncSkippingDisk) -> Result<(), BoxError> {
         database.disk.lose_power(PowerLoss::Lost);
         Ok(())
     }
 
-    async fn work(&self, tx: &mut BrokenTransaction, item: &str) -> Result<(), ResourceError> {
+    async fn work(&self, tx: &mut FaultyTransaction, item: &str) -> Result<(), ResourceError> {
         conformance::work(&mut tx.tx, item).await?;
         tx.items.push(item.to_owned());
         Ok(())
     }
 
-    async fn look(&self, tx: &mut BrokenTransaction, item: &str) -> Result<u64, ResourceError> {
+    async fn read(&self, tx: &mut FaultyTransaction, item: &str) -> Result<u64, ResourceError> {
         tx.has_looked_first |= tx.items.is_empty();
-        conformance::look(&mut tx.tx, item).await
+        conformance::read_item(&mut tx.tx, item).await
     }
 
-    async fn lock(&self, tx: &mut BrokenTransaction, item: &str) -> Result<Option<u64>, ResourceError> {
+    async fn lock(&self, tx: &mut FaultyTransaction, item: &str) -> Result<Option<u64>, ResourceError> {
         tx.has_locked = true;
         conformance::lock(&mut tx.tx, item).await
     }
 
-    async fn fail(&self, tx: &mut BrokenTransaction) -> Option<Result<(), ResourceError>> {
+    async fn fail(&self, tx: &mut FaultyTransaction) -> Option<Result<(), ResourceError>> {
         tx.has_failed = true;
         conformance::fail(&mut tx.tx).await
     }
 
-    async fn effect(&self, store: &Broken, item: &str) -> Result<u64, BoxError> {
+    async fn effect(&self, store: &FaultyStore, item: &str) -> Result<u64, BoxError> {
         let dirty = store.memory();
         let dirty = dirty.dirty.values().flatten().filter(|worked| *worked == item);
         Ok(conformance::effect(&store.store, item)? + dirty.count() as u64)

@@ -1,20 +1,22 @@
-//! redb as the conformance kit runs it: in a file that is killed, and on a disk that loses power.
+//! Conformance harnesses for redb: a file whose process is killed, and a disk that loses power.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use synod::BoxError;
 use synod::resource::ResourceError;
 use synod::stores::redb::{RedbOptions, RedbResource, RedbTransaction};
-use synod_conformance::{Claims, Fuse, Harness, ImageDirectory, Instances, MemoryDisk, PowerLoss};
+use synod_conformance::{
+    Claims, CrashTrigger, Harness, ImageDirectory, InstanceSupport, MemoryDisk, PowerLoss,
+};
 
 const TABLE: &str = "items";
 
 pub const CLAIMS: Claims = Claims {
     items_are_independent: true,
-    reads_repeat: true,
-    looking_is_read_only: true,
+    repeatable_reads: true,
+    plain_reads_vote_read_only: true,
     remembers_outcomes: true,
-    instances: Instances::One,
+    instances: InstanceSupport::One,
 };
 
 pub async fn work(tx: &mut RedbTransaction, item: &str) -> Result<(), ResourceError> {
@@ -22,7 +24,7 @@ pub async fn work(tx: &mut RedbTransaction, item: &str) -> Result<(), ResourceEr
     tx.put_u64(TABLE, item, count + 1).await
 }
 
-pub async fn look(tx: &mut RedbTransaction, item: &str) -> Result<u64, ResourceError> {
+pub async fn read_item(tx: &mut RedbTransaction, item: &str) -> Result<u64, ResourceError> {
     Ok(tx.get_u64(TABLE, item).await?.unwrap_or(0))
 }
 
@@ -30,7 +32,7 @@ pub async fn lock(tx: &mut RedbTransaction, item: &str) -> Result<Option<u64>, R
     Ok(Some(tx.get_u64_for_update(TABLE, item).await?.unwrap_or(0)))
 }
 
-/// A table has a name.
+/// Fails because a table name must not be empty.
 pub async fn fail(tx: &mut RedbTransaction) -> Option<Result<(), ResourceError>> {
     Some(tx.put("", "key", "value").await)
 }
@@ -42,12 +44,12 @@ pub fn effect(store: &RedbResource, item: &str) -> Result<u64, BoxError> {
         .map(u64::from_be_bytes)?)
 }
 
-/// In a file. A kill leaves what redb wrote, synced or not.
-pub struct InFile {
+/// Harness for redb in a file. A kill preserves everything that redb wrote, synced or not.
+pub struct RedbFileHarness {
     pub adapt: fn(RedbOptions) -> RedbOptions,
 }
 
-impl Harness for InFile {
+impl Harness for RedbFileHarness {
     type Store = RedbResource;
     type Database = ImageDirectory;
 
@@ -72,8 +74,8 @@ impl Harness for InFile {
         work(tx, item).await
     }
 
-    async fn look(&self, tx: &mut RedbTransaction, item: &str) -> Result<u64, ResourceError> {
-        look(tx, item).await
+    async fn read(&self, tx: &mut RedbTransaction, item: &str) -> Result<u64, ResourceError> {
+        read_item(tx, item).await
     }
 
     async fn lock(&self, tx: &mut RedbTransaction, item: &str) -> Result<Option<u64>, ResourceError> {
@@ -89,21 +91,21 @@ impl Harness for InFile {
     }
 }
 
-/// On a disk in memory. A crash is a power failure, which can come at any operation of the disk. Each time, another
-/// part of the unsynced changes survives.
+/// Harness for redb on an in-memory disk. A crash is a power loss, which can occur at any disk operation. A
+/// different subset of the unsynced writes survives each crash.
 #[derive(Default)]
-pub struct OnDisk {
+pub struct RedbDiskHarness {
     crash_count: AtomicU64,
 }
 
-impl Harness for OnDisk {
+impl Harness for RedbDiskHarness {
     type Store = RedbResource;
     type Database = MemoryDisk;
 
     fn claims(&self) -> Claims {
         Claims {
-            // Only the lock on a file keeps a second process out, and this disk has no file.
-            instances: Instances::NotTested,
+            // Only the file lock excludes a second process, and this disk has no file.
+            instances: InstanceSupport::NotTested,
             ..CLAIMS
         }
     }
@@ -128,23 +130,23 @@ impl Harness for OnDisk {
         Ok(())
     }
 
-    fn crash_after_writes(&self, disk: &MemoryDisk, write_count: u64) -> Option<Fuse> {
-        // Nothing arrives any more from then on, and the power is lost at the next `crash`.
+    fn crash_after_writes(&self, disk: &MemoryDisk, write_count: u64) -> Option<CrashTrigger> {
+        // All later writes fail, and power is lost at the next `crash`.
         disk.fail_from(
             disk.operation_count()
                 .saturating_add(write_count)
                 .saturating_add(1),
         );
         let disk = disk.clone();
-        Some(Fuse::new(move || disk.has_failed()))
+        Some(CrashTrigger::new(move || disk.has_failed()))
     }
 
     async fn work(&self, tx: &mut RedbTransaction, item: &str) -> Result<(), ResourceError> {
         work(tx, item).await
     }
 
-    async fn look(&self, tx: &mut RedbTransaction, item: &str) -> Result<u64, ResourceError> {
-        look(tx, item).await
+    async fn read(&self, tx: &mut RedbTransaction, item: &str) -> Result<u64, ResourceError> {
+        read_item(tx, item).await
     }
 
     async fn lock(&self, tx: &mut RedbTransaction, item: &str) -> Result<Option<u64>, ResourceError> {

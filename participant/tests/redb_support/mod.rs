@@ -1,5 +1,5 @@
-//! What the tests of resource managers share: ids, and redb for the conformance kit.
-#![allow(unreachable_pub, reason = "each test file uses a part of it")]
+//! Shared helpers for resource manager tests: ids, and redb harnesses for the conformance kit.
+#![allow(unreachable_pub, reason = "each test file uses only some of the helpers")]
 
 pub mod broken;
 pub mod conformance;
@@ -14,15 +14,15 @@ use futures::StreamExt as _;
 use futures::stream;
 use synod::resource::{BranchContext, ResourceError, ResourceManager};
 use synod::stores::redb::{RedbOptions, RedbResource};
-use synod::{BranchId, CallId, ExecutionId, Gtid, Lineage, UnixMillis};
+use synod::{BranchId, CallId, ClusterId, ExecutionId, Gtid, UnixMillis};
 use synod_conformance::{MemoryDisk, PowerLoss};
 
-pub const LINEAGE: Lineage = Lineage([7; 16]);
+pub const CLUSTER_ID: ClusterId = ClusterId([7; 16]);
 
-/// The tests' clock stands still here, unless a test says otherwise.
+/// Fixed time of the test clock, unless a test overrides it.
 pub const NOW: UnixMillis = UnixMillis(1_000_000);
 
-/// The branch with this number: each of a transaction of its own, in the order of the numbers.
+/// Returns the branch with this number. Each belongs to its own transaction, and they sort by number.
 pub fn branch(number: u64) -> BranchId {
     branch_of(number, number)
 }
@@ -36,28 +36,28 @@ pub fn branch_of(transaction: u64, call: u64) -> BranchId {
     }
 }
 
-/// How many operations are tried at the same time. Each run mostly waits.
-const TOGETHER_COUNT: usize = 8;
+/// Number of failure points tested concurrently. Each run mostly waits.
+const CONCURRENT_RUNS: usize = 8;
 
-/// Runs a test for each operation of a disk, from the first on, until a run returns that its disk did not reach the
-/// operation. There must be more than `count_min` operations.
-pub async fn at_every_operation(count_min: u64, test: impl AsyncFn(u64) -> bool) {
+/// Runs `test` for each disk operation, starting with the first, until a run reports that its disk never
+/// reached that operation. Asserts that there are more than `min_count` operations.
+pub async fn at_every_operation(min_count: u64, test: impl AsyncFn(u64) -> bool) {
     let run = |operation| {
         let test = &test;
         async move {
             let ended = tokio::time::timeout(Duration::from_secs(60), test(operation)).await;
-            let has_failed = ended.unwrap_or_else(|_| panic!("operation {operation}: hangs"));
+            let has_failed = ended.unwrap_or_else(|_| panic!("the run for operation {operation} timed out"));
             (operation, has_failed)
         }
     };
-    let runs = stream::iter(1..).map(run).buffered(TOGETHER_COUNT);
+    let runs = stream::iter(1..).map(run).buffered(CONCURRENT_RUNS);
     let over = runs.skip_while(|(_, has_failed)| ready(*has_failed));
-    let (operation, _) = pin!(over).next().await.expect("a script has an end");
-    assert!(operation > count_min, "the script is too short: {operation}");
+    let (operation, _) = pin!(over).next().await.expect("the script is finite");
+    assert!(operation > min_count, "the script is too short: {operation}");
 }
 
-/// If the disk has failed at this operation, its power is lost; otherwise it is mended. Returns whether it has failed.
-/// The changes that survive differ from one operation to the next.
+/// Cuts the power if the disk failed at this operation, and otherwise clears the pending fault. Returns
+/// whether it failed. The surviving writes vary with `operation`.
 pub fn lose_power_if_failed(disk: &MemoryDisk, operation: u64) -> bool {
     let has_failed = disk.has_failed();
     if has_failed {
@@ -67,21 +67,21 @@ pub fn lose_power_if_failed(disk: &MemoryDisk, operation: u64) -> bool {
             _ => PowerLoss::Subset(operation),
         });
     } else {
-        disk.mend();
+        disk.repair();
     }
     has_failed
 }
 
-/// A context whose deadline no clock passes.
+/// Returns a context whose deadline never passes.
 pub fn context(branch: BranchId) -> BranchContext {
     BranchContext {
         branch,
-        lineage: LINEAGE,
+        cluster_id: CLUSTER_ID,
         deadline: UnixMillis(u64::MAX),
     }
 }
 
-/// A store in memory, bound to [`LINEAGE`].
+/// Returns an in-memory store bound to [`CLUSTER_ID`].
 pub async fn store() -> RedbResource {
     bound(in_memory(options())).await
 }
@@ -96,14 +96,14 @@ pub fn on_disk(disk: &MemoryDisk, options: RedbOptions) -> Result<RedbResource, 
     options.open_backend(move || disk.backend())
 }
 
-/// A clock that stands still until the test sets it.
-pub fn clocked(options: RedbOptions, clock: &Arc<AtomicU64>) -> RedbOptions {
+/// Configures a manual clock, which only advances when the test sets it.
+pub fn with_manual_clock(options: RedbOptions, clock: &Arc<AtomicU64>) -> RedbOptions {
     let clock = clock.clone();
     options.clock(move || UnixMillis(clock.load(Ordering::SeqCst)))
 }
 
-/// A disk with an empty redb file. (That a new file comes into being as a whole is not redb's doing: see
-/// `a_crash_while_the_file_is_made_leaves_none`.)
+/// Returns a disk that holds an empty redb file. redb itself does not create files atomically; see
+/// `file_creation_is_atomic`.
 pub fn formatted() -> MemoryDisk {
     let disk = MemoryDisk::default();
     drop(
@@ -119,7 +119,7 @@ pub fn options() -> RedbOptions {
 }
 
 pub async fn bound(store: RedbResource) -> RedbResource {
-    store.identity(Some(LINEAGE)).await.unwrap();
+    store.identity(Some(CLUSTER_ID)).await.unwrap();
     store
 }
 
@@ -141,7 +141,7 @@ pub fn row(store: &RedbResource, table: &str, key: &str) -> Option<String> {
     value.map(|value| String::from_utf8(value.into()).unwrap())
 }
 
-/// Waits until this many transactions wait for a lock.
+/// Waits until `count` transactions are waiting for a lock.
 pub async fn until_waiting(store: &RedbResource, count: usize) {
     while store.lock_counts().1 != count {
         tokio::task::yield_now().await;

@@ -1,5 +1,5 @@
-//! A database server in memory. It stores numbers by name, and refuses a lock instead of waiting for it. Its faults are
-//! processes that rely on their own memory where they should ask the database.
+//! An in-memory database server that stores named counters and fails on a lock conflict instead of waiting.
+//! Its injected faults are client processes that use local state where they should query the database.
 #![allow(unreachable_pub, reason = "shared by tests")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,17 +8,19 @@ use std::time::Duration;
 
 use crate::support::coordinator::now;
 use synod::resource::{
-    BranchContext, BranchState, Effect, Identity, InDoubtBranch, Prepared, ResourceError, ResourceManager,
-    Watermark,
+    BranchContext, BranchState, FinishResult, InDoubtBranch, PrepareResult, ResourceError, ResourceIdentity,
+    ResourceManager, Watermark,
 };
-use synod::{BoxError, BranchId, Lineage, ResourceId, UnixMillis};
-use synod_conformance::{Claims, Harness, Instances};
+use synod::{BoxError, BranchId, ClusterId, ResourceId, UnixMillis};
+use synod_conformance::{Claims, Harness, InstanceSupport};
 
-/// What a process takes from its own memory: the state at its start, and its own changes since.
+/// State that a process reads from its local cache, which holds the database's state at startup plus the
+/// process's own changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Remembered {
+pub enum CachedState {
     Nothing,
-    /// Nothing; and the database keeps no rows about outcomes, but the numbers of local transactions that committed, as PostgreSQL does.
+    /// Nothing is cached. In addition, the database keeps no outcome rows, only the ids of committed local
+    /// transactions, as PostgreSQL does.
     NoOutcomes,
     Locks,
     Aborts,
@@ -26,22 +28,22 @@ pub enum Remembered {
 }
 
 #[derive(Clone)]
-struct Content {
-    identity: Identity,
+struct DatabaseState {
+    identity: ResourceIdentity,
     watermark: UnixMillis,
     numbers: BTreeMap<String, u64>,
-    /// The branch that changed each item last. The item is locked until that branch is over.
+    /// Last branch to write each item. The item is locked until that branch finishes.
     locks: BTreeMap<String, BranchId>,
     working: BTreeSet<BranchId>,
     prepared: BTreeMap<BranchId, (InDoubtBranch, BTreeMap<String, u64>)>,
-    /// Whether each branch that is over has committed; `None` in a database without such rows.
+    /// Whether each finished branch committed; `None` if the database keeps no outcome rows.
     markers: Option<BTreeMap<BranchId, bool>>,
-    /// How many local transactions were prepared: the number of the latest.
+    /// Number of local transactions prepared, which is also the id of the latest.
     transaction_count: u64,
     committed: BTreeSet<u64>,
 }
 
-impl Content {
+impl DatabaseState {
     fn is_open(&self, branch: &BranchId) -> bool {
         self.working.contains(branch) || self.prepared.contains_key(branch)
     }
@@ -56,27 +58,27 @@ impl Content {
         }
     }
 
-    fn commit(&mut self, branch: &BranchId, proof: u64) -> Effect {
+    fn commit(&mut self, branch: &BranchId, proof: u64) -> FinishResult {
         match self.prepared.remove(branch) {
             Some((listed, writes)) => {
                 self.numbers.extend(writes);
                 self.committed.insert(listed.proof);
                 self.mark(branch, true);
-                Effect::Applied
+                FinishResult::Applied
             }
-            None if self.committed.contains(&proof) => Effect::AlreadyApplied,
+            None if self.committed.contains(&proof) => FinishResult::AlreadyApplied,
             None => unknown("not prepared"),
         }
     }
 
-    fn abort(&mut self, branch: &BranchId) -> Effect {
+    fn abort(&mut self, branch: &BranchId) -> FinishResult {
         match self.marker(branch) {
             Some(true) => unknown("committed"),
-            Some(false) => Effect::AlreadyApplied,
+            Some(false) => FinishResult::AlreadyApplied,
             None => {
                 self.prepared.remove(branch);
                 self.mark(branch, false);
-                Effect::Applied
+                FinishResult::Applied
             }
         }
     }
@@ -94,54 +96,54 @@ impl Content {
     }
 }
 
-fn unknown(detail: &str) -> Effect {
-    Effect::Unknown(detail.to_owned())
+fn unknown(detail: &str) -> FinishResult {
+    FinishResult::Unknown(detail.to_owned())
 }
 
-/// The database, for as long as the server runs.
-pub struct Server(Mutex<Arc<Mutex<Content>>>);
+/// The server, which holds the database of its current run.
+pub struct MemoryServer(Mutex<Arc<Mutex<DatabaseState>>>);
 
 #[derive(Clone)]
-pub struct Process {
-    remembered: Remembered,
-    database: Arc<Mutex<Content>>,
-    own: Arc<Mutex<Content>>,
+pub struct ClientProcess {
+    cached: CachedState,
+    database: Arc<Mutex<DatabaseState>>,
+    cache: Arc<Mutex<DatabaseState>>,
 }
 
-impl Process {
-    fn database(&self) -> MutexGuard<'_, Content> {
+impl ClientProcess {
+    fn database(&self) -> MutexGuard<'_, DatabaseState> {
         self.database.lock().unwrap()
     }
 
-    /// Makes a change in the database, and in the process's own memory.
-    fn change<T>(&self, change: impl Fn(&mut Content) -> T) -> T {
-        change(&mut self.own.lock().unwrap());
+    /// Applies a change to both the database and the process's cache.
+    fn change<T>(&self, change: impl Fn(&mut DatabaseState) -> T) -> T {
+        change(&mut self.cache.lock().unwrap());
         change(&mut self.database())
     }
 
-    fn ask<T>(&self, what: Remembered, ask: impl FnOnce(&Content) -> T) -> T {
-        if self.remembered == what {
-            ask(&self.own.lock().unwrap())
+    fn read<T>(&self, what: CachedState, read: impl FnOnce(&DatabaseState) -> T) -> T {
+        if self.cached == what {
+            read(&self.cache.lock().unwrap())
         } else {
-            ask(&self.database())
+            read(&self.database())
         }
     }
 
-    /// Contract 2 and 7.
+    /// Enforces contract rules 2 and 7.
     fn check(&self, context: &BranchContext) -> Result<(), ResourceError> {
         let branch = context.branch;
         let invalid = |text: &str| ResourceError::Invalid(text.to_owned());
-        let expected = context.lineage;
-        match self.database().identity.lineage {
+        let expected = context.cluster_id;
+        match self.database().identity.cluster_id {
             None => return Err(invalid("not bound to a coordinator yet")),
             Some(found) if found != expected => {
-                return Err(ResourceError::ForeignLineage { expected, found });
+                return Err(ResourceError::ForeignClusterId { expected, found });
             }
             Some(_) => {}
         }
-        let watermark = self.ask(Remembered::Watermark, |content| content.watermark);
-        let is_aborted = |content: &Content| content.marker(&branch) == Some(false);
-        if self.ask(Remembered::Aborts, is_aborted) {
+        let watermark = self.read(CachedState::Watermark, |content| content.watermark);
+        let is_aborted = |content: &DatabaseState| content.marker(&branch) == Some(false);
+        if self.read(CachedState::Aborts, is_aborted) {
             Err(ResourceError::Aborted { branch })
         } else if self.database().prepared.contains_key(&branch)
             || self.database().marker(&branch) == Some(true)
@@ -157,13 +159,13 @@ impl Process {
     }
 }
 
-pub struct Transaction {
-    process: Process,
+pub struct ClientTransaction {
+    process: ClientProcess,
     branch: BranchId,
     writes: BTreeMap<String, u64>,
 }
 
-impl Transaction {
+impl ClientTransaction {
     fn number(&self, item: &str) -> u64 {
         let committed = || self.process.database().numbers.get(item).copied();
         self.writes.get(item).copied().or_else(committed).unwrap_or(0)
@@ -171,7 +173,7 @@ impl Transaction {
 
     fn add_one(&mut self, item: &str) -> Result<(), ResourceError> {
         let (process, branch) = (&self.process, self.branch);
-        let holder = process.ask(Remembered::Locks, |content| content.locks.get(item).copied());
+        let holder = process.read(CachedState::Locks, |content| content.locks.get(item).copied());
         if holder.is_some_and(|holder| holder != branch && process.database().is_open(&holder)) {
             return Err(ResourceError::LockTimeout {
                 table: "numbers".to_owned(),
@@ -185,19 +187,19 @@ impl Transaction {
     }
 }
 
-impl Drop for Transaction {
+impl Drop for ClientTransaction {
     fn drop(&mut self) {
         self.process.database().working.remove(&self.branch);
     }
 }
 
-impl ResourceManager for Process {
-    type Transaction = Box<Transaction>;
+impl ResourceManager for ClientProcess {
+    type Transaction = Box<ClientTransaction>;
 
-    async fn begin(&self, context: &BranchContext) -> Result<Box<Transaction>, ResourceError> {
+    async fn begin(&self, context: &BranchContext) -> Result<Box<ClientTransaction>, ResourceError> {
         self.check(context)?;
         self.database().working.insert(context.branch);
-        Ok(Box::new(Transaction {
+        Ok(Box::new(ClientTransaction {
             process: self.clone(),
             branch: context.branch,
             writes: BTreeMap::new(),
@@ -207,11 +209,11 @@ impl ResourceManager for Process {
     async fn prepare(
         &self,
         context: &BranchContext,
-        tx: Box<Transaction>,
-    ) -> Result<Prepared, ResourceError> {
+        tx: Box<ClientTransaction>,
+    ) -> Result<PrepareResult, ResourceError> {
         self.check(context)?;
         if tx.writes.is_empty() {
-            return Ok(Prepared::ReadOnly);
+            return Ok(PrepareResult::ReadOnly);
         }
         let proof = self.change(|content| {
             content.transaction_count += 1;
@@ -226,14 +228,14 @@ impl ResourceManager for Process {
             let prepared = (listed.clone(), tx.writes.clone());
             content.prepared.insert(context.branch, prepared);
         });
-        Ok(Prepared::Durable { proof })
+        Ok(PrepareResult::Durable { proof })
     }
 
-    async fn commit(&self, branch: &BranchId, proof: u64) -> Result<Effect, ResourceError> {
+    async fn commit(&self, branch: &BranchId, proof: u64) -> Result<FinishResult, ResourceError> {
         Ok(self.change(|content| content.commit(branch, proof)))
     }
 
-    async fn abort(&self, branch: &BranchId) -> Result<Effect, ResourceError> {
+    async fn abort(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {
         Ok(self.change(|content| content.abort(branch)))
     }
 
@@ -257,15 +259,15 @@ impl ResourceManager for Process {
             .collect())
     }
 
-    async fn identity(&self, bind: Option<Lineage>) -> Result<Identity, ResourceError> {
-        match (bind, self.database().identity.lineage) {
+    async fn identity(&self, bind: Option<ClusterId>) -> Result<ResourceIdentity, ResourceError> {
+        match (bind, self.database().identity.cluster_id) {
             (Some(expected), Some(found)) if expected != found => {
-                return Err(ResourceError::ForeignLineage { expected, found });
+                return Err(ResourceError::ForeignClusterId { expected, found });
             }
             _ => {}
         }
         Ok(self.change(|content| {
-            content.identity.lineage = content.identity.lineage.or(bind);
+            content.identity.cluster_id = content.identity.cluster_id.or(bind);
             content.identity.clone()
         }))
     }
@@ -275,52 +277,52 @@ impl ResourceManager for Process {
     }
 }
 
-pub struct Remembering(pub Remembered);
+pub struct CachingClientHarness(pub CachedState);
 
-impl Harness for Remembering {
-    type Store = Process;
-    type Database = Server;
+impl Harness for CachingClientHarness {
+    type Store = ClientProcess;
+    type Database = MemoryServer;
 
     fn claims(&self) -> Claims {
         Claims {
             items_are_independent: true,
-            reads_repeat: false,
-            looking_is_read_only: true,
-            remembers_outcomes: self.0 != Remembered::NoOutcomes,
-            instances: Instances::Many,
+            repeatable_reads: false,
+            plain_reads_vote_read_only: true,
+            remembers_outcomes: self.0 != CachedState::NoOutcomes,
+            instances: InstanceSupport::Many,
         }
     }
 
-    async fn create(&self, _check: &str) -> Result<Server, BoxError> {
+    async fn create(&self, _check: &str) -> Result<MemoryServer, BoxError> {
         let mut resource = ResourceId([0; 16]);
         getrandom::fill(&mut resource.0).unwrap();
-        Ok(Server(Mutex::new(Arc::new(Mutex::new(Content {
-            identity: Identity {
+        Ok(MemoryServer(Mutex::new(Arc::new(Mutex::new(DatabaseState {
+            identity: ResourceIdentity {
                 resource,
-                lineage: None,
+                cluster_id: None,
             },
             watermark: UnixMillis(0),
             numbers: BTreeMap::new(),
             locks: BTreeMap::new(),
             working: BTreeSet::new(),
             prepared: BTreeMap::new(),
-            markers: (self.0 != Remembered::NoOutcomes).then(BTreeMap::new),
+            markers: (self.0 != CachedState::NoOutcomes).then(BTreeMap::new),
             transaction_count: 0,
             committed: BTreeSet::new(),
         })))))
     }
 
-    async fn open(&self, server: &Server) -> Result<Process, ResourceError> {
+    async fn open(&self, server: &MemoryServer) -> Result<ClientProcess, ResourceError> {
         let database = server.0.lock().unwrap().clone();
         let own = database.lock().unwrap().clone();
-        Ok(Process {
-            remembered: self.0,
+        Ok(ClientProcess {
+            cached: self.0,
             database,
-            own: Arc::new(Mutex::new(own)),
+            cache: Arc::new(Mutex::new(own)),
         })
     }
 
-    async fn crash(&self, server: &Server) -> Result<(), BoxError> {
+    async fn crash(&self, server: &MemoryServer) -> Result<(), BoxError> {
         let mut database = server.0.lock().unwrap();
         let mut left = database.lock().unwrap().clone();
         left.working.clear();
@@ -328,15 +330,15 @@ impl Harness for Remembering {
         Ok(())
     }
 
-    async fn work(&self, tx: &mut Transaction, item: &str) -> Result<(), ResourceError> {
+    async fn work(&self, tx: &mut ClientTransaction, item: &str) -> Result<(), ResourceError> {
         tx.add_one(item)
     }
 
-    async fn look(&self, tx: &mut Transaction, item: &str) -> Result<u64, ResourceError> {
+    async fn read(&self, tx: &mut ClientTransaction, item: &str) -> Result<u64, ResourceError> {
         Ok(tx.number(item))
     }
 
-    async fn effect(&self, process: &Process, item: &str) -> Result<u64, BoxError> {
+    async fn effect(&self, process: &ClientProcess, item: &str) -> Result<u64, BoxError> {
         Ok(process.database().numbers.get(item).copied().unwrap_or(0))
     }
 }

@@ -1,5 +1,5 @@
-//! A coordinator in memory, without replication, for tests of the session. For each gtid it records the first proposed
-//! outcome and delivers it (T5, T6, B7).
+//! An in-memory, unreplicated coordinator for session tests. It records the first outcome proposed for each
+//! gtid and delivers it (T5, T6, B7).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -10,12 +10,12 @@ use std::task::{Context, Poll};
 use super::store::PROOF;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
-use synod::{Gtid, Lineage};
-use synod_proto::command::{Decide, NamedBranch, Proposal};
+use synod::{ClusterId, Gtid};
+use synod_proto::command::{BranchRef, Decide, Proposal};
 use synod_proto::ids::{BranchId, RequestId, ResourceId, UnixMillis};
 use synod_proto::session::{
-    AbortCause, AbortKind, Answer, BranchStatus, Decision, DeliveryStatus, Outcome, Request, Response,
-    TransactionStatus,
+    AbortCause, AbortKind, BranchStatus, Decision, DeliveryStatus, InquiryResult, Outcome, SessionRequest,
+    SessionResponse, TransactionStatus,
 };
 use synod_proto::{v1, wire};
 use tokio::net::TcpListener;
@@ -26,32 +26,32 @@ use tonic::server::{Grpc, NamedService, StreamingService};
 use tonic::{Status, Streaming};
 use tonic_prost::ProstCodec;
 
-type Outbox = mpsc::UnboundedSender<Result<v1::SessionResponses, Status>>;
+type TestResponseSender = mpsc::UnboundedSender<Result<v1::SessionResponses, Status>>;
 
 #[derive(Clone)]
 pub struct TestCoordinator {
     address: String,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<TestCoordinatorState>>,
 }
 
-struct State {
-    lineage: Lineage,
-    records: BTreeMap<Gtid, Record>,
-    sessions: Vec<Session>,
-    waiters: Vec<(Gtid, RequestId, Outbox)>,
+struct TestCoordinatorState {
+    cluster_id: ClusterId,
+    records: BTreeMap<Gtid, TestOutcomeRecord>,
+    sessions: Vec<TestCoordinatorSession>,
+    waiters: Vec<(Gtid, RequestId, TestResponseSender)>,
     proposals: Vec<Decide>,
-    /// Records outcomes, but does not answer.
+    /// If set, outcomes are recorded but no response is sent.
     is_silent: bool,
 }
 
-struct Session {
-    outbox: Outbox,
+struct TestCoordinatorSession {
+    sender: TestResponseSender,
     resources: BTreeSet<ResourceId>,
 }
 
-enum Record {
+enum TestOutcomeRecord {
     Committed {
-        branches: Vec<NamedBranch>,
+        branches: Vec<BranchRef>,
         read_only_count: u32,
         acknowledged: BTreeSet<BranchId>,
     },
@@ -60,14 +60,14 @@ enum Record {
 
 impl TestCoordinator {
     pub async fn start() -> Self {
-        Self::start_as(Lineage([1; 16])).await
+        Self::start_as(ClusterId([1; 16])).await
     }
 
-    pub async fn start_as(lineage: Lineage) -> Self {
+    pub async fn start_as(cluster_id: ClusterId) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = format!("http://{}", listener.local_addr().unwrap());
-        let state = State {
-            lineage,
+        let state = TestCoordinatorState {
+            cluster_id,
             records: BTreeMap::new(),
             sessions: Vec::new(),
             waiters: Vec::new(),
@@ -89,7 +89,7 @@ impl TestCoordinator {
         self.address.clone()
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, TestCoordinatorState> {
         self.state.lock().unwrap()
     }
 
@@ -107,22 +107,22 @@ impl TestCoordinator {
         self.proposals_for(gtid).into_iter().filter_map(cause).collect()
     }
 
-    /// Somebody else's proposal.
+    /// Records an abort, as if another party had proposed it first.
     pub fn abort_first(&self, gtid: Gtid, kind: AbortKind) {
         self.state()
             .records
-            .insert(gtid, Record::Aborted(AbortCause::new(kind, "first")));
+            .insert(gtid, TestOutcomeRecord::Aborted(AbortCause::new(kind, "first")));
     }
 
-    /// Somebody else's commit of one branch.
+    /// Records a commit of one branch, as if another party had proposed it first.
     pub fn commit_first(&self, branch: BranchId, resource: ResourceId) {
-        let named = NamedBranch {
+        let named = BranchRef {
             call: branch.call,
             execution: branch.execution,
             resource,
             proof: PROOF,
         };
-        let committed = Record::Committed {
+        let committed = TestOutcomeRecord::Committed {
             branches: vec![named],
             read_only_count: 0,
             acknowledged: BTreeSet::new(),
@@ -135,78 +135,84 @@ impl TestCoordinator {
     }
 }
 
-impl State {
-    fn on_request(&mut self, session: usize, request: Request) {
-        let outbox = self.sessions[session].outbox.clone();
+impl TestCoordinatorState {
+    fn on_request(&mut self, session: usize, request: SessionRequest) {
+        let sender = self.sessions[session].sender.clone();
         match request {
-            Request::Attach {
+            SessionRequest::Attach {
                 request, resources, ..
             } => {
                 let resources = resources.into_iter().map(|database| database.id);
                 self.sessions[session].resources.extend(resources);
-                let attached = Response::Attached {
+                let attached = SessionResponse::Attached {
                     request,
-                    lineage: self.lineage,
+                    cluster_id: self.cluster_id,
                     restore_count: 0,
                 };
-                say(&outbox, attached);
+                send_response(&sender, attached);
                 let gtids: Vec<Gtid> = self.records.keys().copied().collect();
                 gtids.into_iter().for_each(|gtid| self.deliver(gtid));
             }
-            Request::Decide { request, command } => {
+            SessionRequest::Decide { request, command } => {
                 let decide = Decide::decode(&command).unwrap();
                 let decision = self.decide(&decide);
                 if !self.is_silent {
-                    say(&outbox, Response::Recorded { request, decision });
+                    send_response(&sender, SessionResponse::Recorded { request, decision });
                 }
                 self.deliver(decide.gtid);
             }
-            Request::Inquire { branch, deadline, .. } => {
+            SessionRequest::Inquire { branch, deadline, .. } => {
                 if now() > deadline {
                     let cause = AbortCause::new(AbortKind::Deadline, "inquired after the deadline");
-                    self.records.entry(branch.gtid).or_insert(Record::Aborted(cause));
+                    self.records
+                        .entry(branch.gtid)
+                        .or_insert(TestOutcomeRecord::Aborted(cause));
                 }
-                let answer = match self.records.get(&branch.gtid) {
-                    None => Answer::Undecided,
-                    Some(Record::Aborted(_)) => Answer::Aborted,
-                    Some(Record::Committed { branches, .. }) => {
+                let result = match self.records.get(&branch.gtid) {
+                    None => InquiryResult::Undecided,
+                    Some(TestOutcomeRecord::Aborted(_)) => InquiryResult::Aborted,
+                    Some(TestOutcomeRecord::Committed { branches, .. }) => {
                         let is_named = branches.iter().any(|named| named.id(branch.gtid) == branch);
                         if is_named {
-                            Answer::Committed
+                            InquiryResult::Committed
                         } else {
-                            Answer::Aborted
+                            InquiryResult::Aborted
                         }
                     }
                 };
-                say(&outbox, Response::Answered { branch, answer });
+                send_response(&sender, SessionResponse::InquiryResponse { branch, result });
             }
-            Request::Acknowledge { branch, .. } => {
-                if let Some(Record::Committed { acknowledged, .. }) = self.records.get_mut(&branch.gtid) {
+            SessionRequest::Acknowledge { branch, .. } => {
+                if let Some(TestOutcomeRecord::Committed { acknowledged, .. }) =
+                    self.records.get_mut(&branch.gtid)
+                {
                     acknowledged.insert(branch);
                 }
-                self.answer_waiters();
+                self.notify_waiters();
             }
-            Request::AwaitDelivery { request, gtid } => {
-                self.waiters.push((gtid, request, outbox));
-                self.answer_waiters();
+            SessionRequest::AwaitDelivery { request, gtid } => {
+                self.waiters.push((gtid, request, sender));
+                self.notify_waiters();
             }
-            Request::Outcome { request, gtid } => {
+            SessionRequest::Outcome { request, gtid } => {
                 let status = self.status(gtid);
-                say(&outbox, Response::Status { request, status });
+                send_response(&sender, SessionResponse::Status { request, status });
             }
-            Request::Hazard { branch, text, .. } => panic!("{branch}: {text}"),
-            Request::PrepareAndDecide { .. } | Request::Introduce { .. } | Request::Voted(_) => {
-                panic!("open branches are tested with a real coordinator")
+            SessionRequest::Hazard { branch, text, .. } => panic!("{branch}: {text}"),
+            SessionRequest::PrepareAndDecide { .. }
+            | SessionRequest::Introduce { .. }
+            | SessionRequest::Voted(_) => {
+                panic!("shared branches are tested with a real coordinator")
             }
-            Request::Proved { .. }
-            | Request::Intervene { .. }
-            | Request::List { .. }
-            | Request::ListInDoubt { .. }
-            | Request::Locks { .. } => {}
+            SessionRequest::Proved { .. }
+            | SessionRequest::Intervene { .. }
+            | SessionRequest::List { .. }
+            | SessionRequest::ListInDoubt { .. }
+            | SessionRequest::Locks { .. } => {}
         }
     }
 
-    /// First wins (T9).
+    /// The first proposal wins (T9).
     fn decide(&mut self, decide: &Decide) -> Decision {
         self.proposals.push(decide.clone());
         let record = self
@@ -216,29 +222,29 @@ impl State {
                 Proposal::Commit {
                     branches,
                     read_only_count,
-                } => Record::Committed {
+                } => TestOutcomeRecord::Committed {
                     branches: branches.clone(),
                     read_only_count: *read_only_count,
                     acknowledged: BTreeSet::new(),
                 },
-                Proposal::Abort { cause, .. } => Record::Aborted(cause.clone()),
+                Proposal::Abort { cause, .. } => TestOutcomeRecord::Aborted(cause.clone()),
             });
         match (record, &decide.proposal) {
-            (Record::Aborted(cause), _) => Decision::Aborted(cause.clone()),
+            (TestOutcomeRecord::Aborted(cause), _) => Decision::Aborted(cause.clone()),
             (
-                Record::Committed { branches, .. },
+                TestOutcomeRecord::Committed { branches, .. },
                 Proposal::Commit {
                     branches: proposed, ..
                 },
             ) if branches != proposed => Decision::Mismatch,
-            (Record::Committed { .. }, _) => Decision::Committed,
+            (TestOutcomeRecord::Committed { .. }, _) => Decision::Committed,
         }
     }
 
     fn deliver(&self, gtid: Gtid) {
         let (outcome, branches) = match self.records.get(&gtid) {
-            Some(Record::Committed { branches, .. }) => (Outcome::Committed, branches.clone()),
-            Some(Record::Aborted(_)) => {
+            Some(TestOutcomeRecord::Committed { branches, .. }) => (Outcome::Committed, branches.clone()),
+            Some(TestOutcomeRecord::Aborted(_)) => {
                 let proposed = self.proposals.iter().filter(|decide| decide.gtid == gtid);
                 (
                     Outcome::Aborted,
@@ -248,30 +254,30 @@ impl State {
             None => return,
         };
         for named in branches {
-            let deliver = Response::Deliver {
+            let deliver = SessionResponse::Deliver {
                 branch: named.id(gtid),
                 resource: named.resource,
                 outcome,
                 proof: named.proof,
             };
-            let has_it = |session: &&Session| session.resources.contains(&named.resource);
+            let has_it = |session: &&TestCoordinatorSession| session.resources.contains(&named.resource);
             for session in self.sessions.iter().filter(has_it) {
-                say(&session.outbox, deliver.clone());
+                send_response(&session.sender, deliver.clone());
             }
         }
     }
 
-    fn answer_waiters(&mut self) {
+    fn notify_waiters(&mut self) {
         let Self { records, waiters, .. } = self;
-        waiters.retain(|(gtid, request, outbox)| {
+        waiters.retain(|(gtid, request, sender)| {
             let (request, gtid) = (*request, *gtid);
             match records.get(&gtid) {
-                Some(Record::Committed {
+                Some(TestOutcomeRecord::Committed {
                     branches,
                     acknowledged,
                     ..
                 }) if branches.len() == acknowledged.len() => {
-                    say(outbox, Response::Delivered { request, gtid });
+                    send_response(sender, SessionResponse::Delivered { request, gtid });
                     false
                 }
                 _ => true,
@@ -282,13 +288,13 @@ impl State {
     fn status(&self, gtid: Gtid) -> TransactionStatus {
         match self.records.get(&gtid) {
             None => TransactionStatus::Undecided,
-            Some(Record::Aborted(cause)) => TransactionStatus::Aborted(cause.clone()),
-            Some(Record::Committed {
+            Some(TestOutcomeRecord::Aborted(cause)) => TransactionStatus::Aborted(cause.clone()),
+            Some(TestOutcomeRecord::Committed {
                 branches,
                 read_only_count,
                 acknowledged,
             }) => {
-                let status = |named: &NamedBranch| BranchStatus {
+                let status = |named: &BranchRef| BranchStatus {
                     id: Some((named.call, named.execution)),
                     resource: named.resource.into(),
                     delivery: if acknowledged.contains(&named.id(gtid)) {
@@ -312,22 +318,22 @@ pub fn now() -> UnixMillis {
     UnixMillis(since_epoch.as_millis().try_into().unwrap())
 }
 
-fn say(outbox: &Outbox, response: Response) {
-    let _client_is_gone = outbox.send(Ok(wire::responses([response], |_leader| None)));
+fn send_response(sender: &TestResponseSender, response: SessionResponse) {
+    let _client_is_gone = sender.send(Ok(wire::responses([response], |_leader| None)));
 }
 
-/// The only method of the coordinator that the library calls.
+/// Implements the session stream, the only coordinator RPC that the library calls.
 impl StreamingService<v1::SessionRequests> for TestCoordinator {
     type Response = v1::SessionResponses;
     type ResponseStream = UnboundedReceiverStream<Result<v1::SessionResponses, Status>>;
     type Future = Ready<Result<tonic::Response<Self::ResponseStream>, Status>>;
 
     fn call(&mut self, requests: tonic::Request<Streaming<v1::SessionRequests>>) -> Self::Future {
-        let (outbox, inbox) = mpsc::unbounded_channel();
+        let (sender, inbox) = mpsc::unbounded_channel();
         let session = {
             let mut state = self.state();
-            state.sessions.push(Session {
-                outbox,
+            state.sessions.push(TestCoordinatorSession {
+                sender,
                 resources: BTreeSet::new(),
             });
             state.sessions.len() - 1
@@ -337,14 +343,15 @@ impl StreamingService<v1::SessionRequests> for TestCoordinator {
         tokio::spawn(async move {
             while let Some(Ok(batch)) = requests.next().await {
                 for request in batch.requests {
-                    let request = Request::try_from(request).expect("the library sends well-formed requests");
+                    let request =
+                        SessionRequest::try_from(request).expect("the library sends well-formed requests");
                     this.state().on_request(session, request);
                 }
                 for packed in &batch.acknowledged {
                     let (resource, branches) = wire::unpack_branches(packed).unwrap();
                     for branch in branches {
                         this.state()
-                            .on_request(session, Request::Acknowledge { branch, resource });
+                            .on_request(session, SessionRequest::Acknowledge { branch, resource });
                     }
                 }
             }

@@ -1,11 +1,12 @@
-//! What the tests of the public API run against: a coordinator in memory that keeps the register's rules, a
-//! store in memory that keeps the resource manager's contract, and a gRPC service whose methods are closures.
-#![allow(unreachable_pub, reason = "each test file uses its own part")]
+//! Test doubles for the public API: an in-memory coordinator that follows the outcome table's rules, an
+//! in-memory store that satisfies the resource manager contract, and a gRPC service whose methods are
+//! closures.
+#![allow(unreachable_pub, reason = "each test file uses only some of the helpers")]
 
 pub mod coordinator;
+pub mod duplicating;
 pub mod shop;
 pub mod store;
-pub mod twice;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::{Channel, Endpoint, Server};
 
 use coordinator::TestCoordinator;
-use shop::{Handler, Item, Reply, ShopClient, ShopServer, handler, item};
+use shop::{Handler, Item, ShopClient, ShopResult, ShopServer, handler, item};
 use store::MemoryStore;
 use tonic::{Code, Status};
 
@@ -28,23 +29,23 @@ pub async fn eventually(what: &str, mut is_reached: impl FnMut() -> bool) {
     };
     tokio::time::timeout(Duration::from_secs(10), reached)
         .await
-        .unwrap_or_else(|_| panic!("never reached: {what}"));
+        .unwrap_or_else(|_| panic!("timed out waiting until: {what}"));
 }
 
-/// One process of the tests: a participant with one database.
-pub struct Service {
+/// A test service: a participant with one database.
+pub struct TestService {
     pub participant: Participant,
     pub store: MemoryStore,
     pub resource: Resource<MemoryStore>,
 }
 
-impl Service {
+impl TestService {
     pub async fn start(coordinator: &TestCoordinator) -> Self {
-        Self::impatient(coordinator, Duration::from_secs(5)).await
+        Self::with_outcome_timeout(coordinator, Duration::from_secs(5)).await
     }
 
-    /// A commit that is not answered in this time is in doubt.
-    pub async fn impatient(coordinator: &TestCoordinator, outcome_timeout: Duration) -> Self {
+    /// Starts a service whose commits are in doubt if no response arrives within `outcome_timeout`.
+    pub async fn with_outcome_timeout(coordinator: &TestCoordinator, outcome_timeout: Duration) -> Self {
         let builder = Participant::builder().coordinators([coordinator.address()]);
         let participant = builder.outcome_timeout(outcome_timeout).connect().await;
         Self::with(participant.unwrap(), MemoryStore::default()).await
@@ -68,7 +69,7 @@ impl Service {
         added.await.unwrap()
     }
 
-    /// Nothing has taken effect, and nothing is prepared.
+    /// Asserts that nothing is committed or prepared.
     pub fn assert_untouched(&self) {
         assert_eq!(
             (self.store.numbers(), self.store.prepared()),
@@ -76,7 +77,7 @@ impl Service {
         );
     }
 
-    /// Waits until every branch has ended.
+    /// Waits until no branch is prepared.
     pub async fn settled(&self) {
         eventually("nothing is prepared", || self.store.prepared().is_empty()).await;
     }
@@ -101,7 +102,7 @@ pub async fn serve_bare(handler: Handler) -> Channel {
     channel
 }
 
-/// What arrives at a free port, and a channel to it.
+/// Binds a free port. Returns its incoming connections and a channel to it.
 async fn port() -> (TcpListenerStream, Channel) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = format!("http://{}", listener.local_addr().unwrap());
@@ -109,28 +110,28 @@ async fn port() -> (TcpListenerStream, Channel) {
     (TcpListenerStream::new(listener), channel)
 }
 
-pub async fn call(txn: &Transaction, channel: &Channel, name: &str, amount: i64) -> Reply {
+pub async fn call(txn: &Transaction, channel: &Channel, name: &str, amount: i64) -> ShopResult {
     txn.client(channel, ShopClient::new)
         .call(item(name, amount))
         .await
 }
 
-/// How long effects may take.
-pub const DELIVERY: Duration = Duration::from_secs(10);
+/// Timeout for the delivery of an outcome.
+pub const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub async fn commit(txn: Transaction) {
     let committed = txn.commit().await.unwrap();
-    committed.delivered(DELIVERY).await.unwrap();
+    committed.delivered(DELIVERY_TIMEOUT).await.unwrap();
 }
 
-/// The error of a commit that is refused because a call of the transaction has failed.
+/// Commits, and returns the `RollbackOnly` error that a failed call must cause.
 pub async fn rollback_only(txn: Transaction) -> CommitError {
     let error = txn.commit().await.expect_err("a call has failed");
     assert!(matches!(error, CommitError::RollbackOnly { .. }), "{error:?}");
     error
 }
 
-pub fn said(status: &Status) -> (Code, &str) {
+pub fn code_and_message(status: &Status) -> (Code, &str) {
     (status.code(), status.message())
 }
 
@@ -141,8 +142,9 @@ pub fn numbers(pairs: &[(&str, i64)]) -> BTreeMap<String, i64> {
         .collect()
 }
 
-/// A transactional method: adds an amount to a number. A negative result is a business refusal.
-pub fn adding(service: &Service) -> Handler {
+/// Returns a transactional handler that adds an amount to a counter. A negative result is an application
+/// error.
+pub fn adding(service: &TestService) -> Handler {
     let resource = service.resource.clone();
     handler(move |request| {
         let resource = resource.clone();

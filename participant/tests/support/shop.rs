@@ -1,4 +1,4 @@
-//! A gRPC service written out by hand: one unary method and one that streams its replies, both given as closures.
+//! A hand-written gRPC service with one unary and one server-streaming method, both backed by a closure.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -29,13 +29,13 @@ pub fn item(name: &str, amount: i64) -> Item {
     }
 }
 
-pub type Reply = Result<Response<Item>, Status>;
-pub type Handler = Arc<dyn Fn(Request<Item>) -> BoxFuture<'static, Reply> + Send + Sync>;
+pub type ShopResult = Result<Response<Item>, Status>;
+pub type Handler = Arc<dyn Fn(Request<Item>) -> BoxFuture<'static, ShopResult> + Send + Sync>;
 
 pub fn handler<F, Fut>(method: F) -> Handler
 where
     F: Fn(Request<Item>) -> Fut + Send + Sync + 'static,
-    Fut: Future<Output = Reply> + Send + 'static,
+    Fut: Future<Output = ShopResult> + Send + 'static,
 {
     Arc::new(move |request| Box::pin(method(request)))
 }
@@ -55,21 +55,21 @@ impl NamedService for ShopServer {
     const NAME: &'static str = "test.Shop";
 }
 
-struct Unary(Handler);
+struct UnaryMethod(Handler);
 
-impl UnaryService<Item> for Unary {
+impl UnaryService<Item> for UnaryMethod {
     type Response = Item;
-    type Future = BoxFuture<'static, Reply>;
+    type Future = BoxFuture<'static, ShopResult>;
 
     fn call(&mut self, request: Request<Item>) -> Self::Future {
         (self.0)(request)
     }
 }
 
-/// Streams the unary reply twice.
-struct Twice(Handler);
+/// Streams the unary response twice.
+struct StreamingMethod(Handler);
 
-impl ServerStreamingService<Item> for Twice {
+impl ServerStreamingService<Item> for StreamingMethod {
     type Response = Item;
     type ResponseStream = BoxStream<'static, Result<Item, Status>>;
     type Future = BoxFuture<'static, Result<Response<Self::ResponseStream>, Status>>;
@@ -98,8 +98,8 @@ impl Service<http::Request<Body>> for ShopServer {
         Box::pin(async move {
             let mut grpc = tonic::server::Grpc::new(ProstCodec::<Item, Item>::default());
             Ok(match request.uri().path() {
-                "/test.Shop/Stream" => grpc.server_streaming(Twice(handler), request).await,
-                _ => grpc.unary(Unary(handler), request).await,
+                "/test.Shop/Stream" => grpc.server_streaming(StreamingMethod(handler), request).await,
+                _ => grpc.unary(UnaryMethod(handler), request).await,
             })
         })
     }
@@ -123,7 +123,7 @@ where
         }
     }
 
-    pub async fn call(&mut self, request: impl tonic::IntoRequest<Item>) -> Reply {
+    pub async fn call(&mut self, request: impl tonic::IntoRequest<Item>) -> ShopResult {
         self.ready().await?;
         let path = PathAndQuery::from_static("/test.Shop/Call");
         self.inner

@@ -1,24 +1,24 @@
-//! A store in memory: numbers by name. It survives the end of a branch, not of the process.
+//! An in-memory store of named counters. Its data outlives a branch, but not the process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use synod::resource::{
-    BranchContext, BranchState, Effect, Identity, InDoubtBranch, Prepared, ResourceError, ResourceManager,
-    Watermark,
+    BranchContext, BranchState, FinishResult, InDoubtBranch, PrepareResult, ResourceError, ResourceIdentity,
+    ResourceManager, Watermark,
 };
-use synod::{BranchId, Lineage, ResourceId};
+use synod::{BranchId, ClusterId, ResourceId};
 
-/// What every branch votes with.
+/// Proof value carried by every vote.
 pub const PROOF: u64 = 7;
 
 #[derive(Clone)]
 pub struct MemoryStore {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<MemoryStoreState>>,
 }
 
-struct State {
-    identity: Identity,
+struct MemoryStoreState {
+    identity: ResourceIdentity,
     numbers: BTreeMap<String, i64>,
     prepared: BTreeMap<BranchId, (BranchContext, BTreeMap<String, i64>)>,
     committed: BTreeSet<BranchId>,
@@ -31,11 +31,11 @@ impl Default for MemoryStore {
     fn default() -> Self {
         let mut id = [0; 16];
         getrandom::fill(&mut id).unwrap();
-        let identity = Identity {
+        let identity = ResourceIdentity {
             resource: ResourceId(id),
-            lineage: None,
+            cluster_id: None,
         };
-        let state = State {
+        let state = MemoryStoreState {
             identity,
             numbers: BTreeMap::new(),
             prepared: BTreeMap::new(),
@@ -51,13 +51,13 @@ impl Default for MemoryStore {
 }
 
 impl MemoryStore {
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, MemoryStoreState> {
         self.state.lock().unwrap()
     }
 
-    pub fn bound_to(lineage: Lineage) -> Self {
+    pub fn bound_to(cluster_id: ClusterId) -> Self {
         let store = Self::default();
-        store.state().identity.lineage = Some(lineage);
+        store.state().identity.cluster_id = Some(cluster_id);
         store
     }
 
@@ -122,7 +122,7 @@ impl ResourceManager for MemoryStore {
         &self,
         context: &BranchContext,
         tx: Box<MemoryTransaction>,
-    ) -> Result<Prepared, ResourceError> {
+    ) -> Result<PrepareResult, ResourceError> {
         let mut state = self.state();
         state.prepare_count += 1;
         if let Some(error) = state.prepare_error.take() {
@@ -134,36 +134,36 @@ impl ResourceManager for MemoryStore {
             });
         }
         if tx.writes.is_empty() {
-            return Ok(Prepared::ReadOnly);
+            return Ok(PrepareResult::ReadOnly);
         }
         let prepared = (context.clone(), tx.writes);
         state.prepared.insert(context.branch, prepared);
-        Ok(Prepared::Durable { proof: PROOF })
+        Ok(PrepareResult::Durable { proof: PROOF })
     }
 
-    async fn commit(&self, branch: &BranchId, proof: u64) -> Result<Effect, ResourceError> {
-        assert_eq!(proof, PROOF, "the vote's proof comes back");
+    async fn commit(&self, branch: &BranchId, proof: u64) -> Result<FinishResult, ResourceError> {
+        assert_eq!(proof, PROOF, "the commit carries the vote's proof");
         let mut state = self.state();
         if state.committed.contains(branch) {
-            return Ok(Effect::AlreadyApplied);
+            return Ok(FinishResult::AlreadyApplied);
         }
         match state.prepared.remove(branch) {
             Some((_, writes)) => {
                 state.numbers.extend(writes);
                 state.committed.insert(*branch);
-                Ok(Effect::Applied)
+                Ok(FinishResult::Applied)
             }
-            None => Ok(Effect::Unknown("no such branch".to_owned())),
+            None => Ok(FinishResult::Unknown("no such branch".to_owned())),
         }
     }
 
-    async fn abort(&self, branch: &BranchId) -> Result<Effect, ResourceError> {
+    async fn abort(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {
         let mut state = self.state();
         state.aborted.insert(*branch);
         Ok(if state.prepared.remove(branch).is_some() {
-            Effect::Applied
+            FinishResult::Applied
         } else {
-            Effect::AlreadyApplied
+            FinishResult::AlreadyApplied
         })
     }
 
@@ -187,13 +187,13 @@ impl ResourceManager for MemoryStore {
         Ok(self.state().prepared.values().map(in_doubt).collect())
     }
 
-    async fn identity(&self, bind: Option<Lineage>) -> Result<Identity, ResourceError> {
+    async fn identity(&self, bind: Option<ClusterId>) -> Result<ResourceIdentity, ResourceError> {
         let mut state = self.state();
-        match (state.identity.lineage, bind) {
+        match (state.identity.cluster_id, bind) {
             (Some(found), Some(expected)) if found != expected => {
-                return Err(ResourceError::ForeignLineage { expected, found });
+                return Err(ResourceError::ForeignClusterId { expected, found });
             }
-            (None, Some(_)) => state.identity.lineage = bind,
+            (None, Some(_)) => state.identity.cluster_id = bind,
             _ => {}
         }
         Ok(state.identity.clone())

@@ -1,13 +1,15 @@
-//! The list of transactions that keep databases waiting, from the wire and back.
+//! Conversions for the list of in-doubt transactions.
 
-use super::{Malformed, branches, database, gtid, present, read_list, transactions};
+use super::{MalformedMessage, branches, database, gtid, present, read_list, transactions};
 use crate::ids::{CallId, ExecutionId, UnixMillis};
-use crate::limits::LIST_COUNT_MAX;
-use crate::session::{InDoubt, InDoubtPage, InDoubtState, InquiringBranch, OpenRestore, UnheardDatabase};
+use crate::limits::MAX_PAGE_SIZE;
+use crate::session::{
+    InDoubtPage, InDoubtState, InDoubtTransaction, InquiringBranch, PendingRestore, UnreportedDatabase,
+};
 use crate::v1;
-use crate::v1::transaction_in_doubt::State as WireState;
+use crate::v1::in_doubt_transaction::State as WireState;
 
-impl From<InDoubtPage> for v1::ListInDoubtReply {
+impl From<InDoubtPage> for v1::ListInDoubtResponse {
     fn from(page: InDoubtPage) -> Self {
         Self {
             transactions: page.transactions.into_iter().map(Into::into).collect(),
@@ -18,12 +20,12 @@ impl From<InDoubtPage> for v1::ListInDoubtReply {
     }
 }
 
-impl TryFrom<v1::ListInDoubtReply> for InDoubtPage {
-    type Error = Malformed;
+impl TryFrom<v1::ListInDoubtResponse> for InDoubtPage {
+    type Error = MalformedMessage;
 
-    fn try_from(wire: v1::ListInDoubtReply) -> Result<Self, Malformed> {
+    fn try_from(wire: v1::ListInDoubtResponse) -> Result<Self, MalformedMessage> {
         Ok(Self {
-            transactions: transactions("ListInDoubtReply.transactions", wire.transactions)?,
+            transactions: transactions("ListInDoubtResponse.transactions", wire.transactions)?,
             inquiries_since: UnixMillis(wire.inquiries_since_unix_ms),
             inquiries_dropped_count: wire.inquiries_dropped_count,
             restore: wire.restore.map(TryInto::try_into).transpose()?,
@@ -31,52 +33,57 @@ impl TryFrom<v1::ListInDoubtReply> for InDoubtPage {
     }
 }
 
-impl From<OpenRestore> for v1::OpenRestore {
-    fn from(restore: OpenRestore) -> Self {
+impl From<PendingRestore> for v1::PendingRestore {
+    fn from(restore: PendingRestore) -> Self {
         Self {
             from_unix_ms: restore.from.0,
             up_to_unix_ms: restore.up_to.map(|up_to| up_to.0),
-            unheard: restore.unheard.into_iter().map(Into::into).collect(),
+            unreported: restore.unreported.into_iter().map(Into::into).collect(),
         }
     }
 }
 
-impl TryFrom<v1::OpenRestore> for OpenRestore {
-    type Error = Malformed;
+impl TryFrom<v1::PendingRestore> for PendingRestore {
+    type Error = MalformedMessage;
 
-    fn try_from(wire: v1::OpenRestore) -> Result<Self, Malformed> {
-        let count_max = LIST_COUNT_MAX as usize;
+    fn try_from(wire: v1::PendingRestore) -> Result<Self, MalformedMessage> {
+        let max_count = MAX_PAGE_SIZE as usize;
         Ok(Self {
             from: UnixMillis(wire.from_unix_ms),
             up_to: wire.up_to_unix_ms.map(UnixMillis),
-            unheard: read_list("OpenRestore.unheard", "databases", wire.unheard, count_max)?,
+            unreported: read_list(
+                "PendingRestore.unreported",
+                "databases",
+                wire.unreported,
+                max_count,
+            )?,
         })
     }
 }
 
-impl From<UnheardDatabase> for v1::UnheardDatabase {
-    fn from(unheard: UnheardDatabase) -> Self {
+impl From<UnreportedDatabase> for v1::UnreportedDatabase {
+    fn from(unreported: UnreportedDatabase) -> Self {
         Self {
-            resource: unheard.database.id.into(),
-            resource_name: unheard.database.name.to_string(),
-            connected: unheard.is_connected,
+            resource: unreported.database.id.into(),
+            resource_name: unreported.database.name.to_string(),
+            connected: unreported.is_connected,
         }
     }
 }
 
-impl TryFrom<v1::UnheardDatabase> for UnheardDatabase {
-    type Error = Malformed;
+impl TryFrom<v1::UnreportedDatabase> for UnreportedDatabase {
+    type Error = MalformedMessage;
 
-    fn try_from(wire: v1::UnheardDatabase) -> Result<Self, Malformed> {
+    fn try_from(wire: v1::UnreportedDatabase) -> Result<Self, MalformedMessage> {
         Ok(Self {
-            database: database("UnheardDatabase.resource", &wire.resource, wire.resource_name)?,
+            database: database("UnreportedDatabase.resource", &wire.resource, wire.resource_name)?,
             is_connected: wire.connected,
         })
     }
 }
 
-impl From<InDoubt> for v1::TransactionInDoubt {
-    fn from(transaction: InDoubt) -> Self {
+impl From<InDoubtTransaction> for v1::InDoubtTransaction {
+    fn from(transaction: InDoubtTransaction) -> Self {
         let state = match transaction.state {
             InDoubtState::Unfinished {
                 recorded_at,
@@ -104,11 +111,11 @@ impl From<InDoubt> for v1::TransactionInDoubt {
     }
 }
 
-impl TryFrom<v1::TransactionInDoubt> for InDoubt {
-    type Error = Malformed;
+impl TryFrom<v1::InDoubtTransaction> for InDoubtTransaction {
+    type Error = MalformedMessage;
 
-    fn try_from(wire: v1::TransactionInDoubt) -> Result<Self, Malformed> {
-        let state = match present("TransactionInDoubt.state", wire.state)? {
+    fn try_from(wire: v1::InDoubtTransaction) -> Result<Self, MalformedMessage> {
+        let state = match present("InDoubtTransaction.state", wire.state)? {
             WireState::Unfinished(wire) => InDoubtState::Unfinished {
                 recorded_at: UnixMillis(wire.recorded_at_unix_ms),
                 branches: branches("UnfinishedCommit.branches", wire.branches)?,
@@ -121,7 +128,7 @@ impl TryFrom<v1::TransactionInDoubt> for InDoubt {
             },
         };
         Ok(Self {
-            gtid: gtid("TransactionInDoubt.gtid", &wire.gtid)?,
+            gtid: gtid("InDoubtTransaction.gtid", &wire.gtid)?,
             state,
         })
     }
@@ -139,9 +146,9 @@ impl From<InquiringBranch> for v1::InquiringBranch {
 }
 
 impl TryFrom<v1::InquiringBranch> for InquiringBranch {
-    type Error = Malformed;
+    type Error = MalformedMessage;
 
-    fn try_from(wire: v1::InquiringBranch) -> Result<Self, Malformed> {
+    fn try_from(wire: v1::InquiringBranch) -> Result<Self, MalformedMessage> {
         Ok(Self {
             call: CallId(wire.call),
             execution: ExecutionId(wire.execution),

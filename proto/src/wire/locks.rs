@@ -1,32 +1,33 @@
-//! The service `Locks`, for other languages and the command line: its requests as [`Ask`], its replies from [`Answer`].
+//! Conversions for the `Locks` service, used by the CLI and other languages: requests to [`LockServiceRequest`] and
+//! responses from [`LockServiceResponse`].
 
-use super::{Malformed, Reason, malformed, signature, sixteen};
+use super::{MalformedMessage, MalformedReason, audit_info, malformed, uuid_bytes};
 use crate::ids::{ClaimId, FencingToken, LeaseId, Version};
 use crate::locks::{
-    Answer, Ask, Change, Changed, Claim, ForceRelease, Grant, HolderStatus, LeaseStatus, Listed, LockStatus,
-    Mode, Name, Put, Value,
+    ForceRelease, LeaseGrant, LeaseStatus, ListKind, LockClaim, LockCommand, LockHolder, LockMode, LockName,
+    LockServiceRequest, LockServiceResponse, LockStatus, PutValue, ValueChange, VersionedValue,
 };
 use crate::v1;
 use bytes::Bytes;
 
-fn lease(field: &'static str, bytes: &Bytes) -> Result<LeaseId, Malformed> {
-    sixteen(field, bytes).map(LeaseId)
+fn lease(field: &'static str, bytes: &Bytes) -> Result<LeaseId, MalformedMessage> {
+    uuid_bytes(field, bytes).map(LeaseId)
 }
 
-fn name(field: &'static str, text: String) -> Result<Name, Malformed> {
-    Name::try_from(text).map_err(|_| malformed(field, Reason::NotName))
+fn name(field: &'static str, text: String) -> Result<LockName, MalformedMessage> {
+    LockName::try_from(text).map_err(|_| malformed(field, MalformedReason::InvalidName))
 }
 
-/// An empty field starts the first page.
+/// An empty cursor selects the first page.
 fn after(text: String) -> Option<String> {
     (!text.is_empty()).then_some(text)
 }
 
-impl TryFrom<v1::GrantRequest> for Ask {
-    type Error = Malformed;
+impl TryFrom<v1::GrantRequest> for LockServiceRequest {
+    type Error = MalformedMessage;
 
-    fn try_from(wire: v1::GrantRequest) -> Result<Self, Malformed> {
-        Ok(Self::Change(Change::Grant(Grant {
+    fn try_from(wire: v1::GrantRequest) -> Result<Self, MalformedMessage> {
+        Ok(Self::Command(LockCommand::Grant(LeaseGrant {
             lease: lease("GrantRequest.lease", &wire.lease)?,
             ttl_ms: wire.ttl_ms,
             lock_delay_ms: wire.lock_delay_ms,
@@ -35,40 +36,40 @@ impl TryFrom<v1::GrantRequest> for Ask {
     }
 }
 
-impl TryFrom<v1::KeepAliveRequest> for Ask {
-    type Error = Malformed;
+impl TryFrom<v1::KeepAliveRequest> for LockServiceRequest {
+    type Error = MalformedMessage;
 
-    fn try_from(wire: v1::KeepAliveRequest) -> Result<Self, Malformed> {
+    fn try_from(wire: v1::KeepAliveRequest) -> Result<Self, MalformedMessage> {
         lease("KeepAliveRequest.lease", &wire.lease).map(Self::KeepAlive)
     }
 }
 
-impl TryFrom<v1::EndRequest> for Ask {
-    type Error = Malformed;
+impl TryFrom<v1::RevokeRequest> for LockServiceRequest {
+    type Error = MalformedMessage;
 
-    fn try_from(wire: v1::EndRequest) -> Result<Self, Malformed> {
-        let lease = lease("EndRequest.lease", &wire.lease)?;
-        Ok(Self::Change(Change::End(lease)))
+    fn try_from(wire: v1::RevokeRequest) -> Result<Self, MalformedMessage> {
+        let lease = lease("RevokeRequest.lease", &wire.lease)?;
+        Ok(Self::Command(LockCommand::Revoke(lease)))
     }
 }
 
-impl TryFrom<v1::LockRequest> for Ask {
-    type Error = Malformed;
+impl TryFrom<v1::LockRequest> for LockServiceRequest {
+    type Error = MalformedMessage;
 
-    fn try_from(wire: v1::LockRequest) -> Result<Self, Malformed> {
+    fn try_from(wire: v1::LockRequest) -> Result<Self, MalformedMessage> {
         const NAMES: &str = "LockRequest.names";
         let names = wire.names.into_iter().map(|text| name(NAMES, text));
         let mut names = names.collect::<Result<Vec<_>, _>>()?;
         names.sort_unstable();
         names.dedup();
-        Ok(Self::Change(Change::Claim(Claim {
+        Ok(Self::Command(LockCommand::Claim(LockClaim {
             lease: lease("LockRequest.lease", &wire.lease)?,
             id: ClaimId(wire.claim),
             names,
             mode: match (wire.permits, wire.shared) {
-                (0, false) => Mode::Exclusive,
-                (0, true) => Mode::Shared,
-                (of, _) => Mode::Permit { of },
+                (0, false) => LockMode::Exclusive,
+                (0, true) => LockMode::Shared,
+                (of, _) => LockMode::Permit { of },
             },
             waits: !wire.r#try,
             value: wire.value,
@@ -76,28 +77,28 @@ impl TryFrom<v1::LockRequest> for Ask {
     }
 }
 
-impl TryFrom<v1::UnlockRequest> for Ask {
-    type Error = Malformed;
+impl TryFrom<v1::UnlockRequest> for LockServiceRequest {
+    type Error = MalformedMessage;
 
-    fn try_from(wire: v1::UnlockRequest) -> Result<Self, Malformed> {
+    fn try_from(wire: v1::UnlockRequest) -> Result<Self, MalformedMessage> {
         let lease = lease("UnlockRequest.lease", &wire.lease)?;
-        Ok(Self::Change(Change::Release(lease, ClaimId(wire.claim))))
+        Ok(Self::Command(LockCommand::Release(lease, ClaimId(wire.claim))))
     }
 }
 
-impl TryFrom<v1::GetValueRequest> for Ask {
-    type Error = Malformed;
+impl TryFrom<v1::GetValueRequest> for LockServiceRequest {
+    type Error = MalformedMessage;
 
-    fn try_from(wire: v1::GetValueRequest) -> Result<Self, Malformed> {
+    fn try_from(wire: v1::GetValueRequest) -> Result<Self, MalformedMessage> {
         name("GetValueRequest.name", wire.name).map(Self::Get)
     }
 }
 
-impl TryFrom<v1::PutValueRequest> for Ask {
-    type Error = Malformed;
+impl TryFrom<v1::PutValueRequest> for LockServiceRequest {
+    type Error = MalformedMessage;
 
-    fn try_from(wire: v1::PutValueRequest) -> Result<Self, Malformed> {
-        Ok(Self::Change(Change::Put(Put {
+    fn try_from(wire: v1::PutValueRequest) -> Result<Self, MalformedMessage> {
+        Ok(Self::Command(LockCommand::Put(PutValue {
             name: name("PutValueRequest.name", wire.name)?,
             value: wire.value,
             expected: wire.expected.map(Version),
@@ -107,7 +108,7 @@ impl TryFrom<v1::PutValueRequest> for Ask {
     }
 }
 
-impl From<v1::WatchValuesRequest> for Ask {
+impl From<v1::WatchValuesRequest> for LockServiceRequest {
     fn from(wire: v1::WatchValuesRequest) -> Self {
         Self::Watch {
             prefix: wire.prefix,
@@ -116,58 +117,58 @@ impl From<v1::WatchValuesRequest> for Ask {
     }
 }
 
-impl From<v1::ListLocksRequest> for Ask {
+impl From<v1::ListLocksRequest> for LockServiceRequest {
     fn from(wire: v1::ListLocksRequest) -> Self {
         Self::List {
-            what: Listed::Locks,
+            what: ListKind::Locks,
             prefix: wire.prefix,
             after: after(wire.after),
         }
     }
 }
 
-impl From<v1::ListValuesRequest> for Ask {
+impl From<v1::ListValuesRequest> for LockServiceRequest {
     fn from(wire: v1::ListValuesRequest) -> Self {
         Self::List {
-            what: Listed::Values,
+            what: ListKind::Values,
             prefix: wire.prefix,
             after: after(wire.after),
         }
     }
 }
 
-impl TryFrom<v1::ListLeasesRequest> for Ask {
-    type Error = Malformed;
+impl TryFrom<v1::ListLeasesRequest> for LockServiceRequest {
+    type Error = MalformedMessage;
 
-    fn try_from(wire: v1::ListLeasesRequest) -> Result<Self, Malformed> {
+    fn try_from(wire: v1::ListLeasesRequest) -> Result<Self, MalformedMessage> {
         let after = match wire.after.is_empty() {
             true => None,
             false => Some(lease("ListLeasesRequest.after", &wire.after)?.to_string()),
         };
         Ok(Self::List {
-            what: Listed::Leases,
+            what: ListKind::Leases,
             prefix: String::new(),
             after,
         })
     }
 }
 
-impl TryFrom<v1::TakeLockRequest> for Ask {
-    type Error = Malformed;
+impl TryFrom<v1::ForceReleaseRequest> for LockServiceRequest {
+    type Error = MalformedMessage;
 
-    fn try_from(wire: v1::TakeLockRequest) -> Result<Self, Malformed> {
-        const SIGNED: [&str; 2] = ["TakeLockRequest.author", "TakeLockRequest.reason"];
-        Ok(Self::Change(Change::ForceRelease(ForceRelease {
-            name: name("TakeLockRequest.name", wire.name)?,
-            signature: signature(SIGNED, wire.author, wire.reason)?,
+    fn try_from(wire: v1::ForceReleaseRequest) -> Result<Self, MalformedMessage> {
+        const AUDIT_FIELDS: [&str; 2] = ["ForceReleaseRequest.author", "ForceReleaseRequest.reason"];
+        Ok(Self::Command(LockCommand::ForceRelease(ForceRelease {
+            name: name("ForceReleaseRequest.name", wire.name)?,
+            audit_info: audit_info(AUDIT_FIELDS, wire.author, wire.reason)?,
         })))
     }
 }
 
-// ---- answers ----
+// ---- responses ----
 
-impl From<Value> for v1::Value {
-    fn from(value: Value) -> Self {
+impl From<VersionedValue> for v1::VersionedValue {
+    fn from(value: VersionedValue) -> Self {
         Self {
             name: value.name.to_string(),
             version: value.version.0,
@@ -177,8 +178,8 @@ impl From<Value> for v1::Value {
     }
 }
 
-impl From<Changed> for v1::Changed {
-    fn from(changed: Changed) -> Self {
+impl From<ValueChange> for v1::ValueChange {
+    fn from(changed: ValueChange) -> Self {
         Self {
             name: changed.name.to_string(),
             version: changed.version.0,
@@ -189,11 +190,11 @@ impl From<Changed> for v1::Changed {
 
 impl From<LockStatus> for v1::LockStatus {
     fn from(status: LockStatus) -> Self {
-        let holder = |one: HolderStatus| {
+        let holder = |one: LockHolder| {
             let (shared, permits) = match one.mode {
-                Mode::Exclusive => (false, 0),
-                Mode::Shared => (true, 0),
-                Mode::Permit { of } => (false, of),
+                LockMode::Exclusive => (false, 0),
+                LockMode::Shared => (true, 0),
+                LockMode::Permit { of } => (false, of),
             };
             v1::LockHolder {
                 token: one.token.0,
@@ -218,22 +219,23 @@ impl From<LeaseStatus> for v1::LeaseStatus {
             lease: status.lease.into(),
             holder: status.holder,
             ttl_ms: status.ttl_ms,
-            left_ms: status.left_ms,
-            over: status.is_over,
+            remaining_ms: status.remaining_ms,
+            expired: status.is_expired,
             claim_count: status.claim_count,
         }
     }
 }
 
-/// Makes a reply of the kind of answer that belongs to its request. Any other answer is given back as an error.
+/// Implements the conversion to each response message from its matching variant. Any other variant is
+/// returned as the error.
 macro_rules! replies {
-    ($($reply:ident: $pattern:pat => $made:expr;)*) => {
-        $(impl TryFrom<Answer> for v1::$reply {
-            type Error = Answer;
+    ($($reply:ident: $pattern:pat => $value:expr;)*) => {
+        $(impl TryFrom<LockServiceResponse> for v1::$reply {
+            type Error = LockServiceResponse;
 
-            fn try_from(answer: Answer) -> Result<Self, Answer> {
-                match answer {
-                    $pattern => Ok($made),
+            fn try_from(response: LockServiceResponse) -> Result<Self, LockServiceResponse> {
+                match response {
+                    $pattern => Ok($value),
                     other => Err(other),
                 }
             }
@@ -242,44 +244,46 @@ macro_rules! replies {
 }
 
 replies! {
-    GrantReply: Answer::Done => Self {};
-    EndReply: Answer::Done => Self {};
-    UnlockReply: Answer::Done => Self {};
-    TakeLockReply: Answer::Done => Self {};
-    KeepAliveReply: Answer::Kept { taken } => Self { taken: taken.into_iter().map(|claim| claim.0).collect() };
-    GetValueReply: Answer::Value(value) => Self { value: value.map(Into::into) };
-    WatchValuesReply: Answer::Changes { changes, up_to } => Self {
+    GrantResponse: LockServiceResponse::Done => Self {};
+    RevokeResponse: LockServiceResponse::Done => Self {};
+    UnlockResponse: LockServiceResponse::Done => Self {};
+    ForceReleaseResponse: LockServiceResponse::Done => Self {};
+    KeepAliveResponse: LockServiceResponse::Renewed { force_released } => Self { force_released: force_released.into_iter().map(|claim| claim.0).collect() };
+    GetValueResponse: LockServiceResponse::Value(value) => Self { value: value.map(Into::into) };
+    WatchValuesResponse: LockServiceResponse::Changes { changes, up_to } => Self {
         changes: changes.into_iter().map(Into::into).collect(),
         up_to: up_to.0,
     };
-    ListLocksReply: Answer::Locks(locks) => Self { locks: locks.into_iter().map(Into::into).collect() };
-    ListLeasesReply: Answer::Leases(leases) => Self { leases: leases.into_iter().map(Into::into).collect() };
-    ListValuesReply: Answer::Values(values, version) => Self {
+    ListLocksResponse: LockServiceResponse::Locks(locks) => Self { locks: locks.into_iter().map(Into::into).collect() };
+    ListLeasesResponse: LockServiceResponse::Leases(leases) => Self { leases: leases.into_iter().map(Into::into).collect() };
+    ListValuesResponse: LockServiceResponse::Values(values, version) => Self {
         values: values.into_iter().map(Into::into).collect(),
         version: version.0,
     };
 }
 
-impl TryFrom<Answer> for v1::LockReply {
-    type Error = Answer;
+impl TryFrom<LockServiceResponse> for v1::LockResponse {
+    type Error = LockServiceResponse;
 
-    fn try_from(answer: Answer) -> Result<Self, Answer> {
-        match answer {
-            Answer::Held(token) => Ok(Self { token: token.0 }),
-            Answer::Busy => Ok(Self { token: 0 }),
+    fn try_from(response: LockServiceResponse) -> Result<Self, LockServiceResponse> {
+        match response {
+            LockServiceResponse::Acquired(token) => Ok(Self { token: token.0 }),
+            LockServiceResponse::Busy => Ok(Self { token: 0 }),
             other => Err(other),
         }
     }
 }
 
-impl TryFrom<Answer> for v1::PutValueReply {
-    type Error = Answer;
+impl TryFrom<LockServiceResponse> for v1::PutValueResponse {
+    type Error = LockServiceResponse;
 
-    fn try_from(answer: Answer) -> Result<Self, Answer> {
-        use v1::put_value_reply::Result as WireResult;
-        let result = match answer {
-            Answer::Put(version) => WireResult::Version(version.0),
-            Answer::Conflict(value) => WireResult::Conflict(value.map(Into::into).unwrap_or_default()),
+    fn try_from(response: LockServiceResponse) -> Result<Self, LockServiceResponse> {
+        use v1::put_value_response::Result as WireResult;
+        let result = match response {
+            LockServiceResponse::Put(version) => WireResult::Version(version.0),
+            LockServiceResponse::Conflict(value) => {
+                WireResult::Conflict(value.map(Into::into).unwrap_or_default())
+            }
             other => return Err(other),
         };
         Ok(Self { result: Some(result) })

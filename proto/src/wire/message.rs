@@ -1,33 +1,36 @@
-//! What relays and inboxes say, from the wire and back.
+//! Conversions for relay and inbox frames.
 
 use super::{
-    Malformed, Reason, bytes_limited, limited, malformed, optional_lineage, present, read_list, resource,
-    sixteen, text, unknown,
+    MalformedMessage, MalformedReason, bytes_limited, limited, malformed, optional_cluster_id, present,
+    read_list, resource, text, unknown, uuid_bytes,
 };
-use crate::ids::{Fence, MessageId, Position, Sequence, UnixMillis};
+use crate::ids::{MessageId, Position, SendId, Sequence, UnixMillis};
 use crate::limits::{
-    DELIVERY_COUNT_MAX, HEADER_BYTES_MAX, HEADER_COUNT_MAX, MESSAGE_BODY_BYTES_MAX, MESSAGE_KEY_BYTES_MAX,
-    TOPIC_BYTES_MAX, UNSETTLED_COUNT_MAX,
+    MAX_DELIVERIES_PER_FRAME, MAX_HEADER_BYTES, MAX_HEADERS, MAX_MESSAGE_BODY_BYTES, MAX_MESSAGE_KEY_BYTES,
+    MAX_TOPIC_BYTES, MAX_UNSETTLED,
 };
-use crate::message::{Answer, Answered, Delivery, Hello, InboxFrame, RelayFrame, Watermark, Welcome};
-use crate::text::clip_text;
+use crate::message::{
+    DeliveryResponse, DeliveryResult, InboxFrame, InboxWelcome, MessageDelivery, OutboxWatermark, RelayFrame,
+    RelayHello,
+};
+use crate::text::truncate_text;
 use crate::v1;
-use crate::v1::delivery_answer::Answer as WireAnswer;
+use crate::v1::delivery_response::Result as WireResult;
 use crate::v1::inbox_frame::Frame as FromInbox;
 use crate::v1::relay_frame::Frame as FromRelay;
 
-const NOTHING: v1::Nothing = v1::Nothing {};
+const EMPTY_RESULT: v1::EmptyResult = v1::EmptyResult {};
 
-fn name(field: &'static str, value: String) -> Result<String, Malformed> {
+fn name(field: &'static str, value: String) -> Result<String, MalformedMessage> {
     if value.is_empty() {
-        return Err(malformed(field, Reason::Missing));
+        return Err(malformed(field, MalformedReason::Missing));
     }
-    bytes_limited(field, value.len(), TOPIC_BYTES_MAX)?;
+    bytes_limited(field, value.len(), MAX_TOPIC_BYTES)?;
     Ok(value)
 }
 
-/// Positions count from 1.
-fn position(field: &'static str, value: u64) -> Result<Position, Malformed> {
+/// Reads a position; positions start at 1.
+fn position(field: &'static str, value: u64) -> Result<Position, MalformedMessage> {
     if value == 0 {
         return Err(unknown(field, 0));
     }
@@ -35,13 +38,13 @@ fn position(field: &'static str, value: u64) -> Result<Position, Malformed> {
 }
 
 impl TryFrom<v1::RelayFrame> for RelayFrame {
-    type Error = Malformed;
+    type Error = MalformedMessage;
 
-    fn try_from(wire: v1::RelayFrame) -> Result<Self, Malformed> {
+    fn try_from(wire: v1::RelayFrame) -> Result<Self, MalformedMessage> {
         Ok(match present("RelayFrame.frame", wire.frame)? {
-            FromRelay::Hello(hello) => Self::Hello(Hello {
+            FromRelay::Hello(hello) => Self::Hello(RelayHello {
                 source: resource("RelayHello.source", &hello.source)?,
-                lineage: optional_lineage("RelayHello.lineage", hello.lineage.as_ref())?,
+                cluster_id: optional_cluster_id("RelayHello.cluster_id", hello.cluster_id.as_ref())?,
                 consumer: name("RelayHello.consumer", hello.consumer)?,
             }),
             FromRelay::Batch(batch) => {
@@ -50,16 +53,16 @@ impl TryFrom<v1::RelayFrame> for RelayFrame {
                     FIELD,
                     "deliveries",
                     batch.deliveries,
-                    DELIVERY_COUNT_MAX,
+                    MAX_DELIVERIES_PER_FRAME,
                 )?)
             }
             FromRelay::Watermark(watermark) => {
                 const FIELD: &str = "OutboxWatermark.unsettled";
-                limited(FIELD, "positions", watermark.unsettled.len(), UNSETTLED_COUNT_MAX)?;
+                limited(FIELD, "positions", watermark.unsettled.len(), MAX_UNSETTLED)?;
                 let mut unsettled: Vec<_> = watermark.unsettled.into_iter().map(Position).collect();
-                // The list is searched by its order, which the sender may have got wrong.
+                // The list is binary-searched, and the sender may not have sorted it.
                 unsettled.sort_unstable();
-                Self::Watermark(Watermark {
+                Self::Watermark(OutboxWatermark {
                     up_to: position("OutboxWatermark.up_to", watermark.up_to)?,
                     unsettled,
                 })
@@ -68,24 +71,24 @@ impl TryFrom<v1::RelayFrame> for RelayFrame {
     }
 }
 
-impl TryFrom<v1::MessageDelivery> for Delivery {
-    type Error = Malformed;
+impl TryFrom<v1::MessageDelivery> for MessageDelivery {
+    type Error = MalformedMessage;
 
-    fn try_from(wire: v1::MessageDelivery) -> Result<Self, Malformed> {
+    fn try_from(wire: v1::MessageDelivery) -> Result<Self, MalformedMessage> {
         const HEADERS: &str = "MessageDelivery.headers";
-        bytes_limited("MessageDelivery.key", wire.key.len(), MESSAGE_KEY_BYTES_MAX)?;
-        bytes_limited("MessageDelivery.body", wire.body.len(), MESSAGE_BODY_BYTES_MAX)?;
-        limited(HEADERS, "headers", wire.headers.len(), HEADER_COUNT_MAX)?;
+        bytes_limited("MessageDelivery.key", wire.key.len(), MAX_MESSAGE_KEY_BYTES)?;
+        bytes_limited("MessageDelivery.body", wire.body.len(), MAX_MESSAGE_BODY_BYTES)?;
+        limited(HEADERS, "headers", wire.headers.len(), MAX_HEADERS)?;
         let header_bytes = wire
             .headers
             .iter()
             .map(|(name, value)| name.len() + value.len())
             .sum();
-        bytes_limited(HEADERS, header_bytes, HEADER_BYTES_MAX)?;
+        bytes_limited(HEADERS, header_bytes, MAX_HEADER_BYTES)?;
         Ok(Self {
-            id: MessageId(sixteen("MessageDelivery.id", &wire.id)?),
+            id: MessageId(uuid_bytes("MessageDelivery.id", &wire.id)?),
             position: position("MessageDelivery.position", wire.position)?,
-            fence: Fence(wire.fence),
+            send_id: SendId(wire.send_id),
             attempt: wire.attempt,
             previous: match wire.previous {
                 None => None,
@@ -106,7 +109,7 @@ impl From<RelayFrame> for v1::RelayFrame {
         let frame = match frame {
             RelayFrame::Hello(hello) => FromRelay::Hello(v1::RelayHello {
                 source: hello.source.into(),
-                lineage: hello.lineage.map(Into::into),
+                cluster_id: hello.cluster_id.map(Into::into),
                 consumer: hello.consumer,
             }),
             RelayFrame::Deliver(deliveries) => FromRelay::Batch(v1::DeliveryBatch {
@@ -125,12 +128,12 @@ impl From<RelayFrame> for v1::RelayFrame {
     }
 }
 
-impl From<Delivery> for v1::MessageDelivery {
-    fn from(delivery: Delivery) -> Self {
+impl From<MessageDelivery> for v1::MessageDelivery {
+    fn from(delivery: MessageDelivery) -> Self {
         Self {
             id: delivery.id.into(),
             position: delivery.position.0,
-            fence: delivery.fence.0,
+            send_id: delivery.send_id.0,
             attempt: delivery.attempt,
             previous: delivery.previous.map(|position| position.0),
             topic: delivery.topic,
@@ -144,43 +147,48 @@ impl From<Delivery> for v1::MessageDelivery {
 }
 
 impl TryFrom<v1::InboxFrame> for InboxFrame {
-    type Error = Malformed;
+    type Error = MalformedMessage;
 
-    fn try_from(wire: v1::InboxFrame) -> Result<Self, Malformed> {
+    fn try_from(wire: v1::InboxFrame) -> Result<Self, MalformedMessage> {
         Ok(match present("InboxFrame.frame", wire.frame)? {
-            FromInbox::Welcome(welcome) => Self::Welcome(Welcome {
+            FromInbox::Welcome(welcome) => Self::Welcome(InboxWelcome {
                 resource: resource("InboxWelcome.resource", &welcome.resource)?,
                 watermark: Position(welcome.watermark),
                 highest_applied: Position(welcome.highest_applied),
             }),
-            FromInbox::Answers(answers) => {
-                const FIELD: &str = "DeliveryAnswers.answers";
-                Self::Answers(read_list(FIELD, "answers", answers.answers, DELIVERY_COUNT_MAX)?)
+            FromInbox::Responses(responses) => {
+                const FIELD: &str = "DeliveryResponses.responses";
+                Self::Responses(read_list(
+                    FIELD,
+                    "responses",
+                    responses.responses,
+                    MAX_DELIVERIES_PER_FRAME,
+                )?)
             }
-            FromInbox::WatermarkReached(up_to) => Self::WatermarkReached(Position(up_to)),
+            FromInbox::WatermarkAcked(up_to) => Self::WatermarkAcked(Position(up_to)),
         })
     }
 }
 
-impl TryFrom<v1::DeliveryAnswer> for Answered {
-    type Error = Malformed;
+impl TryFrom<v1::DeliveryResponse> for DeliveryResponse {
+    type Error = MalformedMessage;
 
-    fn try_from(wire: v1::DeliveryAnswer) -> Result<Self, Malformed> {
+    fn try_from(wire: v1::DeliveryResponse) -> Result<Self, MalformedMessage> {
         Ok(Self {
-            position: position("DeliveryAnswer.position", wire.position)?,
-            fence: Fence(wire.fence),
-            answer: match present("DeliveryAnswer.answer", wire.answer)? {
-                WireAnswer::Applied(_) => Answer::Applied,
-                WireAnswer::Duplicate(_) => Answer::Duplicate,
-                WireAnswer::Failed(failed) => Answer::Failed {
-                    text: text("DeliveryAnswer.failed", failed)?,
+            position: position("DeliveryResponse.position", wire.position)?,
+            send_id: SendId(wire.send_id),
+            result: match present("DeliveryResponse.result", wire.result)? {
+                WireResult::Applied(_) => DeliveryResult::Applied,
+                WireResult::Duplicate(_) => DeliveryResult::Duplicate,
+                WireResult::Failed(failed) => DeliveryResult::Failed {
+                    text: text("DeliveryResponse.failed", failed)?,
                 },
-                WireAnswer::Gap(missing) => Answer::Gap {
-                    missing: position("DeliveryAnswer.gap", missing)?,
+                WireResult::Gap(missing) => DeliveryResult::Gap {
+                    missing: position("DeliveryResponse.gap", missing)?,
                 },
-                WireAnswer::Stale(_) => Answer::Stale,
-                WireAnswer::Busy(busy) => Answer::Busy {
-                    text: text("DeliveryAnswer.busy", busy)?,
+                WireResult::Stale(_) => DeliveryResult::Stale,
+                WireResult::Busy(busy) => DeliveryResult::Busy {
+                    text: text("DeliveryResponse.busy", busy)?,
                 },
             },
         })
@@ -195,29 +203,29 @@ impl From<InboxFrame> for v1::InboxFrame {
                 watermark: welcome.watermark.0,
                 highest_applied: welcome.highest_applied.0,
             }),
-            InboxFrame::Answers(answers) => FromInbox::Answers(v1::DeliveryAnswers {
-                answers: answers.into_iter().map(Into::into).collect(),
+            InboxFrame::Responses(responses) => FromInbox::Responses(v1::DeliveryResponses {
+                responses: responses.into_iter().map(Into::into).collect(),
             }),
-            InboxFrame::WatermarkReached(watermark) => FromInbox::WatermarkReached(watermark.0),
+            InboxFrame::WatermarkAcked(watermark) => FromInbox::WatermarkAcked(watermark.0),
         };
         Self { frame: Some(frame) }
     }
 }
 
-impl From<Answered> for v1::DeliveryAnswer {
-    fn from(answered: Answered) -> Self {
-        let answer = match answered.answer {
-            Answer::Applied => WireAnswer::Applied(NOTHING),
-            Answer::Duplicate => WireAnswer::Duplicate(NOTHING),
-            Answer::Failed { text } => WireAnswer::Failed(clip_text(text)),
-            Answer::Gap { missing } => WireAnswer::Gap(missing.0),
-            Answer::Stale => WireAnswer::Stale(NOTHING),
-            Answer::Busy { text } => WireAnswer::Busy(clip_text(text)),
+impl From<DeliveryResponse> for v1::DeliveryResponse {
+    fn from(response: DeliveryResponse) -> Self {
+        let result = match response.result {
+            DeliveryResult::Applied => WireResult::Applied(EMPTY_RESULT),
+            DeliveryResult::Duplicate => WireResult::Duplicate(EMPTY_RESULT),
+            DeliveryResult::Failed { text } => WireResult::Failed(truncate_text(text)),
+            DeliveryResult::Gap { missing } => WireResult::Gap(missing.0),
+            DeliveryResult::Stale => WireResult::Stale(EMPTY_RESULT),
+            DeliveryResult::Busy { text } => WireResult::Busy(truncate_text(text)),
         };
         Self {
-            position: answered.position.0,
-            fence: answered.fence.0,
-            answer: Some(answer),
+            position: response.position.0,
+            send_id: response.send_id.0,
+            result: Some(result),
         }
     }
 }

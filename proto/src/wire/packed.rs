@@ -1,24 +1,24 @@
-//! The most frequent messages of a session: commits, deliveries and acknowledgements, packed into few bytes. As nested
-//! protobuf messages, three deep, they would cost both sides more than the decision itself.
+//! Packed encoding of a session's most frequent messages: commits, deliveries and acknowledgements. As
+//! protobuf messages nested three deep, they would cost both sides more than the decision itself.
 
-use super::{Malformed, Reason, malformed, resource, response};
+use super::{MalformedMessage, MalformedReason, malformed, resource, response};
 use crate::ids::{BranchId, CallId, ExecutionId, Gtid, ReplicaId, ResourceId};
-use crate::session::{Decision, Outcome, Response};
+use crate::session::{Decision, Outcome, SessionResponse};
 use crate::v1;
 use bytes::Buf as _;
 
-/// A branch: gtid, call and execution.
+/// Size of a packed branch: gtid, call and execution.
 const BRANCH_BYTES: usize = 32;
 
-/// Gathers the branches of one message by their databases.
+/// Packs the branches of one message, grouped by database.
 #[derive(Debug, Default)]
 pub struct BranchPacker {
-    /// A session has few databases, mostly one.
+    /// Searched linearly, because a session has few databases, usually one.
     groups: Vec<(ResourceId, Vec<u8>)>,
 }
 
 impl BranchPacker {
-    /// The bytes that a branch adds to the message; its database may add some more.
+    /// Bytes that each branch adds to the message, excluding the overhead per database.
     pub const BRANCH_BYTES: usize = BRANCH_BYTES;
 
     pub fn push(&mut self, resource: ResourceId, branch: BranchId) {
@@ -34,7 +34,7 @@ impl BranchPacker {
         self.groups[index].1.extend_from_slice(&bytes);
     }
 
-    /// The message's field.
+    /// Returns the packed groups for the message.
     #[must_use]
     pub fn finish(self) -> Vec<v1::PackedBranches> {
         let packed = |(resource, branches): (ResourceId, Vec<u8>)| v1::PackedBranches {
@@ -45,16 +45,17 @@ impl BranchPacker {
     }
 }
 
-/// The database and its branches.
+/// Unpacks a database id and its branches.
 ///
 /// # Errors
-/// A branch is cut off, or an id is none.
-pub fn unpack_branches(packed: &v1::PackedBranches) -> Result<(ResourceId, Vec<BranchId>), Malformed> {
+///
+/// Fails if a branch is truncated or an id is invalid.
+pub fn unpack_branches(packed: &v1::PackedBranches) -> Result<(ResourceId, Vec<BranchId>), MalformedMessage> {
     let malformed = |reason| malformed("PackedBranches.branches", reason);
     let resource = resource("PackedBranches.resource", &packed.resource)?;
     let (branches, rest) = packed.branches.as_chunks::<BRANCH_BYTES>();
     if !rest.is_empty() {
-        return Err(malformed(Reason::Length {
+        return Err(malformed(MalformedReason::Length {
             expected: packed.branches.len() - rest.len(),
             actual: packed.branches.len(),
         }));
@@ -62,29 +63,29 @@ pub fn unpack_branches(packed: &v1::PackedBranches) -> Result<(ResourceId, Vec<B
     let branch = |bytes: &[u8; BRANCH_BYTES]| {
         let mut bytes = &bytes[..];
         let gtid = Gtid::from_bytes(bytes.get_u128().to_be_bytes());
-        let gtid = gtid.map_err(|_| malformed(Reason::NotGtid))?;
+        let gtid = gtid.map_err(|_| malformed(MalformedReason::InvalidGtid))?;
         Ok(gtid.branch(CallId(bytes.get_u64()), ExecutionId(bytes.get_u64())))
     };
     let branches = branches.iter().map(branch).collect::<Result<_, _>>()?;
     Ok((resource, branches))
 }
 
-/// Writes responses that leave together. `address` is that of [`response`]. The reader gets them in another order:
-/// committed decisions after the others, deliveries without a proof last.
+/// Encodes a batch of responses. For `address`, see [`response`]. The receiver sees them reordered: committed
+/// decisions follow the other responses, and deliveries without a proof come last.
 #[must_use]
 pub fn responses(
-    responses: impl IntoIterator<Item = Response>,
+    responses: impl IntoIterator<Item = SessionResponse>,
     address: impl Fn(ReplicaId) -> Option<String>,
 ) -> v1::SessionResponses {
     let mut message = v1::SessionResponses::default();
     let mut delivered = BranchPacker::default();
     for one in responses {
         match one {
-            Response::Recorded {
+            SessionResponse::Recorded {
                 request,
                 decision: Decision::Committed,
             } => message.committed.push(request.0),
-            Response::Deliver {
+            SessionResponse::Deliver {
                 branch,
                 resource,
                 outcome: Outcome::Committed,

@@ -1,30 +1,30 @@
-//! The session stream: requests of a participant, responses of the coordinator.
+//! Conversions for the session stream's requests and responses.
 
-use super::open::open_branches;
+use super::shared_branch::shared_branches;
 use super::{
-    Malformed, bytes_limited, database, gtid, gtids, instance, limited, lineage, optional_lineage, present,
-    resource, status, text, unknown,
+    MalformedMessage, bytes_limited, cluster_id, database, gtid, gtids, instance, limited,
+    optional_cluster_id, present, resource, status, text, unknown,
 };
 use crate::codec;
-use crate::ids::{BranchId, CallId, ExecutionId, OpenToken, ReplicaId, RequestId, UnixMillis};
-use crate::limits::{COMMAND_BYTES_MAX, PROVE_COUNT_MAX, RESOURCE_COUNT_MAX, WATERMARK_UNFINISHED_COUNT_MAX};
-use crate::session::{Answer, BranchVote, Outcome, Request, Response};
-use crate::text::clip_text;
+use crate::ids::{BranchId, CallId, ExecutionId, ReplicaId, RequestId, SharedBranchToken, UnixMillis};
+use crate::limits::{MAX_COMMAND_BYTES, MAX_PROVE_GTIDS, MAX_RESOURCES, MAX_WATERMARK_UNFINISHED};
+use crate::session::{BranchVote, InquiryResult, Outcome, SessionRequest, SessionResponse};
+use crate::text::truncate_text;
 use crate::v1;
 use crate::v1::session_request::Request as WireRequest;
 use crate::v1::session_response::Response as WireResponse;
 
-/// The number under which a request waits for its answer. With it a malformed request can be refused alone, instead of
-/// ending the session and every other request on it. `None` for the kinds that have no number.
+/// Returns a request's id without validating it, so that a malformed request can be rejected individually
+/// instead of closing the session. Returns `None` for request types without an id.
 #[must_use]
-pub fn request_number(wire: &v1::SessionRequest) -> Option<RequestId> {
+pub fn request_id(wire: &v1::SessionRequest) -> Option<RequestId> {
     match wire.request.as_ref()? {
         WireRequest::Attach(attach) => Some(RequestId(attach.request)),
         WireRequest::Decide(decide) => Some(RequestId(decide.request)),
         WireRequest::Outcome(outcome) => Some(RequestId(outcome.request)),
         WireRequest::AwaitDelivery(delivery) => Some(RequestId(delivery.request)),
         WireRequest::PrepareAndDecide(decide) => Some(RequestId(decide.request)),
-        WireRequest::Locks(asked) => Some(RequestId(asked.request)),
+        WireRequest::Locks(locks) => Some(RequestId(locks.request)),
         WireRequest::Inquire(_)
         | WireRequest::Acknowledge(_)
         | WireRequest::Hazard(_)
@@ -35,17 +35,18 @@ pub fn request_number(wire: &v1::SessionRequest) -> Option<RequestId> {
 }
 
 /// # Panics
-/// The request is an operator's: no stream carries one.
-impl From<Request> for v1::SessionRequest {
-    fn from(request: Request) -> Self {
+///
+/// Panics on an operator request, which is never sent on a stream.
+impl From<SessionRequest> for v1::SessionRequest {
+    fn from(request: SessionRequest) -> Self {
         let request = match request {
-            Request::Attach {
+            SessionRequest::Attach {
                 request,
-                lineage,
+                cluster_id,
                 resources,
             } => WireRequest::Attach(v1::Attach {
                 request: request.0,
-                lineage: lineage.map(Into::into),
+                cluster_id: cluster_id.map(Into::into),
                 resources: resources.iter().map(|resource| resource.id.into()).collect(),
                 names: match resources.iter().all(|resource| resource.name.is_empty()) {
                     true => Vec::new(),
@@ -55,69 +56,73 @@ impl From<Request> for v1::SessionRequest {
                         .collect(),
                 },
             }),
-            Request::Decide { request, command } => WireRequest::Decide(v1::Decide {
+            SessionRequest::Decide { request, command } => WireRequest::Decide(v1::Decide {
                 request: request.0,
                 command,
             }),
-            Request::Introduce { instance } => WireRequest::Introduce(v1::Introduce {
+            SessionRequest::Introduce { instance } => WireRequest::Introduce(v1::Introduce {
                 instance: instance.into(),
             }),
-            Request::PrepareAndDecide {
+            SessionRequest::PrepareAndDecide {
                 request,
                 command,
-                open,
+                shared,
             } => WireRequest::PrepareAndDecide(v1::PrepareAndDecide {
                 request: request.0,
                 command,
-                open: open.into_iter().map(Into::into).collect(),
+                shared: shared.into_iter().map(Into::into).collect(),
             }),
-            Request::Voted(voted) => WireRequest::Voted(v1::Voted {
+            SessionRequest::Voted(voted) => WireRequest::Voted(v1::BranchVote {
                 branch: Some(voted.branch.into()),
                 resource: voted.resource.into(),
                 vote: Some(voted.vote.into()),
             }),
-            Request::Inquire {
+            SessionRequest::Inquire {
                 branch,
                 resource,
-                lineage,
+                cluster_id,
                 deadline,
             } => WireRequest::Inquire(v1::Inquire {
                 branch: Some(branch.into()),
                 resource: resource.into(),
-                lineage: lineage.into(),
+                cluster_id: cluster_id.into(),
                 deadline_unix_ms: deadline.0,
             }),
-            Request::Acknowledge { branch, resource } => WireRequest::Acknowledge(v1::Acknowledge {
+            SessionRequest::Acknowledge { branch, resource } => WireRequest::Acknowledge(v1::Acknowledge {
                 branch: Some(branch.into()),
                 resource: resource.into(),
             }),
-            Request::Hazard {
+            SessionRequest::Hazard {
                 branch,
                 resource,
                 text,
             } => WireRequest::Hazard(v1::Hazard {
                 branch: Some(branch.into()),
                 resource: resource.into(),
-                text: clip_text(text),
+                text: truncate_text(text),
             }),
-            Request::Proved { resource, question } => WireRequest::Proved(v1::Proved {
+            SessionRequest::Proved { resource, query_id } => WireRequest::Proved(v1::Proved {
                 resource: resource.into(),
-                question,
+                query_id,
             }),
-            Request::Outcome { request, gtid } => WireRequest::Outcome(v1::QueryOutcome {
+            SessionRequest::Outcome { request, gtid } => WireRequest::Outcome(v1::QueryOutcome {
                 request: request.0,
                 gtid: gtid.into(),
             }),
-            Request::AwaitDelivery { request, gtid } => WireRequest::AwaitDelivery(v1::AwaitDelivery {
+            SessionRequest::AwaitDelivery { request, gtid } => {
+                WireRequest::AwaitDelivery(v1::AwaitDelivery {
+                    request: request.0,
+                    gtid: gtid.into(),
+                })
+            }
+            SessionRequest::Locks { request, body } => WireRequest::Locks(v1::LockServiceRequest {
                 request: request.0,
-                gtid: gtid.into(),
+                body: codec::encode(&body),
             }),
-            Request::Locks { request, ask } => WireRequest::Locks(v1::AskLocks {
-                request: request.0,
-                ask: codec::encode(&ask),
-            }),
-            Request::Intervene { .. } | Request::List { .. } | Request::ListInDoubt { .. } => {
-                unreachable!("operators ask by single calls")
+            SessionRequest::Intervene { .. }
+            | SessionRequest::List { .. }
+            | SessionRequest::ListInDoubt { .. } => {
+                unreachable!("operator requests use unary RPCs")
             }
         };
         Self {
@@ -126,26 +131,26 @@ impl From<Request> for v1::SessionRequest {
     }
 }
 
-impl TryFrom<v1::SessionRequest> for Request {
-    type Error = Malformed;
+impl TryFrom<v1::SessionRequest> for SessionRequest {
+    type Error = MalformedMessage;
 
-    fn try_from(wire: v1::SessionRequest) -> Result<Self, Malformed> {
+    fn try_from(wire: v1::SessionRequest) -> Result<Self, MalformedMessage> {
         Ok(match present("SessionRequest.request", wire.request)? {
             WireRequest::Attach(wire) => {
                 const RESOURCES: &str = "Attach.resources";
-                limited(RESOURCES, "resources", wire.resources.len(), RESOURCE_COUNT_MAX)?;
+                limited(RESOURCES, "resources", wire.resources.len(), MAX_RESOURCES)?;
                 limited("Attach.names", "names", wire.names.len(), wire.resources.len())?;
                 let names = wire.names.into_iter().chain(core::iter::repeat(String::new()));
                 let resources = wire.resources.iter().zip(names);
                 let resources = resources.map(|(id, name)| database(RESOURCES, id, name));
                 Self::Attach {
                     request: RequestId(wire.request),
-                    lineage: optional_lineage("Attach.lineage", wire.lineage.as_ref())?,
+                    cluster_id: optional_cluster_id("Attach.cluster_id", wire.cluster_id.as_ref())?,
                     resources: resources.collect::<Result<_, _>>()?,
                 }
             }
             WireRequest::Decide(wire) => {
-                bytes_limited("Decide.command", wire.command.len(), COMMAND_BYTES_MAX)?;
+                bytes_limited("Decide.command", wire.command.len(), MAX_COMMAND_BYTES)?;
                 Self::Decide {
                     request: RequestId(wire.request),
                     command: wire.command,
@@ -156,22 +161,22 @@ impl TryFrom<v1::SessionRequest> for Request {
             },
             WireRequest::PrepareAndDecide(wire) => {
                 const COMMAND: &str = "PrepareAndDecide.command";
-                bytes_limited(COMMAND, wire.command.len(), COMMAND_BYTES_MAX)?;
+                bytes_limited(COMMAND, wire.command.len(), MAX_COMMAND_BYTES)?;
                 Self::PrepareAndDecide {
                     request: RequestId(wire.request),
                     command: wire.command,
-                    open: open_branches("PrepareAndDecide.open", wire.open)?,
+                    shared: shared_branches("PrepareAndDecide.shared", wire.shared)?,
                 }
             }
             WireRequest::Voted(wire) => Self::Voted(BranchVote {
-                branch: branch("Voted.branch", wire.branch)?,
-                resource: resource("Voted.resource", &wire.resource)?,
-                vote: present("Voted.vote", wire.vote)?.try_into()?,
+                branch: branch("BranchVote.branch", wire.branch)?,
+                resource: resource("BranchVote.resource", &wire.resource)?,
+                vote: present("BranchVote.vote", wire.vote)?.try_into()?,
             }),
             WireRequest::Inquire(wire) => Self::Inquire {
                 branch: branch("Inquire.branch", wire.branch)?,
                 resource: resource("Inquire.resource", &wire.resource)?,
-                lineage: lineage("Inquire.lineage", &wire.lineage)?,
+                cluster_id: cluster_id("Inquire.cluster_id", &wire.cluster_id)?,
                 deadline: UnixMillis(wire.deadline_unix_ms),
             },
             WireRequest::Acknowledge(wire) => Self::Acknowledge {
@@ -185,7 +190,7 @@ impl TryFrom<v1::SessionRequest> for Request {
             },
             WireRequest::Proved(wire) => Self::Proved {
                 resource: resource("Proved.resource", &wire.resource)?,
-                question: wire.question,
+                query_id: wire.query_id,
             },
             WireRequest::Outcome(wire) => Self::Outcome {
                 request: RequestId(wire.request),
@@ -197,36 +202,41 @@ impl TryFrom<v1::SessionRequest> for Request {
             },
             WireRequest::Locks(wire) => Self::Locks {
                 request: RequestId(wire.request),
-                ask: present("AskLocks.ask", codec::decode(&wire.ask).ok())?,
+                body: present("LockServiceRequest.body", codec::decode(&wire.body).ok())?,
             },
         })
     }
 }
 
-/// Writes a response. `address` gives the host:port of a replica, for a refusal that sends the client to the leader,
-/// and for an attachment, which lists all replicas.
+/// Encodes a response. `address` resolves a replica's host:port, which is needed for leader redirects and for
+/// the replica list in `Attached`.
 #[must_use]
-pub fn response(response: Response, address: impl Fn(ReplicaId) -> Option<String>) -> v1::SessionResponse {
+pub fn response(
+    response: SessionResponse,
+    address: impl Fn(ReplicaId) -> Option<String>,
+) -> v1::SessionResponse {
     let response = match response {
-        Response::Attached {
+        SessionResponse::Attached {
             request,
-            lineage,
+            cluster_id,
             restore_count,
         } => WireResponse::Attached(v1::Attached {
             request: request.0,
-            lineage: lineage.into(),
+            cluster_id: cluster_id.into(),
             restore_count,
             addresses: (1..=u8::MAX).filter_map(|id| address(ReplicaId(id))).collect(),
         }),
-        Response::Recorded { request, decision } => WireResponse::Recorded(v1::Recorded {
+        SessionResponse::Recorded { request, decision } => WireResponse::Recorded(v1::Recorded {
             request: request.0,
             decision: Some(decision.into()),
         }),
-        Response::Answered { branch, answer } => WireResponse::Answered(v1::Answered {
-            branch: Some(branch.into()),
-            answer: v1::Answer::from(answer).into(),
-        }),
-        Response::Deliver {
+        SessionResponse::InquiryResponse { branch, result } => {
+            WireResponse::InquiryResponse(v1::InquiryResponse {
+                branch: Some(branch.into()),
+                result: v1::InquiryResult::from(result).into(),
+            })
+        }
+        SessionResponse::Deliver {
             branch,
             resource,
             outcome,
@@ -237,7 +247,7 @@ pub fn response(response: Response, address: impl Fn(ReplicaId) -> Option<String
             outcome: v1::Outcome::from(outcome).into(),
             proof,
         }),
-        Response::Prepare {
+        SessionResponse::Prepare {
             branch,
             resource,
             token,
@@ -248,7 +258,7 @@ pub fn response(response: Response, address: impl Fn(ReplicaId) -> Option<String
             token: token.0,
             call_count,
         }),
-        Response::Watermark {
+        SessionResponse::Watermark {
             resource,
             up_to: watermark,
             unfinished,
@@ -257,33 +267,38 @@ pub fn response(response: Response, address: impl Fn(ReplicaId) -> Option<String
             up_to_unix_ms: watermark.0,
             unfinished: unfinished.into_iter().map(Into::into).collect(),
         }),
-        Response::Prove {
+        SessionResponse::Prove {
             resource,
-            question,
+            query_id,
             gtids,
         } => WireResponse::Prove(v1::Prove {
             resource: resource.into(),
-            question,
+            query_id,
             gtids: gtids.into_iter().map(Into::into).collect(),
         }),
-        Response::Status { request, status } => WireResponse::Outcome(v1::QueriedOutcome {
+        SessionResponse::Status { request, status } => WireResponse::Outcome(v1::OutcomeResponse {
             request: request.0,
             status: Some(status.into()),
         }),
-        Response::Delivered { request, gtid } => WireResponse::Delivered(v1::Delivered {
+        SessionResponse::Delivered { request, gtid } => WireResponse::Delivered(v1::Delivered {
             request: request.0,
             gtid: gtid.into(),
         }),
-        Response::Locks { request, answer } => WireResponse::Locks(v1::AnsweredLocks {
+        SessionResponse::Locks {
+            request,
+            body: result,
+        } => WireResponse::Locks(v1::LockServiceResponse {
             request: request.0,
-            answer: codec::encode(&answer),
+            body: codec::encode(&result),
         }),
-        Response::Listed { .. } | Response::ListedInDoubt { .. } | Response::MembersChanged { .. } => {
-            unreachable!("operators are answered by single calls")
+        SessionResponse::Listed { .. }
+        | SessionResponse::ListedInDoubt { .. }
+        | SessionResponse::MembersChanged { .. } => {
+            unreachable!("operator responses use unary RPCs")
         }
-        Response::Refused { request, refusal } => WireResponse::Refused(v1::Refused {
+        SessionResponse::Rejected { request, rejection } => WireResponse::Rejected(v1::Rejected {
             request: request.0,
-            refusal: Some(status::refusal(refusal, address)),
+            rejection: Some(status::rejection(rejection, address)),
         }),
     };
     v1::SessionResponse {
@@ -291,30 +306,30 @@ pub fn response(response: Response, address: impl Fn(ReplicaId) -> Option<String
     }
 }
 
-/// Without the leader's address: for senders that know none. A coordinator uses [`response`].
-impl From<Response> for v1::SessionResponse {
-    fn from(value: Response) -> Self {
+/// Converts without replica addresses. A coordinator uses [`response`] instead.
+impl From<SessionResponse> for v1::SessionResponse {
+    fn from(value: SessionResponse) -> Self {
         response(value, |_| None)
     }
 }
 
-impl TryFrom<v1::SessionResponse> for Response {
-    type Error = Malformed;
+impl TryFrom<v1::SessionResponse> for SessionResponse {
+    type Error = MalformedMessage;
 
-    fn try_from(wire: v1::SessionResponse) -> Result<Self, Malformed> {
+    fn try_from(wire: v1::SessionResponse) -> Result<Self, MalformedMessage> {
         Ok(match present("SessionResponse.response", wire.response)? {
             WireResponse::Attached(wire) => Self::Attached {
                 request: RequestId(wire.request),
-                lineage: lineage("Attached.lineage", &wire.lineage)?,
+                cluster_id: cluster_id("Attached.cluster_id", &wire.cluster_id)?,
                 restore_count: wire.restore_count,
             },
             WireResponse::Recorded(wire) => Self::Recorded {
                 request: RequestId(wire.request),
                 decision: present("Recorded.decision", wire.decision)?.try_into()?,
             },
-            WireResponse::Answered(wire) => Self::Answered {
-                branch: branch("Answered.branch", wire.branch)?,
-                answer: answer("Answered.answer", wire.answer)?,
+            WireResponse::InquiryResponse(wire) => Self::InquiryResponse {
+                branch: branch("InquiryResponse.branch", wire.branch)?,
+                result: result("InquiryResponse.result", wire.result)?,
             },
             WireResponse::Deliver(wire) => Self::Deliver {
                 branch: branch("Deliver.branch", wire.branch)?,
@@ -325,44 +340,40 @@ impl TryFrom<v1::SessionResponse> for Response {
             WireResponse::Prepare(wire) => Self::Prepare {
                 branch: branch("PrepareBranch.branch", wire.branch)?,
                 resource: resource("PrepareBranch.resource", &wire.resource)?,
-                token: OpenToken(wire.token),
+                token: SharedBranchToken(wire.token),
                 call_count: wire.call_count,
             },
             WireResponse::Watermark(wire) => Self::Watermark {
                 resource: resource("Watermark.resource", &wire.resource)?,
                 up_to: UnixMillis(wire.up_to_unix_ms),
-                unfinished: gtids(
-                    "Watermark.unfinished",
-                    &wire.unfinished,
-                    WATERMARK_UNFINISHED_COUNT_MAX,
-                )?,
+                unfinished: gtids("Watermark.unfinished", &wire.unfinished, MAX_WATERMARK_UNFINISHED)?,
             },
             WireResponse::Prove(wire) => Self::Prove {
                 resource: resource("Prove.resource", &wire.resource)?,
-                question: wire.question,
-                gtids: gtids("Prove.gtids", &wire.gtids, PROVE_COUNT_MAX)?,
+                query_id: wire.query_id,
+                gtids: gtids("Prove.gtids", &wire.gtids, MAX_PROVE_GTIDS)?,
             },
             WireResponse::Outcome(wire) => Self::Status {
                 request: RequestId(wire.request),
-                status: present("QueriedOutcome.status", wire.status)?.try_into()?,
+                status: present("OutcomeResponse.status", wire.status)?.try_into()?,
             },
             WireResponse::Delivered(wire) => Self::Delivered {
                 request: RequestId(wire.request),
                 gtid: gtid("Delivered.gtid", &wire.gtid)?,
             },
-            WireResponse::Refused(wire) => Self::Refused {
+            WireResponse::Rejected(wire) => Self::Rejected {
                 request: RequestId(wire.request),
-                refusal: present("Refused.refusal", wire.refusal)?.try_into()?,
+                rejection: present("Rejected.rejection", wire.rejection)?.try_into()?,
             },
             WireResponse::Locks(wire) => Self::Locks {
                 request: RequestId(wire.request),
-                answer: present("AnsweredLocks.answer", codec::decode(&wire.answer).ok())?,
+                body: present("LockServiceResponse.body", codec::decode(&wire.body).ok())?,
             },
         })
     }
 }
 
-impl From<BranchId> for v1::Branch {
+impl From<BranchId> for v1::BranchId {
     fn from(branch: BranchId) -> Self {
         Self {
             gtid: branch.gtid.into(),
@@ -372,36 +383,36 @@ impl From<BranchId> for v1::Branch {
     }
 }
 
-impl TryFrom<v1::Branch> for BranchId {
-    type Error = Malformed;
+impl TryFrom<v1::BranchId> for BranchId {
+    type Error = MalformedMessage;
 
-    fn try_from(wire: v1::Branch) -> Result<Self, Malformed> {
-        let gtid = gtid("Branch.gtid", &wire.gtid)?;
+    fn try_from(wire: v1::BranchId) -> Result<Self, MalformedMessage> {
+        let gtid = gtid("BranchId.gtid", &wire.gtid)?;
         Ok(gtid.branch(CallId(wire.call), ExecutionId(wire.execution)))
     }
 }
 
-fn branch(field: &'static str, wire: Option<v1::Branch>) -> Result<BranchId, Malformed> {
+fn branch(field: &'static str, wire: Option<v1::BranchId>) -> Result<BranchId, MalformedMessage> {
     present(field, wire)?.try_into()
 }
 
-impl From<Answer> for v1::Answer {
-    fn from(answer: Answer) -> Self {
-        match answer {
-            Answer::Committed => Self::Committed,
-            Answer::Aborted => Self::Aborted,
-            Answer::Undecided => Self::Undecided,
+impl From<InquiryResult> for v1::InquiryResult {
+    fn from(result: InquiryResult) -> Self {
+        match result {
+            InquiryResult::Committed => Self::Committed,
+            InquiryResult::Aborted => Self::Aborted,
+            InquiryResult::Undecided => Self::Undecided,
         }
     }
 }
 
-// The unspecified value 0 is refused, not guessed: a guess here would be an outcome.
-fn answer(field: &'static str, wire: i32) -> Result<Answer, Malformed> {
-    match v1::Answer::try_from(wire) {
-        Ok(v1::Answer::Committed) => Ok(Answer::Committed),
-        Ok(v1::Answer::Aborted) => Ok(Answer::Aborted),
-        Ok(v1::Answer::Undecided) => Ok(Answer::Undecided),
-        Ok(v1::Answer::Unspecified) | Err(_) => Err(unknown(field, wire)),
+// The unspecified value 0 is rejected, because any default would invent an outcome.
+fn result(field: &'static str, wire: i32) -> Result<InquiryResult, MalformedMessage> {
+    match v1::InquiryResult::try_from(wire) {
+        Ok(v1::InquiryResult::Committed) => Ok(InquiryResult::Committed),
+        Ok(v1::InquiryResult::Aborted) => Ok(InquiryResult::Aborted),
+        Ok(v1::InquiryResult::Undecided) => Ok(InquiryResult::Undecided),
+        Ok(v1::InquiryResult::Unspecified) | Err(_) => Err(unknown(field, wire)),
     }
 }
 
@@ -414,7 +425,7 @@ impl From<Outcome> for v1::Outcome {
     }
 }
 
-fn outcome(field: &'static str, wire: i32) -> Result<Outcome, Malformed> {
+fn outcome(field: &'static str, wire: i32) -> Result<Outcome, MalformedMessage> {
     match v1::Outcome::try_from(wire) {
         Ok(v1::Outcome::Committed) => Ok(Outcome::Committed),
         Ok(v1::Outcome::Aborted) => Ok(Outcome::Aborted),

@@ -1,16 +1,17 @@
-//! What the stream and the single calls share: decisions, refusals, causes, and what the register says of a gtid.
+//! Conversions for types shared by the stream and the unary RPCs: decisions, rejections, abort causes and
+//! transaction status.
 
-use super::{EMPTY, Malformed, branches, database, gtid, lineage, present, replica, text, unknown};
+use super::{EMPTY, MalformedMessage, branches, cluster_id, database, gtid, present, replica, text, unknown};
 use crate::ids::{CallId, ExecutionId, ReplicaId, UnixMillis};
 use crate::session::{
-    AbortCause, AbortKind, BranchStatus, Decision, DeliveryStatus, Refusal, TransactionStatus,
+    AbortCause, AbortKind, BranchStatus, Decision, DeliveryStatus, Rejection, TransactionStatus,
     TransactionSummary,
 };
-use crate::text::clip_text;
+use crate::text::truncate_text;
 use crate::v1;
 use crate::v1::branch_status::Delivery as WireDelivery;
 use crate::v1::decision::Decision as WireDecision;
-use crate::v1::refusal::Refusal as WireRefusal;
+use crate::v1::rejection::Rejection as WireRejection;
 use crate::v1::transaction_status::Status as WireStatus;
 
 impl From<Decision> for v1::Decision {
@@ -29,9 +30,9 @@ impl From<Decision> for v1::Decision {
 }
 
 impl TryFrom<v1::Decision> for Decision {
-    type Error = Malformed;
+    type Error = MalformedMessage;
 
-    fn try_from(wire: v1::Decision) -> Result<Self, Malformed> {
+    fn try_from(wire: v1::Decision) -> Result<Self, MalformedMessage> {
         Ok(match present("Decision.decision", wire.decision)? {
             WireDecision::Committed(_) => Self::Committed,
             WireDecision::Aborted(cause) => Self::Aborted(cause.try_into()?),
@@ -42,67 +43,67 @@ impl TryFrom<v1::Decision> for Decision {
     }
 }
 
-/// Writes a refusal. `address` gives the host:port of a replica; a core knows only its number.
+/// Encodes a rejection. `address` resolves a replica's host:port, since the core knows only replica ids.
 #[must_use]
-pub fn refusal(refusal: Refusal, address: impl Fn(ReplicaId) -> Option<String>) -> v1::Refusal {
-    let refusal = match refusal {
-        Refusal::NotLeader { leader } => WireRefusal::NotLeader(v1::NotLeader {
+pub fn rejection(rejection: Rejection, address: impl Fn(ReplicaId) -> Option<String>) -> v1::Rejection {
+    let rejection = match rejection {
+        Rejection::NotLeader { leader } => WireRejection::NotLeader(v1::NotLeader {
             leader: leader.map_or(0, |leader| u32::from(leader.0)),
             address: leader.and_then(address).unwrap_or_default(),
         }),
-        Refusal::Overloaded { what } => WireRefusal::Overloaded(clip_text(what)),
-        Refusal::Invalid { text } => WireRefusal::Invalid(clip_text(text)),
-        Refusal::FromFuture { ahead_ms } => WireRefusal::FromFutureMs(ahead_ms),
-        Refusal::ClocksUnconfirmed { ahead_ms } => WireRefusal::ClocksUnconfirmedMs(ahead_ms),
-        Refusal::ForeignLineage { expected } => WireRefusal::ForeignLineage(expected.into()),
-        Refusal::NotFound { text } => WireRefusal::NotFound(clip_text(text)),
-        Refusal::ReadOnly { text } => WireRefusal::ReadOnly(clip_text(text)),
+        Rejection::Overloaded { what } => WireRejection::Overloaded(truncate_text(what)),
+        Rejection::Invalid { text } => WireRejection::Invalid(truncate_text(text)),
+        Rejection::FromFuture { ahead_ms } => WireRejection::FromFutureMs(ahead_ms),
+        Rejection::ClocksUnconfirmed { ahead_ms } => WireRejection::ClocksUnconfirmedMs(ahead_ms),
+        Rejection::ForeignClusterId { expected } => WireRejection::ForeignClusterId(expected.into()),
+        Rejection::NotFound { text } => WireRejection::NotFound(truncate_text(text)),
+        Rejection::ReadOnly { text } => WireRejection::ReadOnly(truncate_text(text)),
     };
-    v1::Refusal {
-        refusal: Some(refusal),
+    v1::Rejection {
+        rejection: Some(rejection),
     }
 }
 
-/// Where to send the request instead: the host:port in a `NotLeader`, where the refusing replica knew one.
+/// Returns the leader's host:port from a `NotLeader` rejection, if the replica knew it.
 #[must_use]
-pub fn leader_address(refusal: &v1::Refusal) -> Option<&str> {
-    match refusal.refusal.as_ref()? {
-        WireRefusal::NotLeader(not_leader) if !not_leader.address.is_empty() => Some(&not_leader.address),
+pub fn leader_address(rejection: &v1::Rejection) -> Option<&str> {
+    match rejection.rejection.as_ref()? {
+        WireRejection::NotLeader(not_leader) if !not_leader.address.is_empty() => Some(&not_leader.address),
         _ => None,
     }
 }
 
-/// Without the leader's address: for senders that know none. A coordinator uses [`refusal`].
-impl From<Refusal> for v1::Refusal {
-    fn from(value: Refusal) -> Self {
-        refusal(value, |_| None)
+/// Converts without the leader's address. A coordinator uses [`rejection`] instead.
+impl From<Rejection> for v1::Rejection {
+    fn from(value: Rejection) -> Self {
+        rejection(value, |_| None)
     }
 }
 
-impl TryFrom<v1::Refusal> for Refusal {
-    type Error = Malformed;
+impl TryFrom<v1::Rejection> for Rejection {
+    type Error = MalformedMessage;
 
-    fn try_from(wire: v1::Refusal) -> Result<Self, Malformed> {
-        Ok(match present("Refusal.refusal", wire.refusal)? {
-            WireRefusal::NotLeader(wire) => Self::NotLeader {
+    fn try_from(wire: v1::Rejection) -> Result<Self, MalformedMessage> {
+        Ok(match present("Rejection.rejection", wire.rejection)? {
+            WireRejection::NotLeader(wire) => Self::NotLeader {
                 leader: replica("NotLeader.leader", wire.leader)?,
             },
-            WireRefusal::Overloaded(what) => Self::Overloaded {
-                what: text("Refusal.overloaded", what)?,
+            WireRejection::Overloaded(what) => Self::Overloaded {
+                what: text("Rejection.overloaded", what)?,
             },
-            WireRefusal::Invalid(why) => Self::Invalid {
-                text: text("Refusal.invalid", why)?,
+            WireRejection::Invalid(reason) => Self::Invalid {
+                text: text("Rejection.invalid", reason)?,
             },
-            WireRefusal::FromFutureMs(ahead_ms) => Self::FromFuture { ahead_ms },
-            WireRefusal::ClocksUnconfirmedMs(ahead_ms) => Self::ClocksUnconfirmed { ahead_ms },
-            WireRefusal::ForeignLineage(id) => Self::ForeignLineage {
-                expected: lineage("Refusal.foreign_lineage", &id)?,
+            WireRejection::FromFutureMs(ahead_ms) => Self::FromFuture { ahead_ms },
+            WireRejection::ClocksUnconfirmedMs(ahead_ms) => Self::ClocksUnconfirmed { ahead_ms },
+            WireRejection::ForeignClusterId(id) => Self::ForeignClusterId {
+                expected: cluster_id("Rejection.foreign_cluster_id", &id)?,
             },
-            WireRefusal::NotFound(what) => Self::NotFound {
-                text: text("Refusal.not_found", what)?,
+            WireRejection::NotFound(what) => Self::NotFound {
+                text: text("Rejection.not_found", what)?,
             },
-            WireRefusal::ReadOnly(why) => Self::ReadOnly {
-                text: text("Refusal.read_only", why)?,
+            WireRejection::ReadOnly(reason) => Self::ReadOnly {
+                text: text("Rejection.read_only", reason)?,
             },
         })
     }
@@ -114,16 +115,16 @@ impl From<AbortCause> for v1::AbortCause {
             kind: i32::from(cause.kind as u8),
             call: cause.branch.map(|(call, _)| call.0),
             execution: cause.branch.map(|(_, execution)| execution.0),
-            text: clip_text(cause.text),
+            text: truncate_text(cause.text),
         }
     }
 }
 
 impl TryFrom<v1::AbortCause> for AbortCause {
-    type Error = Malformed;
+    type Error = MalformedMessage;
 
-    fn try_from(wire: v1::AbortCause) -> Result<Self, Malformed> {
-        let kind = u8::try_from(wire.kind).ok().and_then(AbortKind::of);
+    fn try_from(wire: v1::AbortCause) -> Result<Self, MalformedMessage> {
+        let kind = u8::try_from(wire.kind).ok().and_then(AbortKind::from_u8);
         Ok(Self {
             kind: kind.ok_or_else(|| unknown("AbortCause.kind", wire.kind))?,
             branch: branch(
@@ -136,12 +137,12 @@ impl TryFrom<v1::AbortCause> for AbortCause {
     }
 }
 
-/// A branch of a transaction, which is named whole or not at all.
+/// Reads an optional branch id, whose call and execution must be both present or both absent.
 fn branch(
     fields: [&'static str; 2],
     call: Option<u64>,
     execution: Option<u64>,
-) -> Result<Option<(CallId, ExecutionId)>, Malformed> {
+) -> Result<Option<(CallId, ExecutionId)>, MalformedMessage> {
     if (call, execution) == (None, None) {
         return Ok(None);
     }
@@ -168,9 +169,9 @@ impl From<TransactionStatus> for v1::TransactionStatus {
 }
 
 impl TryFrom<v1::TransactionStatus> for TransactionStatus {
-    type Error = Malformed;
+    type Error = MalformedMessage;
 
-    fn try_from(wire: v1::TransactionStatus) -> Result<Self, Malformed> {
+    fn try_from(wire: v1::TransactionStatus) -> Result<Self, MalformedMessage> {
         Ok(match present("TransactionStatus.status", wire.status)? {
             WireStatus::Undecided(_) => Self::Undecided,
             WireStatus::Committed(wire) => Self::Committed {
@@ -193,7 +194,7 @@ impl From<BranchStatus> for v1::BranchStatus {
             delivery: Some(match branch.delivery {
                 DeliveryStatus::Pending => WireDelivery::Pending(EMPTY),
                 DeliveryStatus::Acknowledged => WireDelivery::Acknowledged(EMPTY),
-                DeliveryStatus::Hazard(text) => WireDelivery::Hazard(clip_text(text)),
+                DeliveryStatus::Hazard(text) => WireDelivery::Hazard(truncate_text(text)),
                 DeliveryStatus::Settled => WireDelivery::Settled(EMPTY),
             }),
         }
@@ -201,9 +202,9 @@ impl From<BranchStatus> for v1::BranchStatus {
 }
 
 impl TryFrom<v1::BranchStatus> for BranchStatus {
-    type Error = Malformed;
+    type Error = MalformedMessage;
 
-    fn try_from(wire: v1::BranchStatus) -> Result<Self, Malformed> {
+    fn try_from(wire: v1::BranchStatus) -> Result<Self, MalformedMessage> {
         Ok(Self {
             id: branch(
                 ["BranchStatus.call", "BranchStatus.execution"],
@@ -232,9 +233,9 @@ impl From<TransactionSummary> for v1::TransactionSummary {
 }
 
 impl TryFrom<v1::TransactionSummary> for TransactionSummary {
-    type Error = Malformed;
+    type Error = MalformedMessage;
 
-    fn try_from(wire: v1::TransactionSummary) -> Result<Self, Malformed> {
+    fn try_from(wire: v1::TransactionSummary) -> Result<Self, MalformedMessage> {
         Ok(Self {
             gtid: gtid("TransactionSummary.gtid", &wire.gtid)?,
             status: present("TransactionSummary.status", wire.status)?.try_into()?,

@@ -1,38 +1,42 @@
-//! The single calls, for operators, scripts and other languages. They become the same commands and requests as in a
-//! session.
+//! Conversions for the unary RPCs used by operators, scripts and other languages. They produce the same
+//! commands and requests as a session.
 
 use super::{
-    Malformed, Reason, branches, gtid, limited, lineage, malformed, present, replica, resource, signature,
-    text, transactions, unknown,
+    MalformedMessage, MalformedReason, audit_info, branches, cluster_id, gtid, limited, malformed, present,
+    replica, resource, text, transactions, unknown,
 };
-use crate::command::{Decide, Guard, NamedBranch, Proposal};
-use crate::ids::{CallId, ExecutionId, FencingToken, Gtid, Lineage, RequestId, UnixMillis};
-use crate::limits::{DEADLINE_MS_DEFAULT, GUARD_COUNT_MAX, LIST_COUNT_MAX, TEXT_BYTES_MAX};
-use crate::locks::Name;
+use crate::command::{BranchRef, Decide, Proposal, RequiredLock};
+use crate::ids::{CallId, ClusterId, ExecutionId, FencingToken, Gtid, RequestId, UnixMillis};
+use crate::limits::{DEFAULT_DEADLINE_MS, MAX_GUARDS, MAX_PAGE_SIZE, MAX_TEXT_BYTES};
+use crate::locks::LockName;
 use crate::session::{
-    AbortCause, AbortKind, Intervention, MemberVerb, Request, Selection, TransactionSummary,
+    AbortCause, AbortKind, MemberAction, OperatorAction, SessionRequest, TransactionFilter,
+    TransactionSummary,
 };
 use crate::v1;
 use crate::v1::resolve_request::Action as WireAction;
 use bytes::Bytes;
 
-/// Sorts the branches, which may come in any order. One that is named twice is refused, since its proofs may differ.
+/// Sorts the branches, which may arrive in any order. A duplicate is rejected because its proofs may differ.
 ///
-/// A commit that names no branch needs read-only votes: "no branches" alone never means success.
+/// A commit without branches must have read-only votes: an empty commit is never a success.
 impl TryFrom<v1::CommitRequest> for Decide {
-    type Error = Malformed;
+    type Error = MalformedMessage;
 
-    fn try_from(wire: v1::CommitRequest) -> Result<Self, Malformed> {
+    fn try_from(wire: v1::CommitRequest) -> Result<Self, MalformedMessage> {
         const BRANCHES: &str = "CommitRequest.branches";
-        let branches = named_branches(BRANCHES, wire.branches)?;
+        let branches = branch_refs(BRANCHES, wire.branches)?;
         if branches.is_empty() && wire.read_only_count == 0 {
-            return Err(malformed(BRANCHES, Reason::Missing));
+            return Err(malformed(BRANCHES, MalformedReason::Missing));
         }
         if let Some(pair) = branches.windows(2).find(|pair| pair[0].call == pair[1].call) {
-            return Err(malformed(BRANCHES, Reason::TwoExecutions { call: pair[0].call }));
+            return Err(malformed(
+                BRANCHES,
+                MalformedReason::TwoExecutions { call: pair[0].call },
+            ));
         }
         Ok(Self {
-            lineage: lineage("CommitRequest.lineage", &wire.lineage)?,
+            cluster_id: cluster_id("CommitRequest.cluster_id", &wire.cluster_id)?,
             gtid: gtid("CommitRequest.gtid", &wire.gtid)?,
             deadline: UnixMillis(wire.deadline_unix_ms),
             proposal: Proposal::Commit {
@@ -44,24 +48,25 @@ impl TryFrom<v1::CommitRequest> for Decide {
     }
 }
 
-fn guards(field: &'static str, wire: Vec<v1::RequiredLock>) -> Result<Vec<Guard>, Malformed> {
-    limited(field, "locks", wire.len(), GUARD_COUNT_MAX)?;
+fn guards(field: &'static str, wire: Vec<v1::RequiredLock>) -> Result<Vec<RequiredLock>, MalformedMessage> {
+    limited(field, "locks", wire.len(), MAX_GUARDS)?;
     let guards = wire.into_iter().map(|one| {
-        let name = Name::try_from(one.name).map_err(|_| malformed(field, Reason::NotName))?;
+        let name =
+            LockName::try_from(one.name).map_err(|_| malformed(field, MalformedReason::InvalidName))?;
         let token = FencingToken(one.token);
-        Ok(Guard { name, token })
+        Ok(RequiredLock { name, token })
     });
     guards.collect()
 }
 
-/// As for a commit, but two executions of one call may be named: both can be told.
+/// Like a commit, except that two executions of one call may be listed, so that both are notified.
 impl TryFrom<v1::AbortRequest> for Decide {
-    type Error = Malformed;
+    type Error = MalformedMessage;
 
-    fn try_from(wire: v1::AbortRequest) -> Result<Self, Malformed> {
+    fn try_from(wire: v1::AbortRequest) -> Result<Self, MalformedMessage> {
         let text = text("AbortRequest.reason", wire.reason)?;
         Ok(Self {
-            lineage: lineage("AbortRequest.lineage", &wire.lineage)?,
+            cluster_id: cluster_id("AbortRequest.cluster_id", &wire.cluster_id)?,
             gtid: gtid("AbortRequest.gtid", &wire.gtid)?,
             deadline: UnixMillis(wire.deadline_unix_ms),
             proposal: Proposal::Abort {
@@ -70,15 +75,15 @@ impl TryFrom<v1::AbortRequest> for Decide {
                     branch: None,
                     text,
                 },
-                branches: named_branches("AbortRequest.branches", wire.branches)?,
+                branches: branch_refs("AbortRequest.branches", wire.branches)?,
             },
             guards: Vec::new(),
         })
     }
 }
 
-impl From<NamedBranch> for v1::NamedBranch {
-    fn from(branch: NamedBranch) -> Self {
+impl From<BranchRef> for v1::BranchRef {
+    fn from(branch: BranchRef) -> Self {
         Self {
             call: branch.call.0,
             execution: branch.execution.0,
@@ -88,56 +93,66 @@ impl From<NamedBranch> for v1::NamedBranch {
     }
 }
 
-impl TryFrom<v1::NamedBranch> for NamedBranch {
-    type Error = Malformed;
+impl TryFrom<v1::BranchRef> for BranchRef {
+    type Error = MalformedMessage;
 
-    fn try_from(wire: v1::NamedBranch) -> Result<Self, Malformed> {
+    fn try_from(wire: v1::BranchRef) -> Result<Self, MalformedMessage> {
         Ok(Self {
             call: CallId(wire.call),
             execution: ExecutionId(wire.execution),
-            resource: resource("NamedBranch.resource", &wire.resource)?,
+            resource: resource("BranchRef.resource", &wire.resource)?,
             proof: wire.proof,
         })
     }
 }
 
-fn named_branches(field: &'static str, wire: Vec<v1::NamedBranch>) -> Result<Vec<NamedBranch>, Malformed> {
-    let mut branches: Vec<NamedBranch> = branches(field, wire)?;
+fn branch_refs(field: &'static str, wire: Vec<v1::BranchRef>) -> Result<Vec<BranchRef>, MalformedMessage> {
+    let mut branches: Vec<BranchRef> = branches(field, wire)?;
     branches.sort_unstable_by_key(|branch| (branch.call, branch.execution));
     for pair in branches.windows(2) {
         let (call, execution) = (pair[0].call, pair[0].execution);
         if (call, execution) == (pair[1].call, pair[1].execution) {
-            return Err(malformed(field, Reason::Repeated { call, execution }));
+            return Err(malformed(field, MalformedReason::Duplicate { call, execution }));
         }
     }
     Ok(branches)
 }
 
 impl TryFrom<v1::OutcomeRequest> for Gtid {
-    type Error = Malformed;
+    type Error = MalformedMessage;
 
-    fn try_from(wire: v1::OutcomeRequest) -> Result<Self, Malformed> {
+    fn try_from(wire: v1::OutcomeRequest) -> Result<Self, MalformedMessage> {
         gtid("OutcomeRequest.gtid", &wire.gtid)
     }
 }
 
-/// Reads what an operator does to a transaction. Only votes justify a commit, and a commit in another database of the
-/// transaction proves that all have voted for it. An abort proposes under `lineage`, the coordinator's own.
-pub fn resolve(call: v1::ResolveRequest, request: RequestId, lineage: Lineage) -> Result<Request, Malformed> {
+/// Converts an operator's resolution of a transaction. Only votes can justify a commit, and a commit in
+/// another of the transaction's databases proves that all branches voted for it. An abort is proposed under
+/// `cluster_id`, the coordinator's own cluster id.
+pub fn resolve(
+    call: v1::ResolveRequest,
+    request: RequestId,
+    cluster_id: ClusterId,
+) -> Result<SessionRequest, MalformedMessage> {
     let gtid = gtid("ResolveRequest.gtid", &call.gtid)?;
-    const SIGNED: [&str; 2] = ["ResolveRequest.author", "ResolveRequest.reason"];
-    let signature = signature(SIGNED, call.author, call.reason)?;
-    let intervention = match present("ResolveRequest.action", call.action)? {
+    const AUDIT_FIELDS: [&str; 2] = ["ResolveRequest.author", "ResolveRequest.reason"];
+    let audit_info = audit_info(AUDIT_FIELDS, call.author, call.reason)?;
+    let action = match present("ResolveRequest.action", call.action)? {
         WireAction::Abort(_) => {
-            // An abort's record has one text for author and reason. Neither is ever cut, so a text that would not fit
-            // is refused.
-            let text = format!("{}: {}", signature.author, signature.reason);
-            limited(SIGNED[1], "bytes (with its author)", text.len(), TEXT_BYTES_MAX)?;
+            // An abort record stores author and reason in one string. Neither may be truncated, so reject
+            // them if they do not fit.
+            let text = format!("{}: {}", audit_info.author, audit_info.reason);
+            limited(
+                AUDIT_FIELDS[1],
+                "bytes (including the author)",
+                text.len(),
+                MAX_TEXT_BYTES,
+            )?;
             let decide = Decide {
-                lineage,
+                cluster_id,
                 gtid,
-                // An operator does not know the deadline, and an abort depends on none.
-                deadline: gtid.began_at().plus(DEADLINE_MS_DEFAULT),
+                // The operator does not know the deadline, and an abort does not depend on it.
+                deadline: gtid.began_at().plus(DEFAULT_DEADLINE_MS),
                 proposal: Proposal::Abort {
                     cause: AbortCause::new(AbortKind::Operator, text),
                     branches: Vec::new(),
@@ -145,93 +160,105 @@ pub fn resolve(call: v1::ResolveRequest, request: RequestId, lineage: Lineage) -
                 guards: Vec::new(),
             };
             let command = decide.encode();
-            return Ok(Request::Decide { request, command });
+            return Ok(SessionRequest::Decide { request, command });
         }
-        WireAction::Commit(_) => Intervention::CommitLost(gtid),
+        WireAction::Commit(_) => OperatorAction::CommitLost(gtid),
         WireAction::Settle(branch) => {
-            Intervention::Settle(gtid.branch(CallId(branch.call), ExecutionId(branch.execution)))
+            OperatorAction::Settle(gtid.branch(CallId(branch.call), ExecutionId(branch.execution)))
         }
     };
-    Ok(Request::Intervene {
+    Ok(SessionRequest::Intervene {
         request,
-        intervention,
-        signature,
+        action,
+        audit_info,
     })
 }
 
-pub fn confirm_clocks(call: v1::ConfirmClocksRequest, request: RequestId) -> Result<Request, Malformed> {
-    const SIGNED: [&str; 2] = ["ConfirmClocksRequest.author", "ConfirmClocksRequest.reason"];
-    Ok(Request::Intervene {
+pub fn confirm_clocks(
+    call: v1::ConfirmClocksRequest,
+    request: RequestId,
+) -> Result<SessionRequest, MalformedMessage> {
+    const AUDIT_FIELDS: [&str; 2] = ["ConfirmClocksRequest.author", "ConfirmClocksRequest.reason"];
+    Ok(SessionRequest::Intervene {
         request,
-        intervention: Intervention::ConfirmClocks,
-        signature: signature(SIGNED, call.author, call.reason)?,
+        action: OperatorAction::ConfirmClocks,
+        audit_info: audit_info(AUDIT_FIELDS, call.author, call.reason)?,
     })
 }
 
-pub fn end_restore(call: v1::EndRestoreRequest, request: RequestId) -> Result<Request, Malformed> {
-    const SIGNED: [&str; 2] = ["EndRestoreRequest.author", "EndRestoreRequest.reason"];
-    Ok(Request::Intervene {
+pub fn end_restore(
+    call: v1::EndRestoreRequest,
+    request: RequestId,
+) -> Result<SessionRequest, MalformedMessage> {
+    const AUDIT_FIELDS: [&str; 2] = ["EndRestoreRequest.author", "EndRestoreRequest.reason"];
+    Ok(SessionRequest::Intervene {
         request,
-        intervention: Intervention::EndRestore,
-        signature: signature(SIGNED, call.author, call.reason)?,
+        action: OperatorAction::EndRestore,
+        audit_info: audit_info(AUDIT_FIELDS, call.author, call.reason)?,
     })
 }
 
-pub fn change_members(call: v1::ChangeMembersRequest, request: RequestId) -> Result<Request, Malformed> {
+pub fn change_members(
+    call: v1::ChangeMembersRequest,
+    request: RequestId,
+) -> Result<SessionRequest, MalformedMessage> {
     const REPLICA: &str = "ChangeMembersRequest.replica";
-    const SIGNED: [&str; 2] = ["ChangeMembersRequest.author", "ChangeMembersRequest.reason"];
-    let verb = match v1::MemberVerb::try_from(call.verb) {
-        Ok(v1::MemberVerb::Readmit) => MemberVerb::Readmit,
-        Ok(v1::MemberVerb::Add) => MemberVerb::Add,
-        Ok(v1::MemberVerb::Promote) => MemberVerb::Promote,
-        Ok(v1::MemberVerb::Remove) => MemberVerb::Remove,
-        Ok(v1::MemberVerb::Lead) => MemberVerb::Lead,
-        Ok(v1::MemberVerb::Unspecified) | Err(_) => {
-            return Err(unknown("ChangeMembersRequest.verb", call.verb));
+    const AUDIT_FIELDS: [&str; 2] = ["ChangeMembersRequest.author", "ChangeMembersRequest.reason"];
+    let action = match v1::MemberAction::try_from(call.action) {
+        Ok(v1::MemberAction::Readmit) => MemberAction::Readmit,
+        Ok(v1::MemberAction::Add) => MemberAction::Add,
+        Ok(v1::MemberAction::Promote) => MemberAction::Promote,
+        Ok(v1::MemberAction::Remove) => MemberAction::Remove,
+        Ok(v1::MemberAction::Lead) => MemberAction::Lead,
+        Ok(v1::MemberAction::Unspecified) | Err(_) => {
+            return Err(unknown("ChangeMembersRequest.action", call.action));
         }
     };
     let replica = present(REPLICA, replica(REPLICA, call.replica)?)?;
-    Ok(Request::Intervene {
+    Ok(SessionRequest::Intervene {
         request,
-        intervention: Intervention::ChangeMember(verb, replica),
-        signature: signature(SIGNED, call.author, call.reason)?,
+        action: OperatorAction::ChangeMember(action, replica),
+        audit_info: audit_info(AUDIT_FIELDS, call.author, call.reason)?,
     })
 }
 
-pub fn list(call: &v1::ListRequest, request: RequestId) -> Result<Request, Malformed> {
-    Ok(Request::List {
+pub fn list(call: &v1::ListRequest, request: RequestId) -> Result<SessionRequest, MalformedMessage> {
+    Ok(SessionRequest::List {
         request,
         after: after("ListRequest.after", call.after.as_ref())?,
-        selection: match v1::Selection::try_from(call.selection) {
-            Ok(v1::Selection::All) => Selection::All,
-            Ok(v1::Selection::Aborted) => Selection::Aborted,
-            Ok(v1::Selection::Unfinished) => Selection::Unfinished,
-            Err(_) => return Err(unknown("ListRequest.selection", call.selection)),
+        filter: match v1::TransactionFilter::try_from(call.filter) {
+            Ok(v1::TransactionFilter::All) => TransactionFilter::All,
+            Ok(v1::TransactionFilter::Aborted) => TransactionFilter::Aborted,
+            Ok(v1::TransactionFilter::Unfinished) => TransactionFilter::Unfinished,
+            Err(_) => return Err(unknown("ListRequest.filter", call.filter)),
         },
-        count_max: page_length("ListRequest.count_max", call.count_max)?,
+        max_count: page_size("ListRequest.max_count", call.max_count)?,
     })
 }
 
-pub fn list_in_doubt(call: &v1::ListInDoubtRequest, request: RequestId) -> Result<Request, Malformed> {
-    Ok(Request::ListInDoubt {
+pub fn list_in_doubt(
+    call: &v1::ListInDoubtRequest,
+    request: RequestId,
+) -> Result<SessionRequest, MalformedMessage> {
+    Ok(SessionRequest::ListInDoubt {
         request,
         after: after("ListInDoubtRequest.after", call.after.as_ref())?,
-        count_max: page_length("ListInDoubtRequest.count_max", call.count_max)?,
+        max_count: page_size("ListInDoubtRequest.max_count", call.max_count)?,
     })
 }
 
-fn after(field: &'static str, wire: Option<&Bytes>) -> Result<Option<Gtid>, Malformed> {
+fn after(field: &'static str, wire: Option<&Bytes>) -> Result<Option<Gtid>, MalformedMessage> {
     wire.map(|id| gtid(field, id)).transpose()
 }
 
-/// Reads the length of a page; 0 leaves it to the coordinator.
-fn page_length(field: &'static str, count_max: u32) -> Result<u32, Malformed> {
-    let (actual, max) = (count_max as usize, LIST_COUNT_MAX as usize);
+/// Validates a page size; 0 selects the coordinator's default.
+fn page_size(field: &'static str, max_count: u32) -> Result<u32, MalformedMessage> {
+    let (actual, max) = (max_count as usize, MAX_PAGE_SIZE as usize);
     limited(field, "transactions", actual, max)?;
-    Ok(count_max)
+    Ok(max_count)
 }
 
-impl From<Vec<TransactionSummary>> for v1::ListReply {
+impl From<Vec<TransactionSummary>> for v1::ListResponse {
     fn from(transactions: Vec<TransactionSummary>) -> Self {
         Self {
             transactions: transactions.into_iter().map(Into::into).collect(),
@@ -239,10 +266,10 @@ impl From<Vec<TransactionSummary>> for v1::ListReply {
     }
 }
 
-impl TryFrom<v1::ListReply> for Vec<TransactionSummary> {
-    type Error = Malformed;
+impl TryFrom<v1::ListResponse> for Vec<TransactionSummary> {
+    type Error = MalformedMessage;
 
-    fn try_from(wire: v1::ListReply) -> Result<Self, Malformed> {
-        transactions("ListReply.transactions", wire.transactions)
+    fn try_from(wire: v1::ListResponse) -> Result<Self, MalformedMessage> {
+        transactions("ListResponse.transactions", wire.transactions)
     }
 }

@@ -1,8 +1,8 @@
-//! What malformed messages are refused with, and the ids in them.
+//! Helpers that build ids and the expected errors for malformed messages.
 
 use bytes::Bytes;
 use synod_proto::ids::{Gtid, UnixMillis};
-use synod_proto::wire::{Malformed, Reason};
+use synod_proto::wire::{MalformedMessage, MalformedReason};
 
 pub(crate) fn id() -> Bytes {
     Bytes::from_static(&[0x42; 16])
@@ -12,26 +12,26 @@ pub(crate) fn gtid() -> Bytes {
     Gtid::new(UnixMillis(1_645_557_742_000), [7; 10]).into()
 }
 
-pub(crate) fn malformed(field: &'static str, reason: Reason) -> Malformed {
-    Malformed { field, reason }
+pub(crate) fn malformed(field: &'static str, reason: MalformedReason) -> MalformedMessage {
+    MalformedMessage { field, reason }
 }
 
-pub(crate) fn missing(field: &'static str) -> Malformed {
-    malformed(field, Reason::Missing)
+pub(crate) fn missing(field: &'static str) -> MalformedMessage {
+    malformed(field, MalformedReason::Missing)
 }
 
-pub(crate) fn unknown(field: &'static str, value: i64) -> Malformed {
-    malformed(field, Reason::Unknown { value })
+pub(crate) fn unknown(field: &'static str, value: i64) -> MalformedMessage {
+    malformed(field, MalformedReason::Unknown { value })
 }
 
-/// An id of another length.
-pub(crate) fn length(field: &'static str, actual: usize) -> Malformed {
+/// Returns the error for an id of the wrong length.
+pub(crate) fn length(field: &'static str, actual: usize) -> MalformedMessage {
     let expected = 16;
-    malformed(field, Reason::Length { expected, actual })
+    malformed(field, MalformedReason::Length { expected, actual })
 }
 
-/// One more than there may be.
-pub(crate) fn limit(field: &'static str, unit: &'static str, max: usize) -> Malformed {
+/// Returns the error for exceeding a limit by one.
+pub(crate) fn limit(field: &'static str, unit: &'static str, max: usize) -> MalformedMessage {
     let actual = max + 1;
-    malformed(field, Reason::Limit { unit, max, actual })
+    malformed(field, MalformedReason::Limit { unit, max, actual })
 }

@@ -1,41 +1,48 @@
-//! Arbitrary domain values, within their limits: what a correct sender may say.
+//! Proptest strategies for valid domain values, within their limits.
 
 use bytes::Bytes;
 use proptest::collection::{btree_map, btree_set, vec};
 use proptest::option;
 use proptest::prelude::*;
 use synod_proto::command::{
-    ChangeMembers, Command, DELIVERED_COUNT_MAX, Decide, Guard, NamedBranch, Proposal,
+    BranchRef, Command, Decide, MAX_DELIVERED_GTIDS, MembershipChange, Proposal, RequiredLock,
 };
 use synod_proto::database::{Database, DatabaseName};
 use synod_proto::ids::{
-    BranchId, CallId, ClaimId, ExecutionId, Fence, FencingToken, Gtid, Incarnation, InstanceId, LeaseId,
-    Lineage, MessageId, OpenToken, Position, ReplicaId, RequestId, ResourceId, Sequence, UnixMillis, Version,
+    BranchId, CallId, ClaimId, ClusterId, ExecutionId, FencingToken, Gtid, Incarnation, InstanceId, LeaseId,
+    MessageId, Position, ReplicaId, RequestId, ResourceId, SendId, Sequence, SharedBranchToken, UnixMillis,
+    Version,
 };
 use synod_proto::limits::{
-    BRANCH_COUNT_MAX, CLAIM_NAME_COUNT_MAX, COMMAND_BYTES_MAX, DELIVERY_COUNT_MAX, GUARD_COUNT_MAX,
-    HEADER_COUNT_MAX, LEASE_TTL_MS_MAX, LEASE_TTL_MS_MIN, MESSAGE_KEY_BYTES_MAX, NAME_BYTES_MAX,
-    RESOURCE_COUNT_MAX, TEXT_BYTES_MAX, UNSETTLED_COUNT_MAX, VALUE_BYTES_MAX,
+    MAX_BRANCHES, MAX_CLAIM_NAMES, MAX_COMMAND_BYTES, MAX_DELIVERIES_PER_FRAME, MAX_GUARDS, MAX_HEADERS,
+    MAX_LEASE_TTL_MS, MAX_MESSAGE_KEY_BYTES, MAX_NAME_BYTES, MAX_RESOURCES, MAX_TEXT_BYTES, MAX_UNSETTLED,
+    MAX_VALUE_BYTES, MIN_LEASE_TTL_MS,
 };
-use synod_proto::locks::{self, Ask, Change, Claim, ForceRelease, Grant, Listed, Mode, Name, Put};
-use synod_proto::message::{self, Answered, Delivery, Hello, InboxFrame, RelayFrame, Watermark, Welcome};
+use synod_proto::locks::{
+    self, ForceRelease, LeaseGrant, ListKind, LockClaim, LockCommand, LockMode, LockName, LockServiceRequest,
+    PutValue,
+};
+use synod_proto::message::{
+    self, DeliveryResponse, InboxFrame, InboxWelcome, MessageDelivery, OutboxWatermark, RelayFrame,
+    RelayHello,
+};
 use synod_proto::session::{
-    AbortCause, AbortKind, Answer, BranchStatus, BranchVote, Decision, DeliveryStatus, InDoubt, InDoubtPage,
-    InDoubtState, InquiringBranch, OpenBranch, OpenRestore, Outcome, Refusal, Request, Response,
-    TransactionStatus, TransactionSummary, UnheardDatabase, Vote,
+    AbortCause, AbortKind, BranchStatus, BranchVote, Decision, DeliveryStatus, InDoubtPage, InDoubtState,
+    InDoubtTransaction, InquiringBranch, InquiryResult, Outcome, PendingRestore, Rejection, SessionRequest,
+    SessionResponse, SharedBranch, TransactionStatus, TransactionSummary, UnreportedDatabase, Vote,
 };
-use synod_proto::text::Signature;
+use synod_proto::text::AuditInfo;
 use synod_proto::version::ProtocolVersion;
 
 pub(crate) fn gtid() -> impl Strategy<Value = Gtid> {
     (any::<u64>(), any::<[u8; 10]>()).prop_map(|(millis, random)| Gtid::new(UnixMillis(millis), random))
 }
 
-pub(crate) fn lineage() -> impl Strategy<Value = Lineage> {
-    any::<[u8; 16]>().prop_map(Lineage)
+pub(crate) fn cluster_id() -> impl Strategy<Value = ClusterId> {
+    any::<[u8; 16]>().prop_map(ClusterId)
 }
 
-/// With and without a name.
+/// Generates databases with and without a name.
 pub(crate) fn database() -> impl Strategy<Value = Database> {
     (resource(), prop_oneof!["", "\\PC{1,80}"]).prop_map(|(id, name)| Database {
         id,
@@ -55,7 +62,7 @@ pub(crate) fn execution() -> impl Strategy<Value = ExecutionId> {
     any::<u64>().prop_map(ExecutionId)
 }
 
-pub(crate) fn request_number() -> impl Strategy<Value = RequestId> {
+pub(crate) fn request_id() -> impl Strategy<Value = RequestId> {
     any::<u64>().prop_map(RequestId)
 }
 
@@ -67,17 +74,17 @@ pub(crate) fn branch() -> impl Strategy<Value = BranchId> {
     (gtid(), call(), execution()).prop_map(|(gtid, call, execution)| gtid.branch(call, execution))
 }
 
-/// Texts of every length up to the limit, with characters of one to four bytes.
+/// Generates strings of any length up to the limit, with characters of one to four bytes.
 pub(crate) fn text() -> impl Strategy<Value = String> {
     prop_oneof![
         4 => ".{0,40}",
         1 => ".{0,128}",
-        1 => Just("x".repeat(TEXT_BYTES_MAX)),
+        1 => Just("x".repeat(MAX_TEXT_BYTES)),
     ]
 }
 
-fn signature() -> impl Strategy<Value = Signature> {
-    (text(), text()).prop_map(|(author, reason)| Signature { author, reason })
+fn audit_info() -> impl Strategy<Value = AuditInfo> {
+    (text(), text()).prop_map(|(author, reason)| AuditInfo { author, reason })
 }
 
 pub(crate) fn abort_kind() -> impl Strategy<Value = AbortKind> {
@@ -100,24 +107,19 @@ pub(crate) fn cause() -> impl Strategy<Value = AbortCause> {
     })
 }
 
-/// The branches of a commit: one execution of each call, in order.
-fn branches_of_commit() -> impl Strategy<Value = Vec<NamedBranch>> {
+/// Generates the branches of a commit: sorted, with one execution per call.
+fn branches_of_commit() -> impl Strategy<Value = Vec<BranchRef>> {
     branches_of_abort().prop_map(|mut branches| {
         branches.dedup_by_key(|branch| branch.call);
         branches
     })
 }
 
-/// The branches of an abort: several executions of one call may be among them.
-fn branches_of_abort() -> impl Strategy<Value = Vec<NamedBranch>> {
+/// Generates the branches of an abort, which may include several executions of one call.
+fn branches_of_abort() -> impl Strategy<Value = Vec<BranchRef>> {
     let call = prop_oneof![call(), (0..3u64).prop_map(CallId)];
-    btree_map(
-        (call, execution()),
-        (resource(), any::<u64>()),
-        0..=BRANCH_COUNT_MAX,
-    )
-    .prop_map(|branches| {
-        let named = |((call, execution), (resource, proof))| NamedBranch {
+    btree_map((call, execution()), (resource(), any::<u64>()), 0..=MAX_BRANCHES).prop_map(|branches| {
+        let named = |((call, execution), (resource, proof))| BranchRef {
             call,
             execution,
             resource,
@@ -137,26 +139,26 @@ fn proposal() -> impl Strategy<Value = Proposal> {
     ]
 }
 
-fn lock_name() -> impl Strategy<Value = Name> {
+fn lock_name() -> impl Strategy<Value = LockName> {
     prop_oneof![
         9 => "[a-z/é ]{1,20}",
-        1 => Just("x".repeat(NAME_BYTES_MAX)),
+        1 => Just("x".repeat(MAX_NAME_BYTES)),
     ]
     .prop_map(|text| text.parse().expect("a name"))
 }
 
-fn claim() -> impl Strategy<Value = Claim> {
+fn claim() -> impl Strategy<Value = LockClaim> {
     let mode = prop_oneof![
-        Just(Mode::Exclusive),
-        Just(Mode::Shared),
-        (1..=u32::MAX).prop_map(|of| Mode::Permit { of })
+        Just(LockMode::Exclusive),
+        Just(LockMode::Shared),
+        (1..=u32::MAX).prop_map(|of| LockMode::Permit { of })
     ];
     let value = option::of(vec(any::<u8>(), 0..100));
-    let names = prop::collection::btree_set(lock_name(), 1..=CLAIM_NAME_COUNT_MAX);
+    let names = prop::collection::btree_set(lock_name(), 1..=MAX_CLAIM_NAMES);
     (lease(), any::<u64>(), names, mode, any::<bool>(), value).prop_map(
         |(lease, id, names, mode, waits, value)| {
-            let has_value = names.len() == 1 && mode == Mode::Exclusive;
-            Claim {
+            let has_value = names.len() == 1 && mode == LockMode::Exclusive;
+            LockClaim {
                 lease,
                 id: ClaimId(id),
                 names: names.into_iter().collect(),
@@ -172,75 +174,79 @@ fn lease() -> impl Strategy<Value = LeaseId> {
     any::<[u8; 16]>().prop_map(LeaseId)
 }
 
-fn put() -> impl Strategy<Value = Put> {
+fn put() -> impl Strategy<Value = PutValue> {
     let value = option::of(prop_oneof![
         9 => vec(any::<u8>(), 0..100),
-        1 => Just(vec![0xa5; VALUE_BYTES_MAX]),
+        1 => Just(vec![0xa5; MAX_VALUE_BYTES]),
     ]);
     let (expected, token) = (option::of(any::<u64>()), option::of(any::<u64>()));
-    (lock_name(), value, expected, token, any::<u64>()).prop_map(|(name, value, expected, token, id)| Put {
-        name,
-        value: value.map(Bytes::from),
-        expected: expected.map(Version),
-        token: token.map(FencingToken),
-        id,
+    (lock_name(), value, expected, token, any::<u64>()).prop_map(|(name, value, expected, token, id)| {
+        PutValue {
+            name,
+            value: value.map(Bytes::from),
+            expected: expected.map(Version),
+            token: token.map(FencingToken),
+            id,
+        }
     })
 }
 
-fn lock_change() -> impl Strategy<Value = Change> {
+fn lock_command() -> impl Strategy<Value = LockCommand> {
     let grant = (
         lease(),
-        LEASE_TTL_MS_MIN..=LEASE_TTL_MS_MAX,
-        0..=LEASE_TTL_MS_MAX,
+        MIN_LEASE_TTL_MS..=MAX_LEASE_TTL_MS,
+        0..=MAX_LEASE_TTL_MS,
         text(),
     );
     prop_oneof![
-        grant.prop_map(|(lease, ttl_ms, lock_delay_ms, holder)| Change::Grant(Grant {
-            lease,
-            ttl_ms,
-            lock_delay_ms,
-            holder
-        })),
-        lease().prop_map(Change::End),
-        (lease(), any::<u64>()).prop_map(|(lease, version)| Change::Expire(lease, Version(version))),
-        claim().prop_map(Change::Claim),
-        (lease(), any::<u64>()).prop_map(|(lease, claim)| Change::Release(lease, ClaimId(claim))),
-        (lock_name(), signature())
-            .prop_map(|(name, signature)| Change::ForceRelease(ForceRelease { name, signature })),
-        put().prop_map(Change::Put),
+        grant.prop_map(
+            |(lease, ttl_ms, lock_delay_ms, holder)| LockCommand::Grant(LeaseGrant {
+                lease,
+                ttl_ms,
+                lock_delay_ms,
+                holder
+            })
+        ),
+        lease().prop_map(LockCommand::Revoke),
+        (lease(), any::<u64>()).prop_map(|(lease, version)| LockCommand::Expire(lease, Version(version))),
+        claim().prop_map(LockCommand::Claim),
+        (lease(), any::<u64>()).prop_map(|(lease, claim)| LockCommand::Release(lease, ClaimId(claim))),
+        (lock_name(), audit_info())
+            .prop_map(|(name, audit_info)| LockCommand::ForceRelease(ForceRelease { name, audit_info })),
+        put().prop_map(LockCommand::Put),
     ]
 }
 
-fn ask() -> impl Strategy<Value = Ask> {
+fn lock_request() -> impl Strategy<Value = LockServiceRequest> {
     prop_oneof![
-        lock_change().prop_map(Ask::Change),
-        lease().prop_map(Ask::KeepAlive),
-        lock_name().prop_map(Ask::Get),
-        (text(), any::<u64>()).prop_map(|(prefix, after)| Ask::Watch {
+        lock_command().prop_map(LockServiceRequest::Command),
+        lease().prop_map(LockServiceRequest::KeepAlive),
+        lock_name().prop_map(LockServiceRequest::Get),
+        (text(), any::<u64>()).prop_map(|(prefix, after)| LockServiceRequest::Watch {
             prefix,
             after: Version(after)
         }),
-        (text(), option::of(text())).prop_map(|(prefix, after)| Ask::List {
-            what: Listed::Locks,
+        (text(), option::of(text())).prop_map(|(prefix, after)| LockServiceRequest::List {
+            what: ListKind::Locks,
             prefix,
             after
         }),
     ]
 }
 
-fn locks_answer() -> impl Strategy<Value = locks::Answer> {
+fn lock_response() -> impl Strategy<Value = locks::LockServiceResponse> {
     prop_oneof![
-        Just(locks::Answer::Done),
-        Just(locks::Answer::LeaseOver),
-        any::<u64>().prop_map(|token| locks::Answer::Held(FencingToken(token))),
-        vec(any::<u64>(), 0..5).prop_map(|taken| locks::Answer::Kept {
-            taken: taken.into_iter().map(ClaimId).collect()
+        Just(locks::LockServiceResponse::Done),
+        Just(locks::LockServiceResponse::LeaseEnded),
+        any::<u64>().prop_map(|token| locks::LockServiceResponse::Acquired(FencingToken(token))),
+        vec(any::<u64>(), 0..5).prop_map(|taken| locks::LockServiceResponse::Renewed {
+            force_released: taken.into_iter().map(ClaimId).collect()
         }),
     ]
 }
 
-fn guard() -> impl Strategy<Value = Guard> {
-    (lock_name(), any::<u64>()).prop_map(|(name, token)| Guard {
+fn guard() -> impl Strategy<Value = RequiredLock> {
+    (lock_name(), any::<u64>()).prop_map(|(name, token)| RequiredLock {
         name,
         token: FencingToken(token),
     })
@@ -248,14 +254,14 @@ fn guard() -> impl Strategy<Value = Guard> {
 
 pub(crate) fn decide() -> impl Strategy<Value = Decide> {
     (
-        lineage(),
+        cluster_id(),
         gtid(),
         millis(),
         proposal(),
-        vec(guard(), 0..=GUARD_COUNT_MAX),
+        vec(guard(), 0..=MAX_GUARDS),
     )
-        .prop_map(|(lineage, gtid, deadline, proposal, guards)| Decide {
-            lineage,
+        .prop_map(|(cluster_id, gtid, deadline, proposal, guards)| Decide {
+            cluster_id,
             gtid,
             deadline,
             proposal,
@@ -264,14 +270,14 @@ pub(crate) fn decide() -> impl Strategy<Value = Decide> {
 }
 
 pub(crate) fn command() -> impl Strategy<Value = Command> {
-    let replicas = |count_min| btree_set(any::<u8>().prop_map(ReplicaId), count_min..7);
+    let replicas = |min_count| btree_set(any::<u8>().prop_map(ReplicaId), min_count..7);
     let change = (
         any::<u8>(),
         option::of(any::<[u8; 16]>()),
         replicas(1),
         replicas(0),
     );
-    let change = change.prop_map(|(replica, id, voters, learners)| ChangeMembers {
+    let change = change.prop_map(|(replica, id, voters, learners)| MembershipChange {
         replica: ReplicaId(replica),
         incarnation: id.map(Incarnation),
         voters,
@@ -279,81 +285,85 @@ pub(crate) fn command() -> impl Strategy<Value = Command> {
     });
     prop_oneof![
         1 => Just(Command::Noop),
-        1 => lineage().prop_map(Command::Establish),
+        1 => cluster_id().prop_map(Command::Establish),
         6 => decide().prop_map(Command::Decide),
         2 => vec(gtid(), 0..40).prop_map(Command::Delivered),
-        1 => gtid().prop_map(|gtid| Command::Delivered(vec![gtid; DELIVERED_COUNT_MAX])),
-        2 => (branch(), signature()).prop_map(|(branch, by)| Command::Settle(branch, by)),
-        2 => vec(database(), 0..=RESOURCE_COUNT_MAX).prop_map(Command::Attach),
+        1 => gtid().prop_map(|gtid| Command::Delivered(vec![gtid; MAX_DELIVERED_GTIDS])),
+        2 => (branch(), audit_info()).prop_map(|(branch, by)| Command::Settle(branch, by)),
+        2 => vec(database(), 0..=MAX_RESOURCES).prop_map(Command::Attach),
         1 => millis().prop_map(Command::AbortBefore),
-        1 => (millis(), signature()).prop_map(|(time, by)| Command::ConfirmClocks(time, by)),
-        2 => (change, signature()).prop_map(|(change, by)| Command::ChangeMembers(change, by)),
-        4 => lock_change().prop_map(Command::Locks),
+        1 => (millis(), audit_info()).prop_map(|(time, by)| Command::ConfirmClocks(time, by)),
+        2 => (change, audit_info()).prop_map(|(change, by)| Command::ChangeMembers(change, by)),
+        4 => lock_command().prop_map(Command::Locks),
         1 => any::<u32>().prop_map(|version| Command::RaiseVersion(ProtocolVersion(version))),
     ]
 }
 
-pub(crate) fn request() -> impl Strategy<Value = Request> {
+pub(crate) fn request() -> impl Strategy<Value = SessionRequest> {
     let attach = (
-        request_number(),
-        option::of(lineage()),
-        vec(database(), 0..=RESOURCE_COUNT_MAX),
+        request_id(),
+        option::of(cluster_id()),
+        vec(database(), 0..=MAX_RESOURCES),
     )
-        .prop_map(|(request, lineage, resources)| Request::Attach {
+        .prop_map(|(request, cluster_id, resources)| SessionRequest::Attach {
             request,
-            lineage,
+            cluster_id,
             resources,
         });
-    // Opaque here, so any bytes will do; the longest are rare.
+    // The command is opaque here, so any bytes are valid. The maximum length is rare.
     let bytes = prop_oneof![
         9 => vec(any::<u8>(), 0..200),
-        1 => Just(vec![0xa5; COMMAND_BYTES_MAX]),
+        1 => Just(vec![0xa5; MAX_COMMAND_BYTES]),
     ]
     .boxed();
-    let decide = (request_number(), bytes.clone()).prop_map(|(request, bytes)| Request::Decide {
+    let decide = (request_id(), bytes.clone()).prop_map(|(request, bytes)| SessionRequest::Decide {
         request,
         command: Bytes::from(bytes),
     });
-    let prepare_and_decide = (request_number(), bytes, open_branches()).prop_map(|(request, bytes, open)| {
-        Request::PrepareAndDecide {
+    let prepare_and_decide = (request_id(), bytes, shared_branches()).prop_map(|(request, bytes, shared)| {
+        SessionRequest::PrepareAndDecide {
             request,
             command: Bytes::from(bytes),
-            open,
+            shared,
         }
     });
     let voted = (branch(), resource(), vote()).prop_map(|(branch, resource, vote)| {
-        Request::Voted(BranchVote {
+        SessionRequest::Voted(BranchVote {
             branch,
             resource,
             vote,
         })
     });
-    let inquire =
-        (branch(), resource(), lineage(), millis()).prop_map(|(branch, resource, lineage, deadline)| {
-            Request::Inquire {
-                branch,
-                resource,
-                lineage,
-                deadline,
-            }
-        });
+    let inquire = (branch(), resource(), cluster_id(), millis()).prop_map(
+        |(branch, resource, cluster_id, deadline)| SessionRequest::Inquire {
+            branch,
+            resource,
+            cluster_id,
+            deadline,
+        },
+    );
     prop_oneof![
         attach,
         decide,
         prepare_and_decide,
         voted,
-        instance().prop_map(|instance| Request::Introduce { instance }),
+        instance().prop_map(|instance| SessionRequest::Introduce { instance }),
         inquire,
-        (branch(), resource()).prop_map(|(branch, resource)| Request::Acknowledge { branch, resource }),
-        (branch(), resource(), text()).prop_map(|(branch, resource, text)| Request::Hazard {
+        (branch(), resource())
+            .prop_map(|(branch, resource)| SessionRequest::Acknowledge { branch, resource }),
+        (branch(), resource(), text()).prop_map(|(branch, resource, text)| SessionRequest::Hazard {
             branch,
             resource,
             text
         }),
-        (resource(), any::<u64>()).prop_map(|(resource, question)| Request::Proved { resource, question }),
-        (request_number(), gtid()).prop_map(|(request, gtid)| Request::Outcome { request, gtid }),
-        (request_number(), gtid()).prop_map(|(request, gtid)| Request::AwaitDelivery { request, gtid }),
-        (request_number(), ask()).prop_map(|(request, ask)| Request::Locks { request, ask }),
+        (resource(), any::<u64>())
+            .prop_map(|(resource, query_id)| SessionRequest::Proved { resource, query_id }),
+        (request_id(), gtid()).prop_map(|(request, gtid)| SessionRequest::Outcome { request, gtid }),
+        (request_id(), gtid()).prop_map(|(request, gtid)| SessionRequest::AwaitDelivery { request, gtid }),
+        (request_id(), lock_request()).prop_map(|(request, lock_request)| SessionRequest::Locks {
+            request,
+            body: lock_request
+        }),
     ]
 }
 
@@ -361,8 +371,8 @@ fn instance() -> impl Strategy<Value = InstanceId> {
     any::<[u8; 16]>().prop_map(InstanceId)
 }
 
-/// In order, each call once, at least one.
-fn open_branches() -> impl Strategy<Value = Vec<OpenBranch>> {
+/// Generates at least one shared branch, sorted, with one per call.
+fn shared_branches() -> impl Strategy<Value = Vec<SharedBranch>> {
     let one = (
         call(),
         execution(),
@@ -371,21 +381,21 @@ fn open_branches() -> impl Strategy<Value = Vec<OpenBranch>> {
         any::<u64>(),
         1..=u32::MAX,
     );
-    vec(one, 1..=BRANCH_COUNT_MAX).prop_map(|all| {
+    vec(one, 1..=MAX_BRANCHES).prop_map(|all| {
         let all = all
             .into_iter()
             .map(|(call, execution, resource, instance, token, call_count)| {
-                let open = OpenBranch {
+                let open = SharedBranch {
                     call,
                     execution,
                     resource,
                     instance,
-                    token: OpenToken(token),
+                    token: SharedBranchToken(token),
                     call_count,
                 };
                 (call, open)
             });
-        let by_call: std::collections::BTreeMap<CallId, OpenBranch> = all.collect();
+        let by_call: std::collections::BTreeMap<CallId, SharedBranch> = all.collect();
         by_call.into_values().collect()
     })
 }
@@ -408,17 +418,17 @@ pub(crate) fn decision() -> impl Strategy<Value = Decision> {
     ]
 }
 
-pub(crate) fn refusal() -> impl Strategy<Value = Refusal> {
+pub(crate) fn rejection() -> impl Strategy<Value = Rejection> {
     let leader = option::of((1..=u8::MAX).prop_map(ReplicaId));
     prop_oneof![
-        leader.prop_map(|leader| Refusal::NotLeader { leader }),
-        text().prop_map(|what| Refusal::Overloaded { what }),
-        text().prop_map(|text| Refusal::Invalid { text }),
-        any::<u64>().prop_map(|ahead_ms| Refusal::FromFuture { ahead_ms }),
-        any::<u64>().prop_map(|ahead_ms| Refusal::ClocksUnconfirmed { ahead_ms }),
-        lineage().prop_map(|expected| Refusal::ForeignLineage { expected }),
-        text().prop_map(|text| Refusal::NotFound { text }),
-        text().prop_map(|text| Refusal::ReadOnly { text }),
+        leader.prop_map(|leader| Rejection::NotLeader { leader }),
+        text().prop_map(|what| Rejection::Overloaded { what }),
+        text().prop_map(|text| Rejection::Invalid { text }),
+        any::<u64>().prop_map(|ahead_ms| Rejection::FromFuture { ahead_ms }),
+        any::<u64>().prop_map(|ahead_ms| Rejection::ClocksUnconfirmed { ahead_ms }),
+        cluster_id().prop_map(|expected| Rejection::ForeignClusterId { expected }),
+        text().prop_map(|text| Rejection::NotFound { text }),
+        text().prop_map(|text| Rejection::ReadOnly { text }),
     ]
 }
 
@@ -441,7 +451,7 @@ fn branch_status() -> impl Strategy<Value = BranchStatus> {
 pub(crate) fn status() -> impl Strategy<Value = TransactionStatus> {
     prop_oneof![
         Just(TransactionStatus::Undecided),
-        (vec(branch_status(), 0..=BRANCH_COUNT_MAX), any::<u32>()).prop_map(|(branches, read_only_count)| {
+        (vec(branch_status(), 0..=MAX_BRANCHES), any::<u32>()).prop_map(|(branches, read_only_count)| {
             TransactionStatus::Committed {
                 branches,
                 read_only_count,
@@ -470,7 +480,7 @@ pub(crate) fn in_doubt_page() -> impl Strategy<Value = InDoubtPage> {
         })
     };
     let state = prop_oneof![
-        (millis(), vec(branch_status(), 0..=BRANCH_COUNT_MAX)).prop_map(|(recorded_at, branches)| {
+        (millis(), vec(branch_status(), 0..=MAX_BRANCHES)).prop_map(|(recorded_at, branches)| {
             InDoubtState::Unfinished {
                 recorded_at,
                 branches,
@@ -479,7 +489,7 @@ pub(crate) fn in_doubt_page() -> impl Strategy<Value = InDoubtPage> {
         (
             millis(),
             millis(),
-            vec(inquiring(), 0..=BRANCH_COUNT_MAX),
+            vec(inquiring(), 0..=MAX_BRANCHES),
             vec(inquiring(), 0..3)
         )
             .prop_map(|(inquired_since, deadline, branches, committed)| {
@@ -491,13 +501,19 @@ pub(crate) fn in_doubt_page() -> impl Strategy<Value = InDoubtPage> {
                 }
             }),
     ];
-    let transaction = (gtid(), state).prop_map(|(gtid, state)| InDoubt { gtid, state });
-    let unheard = (database(), any::<bool>()).prop_map(|(database, is_connected)| UnheardDatabase {
+    let transaction = (gtid(), state).prop_map(|(gtid, state)| InDoubtTransaction { gtid, state });
+    let unreported = (database(), any::<bool>()).prop_map(|(database, is_connected)| UnreportedDatabase {
         database,
         is_connected,
     });
-    let restore = (millis(), option::of(millis()), vec(unheard, 0..4))
-        .prop_map(|(from, up_to, unheard)| OpenRestore { from, up_to, unheard });
+    let restore =
+        (millis(), option::of(millis()), vec(unreported, 0..4)).prop_map(|(from, up_to, unreported)| {
+            PendingRestore {
+                from,
+                up_to,
+                unreported,
+            }
+        });
     (
         vec(transaction, 0..4),
         millis(),
@@ -514,22 +530,26 @@ pub(crate) fn in_doubt_page() -> impl Strategy<Value = InDoubtPage> {
         )
 }
 
-pub(crate) fn response() -> impl Strategy<Value = Response> {
-    let answer = prop::sample::select(&[Answer::Committed, Answer::Aborted, Answer::Undecided]);
+pub(crate) fn response() -> impl Strategy<Value = SessionResponse> {
+    let result = prop::sample::select(&[
+        InquiryResult::Committed,
+        InquiryResult::Aborted,
+        InquiryResult::Undecided,
+    ]);
     let outcome = prop::sample::select(&[Outcome::Committed, Outcome::Aborted]);
     prop_oneof![
-        (request_number(), lineage(), any::<u32>()).prop_map(|(request, lineage, restore_count)| {
-            Response::Attached {
+        (request_id(), cluster_id(), any::<u32>()).prop_map(|(request, cluster_id, restore_count)| {
+            SessionResponse::Attached {
                 request,
-                lineage,
+                cluster_id,
                 restore_count,
             }
         }),
-        (request_number(), decision())
-            .prop_map(|(request, decision)| Response::Recorded { request, decision }),
-        (branch(), answer).prop_map(|(branch, answer)| Response::Answered { branch, answer }),
+        (request_id(), decision())
+            .prop_map(|(request, decision)| SessionResponse::Recorded { request, decision }),
+        (branch(), result).prop_map(|(branch, result)| SessionResponse::InquiryResponse { branch, result }),
         (branch(), resource(), outcome, any::<u64>()).prop_map(|(branch, resource, outcome, proof)| {
-            Response::Deliver {
+            SessionResponse::Deliver {
                 branch,
                 resource,
                 outcome,
@@ -537,35 +557,39 @@ pub(crate) fn response() -> impl Strategy<Value = Response> {
             }
         }),
         (branch(), resource(), any::<u64>(), any::<u32>()).prop_map(
-            |(branch, resource, token, call_count)| Response::Prepare {
+            |(branch, resource, token, call_count)| SessionResponse::Prepare {
                 branch,
                 resource,
-                token: OpenToken(token),
+                token: SharedBranchToken(token),
                 call_count,
             }
         ),
         (resource(), millis(), vec(gtid(), 0..20)).prop_map(|(resource, watermark, unfinished)| {
-            Response::Watermark {
+            SessionResponse::Watermark {
                 resource,
                 up_to: watermark,
                 unfinished,
             }
         }),
-        (resource(), any::<u64>(), vec(gtid(), 0..20)).prop_map(|(resource, question, gtids)| {
-            Response::Prove {
+        (resource(), any::<u64>(), vec(gtid(), 0..20)).prop_map(|(resource, query_id, gtids)| {
+            SessionResponse::Prove {
                 resource,
-                question,
+                query_id,
                 gtids,
             }
         }),
-        (request_number(), status()).prop_map(|(request, status)| Response::Status { request, status }),
-        (request_number(), gtid()).prop_map(|(request, gtid)| Response::Delivered { request, gtid }),
-        (request_number(), refusal()).prop_map(|(request, refusal)| Response::Refused { request, refusal }),
-        (request_number(), locks_answer()).prop_map(|(request, answer)| Response::Locks { request, answer }),
+        (request_id(), status()).prop_map(|(request, status)| SessionResponse::Status { request, status }),
+        (request_id(), gtid()).prop_map(|(request, gtid)| SessionResponse::Delivered { request, gtid }),
+        (request_id(), rejection())
+            .prop_map(|(request, rejection)| SessionResponse::Rejected { request, rejection }),
+        (request_id(), lock_response()).prop_map(|(request, result)| SessionResponse::Locks {
+            request,
+            body: result
+        }),
     ]
 }
 
-/// The name of a topic or of a consumer.
+/// Generates a topic or consumer name.
 fn name() -> impl Strategy<Value = String> {
     prop_oneof!["\\PC{1,20}", Just("x".repeat(128))]
 }
@@ -574,19 +598,19 @@ fn position() -> impl Strategy<Value = Position> {
     (1..=u64::MAX).prop_map(Position)
 }
 
-fn watermark() -> impl Strategy<Value = Watermark> {
+fn watermark() -> impl Strategy<Value = OutboxWatermark> {
     let unsettled = prop_oneof![
         4 => prop::collection::btree_set(position(), 0..20),
-        1 => Just((1..=UNSETTLED_COUNT_MAX as u64).map(Position).collect()),
+        1 => Just((1..=MAX_UNSETTLED as u64).map(Position).collect()),
     ];
-    (position(), unsettled).prop_map(|(up_to, unsettled)| Watermark {
+    (position(), unsettled).prop_map(|(up_to, unsettled)| OutboxWatermark {
         up_to,
         unsettled: unsettled.into_iter().collect(),
     })
 }
 
-fn delivery() -> impl Strategy<Value = Delivery> {
-    let place = (
+fn delivery() -> impl Strategy<Value = MessageDelivery> {
+    let metadata = (
         any::<[u8; 16]>(),
         position(),
         any::<u64>(),
@@ -595,23 +619,23 @@ fn delivery() -> impl Strategy<Value = Delivery> {
     );
     let headers = prop_oneof![
         4 => btree_map(".{0,10}", ".{0,10}", 0..4),
-        1 => Just((0..HEADER_COUNT_MAX).map(|n| (n.to_string(), String::new())).collect()),
+        1 => Just((0..MAX_HEADERS).map(|n| (n.to_string(), String::new())).collect()),
     ];
     let content = (
         name(),
-        vec(any::<u8>(), 0..=MESSAGE_KEY_BYTES_MAX),
+        vec(any::<u8>(), 0..=MAX_MESSAGE_KEY_BYTES),
         any::<u64>(),
         headers,
         vec(any::<u8>(), 0..200),
         millis(),
     );
-    (place, content).prop_map(|(place, content)| {
-        let (id, position, fence, attempt, previous) = place;
+    (metadata, content).prop_map(|(metadata, content)| {
+        let (id, position, fence, attempt, previous) = metadata;
         let (topic, key, sequence, headers, body, published_at) = content;
-        Delivery {
+        MessageDelivery {
             id: MessageId(id),
             position,
-            fence: Fence(fence),
+            send_id: SendId(fence),
             attempt,
             previous,
             topic,
@@ -625,47 +649,47 @@ fn delivery() -> impl Strategy<Value = Delivery> {
 }
 
 pub(crate) fn relay_frame() -> impl Strategy<Value = RelayFrame> {
-    let hello = (resource(), option::of(lineage()), name()).prop_map(|(source, lineage, consumer)| {
-        RelayFrame::Hello(Hello {
+    let hello = (resource(), option::of(cluster_id()), name()).prop_map(|(source, cluster_id, consumer)| {
+        RelayFrame::Hello(RelayHello {
             source,
-            lineage,
+            cluster_id,
             consumer,
         })
     });
     prop_oneof![
         2 => hello,
         4 => vec(delivery(), 0..4).prop_map(RelayFrame::Deliver),
-        1 => delivery().prop_map(|delivery| RelayFrame::Deliver(vec![delivery; DELIVERY_COUNT_MAX])),
+        1 => delivery().prop_map(|delivery| RelayFrame::Deliver(vec![delivery; MAX_DELIVERIES_PER_FRAME])),
         3 => watermark().prop_map(RelayFrame::Watermark),
     ]
 }
 
-fn answered() -> impl Strategy<Value = Answered> {
-    let answer = prop_oneof![
-        Just(message::Answer::Applied),
-        Just(message::Answer::Duplicate),
-        text().prop_map(|text| message::Answer::Failed { text }),
-        position().prop_map(|missing| message::Answer::Gap { missing }),
-        Just(message::Answer::Stale),
-        text().prop_map(|text| message::Answer::Busy { text }),
+fn delivery_response() -> impl Strategy<Value = DeliveryResponse> {
+    let result = prop_oneof![
+        Just(message::DeliveryResult::Applied),
+        Just(message::DeliveryResult::Duplicate),
+        text().prop_map(|text| message::DeliveryResult::Failed { text }),
+        position().prop_map(|missing| message::DeliveryResult::Gap { missing }),
+        Just(message::DeliveryResult::Stale),
+        text().prop_map(|text| message::DeliveryResult::Busy { text }),
     ];
-    (position(), any::<u64>(), answer).prop_map(|(position, fence, answer)| Answered {
+    (position(), any::<u64>(), result).prop_map(|(position, fence, result)| DeliveryResponse {
         position,
-        fence: Fence(fence),
-        answer,
+        send_id: SendId(fence),
+        result,
     })
 }
 
 pub(crate) fn inbox_frame() -> impl Strategy<Value = InboxFrame> {
     prop_oneof![
         (resource(), any::<u64>(), any::<u64>()).prop_map(|(resource, up_to, applied)| {
-            InboxFrame::Welcome(Welcome {
+            InboxFrame::Welcome(InboxWelcome {
                 resource,
                 watermark: Position(up_to),
                 highest_applied: Position(applied),
             })
         }),
-        vec(answered(), 0..=DELIVERY_COUNT_MAX).prop_map(InboxFrame::Answers),
-        any::<u64>().prop_map(|up_to| InboxFrame::WatermarkReached(Position(up_to))),
+        vec(delivery_response(), 0..=MAX_DELIVERIES_PER_FRAME).prop_map(InboxFrame::Responses),
+        any::<u64>().prop_map(|up_to| InboxFrame::WatermarkAcked(Position(up_to))),
     ]
 }

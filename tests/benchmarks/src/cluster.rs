@@ -1,74 +1,75 @@
-//! Three replicas of etcd or of Synod as processes on loopback, with fresh directories.
+//! A three-replica etcd or Synod cluster, run as processes on loopback with fresh data directories.
 
-use crate::{Failure, Load, Work, etcd};
+use crate::{BenchWorkload, ComparisonError, WorkloadKind, etcd};
 use serde_json::Value;
 use std::net::TcpListener;
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
-use synod_processes::program::{Program, Signal, run};
+use synod_processes::process::{ChildProcess, Signal, run};
 use tempfile::TempDir;
 use tokio::process::Command;
 
-/// How long a cluster may take to have a leader.
+/// Maximum time for a new cluster to elect a leader.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a replica or a load generator may take to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The programs to compare, and the place for their data.
+/// Paths of the binaries to compare and of their data directory.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Programs {
-    /// The program `synod`.
+pub(crate) struct ComparisonPaths {
+    /// Path of the `synod` binary.
     #[arg(long)]
     synod: PathBuf,
-    /// The program `synod` of an older build.
+    /// Path of the `synod` binary of an older build.
     #[arg(long)]
     older: Option<PathBuf>,
-    /// The program `etcd`.
+    /// Path of the `etcd` binary.
     #[arg(long, default_value = "etcd")]
     etcd: PathBuf,
-    /// The directory for the replicas' data, on a disk.
+    /// Directory for the replicas' data. Must be on a real disk.
     #[arg(long)]
     data: PathBuf,
 }
 
-/// The programs whose clusters are compared.
+/// A system under comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum System {
-    /// etcd with its own timers: heartbeats every 100 ms, an election after 1 to 2 s of silence.
+    /// etcd with its default timers: heartbeats every 100 ms and an election timeout of 1 to 2 s.
     Etcd,
-    /// etcd with Synod's timers: heartbeats every 50 ms, an election after 250 to 500 ms. etcd draws up to twice its setting.
-    EtcdAlike,
+    /// etcd with Synod's timers: heartbeats every 50 ms and an election timeout of 250 to 500 ms. etcd
+    /// randomizes the timeout up to twice the configured value.
+    EtcdSynodTimers,
     Synod,
     Older,
 }
 
 impl System {
-    pub(crate) const ALL: [Self; 4] = [Self::Etcd, Self::EtcdAlike, Self::Synod, Self::Older];
+    pub(crate) const ALL: [Self; 4] = [Self::Etcd, Self::EtcdSynodTimers, Self::Synod, Self::Older];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Etcd => "etcd",
-            Self::EtcdAlike => "etcd with Synod's timers",
+            Self::EtcdSynodTimers => "etcd with Synod's timers",
             Self::Synod => "Synod",
             Self::Older => "older Synod",
         }
     }
 }
 
-impl Programs {
-    pub(crate) fn systems(&self, load: Load) -> Vec<System> {
+impl ComparisonPaths {
+    pub(crate) fn systems(&self, load: BenchWorkload) -> Vec<System> {
         let takes = |system: &System| match system {
-            System::Etcd => load.work != Work::Databases,
-            System::EtcdAlike => false,
+            System::Etcd => load.kind != WorkloadKind::Databases,
+            System::EtcdSynodTimers => false,
             System::Synod => true,
-            System::Older => self.has(System::Older) && load.work == Work::Decisions,
+            System::Older => self.has(System::Older) && load.kind == WorkloadKind::Decisions,
         };
         System::ALL.into_iter().filter(takes).collect()
     }
 
-    /// Whether there is such a program.
+    /// Returns whether a binary is available for `system`.
     pub(crate) fn has(&self, system: System) -> bool {
         system != System::Older || self.older.is_some()
     }
@@ -76,52 +77,52 @@ impl Programs {
 
 /// A running cluster. Dropping it kills every process and removes the data.
 #[derive(Debug)]
-pub(crate) struct Cluster {
+pub(crate) struct BenchCluster {
     system: System,
     synod: PathBuf,
     endpoints: Vec<String>,
-    replicas: Vec<Program>,
+    replicas: Vec<ChildProcess>,
     directory: TempDir,
 }
 
-/// What the replicas have used since they started.
+/// Cumulative resource usage of the replicas since they started.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Used {
+pub(crate) struct ResourceUsage {
     pub(crate) cpu: Duration,
-    /// How often they have synced their logs.
+    /// Number of log syncs.
     pub(crate) sync_count: u64,
 }
 
-impl Cluster {
-    /// Starts three replicas, and waits until one of them leads.
-    pub(crate) async fn start(programs: &Programs, system: System) -> Result<Self, Failure> {
-        let older = programs.older.as_ref().filter(|_| system == System::Older);
+impl BenchCluster {
+    /// Starts three replicas and waits for a leader to be elected.
+    pub(crate) async fn start(paths: &ComparisonPaths, system: System) -> Result<Self, ComparisonError> {
+        let older = paths.older.as_ref().filter(|_| system == System::Older);
         let mut cluster = Self {
             system,
-            synod: older.unwrap_or(&programs.synod).clone(),
+            synod: older.unwrap_or(&paths.synod).clone(),
             endpoints: free_addresses()?,
             replicas: Vec::new(),
-            directory: tempfile::tempdir_in(&programs.data)?,
+            directory: tempfile::tempdir_in(&paths.data)?,
         };
         let peers = free_addresses()?;
         for index in 0..peers.len() {
             let command = match system {
-                System::Etcd | System::EtcdAlike => cluster.etcd(&programs.etcd, index, &peers),
+                System::Etcd | System::EtcdSynodTimers => cluster.etcd(&paths.etcd, index, &peers),
                 System::Synod | System::Older => cluster.synod(index),
             };
-            cluster.replicas.push(Program::spawn(system.name(), command));
+            cluster.replicas.push(ChildProcess::spawn(system.name(), command));
         }
         let begun = Instant::now();
         while cluster.leader().await?.is_none() {
             if begun.elapsed() > START_TIMEOUT {
-                return Err(format!("no leader of {} in time", system.name()).into());
+                return Err(format!("{} did not elect a leader in time", system.name()).into());
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         Ok(cluster)
     }
 
-    fn etcd(&self, program: &PathBuf, index: usize, peers: &[String]) -> Command {
+    fn etcd(&self, binary: &PathBuf, index: usize, peers: &[String]) -> Command {
         let members = peers.iter().enumerate();
         let members: Vec<_> = members
             .map(|(index, peer)| format!("m{index}=http://{peer}"))
@@ -130,7 +131,7 @@ impl Cluster {
             format!("http://{}", self.endpoints[index]),
             format!("http://{}", peers[index]),
         );
-        let mut command = Command::new(program);
+        let mut command = Command::new(binary);
         command.args([
             "--log-level",
             "fatal",
@@ -155,7 +156,7 @@ impl Cluster {
             &peer,
         ]);
         command.args(["--initial-cluster", &members.join(",")]);
-        if self.system == System::EtcdAlike {
+        if self.system == System::EtcdSynodTimers {
             command.args(["--heartbeat-interval", "50", "--election-timeout", "250"]);
         }
         command
@@ -163,7 +164,9 @@ impl Cluster {
 
     fn synod(&self, index: usize) -> Command {
         let mut command = Command::new(&self.synod);
-        command.args(["--trace", "error", "start", "--cluster", "compare"]);
+        // `--older` may name a build from before `SYNOD_TRACE` was renamed.
+        command.envs([("SYNOD_LOG", "error"), ("SYNOD_TRACE", "error")]);
+        command.args(["start", "--cluster", "compare"]);
         command.args(["--replica", &(index + 1).to_string()]);
         command
             .arg("--data")
@@ -174,18 +177,18 @@ impl Cluster {
         command
     }
 
-    /// The status of Synod's replicas, each in its own view.
-    async fn status(&self) -> Result<Vec<Value>, Failure> {
+    /// Returns the status that each Synod replica reports for itself.
+    async fn status(&self) -> Result<Vec<Value>, ComparisonError> {
         let mut command = Command::new(&self.synod);
         command.args(["status", "--json", "--endpoints", &self.endpoints.join(",")]);
         let output = run(command).await;
         Ok(serde_json::from_slice(&output.stdout)?)
     }
 
-    /// Which replica leads, if one does.
-    pub(crate) async fn leader(&self) -> Result<Option<usize>, Failure> {
+    /// Returns the index of the leader, if there is one.
+    pub(crate) async fn leader(&self) -> Result<Option<usize>, ComparisonError> {
         match self.system {
-            System::Etcd | System::EtcdAlike => Ok(etcd::find_leader(&self.endpoints).await),
+            System::Etcd | System::EtcdSynodTimers => Ok(etcd::find_leader(&self.endpoints).await),
             System::Synod | System::Older => Ok(self
                 .status()
                 .await?
@@ -194,34 +197,34 @@ impl Cluster {
         }
     }
 
-    /// The endpoints as the participant library takes them.
+    /// Returns the endpoints as URLs for the participant library.
     pub(crate) fn urls(&self) -> impl Iterator<Item = String> {
         self.endpoints.iter().map(|endpoint| format!("http://{endpoint}"))
     }
 
     /// Kills a replica with SIGKILL.
-    pub(crate) async fn kill(&mut self, index: usize) -> Result<(), Failure> {
+    pub(crate) async fn kill(&mut self, index: usize) -> Result<(), ComparisonError> {
         self.replicas[index].signal(Signal::KILL);
         self.replicas[index].output(EXIT_TIMEOUT).await;
         Ok(())
     }
 
-    /// Ends a replica with SIGTERM. A leader hands over first.
-    pub(crate) async fn stop(&mut self, index: usize) -> Result<(), Failure> {
+    /// Stops a replica with SIGTERM. A leader transfers leadership first.
+    pub(crate) async fn stop(&mut self, index: usize) -> Result<(), ComparisonError> {
         let replica = &mut self.replicas[index];
         replica.signal(Signal::TERM);
         match replica.output(EXIT_TIMEOUT).await.status.success() {
             true => Ok(()),
-            false => Err("the leader did not end in good order".into()),
+            false => Err("the leader did not shut down cleanly".into()),
         }
     }
 
-    pub(crate) fn start_again(&mut self, index: usize) {
-        self.replicas[index] = Program::spawn(self.system.name(), self.synod(index));
+    pub(crate) fn restart(&mut self, index: usize) {
+        self.replicas[index] = ChildProcess::spawn(self.system.name(), self.synod(index));
     }
 
-    /// Whether a replica takes part, and has applied what the leader had a moment ago.
-    pub(crate) async fn is_level(&self, index: usize) -> Result<bool, Failure> {
+    /// Returns whether a replica is admitted and has caught up with the leader's recently applied slot.
+    pub(crate) async fn is_caught_up(&self, index: usize) -> Result<bool, ComparisonError> {
         let before = self.status().await?;
         let leader = before.iter().find(|replica| replica["role"] == "leader");
         let applied = leader.and_then(|leader| leader["applied_up_to"].as_u64());
@@ -230,28 +233,32 @@ impl Cluster {
         Ok(is_admitted && applied.is_some() && now["applied_up_to"].as_u64() >= applied)
     }
 
-    /// How much memory each replica has now, in bytes.
-    pub(crate) fn memory(&self) -> Result<Vec<u64>, Failure> {
+    /// Returns the resident memory of each replica, in bytes.
+    pub(crate) fn memory(&self) -> Result<Vec<u64>, ComparisonError> {
         let resident = self.replicas.iter().map(|replica| {
             let status = std::fs::read_to_string(format!("/proc/{}/statm", replica.id()))?;
-            let pages: u64 = status.split(' ').nth(1).ok_or("no resident pages")?.parse()?;
+            let pages: u64 = status
+                .split(' ')
+                .nth(1)
+                .ok_or("statm has no resident page count")?
+                .parse()?;
             Ok(pages * rustix::param::page_size() as u64)
         });
         resident.collect()
     }
 
-    /// How much disk each replica's directory takes, in bytes.
-    pub(crate) fn disk(&self) -> Result<Vec<u64>, Failure> {
+    /// Returns the size of each replica's data directory, in bytes.
+    pub(crate) fn disk(&self) -> Result<Vec<u64>, ComparisonError> {
         let directories = (0..self.replicas.len()).map(|index| {
-            // A file may vanish while its directory is read.
+            // A file may be deleted while the directory is being read.
             let files = std::fs::read_dir(self.directory.path().join(index.to_string()))?.flatten();
             Ok(files.filter_map(|file| Some(file.metadata().ok()?.len())).sum())
         });
         directories.collect()
     }
 
-    /// Whether any replica writes a checkpoint at this moment.
-    pub(crate) fn writes_checkpoint(&self) -> Result<bool, Failure> {
+    /// Returns whether any replica is currently writing a checkpoint.
+    pub(crate) fn is_checkpointing(&self) -> Result<bool, ComparisonError> {
         let mut files = Vec::new();
         for index in 0..self.replicas.len() {
             files.extend(std::fs::read_dir(self.directory.path().join(index.to_string()))?.flatten());
@@ -261,12 +268,12 @@ impl Cluster {
         Ok(names.any(|name| name.starts_with("checkpoint-") && name.ends_with(".new")))
     }
 
-    /// The user and system time of all replicas, and how often they have synced.
-    pub(crate) async fn used(&self) -> Result<Used, Failure> {
+    /// Returns the total CPU time (user and system) and sync count of all replicas.
+    pub(crate) async fn usage(&self) -> Result<ResourceUsage, ComparisonError> {
         let cpu = self.replicas.iter().map(|replica| cpu_of(replica.id()));
         let cpu = cpu.sum::<Result<_, _>>()?;
         let sync_count = match self.system {
-            System::Etcd | System::EtcdAlike => {
+            System::Etcd | System::EtcdSynodTimers => {
                 let counts = self.endpoints.iter().map(|endpoint| etcd::sync_count(endpoint));
                 counts.sum::<Result<u64, _>>()?
             }
@@ -278,24 +285,24 @@ impl Cluster {
                     .sum()
             }
         };
-        Ok(Used { cpu, sync_count })
+        Ok(ResourceUsage { cpu, sync_count })
     }
 
-    pub(crate) fn load(&self, load: Load, seconds: f64) -> Result<Generator, Failure> {
-        let is_etcd = matches!(self.system, System::Etcd | System::EtcdAlike);
-        let verb = match (load.work, is_etcd) {
-            (Work::Decisions, false) => "bench",
-            (Work::Decisions, true) => "etcd-load",
-            (Work::Databases, _) => "databases-load",
-            (Work::Locks | Work::OneLock, false) => "locks-load",
-            (Work::Locks | Work::OneLock, true) => "etcd-locks-load",
+    pub(crate) fn load(&self, load: BenchWorkload, seconds: f64) -> Result<LoadProcess, ComparisonError> {
+        let is_etcd = matches!(self.system, System::Etcd | System::EtcdSynodTimers);
+        let subcommand = match (load.kind, is_etcd) {
+            (WorkloadKind::Decisions, false) => "bench",
+            (WorkloadKind::Decisions, true) => "etcd-load",
+            (WorkloadKind::Databases, _) => "databases-load",
+            (WorkloadKind::Locks | WorkloadKind::OneLock, false) => "locks-load",
+            (WorkloadKind::Locks | WorkloadKind::OneLock, true) => "etcd-locks-load",
         };
-        let program = match verb {
+        let binary = match subcommand {
             "bench" => self.synod.clone(),
             _ => std::env::current_exe()?,
         };
-        let mut command = Command::new(program);
-        command.args([verb, "--json", "--endpoints", &self.endpoints.join(",")]);
+        let mut command = Command::new(binary);
+        command.args([subcommand, "--json", "--endpoints", &self.endpoints.join(",")]);
         for (option, value) in [
             ("--sessions", load.sessions.to_string()),
             ("--in-flight", load.in_flight.to_string()),
@@ -305,14 +312,14 @@ impl Cluster {
         ] {
             command.args([option, &value]);
         }
-        if load.work == Work::OneLock {
+        if load.kind == WorkloadKind::OneLock {
             command.arg("--one-name");
         }
         Ok(self.generate(command))
     }
 
-    /// Starts a load generator with a fixed rate, and with at most `in_flight` decisions at a time.
-    pub(crate) fn steady_load(&self, per_second: u32, in_flight: u32, seconds: f64) -> Generator {
+    /// Starts a fixed-rate load generator with at most `in_flight` concurrent decisions.
+    pub(crate) fn steady_load(&self, per_second: u32, in_flight: u32, seconds: f64) -> LoadProcess {
         let mut command = Command::new(&self.synod);
         command.args(["bench", "--json", "--endpoints", &self.endpoints.join(",")]);
         for (option, value) in [("--per-second", per_second), ("--in-flight", in_flight)] {
@@ -322,61 +329,63 @@ impl Cluster {
         self.generate(command)
     }
 
-    fn generate(&self, mut command: Command) -> Generator {
+    fn generate(&self, mut command: Command) -> LoadProcess {
         // An older build writes its progress to stderr.
         command.stderr(Stdio::piped()).current_dir(&self.directory);
-        Generator(Program::spawn("the load generator", command))
+        LoadProcess(ChildProcess::spawn("the load generator", command))
     }
 }
 
-/// A load generator that runs.
+/// A running load generator process.
 #[derive(Debug)]
-pub(crate) struct Generator(Program);
+pub(crate) struct LoadProcess(ChildProcess);
 
-impl Generator {
-    /// Ends the generator early. It prints its figures until then.
+impl LoadProcess {
+    /// Stops the generator early. It prints the statistics collected so far.
     pub(crate) fn interrupt(&self) {
         self.0.signal(Signal::INT);
     }
 
-    pub(crate) fn has_ended(&mut self) -> bool {
+    pub(crate) fn has_exited(&mut self) -> bool {
         self.0.has_exited()
     }
 
-    /// Waits for the end, and returns the figures.
-    pub(crate) async fn finish(mut self) -> Result<Value, Failure> {
+    /// Waits for the generator to exit and returns its statistics.
+    pub(crate) async fn finish(mut self) -> Result<Value, ComparisonError> {
         let output = self.0.output(EXIT_TIMEOUT).await;
         if !output.status.success() {
             let text = String::from_utf8_lossy(&output.stderr);
-            return Err(format!("the load ended with {}: {text}", output.status).into());
+            return Err(format!("the load generator exited with {}: {text}", output.status).into());
         }
         Ok(serde_json::from_slice(&output.stdout)?)
     }
 }
 
-/// User and system time of a process.
-pub(crate) fn cpu_of(process: u32) -> Result<Duration, Failure> {
+/// Returns the user and system CPU time of a process.
+pub(crate) fn cpu_of(process: u32) -> Result<Duration, ComparisonError> {
     Ok(parent_and_cpu(process)?.1)
 }
 
-/// User and system time of a process and of its running children.
-pub(crate) fn cpu_with_children(process: u32) -> Result<Duration, Failure> {
+/// Returns the user and system CPU time of a process and its running children.
+pub(crate) fn cpu_with_children(process: u32) -> Result<Duration, ComparisonError> {
     let running = std::fs::read_dir("/proc")?.flatten();
     let running = running.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    // A process that has just ended is left out.
+    // Skip processes that have just exited.
     let children = running.filter_map(|child| parent_and_cpu(child).ok());
     let children = children.filter(|(parent, _)| *parent == process);
     Ok(cpu_of(process)? + children.map(|(_, cpu)| cpu).sum::<Duration>())
 }
 
-fn parent_and_cpu(process: u32) -> Result<(u32, Duration), Failure> {
+fn parent_and_cpu(process: u32) -> Result<(u32, Duration), ComparisonError> {
     let stat = std::fs::read_to_string(format!("/proc/{process}/stat"))?;
-    // The program's name stands in parentheses. In the fields after it, the parent is the 2nd, and the times are the
-    // 12th and the 13th (proc_pid_stat(5)).
-    let (_, fields) = stat.rsplit_once(')').ok_or("a name is in parentheses")?;
+    // The command name is in parentheses. Counting from the field after it, the parent pid is the 2nd and the
+    // CPU times are the 12th and 13th (proc_pid_stat(5)).
+    let (_, fields) = stat
+        .rsplit_once(')')
+        .ok_or("stat has no command name in parentheses")?;
     let fields: Vec<_> = fields.split_whitespace().collect();
     let [_, parent, ..] = fields[..] else {
-        return Err("a process has a parent".into());
+        return Err("stat has no parent pid".into());
     };
     let times = fields.iter().skip(11).take(2).map(|time| time.parse::<u64>());
     let ticks = times.sum::<Result<u64, _>>()?;
@@ -384,8 +393,8 @@ fn parent_and_cpu(process: u32) -> Result<(u32, Duration), Failure> {
     Ok((parent.parse()?, cpu))
 }
 
-/// Addresses that were free a moment ago.
-fn free_addresses() -> Result<Vec<String>, Failure> {
+/// Returns three loopback addresses that were free at the time of the call.
+fn free_addresses() -> Result<Vec<String>, ComparisonError> {
     let listeners: Vec<_> = (0..3)
         .map(|_| TcpListener::bind("127.0.0.1:0"))
         .collect::<Result<_, _>>()?;

@@ -1,15 +1,16 @@
-//! A load of transactions that change two databases. Each ends when both changes are visible.
+//! A workload of transactions that update two databases. A transaction counts as complete when both updates
+//! are visible.
 
-use crate::tally::Tally;
-use crate::{Failure, LoadArgs, figures};
+use crate::stats::StatsCollector;
+use crate::{ComparisonError, LoadArgs, stats};
 use futures::future::try_join_all;
 use std::cell::RefCell;
 use std::time::{Duration, Instant};
 use synod::Participant;
 use synod::stores::redb::RedbResource;
 
-/// Makes the databases' files in the current directory.
-pub(crate) async fn load(args: &LoadArgs) -> Result<serde_json::Value, Failure> {
+/// Runs the workload. Creates the database files in the current directory.
+pub(crate) async fn load(args: &LoadArgs) -> Result<serde_json::Value, ComparisonError> {
     let coordinators = args.endpoints.iter().map(|endpoint| format!("http://{endpoint}"));
     let participant = Participant::builder()
         .coordinators(coordinators)
@@ -22,8 +23,8 @@ pub(crate) async fn load(args: &LoadArgs) -> Result<serde_json::Value, Failure> 
     }
     let since = Instant::now() + Duration::from_secs_f64(args.warm_up);
     let ends = since + Duration::from_secs_f64(args.seconds);
-    let tally = RefCell::new(Tally::new(since));
-    // Each caller has its own row, so that no transaction waits for another one's lock.
+    let tally = RefCell::new(StatsCollector::new(since));
+    // Each client updates its own row, so that there is no lock contention.
     let transactions = async |row: u32| {
         while Instant::now() < ends {
             let begun = Instant::now();
@@ -37,9 +38,9 @@ pub(crate) async fn load(args: &LoadArgs) -> Result<serde_json::Value, Failure> 
             txn.commit().await?.delivered(Duration::from_secs(10)).await?;
             tally.borrow_mut().end(begun, Instant::now());
         }
-        Ok::<_, Failure>(())
+        Ok::<_, ComparisonError>(())
     };
     try_join_all((0..args.in_flight).map(transactions)).await?;
     participant.shutdown().await;
-    Ok(figures(&tally.borrow(), 0))
+    Ok(stats(&tally.borrow(), 0))
 }

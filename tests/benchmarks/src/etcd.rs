@@ -1,9 +1,9 @@
-//! The load on etcd: puts, each in a call of its own, and locks. Also finds etcd's leader.
+//! Workloads for etcd: puts, one unary RPC each, and locks. Also locates etcd's leader.
 //!
-//! The messages are those of etcd's `etcdserverpb` and `v3lockpb`, with the few fields that are needed here.
+//! The messages are minimal subsets of those in etcd's `etcdserverpb` and `v3lockpb`.
 
-use crate::tally::Tally;
-use crate::{Failure, LoadArgs, figures, locks};
+use crate::stats::StatsCollector;
+use crate::{ComparisonError, LoadArgs, locks, stats};
 use futures::future::join_all;
 use http::uri::PathAndQuery;
 use std::cell::{Cell, RefCell};
@@ -15,10 +15,10 @@ use tonic::Request;
 use tonic::transport::{Channel, Endpoint};
 use tonic_prost::ProstCodec;
 
-/// Longer than any call that gets an answer.
+/// RPC timeout; longer than any successful call takes.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Together with the key as long as Synod's record of a decision without branches.
+/// Sized so that key and value together match Synod's outcome record without branches.
 const VALUE: &[u8; 35] = &[0x5a; 35];
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -46,16 +46,16 @@ struct ResponseHeader {
     member_id: u64,
 }
 
-/// Puts records into etcd. Each session has a connection to the leader, and its share of the puts.
-pub(crate) async fn load(args: &LoadArgs) -> Result<serde_json::Value, Failure> {
+/// Runs the put workload. Each session has its own connection to the leader and an equal share of the puts.
+pub(crate) async fn load(args: &LoadArgs) -> Result<serde_json::Value, ComparisonError> {
     let since = Instant::now() + Duration::from_secs_f64(args.warm_up);
     let ends = since + Duration::from_secs_f64(args.seconds);
-    let tally = RefCell::new(Tally::new(since));
+    let tally = RefCell::new(StatsCollector::new(since));
     let (begun_count, failed_count) = (Cell::new(0u128), Cell::new(0));
     let put = async |mut leader: Channel| {
         while Instant::now() < ends {
             begun_count.set(begun_count.get() + 1);
-            // Sixteen bytes in rising order, like a gtid.
+            // 16-byte ascending keys, like gtids.
             let key = begun_count.get().to_be_bytes().to_vec();
             let value = VALUE.to_vec();
             let begun = Instant::now();
@@ -66,7 +66,7 @@ pub(crate) async fn load(args: &LoadArgs) -> Result<serde_json::Value, Failure> 
         }
     };
     let session = async |put_count: u32| {
-        // If the leader dies, all puts of its connection fail. Then this looks for the next leader.
+        // If the leader fails, all puts on the connection fail and the loop locates the new leader.
         while Instant::now() < ends {
             if let Some((_, leader)) = leader(&args.endpoints).await {
                 join_all((0..put_count).map(|_| put(leader.clone()))).await;
@@ -75,12 +75,12 @@ pub(crate) async fn load(args: &LoadArgs) -> Result<serde_json::Value, Failure> 
         }
     };
     join_all((0..args.sessions).map(|_| session(args.in_flight / args.sessions))).await;
-    Ok(figures(&tally.borrow(), failed_count.get()))
+    Ok(stats(&tally.borrow(), failed_count.get()))
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct LeaseGrantRequest {
-    /// Seconds.
+    /// Time to live, in seconds.
     #[prost(int64, tag = "1")]
     ttl: i64,
 }
@@ -111,11 +111,12 @@ struct UnlockRequest {
     key: Vec<u8>,
 }
 
-/// Takes and frees locks of etcd. Each client has a lease. The clients of a session share a connection to the leader.
-pub(crate) async fn load_locks(args: &LoadArgs) -> Result<serde_json::Value, Failure> {
+/// Runs the lock workload against etcd. Each client has its own lease, and the clients of a session share a
+/// connection to the leader.
+pub(crate) async fn load_locks(args: &LoadArgs) -> Result<serde_json::Value, ComparisonError> {
     let mut clients = Vec::new();
     for _ in 0..args.sessions {
-        let (_, mut leader) = leader(&args.endpoints).await.ok_or("nobody leads")?;
+        let (_, mut leader) = leader(&args.endpoints).await.ok_or("the cluster has no leader")?;
         for _ in 0..args.in_flight / args.sessions {
             let grant = LeaseGrantRequest { ttl: 600 };
             let lease: LeaseGrantResponse =
@@ -123,16 +124,16 @@ pub(crate) async fn load_locks(args: &LoadArgs) -> Result<serde_json::Value, Fai
             clients.push((leader.clone(), lease.id));
         }
     }
-    let take_and_free = async |(leader, lease): &mut (Channel, i64), name: &str| {
+    let lock_and_unlock = async |(leader, lease): &mut (Channel, i64), name: &str| {
         let (name, lease) = (name.into(), *lease);
         let held: LockResponse = call(leader, "/v3lockpb.Lock/Lock", LockRequest { name, lease }).await?;
         let _: Empty = call(leader, "/v3lockpb.Lock/Unlock", UnlockRequest { key: held.key }).await?;
         Ok(())
     };
-    locks::measure(args, clients, take_and_free).await
+    locks::measure(args, clients, lock_and_unlock).await
 }
 
-/// The index of the member that leads, if there is one.
+/// Returns the index of the leader, if there is one.
 pub(crate) async fn find_leader(endpoints: &[String]) -> Option<usize> {
     leader(endpoints).await.map(|(index, _)| index)
 }
@@ -157,8 +158,8 @@ async fn leader(endpoints: &[String]) -> Option<(usize, Channel)> {
     None
 }
 
-/// How often a server has synced its log, as its metrics say.
-pub(crate) fn sync_count(endpoint: &str) -> Result<u64, Failure> {
+/// Returns a server's WAL sync count, read from its metrics.
+pub(crate) fn sync_count(endpoint: &str) -> Result<u64, ComparisonError> {
     let mut server = TcpStream::connect(endpoint)?;
     server.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
     let mut metrics = String::new();
@@ -166,10 +167,10 @@ pub(crate) fn sync_count(endpoint: &str) -> Result<u64, Failure> {
     let count = metrics
         .lines()
         .find_map(|line| line.strip_prefix("etcd_disk_wal_fsync_duration_seconds_count "));
-    Ok(count.ok_or("etcd's metrics do not count its syncs")?.parse()?)
+    Ok(count.ok_or("etcd's metrics have no fsync count")?.parse()?)
 }
 
-async fn call<A, B>(server: &mut Channel, path: &'static str, message: A) -> Result<B, Failure>
+async fn call<A, B>(server: &mut Channel, path: &'static str, message: A) -> Result<B, ComparisonError>
 where
     A: prost::Message + Send + Sync + 'static,
     B: prost::Message + Default + Send + Sync + 'static,

@@ -1,18 +1,19 @@
-//! A load of locks: each client takes a lock and frees it, again and again.
+//! A lock workload: each client repeatedly acquires and releases a lock.
 
-use crate::tally::Tally;
-use crate::{Failure, LoadArgs, figures};
+use crate::stats::StatsCollector;
+use crate::{ComparisonError, LoadArgs, stats};
 use futures::future::try_join_all;
 use std::cell::RefCell;
 use std::time::{Duration, Instant};
 use synod::Participant;
 use synod::locks::Lease;
 
-/// Longer than any run.
+/// Lease TTL; longer than any run.
 const TTL: Duration = Duration::from_secs(600);
 
-/// Takes and frees locks of Synod. Each client has a lease, and the sessions share the clients.
-pub(crate) async fn load(args: &LoadArgs) -> Result<serde_json::Value, Failure> {
+/// Runs the lock workload against Synod. Each client has its own lease, and the clients are spread evenly
+/// over the sessions.
+pub(crate) async fn load(args: &LoadArgs) -> Result<serde_json::Value, ComparisonError> {
     let (mut participants, mut clients) = (Vec::new(), Vec::new());
     for _ in 0..args.sessions {
         let addresses = args.endpoints.iter().map(|endpoint| format!("http://{endpoint}"));
@@ -22,27 +23,27 @@ pub(crate) async fn load(args: &LoadArgs) -> Result<serde_json::Value, Failure> 
         }
         participants.push(participant);
     }
-    let take_and_free = async |lease: &mut Lease, name: &str| Ok(lease.lock(name).await?.release().await?);
-    measure(args, clients, take_and_free).await
+    let lock_and_unlock = async |lease: &mut Lease, name: &str| Ok(lease.lock(name).await?.release().await?);
+    measure(args, clients, lock_and_unlock).await
 }
 
 pub(crate) async fn measure<C>(
     args: &LoadArgs,
     clients: Vec<C>,
-    take_and_free: impl AsyncFn(&mut C, &str) -> Result<(), Failure>,
-) -> Result<serde_json::Value, Failure> {
+    lock_and_unlock: impl AsyncFn(&mut C, &str) -> Result<(), ComparisonError>,
+) -> Result<serde_json::Value, ComparisonError> {
     let since = Instant::now() + Duration::from_secs_f64(args.warm_up);
     let ends = since + Duration::from_secs_f64(args.seconds);
-    let tally = RefCell::new(Tally::new(since));
+    let tally = RefCell::new(StatsCollector::new(since));
     let client = async |(number, mut client): (usize, C)| {
         let name = format!("lock-{}", if args.one_name { 0 } else { number });
         while Instant::now() < ends {
             let begun = Instant::now();
-            take_and_free(&mut client, &name).await?;
+            lock_and_unlock(&mut client, &name).await?;
             tally.borrow_mut().end(begun, Instant::now());
         }
-        Ok::<_, Failure>(())
+        Ok::<_, ComparisonError>(())
     };
     try_join_all(clients.into_iter().enumerate().map(client)).await?;
-    Ok(figures(&tally.borrow(), 0))
+    Ok(stats(&tally.borrow(), 0))
 }

@@ -1,74 +1,76 @@
-//! Compares Synod with etcd, and with an older build of Synod, on one machine in one run. Started by `tests/compare`.
+//! Benchmarks Synod against etcd and against an older build of Synod, on one machine in one run. Invoked by
+//! `tests/compare`.
 //!
-//! A decision of Synod is compared with a put of etcd: each is a small record that most of three replicas have synced
-//! before it is acknowledged. Each run has three new processes with data on the same disk, and a load generator in its
-//! own process. Only the ratios within each round count, because a busy machine is busy for all systems.
+//! A Synod decision is compared with an etcd put: each is a small record that a majority of three replicas
+//! syncs before it is acknowledged. Every run uses three new processes with data on the same disk, and a load
+//! generator in a separate process. Only ratios within a round are meaningful, because background load
+//! affects all systems of a round alike.
 //!
-//! stdout gets a table and, with `--json`, one line of JSON at the end. Everything else goes to stderr.
+//! A table goes to stdout, followed by one line of JSON with `--json`. All other output goes to stderr.
 #![forbid(unsafe_code)]
 
 mod cluster;
 mod databases;
-mod endure;
 mod etcd;
 mod locks;
 mod postgres;
 mod results;
-// Loads of other systems are counted as `synod bench` counts its own.
-#[path = "../../../coordinator/cli/src/tally.rs"]
-mod tally;
+mod soak;
+// Other systems are measured with the same code as `synod bench`.
+#[path = "../../../coordinator/cli/src/stats.rs"]
+mod stats;
 
 use clap::Parser;
-use cluster::{Cluster, Programs, System};
-use results::Results;
+use cluster::{BenchCluster, ComparisonPaths, System};
+use results::ComparisonResults;
+use stats::StatsCollector;
 use std::time::Duration;
-use tally::Tally;
 use tokio::runtime::Runtime;
 use tokio::time::sleep;
 
-/// Any error: the comparison only reports it.
-type Failure = synod::BoxError;
+/// A type-erased error; the comparison only reports errors.
+type ComparisonError = synod::BoxError;
 
 #[derive(Debug, Parser)]
-enum Verb {
+enum ComparisonSubcommand {
     /// Compare Synod with etcd
-    Run(Args),
-    /// Compare purchases that change two PostgreSQL databases, through Synod, with the same work by hand
+    Run(CompareArgs),
+    /// Compare purchases across two PostgreSQL databases through Synod with hand-written two-phase commit
     Postgres {
         #[command(flatten)]
-        programs: Programs,
-        /// Only compare purchases of different items through Synod, in three rounds
+        paths: ComparisonPaths,
+        /// Measure only uncontended purchases, in three rounds
         #[arg(long)]
         quick: bool,
     },
-    /// Put a steady load on Synod for half an hour, and show its memory, disk and latency
-    Endure(endure::Args),
-    /// Write to etcd. The comparison starts this command and the next ones itself
+    /// Run a steady load on Synod for half an hour and report memory, disk usage and latency
+    Soak(soak::SoakArgs),
+    /// Generate etcd puts. This and the following subcommands are started by the comparison itself
     EtcdLoad(LoadArgs),
-    /// Change two databases in each transaction.
+    /// Generate transactions that each update two databases.
     DatabasesLoad(LoadArgs),
-    /// Take and free locks of Synod.
+    /// Acquire and release Synod locks.
     LocksLoad(LoadArgs),
-    /// Take and free locks of etcd.
+    /// Acquire and release etcd locks.
     EtcdLocksLoad(LoadArgs),
 }
 
 #[derive(Debug, clap::Args)]
-struct Args {
+struct CompareArgs {
     #[command(flatten)]
-    programs: Programs,
-    /// Only compare locks
+    paths: ComparisonPaths,
+    /// Compare locks only
     #[arg(long)]
     locks: bool,
-    /// Three rounds and three killed leaders, instead of five and ten
+    /// Run three rounds and three failovers instead of five and ten
     #[arg(long)]
     quick: bool,
-    /// End with one line of JSON.
+    /// Print one line of JSON at the end.
     #[arg(long)]
     json: bool,
 }
 
-/// The options of a load generator, as `synod bench` takes them.
+/// Options of a load generator; the same as those of `synod bench`.
 #[derive(Debug, clap::Args)]
 struct LoadArgs {
     #[arg(long, value_delimiter = ',')]
@@ -83,57 +85,68 @@ struct LoadArgs {
     seconds: f64,
     #[arg(long)]
     warm_up: f64,
-    /// All clients want the same lock.
+    /// Make all clients contend for one lock.
     #[arg(long)]
     one_name: bool,
     #[arg(long)]
     json: bool,
 }
 
-/// The kind of work in a load.
+/// The operation that a workload performs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Work {
-    /// An outcome is recorded, or a key is put.
+enum WorkloadKind {
+    /// Record an outcome, or put a key.
     Decisions,
-    /// An outcome is recorded, and its branches change real databases.
+    /// Record an outcome whose branches update real databases.
     Databases,
-    /// A client takes a lock of its own, and frees it.
+    /// Acquire and release an uncontended lock.
     Locks,
-    /// All clients want the same lock, which goes from one to the next.
+    /// Acquire and release a single lock for which all clients contend.
     OneLock,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Load {
+struct BenchWorkload {
     in_flight: u32,
     sessions: u32,
     branches: u32,
-    work: Work,
+    kind: WorkloadKind,
     name: &'static str,
-    /// What the load's figures are called in JSON.
+    /// Suffix of this workload's JSON keys.
     key: &'static str,
 }
 
-const fn load(in_flight: u32, sessions: u32, branches: u32, name: &'static str, key: &'static str) -> Load {
-    Load {
+const fn load(
+    in_flight: u32,
+    sessions: u32,
+    branches: u32,
+    name: &'static str,
+    key: &'static str,
+) -> BenchWorkload {
+    BenchWorkload {
         in_flight,
         sessions,
         branches,
-        work: Work::Decisions,
+        kind: WorkloadKind::Decisions,
         name,
         key,
     }
 }
 
-const fn locks(client_count: u32, work: Work, name: &'static str, key: &'static str) -> Load {
+const fn locks(
+    client_count: u32,
+    kind: WorkloadKind,
+    name: &'static str,
+    key: &'static str,
+) -> BenchWorkload {
     let session_count = if client_count < 4 { client_count } else { 4 };
-    Load {
-        work,
+    BenchWorkload {
+        kind,
         ..load(client_count, session_count, 0, name, key)
     }
 }
 
-const LOADS: [Load; 11] = [
+const WORKLOADS: [BenchWorkload; 11] = [
     load(1, 1, 0, "1 in flight, 1 session", "1"),
     load(64, 4, 0, "64 in flight, 4 sessions", "64"),
     load(256, 4, 0, "256 in flight, 4 sessions", "256"),
@@ -145,56 +158,53 @@ const LOADS: [Load; 11] = [
         "256 in flight, 4 sessions, two branches delivered",
         "256_b2",
     ),
-    Load {
-        work: Work::Databases,
-        ..load(
-            64,
-            1,
-            2,
-            "64 in flight, each changes two databases",
-            "64_databases",
-        )
+    BenchWorkload {
+        kind: WorkloadKind::Databases,
+        ..load(64, 1, 2, "64 in flight, two databases each", "64_databases")
     },
-    locks(1, Work::Locks, "locks: 1 client", "1"),
-    locks(16, Work::Locks, "locks: 16 clients", "16"),
-    locks(64, Work::Locks, "locks: 64 clients", "64"),
-    locks(16, Work::OneLock, "one lock: 16 clients", "16"),
-    locks(64, Work::OneLock, "one lock: 64 clients", "64"),
+    locks(1, WorkloadKind::Locks, "locks: 1 client", "1"),
+    locks(16, WorkloadKind::Locks, "locks: 16 clients", "16"),
+    locks(64, WorkloadKind::Locks, "locks: 64 clients", "64"),
+    locks(16, WorkloadKind::OneLock, "one lock: 16 clients", "16"),
+    locks(64, WorkloadKind::OneLock, "one lock: 64 clients", "64"),
 ];
 
-/// How long the load runs before the measurement.
+/// Duration of the warm-up before each measurement.
 const WARM_UP_SECONDS: f64 = 0.5;
 
-fn main() -> Result<(), Failure> {
+fn main() -> Result<(), ComparisonError> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let figures = match Verb::parse() {
-        Verb::Run(args) => return runtime.block_on(compare(&args)),
-        Verb::Endure(args) => return runtime.block_on(endure::endure(&args)),
-        // With as many threads as a service has.
-        Verb::Postgres { programs, quick } => {
-            return Runtime::new()?.block_on(postgres::compare(&programs, quick));
+    let stats = match ComparisonSubcommand::parse() {
+        ComparisonSubcommand::Run(args) => return runtime.block_on(compare(&args)),
+        ComparisonSubcommand::Soak(args) => return runtime.block_on(soak::soak(&args)),
+        // Use a multi-threaded runtime, as a service would.
+        ComparisonSubcommand::Postgres { paths, quick } => {
+            return Runtime::new()?.block_on(postgres::compare(&paths, quick));
         }
-        Verb::EtcdLoad(args) => runtime.block_on(etcd::load(&args))?,
-        Verb::DatabasesLoad(args) => runtime.block_on(databases::load(&args))?,
-        Verb::LocksLoad(args) => runtime.block_on(locks::load(&args))?,
-        Verb::EtcdLocksLoad(args) => runtime.block_on(etcd::load_locks(&args))?,
+        ComparisonSubcommand::EtcdLoad(args) => runtime.block_on(etcd::load(&args))?,
+        ComparisonSubcommand::DatabasesLoad(args) => runtime.block_on(databases::load(&args))?,
+        ComparisonSubcommand::LocksLoad(args) => runtime.block_on(locks::load(&args))?,
+        ComparisonSubcommand::EtcdLocksLoad(args) => runtime.block_on(etcd::load_locks(&args))?,
     };
-    println!("{figures}");
+    println!("{stats}");
     Ok(())
 }
 
-async fn compare(args: &Args) -> Result<(), Failure> {
-    let programs = &args.programs;
+async fn compare(args: &CompareArgs) -> Result<(), ComparisonError> {
+    let paths = &args.paths;
     let (round_count, kill_count, seconds) = if args.quick { (3, 3, 2.5) } else { (5, 10, 4.0) };
-    let mut results = Results::default();
-    let is_of_locks = |load: &Load| matches!(load.work, Work::Locks | Work::OneLock);
+    let mut results = ComparisonResults::default();
+    let is_lock_workload =
+        |load: &BenchWorkload| matches!(load.kind, WorkloadKind::Locks | WorkloadKind::OneLock);
     for round in 0..round_count {
-        let loads = LOADS.into_iter().filter(|load| !args.locks || is_of_locks(load));
+        let loads = WORKLOADS
+            .into_iter()
+            .filter(|load| !args.locks || is_lock_workload(load));
         for (index, load) in loads.enumerate() {
-            let measured = in_turn(programs.systems(load), round + index, async |system| {
-                let run = measure(programs, system, load, seconds).await?;
+            let measured = run_alternating(paths.systems(load), round + index, async |system| {
+                let run = measure(paths, system, load, seconds).await?;
                 eprintln!("{}: {}: {:.0}/s", load.name, system.name(), run[0]);
                 Ok(run)
             })
@@ -206,19 +216,19 @@ async fn compare(args: &Args) -> Result<(), Failure> {
         }
     }
     for _ in 0..if args.locks { 0 } else { kill_count } {
-        match without_leader(programs, System::Synod, Cluster::stop).await {
-            Ok(gap_ms) => results.handovers_ms.push(gap_ms),
-            Err(error) => results.fail(format!("the leader of Synod was stopped: {error}")),
+        match measure_failover(paths, System::Synod, BenchCluster::stop).await {
+            Ok(gap_ms) => results.leader_transfers_ms.push(gap_ms),
+            Err(error) => results.fail(format!("graceful stop of the Synod leader: {error}")),
         }
-        for system in System::ALL.into_iter().filter(|system| programs.has(*system)) {
-            match without_leader(programs, system, Cluster::kill).await {
+        for system in System::ALL.into_iter().filter(|system| paths.has(*system)) {
+            match measure_failover(paths, system, BenchCluster::kill).await {
                 Ok(gap_ms) => results.add_gap(system, gap_ms),
-                Err(error) => results.fail(format!("the leader of {} was killed: {error}", system.name())),
+                Err(error) => results.fail(format!("failover of {}: {error}", system.name())),
             }
         }
     }
     if !args.locks {
-        match idle(programs).await {
+        match measure_idle_cpu(paths).await {
             Ok(percent) => results.idle_percent = Some(percent),
             Err(error) => results.fail(format!("idle: {error}")),
         }
@@ -230,13 +240,13 @@ async fn compare(args: &Args) -> Result<(), Failure> {
     results.verdict()
 }
 
-/// Runs every system, in the opposite order every other time (A B B A). So each system as often follows itself as
-/// another one, and has the same share of what a run leaves behind, such as a busy disk or a warm processor.
-async fn in_turn<T>(
+/// Runs every system, reversing the order on alternate turns (A B B A). Each system then follows itself as
+/// often as it follows another, so carry-over effects such as a busy disk or a warm CPU are shared equally.
+async fn run_alternating<T>(
     mut systems: Vec<System>,
     turn: usize,
-    mut run: impl AsyncFnMut(System) -> Result<T, Failure>,
-) -> Result<Vec<(System, T)>, Failure> {
+    mut run: impl AsyncFnMut(System) -> Result<T, ComparisonError>,
+) -> Result<Vec<(System, T)>, ComparisonError> {
     if turn % 2 == 1 {
         systems.reverse();
     }
@@ -248,52 +258,54 @@ async fn in_turn<T>(
 }
 
 async fn measure(
-    programs: &Programs,
+    paths: &ComparisonPaths,
     system: System,
-    load: Load,
+    load: BenchWorkload,
     seconds: f64,
-) -> Result<results::Run, Failure> {
-    let cluster = Cluster::start(programs, system).await?;
+) -> Result<results::RunMetrics, ComparisonError> {
+    let cluster = BenchCluster::start(paths, system).await?;
     cluster.load(load, WARM_UP_SECONDS)?.finish().await?;
-    let before = cluster.used().await?;
-    let figures = cluster.load(load, seconds)?.finish().await?;
-    results::run(&figures, before, cluster.used().await?)
+    let before = cluster.usage().await?;
+    let stats = cluster.load(load, seconds)?.finish().await?;
+    results::run(&stats, before, cluster.usage().await?)
 }
 
-/// Ends the leader under load with `end`. Returns how long no write was acknowledged, in milliseconds.
-async fn without_leader(
-    programs: &Programs,
+/// Terminates the leader under load with `end`. Returns the time during which no write was acknowledged, in
+/// milliseconds.
+async fn measure_failover(
+    paths: &ComparisonPaths,
     system: System,
-    end: impl AsyncFn(&mut Cluster, usize) -> Result<(), Failure>,
-) -> Result<f64, Failure> {
-    let mut cluster = Cluster::start(programs, system).await?;
-    let load = cluster.load(LOADS[1], 5.0)?;
+    end: impl AsyncFn(&mut BenchCluster, usize) -> Result<(), ComparisonError>,
+) -> Result<f64, ComparisonError> {
+    let mut cluster = BenchCluster::start(paths, system).await?;
+    let load = cluster.load(WORKLOADS[1], 5.0)?;
     sleep(Duration::from_millis(1_500)).await;
     // The leader may have changed under load.
     let leader = cluster
         .leader()
         .await?
-        .ok_or("nobody led when the leader was to end")?;
+        .ok_or("the cluster had no leader to terminate")?;
     end(&mut cluster, leader).await?;
     results::gap_ms(system, &load.finish().await?)
 }
 
-/// The CPU time of three idle replicas, in percent of one core.
-async fn idle(programs: &Programs) -> Result<f64, Failure> {
+/// Returns the CPU usage of three idle replicas, in percent of one core.
+async fn measure_idle_cpu(paths: &ComparisonPaths) -> Result<f64, ComparisonError> {
     const SECONDS: u64 = 10;
-    let cluster = Cluster::start(programs, System::Synod).await?;
+    let cluster = BenchCluster::start(paths, System::Synod).await?;
     sleep(Duration::from_secs(2)).await;
-    let before = cluster.used().await?;
+    let before = cluster.usage().await?;
     sleep(Duration::from_secs(SECONDS)).await;
-    let cpu = cluster.used().await?.cpu - before.cpu;
+    let cpu = cluster.usage().await?.cpu - before.cpu;
     Ok(cpu.as_secs_f64() / Duration::from_secs(SECONDS).as_secs_f64() * 100.0)
 }
 
-/// The figures that a load generator prints, in the form of `synod bench`. `aborted` is the number of failed writes.
-fn figures(tally: &Tally, aborted: u64) -> serde_json::Value {
-    let mut figures = serde_json::json!(tally.figures());
-    figures["aborted"] = aborted.into();
-    figures
+/// Returns a load generator's statistics in the format of `synod bench`. `aborted` is the number of failed
+/// writes.
+fn stats(tally: &StatsCollector, aborted: u64) -> serde_json::Value {
+    let mut stats = serde_json::json!(tally.stats());
+    stats["aborted"] = aborted.into();
+    stats
 }
 
 #[cfg(test)]
@@ -301,7 +313,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn each_follows_itself_as_often_as_the_other() {
+    async fn run_order_is_counterbalanced() {
         let mut order = Vec::new();
         for turn in 0..8 {
             let systems = vec![System::Etcd, System::Synod];
@@ -309,32 +321,36 @@ mod tests {
                 order.push(system);
                 Ok(())
             };
-            in_turn(systems, turn, run).await.expect("nothing fails");
+            run_alternating(systems, turn, run)
+                .await
+                .expect("the runs succeed");
         }
         let (itself, other): (Vec<_>, Vec<_>) = order.windows(2).partition(|pair| pair[0] == pair[1]);
         assert_eq!((itself.len(), other.len()), (7, 8));
     }
 
-    /// Measures Synod for a moment. This needs no etcd, and checks no figure's size.
+    /// Smoke test of the Synod measurement. It does not need etcd and checks no performance target.
     #[tokio::test]
-    async fn synod_is_measured() {
+    async fn synod_measurement_smoke_test() {
         let data = tempfile::tempdir().expect("a directory");
-        let synod = synod_processes::program::binary("synod");
+        let synod = synod_processes::process::binary("synod");
         let paths = [("--synod", &*synod), ("--data", data.path())];
         let paths = paths.map(|(name, path)| [name.as_ref(), path.as_os_str()]);
         let arguments = ["compare".as_ref(), "run".as_ref()]
             .into_iter()
             .chain(paths.concat());
-        let Verb::Run(Args { programs, .. }) = Verb::parse_from(arguments) else {
-            unreachable!("it is `run`")
+        let ComparisonSubcommand::Run(CompareArgs { paths: binaries, .. }) =
+            ComparisonSubcommand::parse_from(arguments)
+        else {
+            unreachable!("the subcommand is `run`")
         };
-        let run = measure(&programs, System::Synod, LOADS[4], 0.3)
+        let run = measure(&binaries, System::Synod, WORKLOADS[4], 0.3)
             .await
-            .expect("it is measured");
-        assert!(run.iter().all(|figure| *figure > 0.0), "{run:?}");
-        let gap_ms = without_leader(&programs, System::Synod, Cluster::kill)
+            .expect("the measurement succeeds");
+        assert!(run.iter().all(|metric| *metric > 0.0), "{run:?}");
+        let gap_ms = measure_failover(&binaries, System::Synod, BenchCluster::kill)
             .await
-            .expect("the next leader goes on");
+            .expect("a new leader takes over");
         assert!(gap_ms > 100.0, "{gap_ms}");
     }
 }

@@ -1,9 +1,9 @@
-//! Purchases that change two PostgreSQL databases, done in three ways: by Synod, by two-phase commit without a
-//! coordinator, which a crash can leave half done, and by a message from one database to the other. All do the same
-//! work in the same process, in turn, on as many connections.
+//! Benchmarks purchases that update two PostgreSQL databases in three ways: through Synod, with two-phase
+//! commit and no coordinator (not atomic across crashes), and with a message from one database to the other.
+//! All variants do the same work in the same process, one after another, with the same number of connections.
 
-use crate::Failure;
-use crate::cluster::{Cluster, Programs, System, cpu_of, cpu_with_children};
+use crate::ComparisonError;
+use crate::cluster::{BenchCluster, ComparisonPaths, System, cpu_of, cpu_with_children};
 use crate::results::Spread;
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _, PgConnection, query, query_scalar, raw_sql};
 use std::collections::BTreeMap;
@@ -23,10 +23,10 @@ use tokio::time::{sleep, sleep_until};
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 
-/// How many purchases are under way at a time.
+/// Number of concurrent purchases.
 const CUSTOMER_COUNT: i32 = 16;
 
-/// How long customers buy before the measurement, so that every connection has prepared its statements.
+/// Duration of the warm-up, during which every connection prepares its statements.
 const WARM_UP: Duration = Duration::from_secs(1);
 
 const TIME: Duration = Duration::from_secs(4);
@@ -48,66 +48,68 @@ const WAREHOUSE: &str = "CREATE TABLE stock (item INT PRIMARY KEY, quantity BIGI
 
 const TOPIC: &str = "orders.placed";
 
-/// When each purchase has locked its item's row, since the measurement began.
+/// Times at which purchases locked their item's row during the current measurement.
 static LOCKED_AT: std::sync::Mutex<Vec<Instant>> = std::sync::Mutex::new(Vec::new());
 
-/// How the second database is changed.
+/// The method used to update the second database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum By {
-    TwoPhases,
+enum UpdateMethod {
+    TwoPhaseCommit,
     Synod,
-    /// The second database does not change, and the first one does in a local transaction.
-    Nobody,
-    /// The local transaction publishes a message, whose handler changes the second database.
+    /// Baseline: only the first database is updated, in a local transaction.
+    LocalOnly,
+    /// The local transaction publishes a message whose handler updates the second database.
     Message,
-    /// As `Message`, at half the rate at which messages were applied before, so that no queue forms.
+    /// Like `Message`, but at half its measured throughput, so that no backlog builds up.
     SteadyMessage,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Load {
+enum Contention {
     /// Each customer buys a different item.
     ManyItems,
-    /// All customers buy the same item, and wait for its row.
+    /// All customers buy the same item and contend for its row.
     OneItem,
 }
 
-/// What each round measures, in this order.
-const MEASURED: [(Load, By); 8] = [
-    (Load::ManyItems, By::TwoPhases),
-    (Load::ManyItems, By::Synod),
-    (Load::ManyItems, By::Nobody),
-    (Load::ManyItems, By::Message),
-    (Load::ManyItems, By::SteadyMessage),
-    (Load::OneItem, By::TwoPhases),
-    (Load::OneItem, By::Synod),
-    (Load::OneItem, By::Message),
+/// The scenarios of each round, in order.
+const SCENARIOS: [(Contention, UpdateMethod); 8] = [
+    (Contention::ManyItems, UpdateMethod::TwoPhaseCommit),
+    (Contention::ManyItems, UpdateMethod::Synod),
+    (Contention::ManyItems, UpdateMethod::LocalOnly),
+    (Contention::ManyItems, UpdateMethod::Message),
+    (Contention::ManyItems, UpdateMethod::SteadyMessage),
+    (Contention::OneItem, UpdateMethod::TwoPhaseCommit),
+    (Contention::OneItem, UpdateMethod::Synod),
+    (Contention::OneItem, UpdateMethod::Message),
 ];
 
-/// How many of [`MEASURED`] are measured with `--quick`.
+/// Number of [`SCENARIOS`] entries that run with `--quick`.
 const QUICK: usize = 2;
 
-struct Shop {
+struct BenchShop {
     participant: Participant,
     sales: Resource<PostgresResource>,
     warehouse: Resource<PostgresResource>,
-    /// Sends messages from the sales to the warehouse.
+    /// Sends messages from the sales database to the warehouse.
     outbox: Outbox<PostgresResource>,
     /// Each customer's connections to both databases, for purchases without Synod.
     connections: Vec<Mutex<[PgConnection; 2]>>,
     purchase_count: AtomicU32,
-    /// The process id of each server's first process.
+    /// Process id of each server's postmaster.
     servers: [u32; 2],
 }
 
 /// The result of one measurement.
-struct Run {
+struct PurchaseStats {
     per_second: f64,
-    /// The CPU time of this process, of the coordinator and of the databases, in milliseconds for each purchase.
+    /// CPU time per purchase of this process, the coordinator and the databases, in milliseconds.
     cpu_ms: [f64; 3],
-    /// The times between the locks of consecutive purchases, in milliseconds, sorted. For purchases of the same item.
+    /// Sorted intervals between the row locks of consecutive purchases, in milliseconds. Meaningful for
+    /// purchases of a single item.
     locked_ms: Vec<f64>,
-    /// The times from a purchase's commit to its message's effect, in milliseconds, sorted. Empty without messages.
+    /// Sorted latencies from a purchase's commit until its message is applied, in milliseconds. Empty if no
+    /// messages are sent.
     applied_ms: Vec<f64>,
 }
 
@@ -115,8 +117,8 @@ fn percentile(values: &[f64], percent: usize) -> f64 {
     values[values.len() * percent / 100]
 }
 
-impl Shop {
-    async fn open(cluster: &Cluster, servers: &[PrivateServer; 2]) -> Result<Self, Failure> {
+impl BenchShop {
+    async fn open(cluster: &BenchCluster, servers: &[PrivateServer; 2]) -> Result<Self, ComparisonError> {
         let urls = [
             servers[0].create_database("sales")?,
             servers[1].create_database("warehouse")?,
@@ -153,37 +155,37 @@ impl Shop {
         })
     }
 
-    async fn buy(&self, customer: i32, item: i32) -> Result<(), Failure> {
+    async fn buy(&self, customer: i32, item: i32) -> Result<(), ComparisonError> {
         let txn = self.participant.begin();
         txn.branch(&self.sales, async move |mut tx| {
             Ok(sell(&mut tx, customer, item).await?)
         })
         .await?;
         txn.branch(&self.warehouse, async move |mut tx| {
-            Ok(take_out(&mut tx, customer, item).await?)
+            Ok(remove_stock(&mut tx, customer, item).await?)
         })
         .await?;
         txn.commit().await?.delivered(DELIVERY_TIMEOUT).await?;
         Ok(())
     }
 
-    async fn buy_in_two_phases(&self, customer: i32, item: i32) -> Result<(), Failure> {
+    async fn buy_in_two_phases(&self, customer: i32, item: i32) -> Result<(), ComparisonError> {
         let mut connections = self.connections[customer as usize].lock().await;
         let [sales, warehouse] = &mut *connections;
         let id = self.purchase_count.fetch_add(1, Ordering::Relaxed);
-        let text = |verb| raw_sql(AssertSqlSafe(format!("{verb} 'purchase {id}'")));
+        let text = |subcommand| raw_sql(AssertSqlSafe(format!("{subcommand} 'purchase {id}'")));
         sales.execute(raw_sql("BEGIN")).await?;
         sell(sales, customer, item).await?;
         sales.execute(text("PREPARE TRANSACTION")).await?;
         warehouse.execute(raw_sql("BEGIN")).await?;
-        take_out(warehouse, customer, item).await?;
+        remove_stock(warehouse, customer, item).await?;
         warehouse.execute(text("PREPARE TRANSACTION")).await?;
         let (sold, taken_out) = (text("COMMIT PREPARED"), text("COMMIT PREPARED"));
         tokio::try_join!(sales.execute(sold), warehouse.execute(taken_out))?;
         Ok(())
     }
 
-    async fn buy_locally(&self, customer: i32, item: i32, has_message: bool) -> Result<(), Failure> {
+    async fn buy_locally(&self, customer: i32, item: i32, has_message: bool) -> Result<(), ComparisonError> {
         let mut connections = self.connections[customer as usize].lock().await;
         let mut tx = connections[0].begin().await?;
         sell(&mut tx, customer, item).await?;
@@ -195,15 +197,15 @@ impl Shop {
         Ok(())
     }
 
-    /// Lets the customers buy for this time, and waits until all messages are applied. Returns the number of purchases.
-    /// `pause` is the time between two purchases of all customers together, if they keep to a rate.
+    /// Runs purchases for `time`, then waits until all messages are applied. Returns the number of purchases.
+    /// If set, `pause` limits the rate: it is the interval between purchases across all customers.
     async fn sell_for(
         self: &Arc<Self>,
         time: Duration,
-        by: By,
-        load: Load,
+        method: UpdateMethod,
+        load: Contention,
         pause: Option<Duration>,
-    ) -> Result<u32, Failure> {
+    ) -> Result<u32, ComparisonError> {
         locked_at().clear();
         let begins = Instant::now();
         let ends = begins + time;
@@ -211,8 +213,8 @@ impl Shop {
         for customer in 0..CUSTOMER_COUNT {
             let shop = self.clone();
             let item = match load {
-                Load::ManyItems => customer,
-                Load::OneItem => 0,
+                Contention::ManyItems => customer,
+                Contention::OneItem => 0,
             };
             customers.spawn(async move {
                 let mut count = 0;
@@ -221,19 +223,21 @@ impl Shop {
                         let turn = count * CUSTOMER_COUNT.unsigned_abs() + customer.unsigned_abs();
                         sleep_until((begins + pause * turn).into()).await;
                     }
-                    match by {
-                        By::TwoPhases => shop.buy_in_two_phases(customer, item).await?,
-                        By::Synod => shop.buy(customer, item).await?,
-                        By::Nobody => shop.buy_locally(customer, item, false).await?,
-                        By::Message | By::SteadyMessage => shop.buy_locally(customer, item, true).await?,
+                    match method {
+                        UpdateMethod::TwoPhaseCommit => shop.buy_in_two_phases(customer, item).await?,
+                        UpdateMethod::Synod => shop.buy(customer, item).await?,
+                        UpdateMethod::LocalOnly => shop.buy_locally(customer, item, false).await?,
+                        UpdateMethod::Message | UpdateMethod::SteadyMessage => {
+                            shop.buy_locally(customer, item, true).await?;
+                        }
                     }
                     count += 1;
                 }
-                Ok::<_, Failure>(count)
+                Ok::<_, ComparisonError>(count)
             });
         }
         let count = customers.join_all().await.into_iter().sum::<Result<u32, _>>()?;
-        if matches!(by, By::Message | By::SteadyMessage) {
+        if matches!(method, UpdateMethod::Message | UpdateMethod::SteadyMessage) {
             while locked_at().len() < count as usize || self.outbox.status().await?.stored_count > 0 {
                 sleep(Duration::from_millis(10)).await;
             }
@@ -241,9 +245,9 @@ impl Shop {
         Ok(count)
     }
 
-    /// How long the messages of the last `count` purchases took, by the databases' clocks. A customer's messages are
-    /// applied in the order of the purchases.
-    async fn applied_ms(&self, count: u32) -> Result<Vec<f64>, Failure> {
+    /// Returns the message latencies of the last `count` purchases, measured with the databases' clocks. Each
+    /// customer's messages are applied in purchase order.
+    async fn applied_ms(&self, count: u32) -> Result<Vec<f64>, ComparisonError> {
         let mut connections = self.connections[0].lock().await;
         let [sales, warehouse] = &mut *connections;
         let sold = committed_at(sales, "orders", count).await?;
@@ -256,22 +260,26 @@ impl Shop {
 
     async fn measure(
         self: &Arc<Self>,
-        cluster: &Cluster,
-        by: By,
-        load: Load,
+        cluster: &BenchCluster,
+        method: UpdateMethod,
+        load: Contention,
         pause: Option<Duration>,
-    ) -> Result<Run, Failure> {
-        self.sell_for(WARM_UP, by, load, pause).await?;
+    ) -> Result<PurchaseStats, ComparisonError> {
+        self.sell_for(WARM_UP, method, load, pause).await?;
         let cpu = async || {
             let databases = self
                 .servers
                 .map(cpu_with_children)
                 .into_iter()
                 .sum::<Result<_, _>>()?;
-            Ok::<[Duration; 3], Failure>([cpu_of(std::process::id())?, cluster.used().await?.cpu, databases])
+            Ok::<[Duration; 3], ComparisonError>([
+                cpu_of(std::process::id())?,
+                cluster.usage().await?.cpu,
+                databases,
+            ])
         };
         let (cpu_before, begun) = (cpu().await?, Instant::now());
-        let count = self.sell_for(TIME, by, load, pause).await?;
+        let count = self.sell_for(TIME, method, load, pause).await?;
         let (seconds, cpu_after) = (begun.elapsed().as_secs_f64(), cpu().await?);
         let cpu_ms =
             std::array::from_fn(|of| (cpu_after[of] - cpu_before[of]).as_secs_f64() * 1e3 / f64::from(count));
@@ -279,11 +287,11 @@ impl Shop {
         let times = locked_at.windows(2).map(|pair| pair[1] - pair[0]);
         let mut locked_ms: Vec<f64> = times.map(|time| time.as_secs_f64() * 1e3).collect();
         locked_ms.sort_unstable_by(f64::total_cmp);
-        let applied_ms = match by {
-            By::Message | By::SteadyMessage => self.applied_ms(count).await?,
+        let applied_ms = match method {
+            UpdateMethod::Message | UpdateMethod::SteadyMessage => self.applied_ms(count).await?,
             _ => Vec::new(),
         };
-        Ok(Run {
+        Ok(PurchaseStats {
             per_second: f64::from(count) / seconds,
             cpu_ms,
             locked_ms,
@@ -292,15 +300,15 @@ impl Shop {
     }
 }
 
-/// Opens the outbox of the sales and the inbox of the warehouse.
+/// Opens the sales outbox and the warehouse inbox.
 async fn connect(
     sales: &PostgresResource,
     warehouse: &PostgresResource,
-) -> Result<Outbox<PostgresResource>, Failure> {
+) -> Result<Outbox<PostgresResource>, ComparisonError> {
     let inbox = Inbox::builder(warehouse).handle(TOPIC, async |delivery, mut tx| {
         let customer = i32::from_be_bytes(delivery.key[..].try_into()?);
         let item = i32::from_be_bytes(delivery.body[..].try_into()?);
-        Ok(take_out(&mut tx, customer, item).await?)
+        Ok(remove_stock(&mut tx, customer, item).await?)
     });
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let url = format!("http://{}", listener.local_addr()?);
@@ -316,7 +324,7 @@ fn locked_at() -> MutexGuard<'static, Vec<Instant>> {
     LOCKED_AT.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The commit times of a table's last `count` rows in seconds, sorted by customer and then by the rows' order.
+/// Returns the commit times of a table's last `count` rows in seconds, ordered by customer and then by id.
 async fn committed_at(database: &mut PgConnection, table: &str, count: u32) -> Result<Vec<f64>, sqlx::Error> {
     let select = format!(
         "SELECT extract(epoch FROM pg_xact_commit_timestamp(xmin))::float8 \
@@ -325,8 +333,8 @@ async fn committed_at(database: &mut PgConnection, table: &str, count: u32) -> R
     query_scalar(AssertSqlSafe(select)).fetch_all(database).await
 }
 
-/// Updates the item's row last, to keep its lock short.
-async fn take_out(tx: &mut PgConnection, customer: i32, item: i32) -> Result<(), sqlx::Error> {
+/// Removes an item from stock. Updates the item's row last to minimize the lock hold time.
+async fn remove_stock(tx: &mut PgConnection, customer: i32, item: i32) -> Result<(), sqlx::Error> {
     let insert = "INSERT INTO movements (customer, item) VALUES ($1, $2)";
     query(insert).bind(customer).bind(item).execute(&mut *tx).await?;
     let update = "UPDATE stock SET quantity = quantity - 1 WHERE item = $1";
@@ -343,115 +351,124 @@ async fn sell(tx: &mut PgConnection, customer: i32, item: i32) -> Result<(), sql
     Ok(())
 }
 
-/// Measures all rounds, and then prints the tables.
-pub(crate) async fn compare(programs: &Programs, quick: bool) -> Result<(), Failure> {
-    let cluster = Cluster::start(programs, System::Synod).await?;
+/// Runs all rounds and prints the result tables.
+pub(crate) async fn compare(paths: &ComparisonPaths, quick: bool) -> Result<(), ComparisonError> {
+    let cluster = BenchCluster::start(paths, System::Synod).await?;
     let servers = [PrivateServer::postgres()?, PrivateServer::postgres()?];
     for server in &servers {
         server.start_with(&[("track_commit_timestamp", "on")])?;
     }
-    let shop = Arc::new(Shop::open(&cluster, &servers).await?);
-    let mut runs = BTreeMap::<_, Vec<Run>>::new();
+    let shop = Arc::new(BenchShop::open(&cluster, &servers).await?);
+    let mut runs = BTreeMap::<_, Vec<PurchaseStats>>::new();
     let (round_count, measured) = match quick {
-        true => (QUICK_ROUND_COUNT, &MEASURED[..QUICK]),
-        false => (ROUND_COUNT, &MEASURED[..]),
+        true => (QUICK_ROUND_COUNT, &SCENARIOS[..QUICK]),
+        false => (ROUND_COUNT, &SCENARIOS[..]),
     };
     for _ in 0..round_count {
         let mut steady_pause = None;
-        for (load, by) in measured.iter().copied() {
-            let pause = steady_pause.filter(|_| by == By::SteadyMessage);
-            let run = shop.measure(&cluster, by, load, pause).await?;
-            eprintln!("{load:?}, by {by:?}: {:.0}/s", run.per_second);
-            if (load, by) == (Load::ManyItems, By::Message) {
+        for (load, method) in measured.iter().copied() {
+            let pause = steady_pause.filter(|_| method == UpdateMethod::SteadyMessage);
+            let run = shop.measure(&cluster, method, load, pause).await?;
+            eprintln!("{load:?}, {method:?}: {:.0}/s", run.per_second);
+            if (load, method) == (Contention::ManyItems, UpdateMethod::Message) {
                 steady_pause = Some(Duration::from_secs_f64(2.0 / run.per_second));
             }
-            runs.entry((load, by)).or_default().push(run);
+            runs.entry((load, method)).or_default().push(run);
         }
     }
     shop.participant.shutdown().await;
 
     let ratio = |bare, other| other / bare;
     let added = |bare, other| other - bare;
-    let per_second = |run: &Run| run.per_second;
-    let many_items = |by| &*runs[&(Load::ManyItems, by)];
-    let one_item = |by| &*runs[&(Load::OneItem, by)];
+    let per_second = |run: &PurchaseStats| run.per_second;
+    let many_items = |method| &*runs[&(Contention::ManyItems, method)];
+    let one_item = |method| &*runs[&(Contention::OneItem, method)];
 
-    println!("| 16 purchases at a time | two-phase commit | Synod | |\n|---|--:|--:|--:|");
-    let both = [By::TwoPhases, By::Synod].map(many_items);
-    row("a second", both, per_second, "ratio", ratio);
+    println!("| 16 concurrent purchases | two-phase commit | Synod | |\n|---|--:|--:|--:|");
+    let both = [UpdateMethod::TwoPhaseCommit, UpdateMethod::Synod].map(many_items);
+    row("per second", both, per_second, "ratio", ratio);
     row(
-        "CPU ms for each: client",
+        "CPU ms per purchase: client",
         both,
         |run| run.cpu_ms[0],
-        "more",
+        "difference",
         added,
     );
     row(
-        "CPU ms for each: coordinator",
+        "CPU ms per purchase: coordinator",
         both,
         |run| run.cpu_ms[1],
-        "more",
+        "difference",
         added,
     );
     row(
-        "CPU ms for each: databases",
+        "CPU ms per purchase: databases",
         both,
         |run| run.cpu_ms[2],
-        "more",
+        "difference",
         added,
     );
     if quick {
         return Ok(());
     }
 
-    for (name, by) in [("Synod", By::Synod), ("message", By::Message)] {
-        println!("\n| 16 purchases of one item at a time | two-phase commit | {name} | |\n|---|--:|--:|--:|");
-        let both = [By::TwoPhases, by].map(one_item);
-        row("a second", both, per_second, "ratio", ratio);
-        let median = |run: &Run| percentile(&run.locked_ms, 50);
-        row("its row is locked for ms, median", both, median, "ratio", ratio);
-        let p99 = |run: &Run| percentile(&run.locked_ms, 99);
-        row("its row is locked for ms, p99", both, p99, "ratio", ratio);
+    for (name, method) in [("Synod", UpdateMethod::Synod), ("message", UpdateMethod::Message)] {
+        println!(
+            "\n| 16 concurrent purchases of one item | two-phase commit | {name} | |\n|---|--:|--:|--:|"
+        );
+        let both = [UpdateMethod::TwoPhaseCommit, method].map(one_item);
+        row("per second", both, per_second, "ratio", ratio);
+        let median = |run: &PurchaseStats| percentile(&run.locked_ms, 50);
+        row("row lock hold time in ms, median", both, median, "ratio", ratio);
+        let p99 = |run: &PurchaseStats| percentile(&run.locked_ms, 99);
+        row("row lock hold time in ms, p99", both, p99, "ratio", ratio);
     }
 
     println!(
-        "\n| 16 writers of one database | without messages | one with each commit | |\n|---|--:|--:|--:|"
+        "\n| 16 writers on one database | without messages | one message per commit | \
+         |\n|---|--:|--:|--:|"
     );
-    let both = [By::Nobody, By::Message].map(many_items);
+    let both = [UpdateMethod::LocalOnly, UpdateMethod::Message].map(many_items);
     row(
-        "a second, until all are applied in the other database",
+        "per second, until all are applied in the other database",
         both,
         per_second,
-        "target 0.5 or more: ratio",
+        "target at least 0.5: ratio",
         ratio,
     );
-    for (name, by, percent, target) in [
-        ("median", By::Message, 50, ""),
+    for (name, method, percent, target) in [
+        ("median", UpdateMethod::Message, 50, ""),
         (
             "at half that rate, median",
-            By::SteadyMessage,
+            UpdateMethod::SteadyMessage,
             50,
-            "target 20 or less",
+            "target at most 20",
         ),
-        ("at half that rate, p99", By::SteadyMessage, 99, ""),
+        ("at half that rate, p99", UpdateMethod::SteadyMessage, 99, ""),
     ] {
-        let times = many_items(by)
+        let times = many_items(method)
             .iter()
             .map(|run| percentile(&run.applied_ms, percent));
-        let spread = Spread::of(times).expect("there are rounds");
-        println!("| from commit to applied in ms, {name} | | {spread} | {target} |");
+        let spread = Spread::of(times).expect("at least one round ran");
+        println!("| commit-to-apply latency in ms, {name} | | {spread} | {target} |");
     }
     Ok(())
 }
 
-/// Prints a row: a figure for both ways, and how they compare within each round.
-fn row(name: &str, both: [&[Run]; 2], figure: fn(&Run) -> f64, word: &str, compare: fn(f64, f64) -> f64) {
-    let figures = both.map(|runs| runs.iter().map(figure).collect::<Vec<_>>());
-    let compared = figures[0]
+/// Prints a table row: one metric for both variants, and their comparison within each round.
+fn row(
+    name: &str,
+    both: [&[PurchaseStats]; 2],
+    metric: fn(&PurchaseStats) -> f64,
+    label: &str,
+    compare: fn(f64, f64) -> f64,
+) {
+    let stats = both.map(|runs| runs.iter().map(metric).collect::<Vec<_>>());
+    let compared = stats[0]
         .iter()
-        .zip(&figures[1])
+        .zip(&stats[1])
         .map(|(bare, other)| compare(*bare, *other));
-    let compared = Spread::of(compared).expect("there are rounds");
-    let [bare, other] = figures.map(|figures| Spread::of(figures).expect("there are rounds"));
-    println!("| {name} | {bare} | {other} | {word} {compared} |");
+    let compared = Spread::of(compared).expect("at least one round ran");
+    let [bare, other] = stats.map(|stats| Spread::of(stats).expect("at least one round ran"));
+    println!("| {name} | {bare} | {other} | {label} {compared} |");
 }

@@ -1,72 +1,78 @@
-//! The results: medians, and medians of the ratios within each round.
+//! Result aggregation: medians, and medians of the per-round ratios.
 
-use crate::cluster::{System, Used};
-use crate::{Failure, LOADS, Load, Work};
+use crate::cluster::{ResourceUsage, System};
+use crate::{BenchWorkload, ComparisonError, WORKLOADS, WorkloadKind};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// The figures of each run: the name in a ratio, in JSON, and in the table.
-const FIGURES: [(&str, &str, &str); 5] = [
-    ("decisions", "decisions_per_second", "a second"),
+/// The metrics of a run, each with its name in a ratio key, in JSON and in the table.
+const METRICS: [(&str, &str, &str); 5] = [
+    ("decisions", "decisions_per_second", "per second"),
     ("p50", "p50_ms", "p50 ms"),
     ("p99", "p99_ms", "p99 ms"),
-    ("cpu", "cpu_us_per_decision", "CPU us for each"),
-    ("syncs", "syncs_per_decision", "syncs for each"),
+    ("cpu", "cpu_us_per_decision", "CPU us per operation"),
+    ("syncs", "syncs_per_decision", "syncs per operation"),
 ];
 
-/// The figures of one system under one load, in the order of [`FIGURES`]. CPU and syncs are those of all three replicas.
-pub(crate) type Run = [f64; FIGURES.len()];
+/// The metrics of one system under one workload, in the order of [`METRICS`]. CPU time and syncs are summed
+/// over all three replicas.
+pub(crate) type RunMetrics = [f64; METRICS.len()];
 
 #[derive(Debug, Default)]
-pub(crate) struct Results {
-    rounds: BTreeMap<Load, Vec<BTreeMap<System, Run>>>,
-    /// How long no write was acknowledged after each leader's death, in milliseconds.
+pub(crate) struct ComparisonResults {
+    rounds: BTreeMap<BenchWorkload, Vec<BTreeMap<System, RunMetrics>>>,
+    /// Failover times: the period without an acknowledged write after each leader kill, in milliseconds.
     gaps_ms: BTreeMap<System, Vec<f64>>,
-    /// How long no write was acknowledged after Synod's leader was stopped in good order, in milliseconds.
-    pub(crate) handovers_ms: Vec<f64>,
+    /// The period without an acknowledged write after each graceful stop of Synod's leader, in milliseconds.
+    pub(crate) leader_transfers_ms: Vec<f64>,
     pub(crate) idle_percent: Option<f64>,
     failures: Vec<String>,
 }
 
-pub(crate) fn number(figures: &Value, name: &str) -> Result<f64, Failure> {
-    let value = figures.pointer(name).and_then(Value::as_f64);
-    value.ok_or_else(|| format!("no {name} in {figures}").into())
+pub(crate) fn number(stats: &Value, name: &str) -> Result<f64, ComparisonError> {
+    let value = stats.pointer(name).and_then(Value::as_f64);
+    value.ok_or_else(|| format!("no {name} in {stats}").into())
 }
 
-/// Reads what a load generator printed.
-pub(crate) fn run(figures: &Value, before: Used, after: Used) -> Result<Run, Failure> {
-    let count = number(figures, "/transactions")?;
-    if count == 0.0 || number(figures, "/aborted")? > 0.0 {
-        return Err(format!("writes came to nothing, so that the others say nothing: {figures}").into());
+/// Computes the metrics of a run from a load generator's output.
+pub(crate) fn run(
+    stats: &Value,
+    before: ResourceUsage,
+    after: ResourceUsage,
+) -> Result<RunMetrics, ComparisonError> {
+    let count = number(stats, "/transactions")?;
+    if count == 0.0 || number(stats, "/aborted")? > 0.0 {
+        return Err(format!("the run is invalid because writes failed or none completed: {stats}").into());
     }
     let sync_count = u32::try_from(after.sync_count - before.sync_count)?;
     Ok([
-        number(figures, "/per_second")?,
-        number(figures, "/latency_us/p50")? / 1e3,
-        number(figures, "/latency_us/p99")? / 1e3,
+        number(stats, "/per_second")?,
+        number(stats, "/latency_us/p50")? / 1e3,
+        number(stats, "/latency_us/p99")? / 1e3,
         (after.cpu - before.cpu).as_secs_f64() * 1e6 / count,
         f64::from(sync_count) / count,
     ])
 }
 
-/// Reads how long no write was acknowledged while the leader was killed.
-pub(crate) fn gap_ms(system: System, figures: &Value) -> Result<f64, Failure> {
-    let (lost, resent) = (&figures["aborted"], &figures["resent"]);
+/// Extracts the failover time from a load generator's output.
+pub(crate) fn gap_ms(system: System, stats: &Value) -> Result<f64, ComparisonError> {
+    let (lost, resent) = (&stats["aborted"], &stats["resent"]);
     let (was_leader, is_harmless) = match system {
-        System::Etcd | System::EtcdAlike => (lost != 0, true),
+        System::Etcd | System::EtcdSynodTimers => (lost != 0, true),
         System::Synod | System::Older => (resent != 0, lost == 0),
     };
     if !was_leader {
-        return Err("nothing was under way with the replica that was killed".into());
+        return Err("no request was in flight to the killed replica".into());
     }
     if !is_harmless {
         return Err(format!("{lost} transactions were aborted").into());
     }
-    number(figures, "/gap_ms_max")
+    // `--older` may name a build from before the field was renamed.
+    number(stats, "/max_gap_ms").or_else(|_| number(stats, "/gap_ms_max"))
 }
 
-/// The median of several values, with the lowest and the highest.
+/// The median, minimum and maximum of a set of values.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Spread {
     pub(crate) median: f64,
@@ -87,7 +93,7 @@ impl Spread {
     }
 }
 
-/// Prints at least three digits.
+/// Formats with at least three digits.
 impl fmt::Display for Spread {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let digits = if self.median < 1.0 {
@@ -105,22 +111,23 @@ impl fmt::Display for Spread {
     }
 }
 
-/// What a figure is called in JSON: of locks `lock_ratio_64`, `lock_per_second_64`, `lock_p50_ms_64`.
-fn name(load: Load, figure: &str) -> String {
-    let of = match load.work {
-        Work::Decisions | Work::Databases => return figure.to_owned(),
-        Work::Locks => "lock",
-        Work::OneLock => "one_lock",
+/// Returns the stem of a metric's JSON key. Lock workloads give keys such as `lock_ratio_64`,
+/// `lock_per_second_64` and `lock_p50_ms_64`.
+fn name(load: BenchWorkload, metric: &str) -> String {
+    let of = match load.kind {
+        WorkloadKind::Decisions | WorkloadKind::Databases => return metric.to_owned(),
+        WorkloadKind::Locks => "lock",
+        WorkloadKind::OneLock => "one_lock",
     };
-    match figure.trim_start_matches("decisions").trim_start_matches('_') {
+    match metric.trim_start_matches("decisions").trim_start_matches('_') {
         "" => of.to_owned(),
-        figure => format!("{of}_{}", figure.trim_end_matches("_per_decision")),
+        metric => format!("{of}_{}", metric.trim_end_matches("_per_decision")),
     }
 }
 
-impl Results {
-    /// Takes a run of each system under the same load.
-    pub(crate) fn add(&mut self, load: Load, round: Vec<(System, Run)>) {
+impl ComparisonResults {
+    /// Adds one round: a run of each system under the same workload.
+    pub(crate) fn add(&mut self, load: BenchWorkload, round: Vec<(System, RunMetrics)>) {
         self.rounds
             .entry(load)
             .or_default()
@@ -131,25 +138,26 @@ impl Results {
         self.gaps_ms.entry(system).or_default().push(gap_ms);
     }
 
-    /// Notes that something went wrong or was not measured. The rest is measured all the same.
+    /// Records a failed or missing measurement. The remaining measurements still run.
     pub(crate) fn fail(&mut self, text: String) {
         eprintln!("FAILED: {text}");
         self.failures.push(text);
     }
 
-    fn figure(&self, load: Load, system: System, figure: usize) -> Option<Spread> {
+    fn metric(&self, load: BenchWorkload, system: System, metric: usize) -> Option<Spread> {
         let runs = self
             .rounds
             .get(&load)?
             .iter()
             .filter_map(|round| round.get(&system));
-        Spread::of(runs.map(|run| run[figure]))
+        Spread::of(runs.map(|run| run[metric]))
     }
 
-    /// Synod's figure divided by another system's, within each round.
-    fn ratio(&self, load: Load, other: System, figure: usize) -> Option<Spread> {
-        let ratio =
-            |round: &BTreeMap<_, Run>| Some(round.get(&System::Synod)?[figure] / round.get(&other)?[figure]);
+    /// Returns the per-round ratio of Synod's metric to another system's.
+    fn ratio(&self, load: BenchWorkload, other: System, metric: usize) -> Option<Spread> {
+        let ratio = |round: &BTreeMap<_, RunMetrics>| {
+            Some(round.get(&System::Synod)?[metric] / round.get(&other)?[metric])
+        };
         Spread::of(self.rounds.get(&load)?.iter().filter_map(ratio))
     }
 
@@ -158,38 +166,38 @@ impl Results {
     }
 
     pub(crate) fn text(&self) -> String {
-        let names = FIGURES.map(|(_, _, name)| name).join(" | ");
-        let row = |cells: [Option<Spread>; FIGURES.len()]| {
+        let names = METRICS.map(|(_, _, name)| name).join(" | ");
+        let row = |cells: [Option<Spread>; METRICS.len()]| {
             cells
                 .map(|cell| cell.map_or_else(|| "-".to_owned(), |cell| cell.to_string()))
                 .join(" | ")
         };
-        let mut text = format!("| load | | {names} |\n|---|---|--:|--:|--:|--:|--:|\n");
-        for load in LOADS {
+        let mut text = format!("| workload | | {names} |\n|---|---|--:|--:|--:|--:|--:|\n");
+        for load in WORKLOADS {
             for system in System::ALL {
-                let figures = std::array::from_fn(|figure| self.figure(load, system, figure));
-                if figures[0].is_some() {
-                    text += &format!("| {} | {} | {} |\n", load.name, system.name(), row(figures));
+                let stats = std::array::from_fn(|metric| self.metric(load, system, metric));
+                if stats[0].is_some() {
+                    text += &format!("| {} | {} | {} |\n", load.name, system.name(), row(stats));
                 }
             }
             for other in [System::Etcd, System::Older] {
-                let ratios = std::array::from_fn(|figure| self.ratio(load, other, figure));
+                let ratios = std::array::from_fn(|metric| self.ratio(load, other, metric));
                 if ratios[0].is_some() {
-                    text += &format!("| | Synod to {} | {} |\n", other.name(), row(ratios));
+                    text += &format!("| | ratio of Synod to {} | {} |\n", other.name(), row(ratios));
                 }
             }
         }
-        text += "\n| leader killed under load | next write after ms |\n|---|--:|\n";
+        text += "\n| leader killed under load | failover time in ms |\n|---|--:|\n";
         for system in System::ALL {
             if let Some(gap) = self.gap(system) {
                 text += &format!("| {} | {gap} |\n", system.name());
             }
         }
-        if let Some(gap) = Spread::of(self.handovers_ms.iter().copied()) {
+        if let Some(gap) = Spread::of(self.leader_transfers_ms.iter().copied()) {
             text += &format!("| Synod, stopped with SIGTERM | {gap} |\n");
         }
         if let Some(percent) = self.idle_percent {
-            text += &format!("\nThree idle replicas of Synod take {percent:.1} % of a core.\n");
+            text += &format!("\nThree idle Synod replicas use {percent:.1}% of a core.\n");
         }
         text
     }
@@ -199,12 +207,12 @@ impl Results {
         let mut put = |name: String, value: Option<Spread>| {
             json.insert(name, json!(value.map(|value| value.median)));
         };
-        for load in LOADS {
-            for (index, (ratio, figure, _)) in FIGURES.into_iter().enumerate() {
-                let (ratio, figure) = (name(load, ratio), name(load, figure));
+        for load in WORKLOADS {
+            for (index, (ratio, metric, _)) in METRICS.into_iter().enumerate() {
+                let (ratio, metric) = (name(load, ratio), name(load, metric));
                 put(
-                    format!("{figure}_{}", load.key),
-                    self.figure(load, System::Synod, index),
+                    format!("{metric}_{}", load.key),
+                    self.metric(load, System::Synod, index),
                 );
                 put(
                     format!("{ratio}_ratio_{}", load.key),
@@ -220,7 +228,7 @@ impl Results {
             json.insert("failover_ms_median".to_owned(), json!(gap.median));
             json.insert("failover_ms_worst".to_owned(), json!(gap.max));
         }
-        if let Some(gap) = Spread::of(self.handovers_ms.iter().copied()) {
+        if let Some(gap) = Spread::of(self.leader_transfers_ms.iter().copied()) {
             json.insert("handover_ms_median".to_owned(), json!(gap.median));
             json.insert("handover_ms_worst".to_owned(), json!(gap.max));
         }
@@ -228,8 +236,8 @@ impl Results {
         json.into()
     }
 
-    /// An error if anything failed.
-    pub(crate) fn verdict(&self) -> Result<(), Failure> {
+    /// Returns an error if any measurement failed.
+    pub(crate) fn verdict(&self) -> Result<(), ComparisonError> {
         if self.failures.is_empty() {
             return Ok(());
         }
@@ -243,12 +251,12 @@ mod tests {
 
     #[test]
     fn ratios_are_taken_within_rounds() {
-        let mut results = Results::default();
+        let mut results = ComparisonResults::default();
         for (etcd, synod) in [(10.0, 100.0), (1.0, 20.0), (100.0, 800.0)] {
             let round = vec![(System::Synod, [synod; 5]), (System::Etcd, [etcd; 5])];
-            results.add(LOADS[2], round);
+            results.add(WORKLOADS[2], round);
         }
-        let ratio = results.ratio(LOADS[2], System::Etcd, 0);
+        let ratio = results.ratio(WORKLOADS[2], System::Etcd, 0);
         assert_eq!(
             ratio,
             Some(Spread {

@@ -1,5 +1,6 @@
-//! Money moves between four offices, over two PostgreSQL servers, a MariaDB and a redb file, while servers, offices and
-//! replicas of the coordinator are killed. No money is made or lost, and no branch stays prepared.
+//! Transfers money between four bank services, backed by two PostgreSQL servers, a MariaDB server and a redb
+//! file, while database servers, services and coordinator replicas are killed. The total balance is conserved
+//! and no branch stays prepared.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -14,26 +15,26 @@ use synod_processes::bank::MoveRequest;
 use synod_processes::bank::bank_client::BankClient;
 use synod_processes::cluster::Cluster;
 use synod_processes::eventually;
-use synod_processes::program::{Program, ReservedPort, command};
+use synod_processes::process::{ChildProcess, ReservedPort, command};
 use tonic::transport::{Channel, Endpoint};
 
 const OPENING_BALANCE: i64 = 1_000;
 
-/// Transfers that are under way at once.
+/// Number of concurrent transfers.
 const IN_FLIGHT: usize = 12;
 
 const TABLES: &str = "CREATE TABLE accounts (name VARCHAR(40) PRIMARY KEY, balance BIGINT NOT NULL);
     CREATE TABLE transfers (name VARCHAR(40) PRIMARY KEY, account VARCHAR(40) NOT NULL, amount BIGINT NOT NULL);";
 
-struct Office {
+struct BankNode {
     /// `None` if the database is a file.
     server: Option<PrivateServer>,
     database: String,
     port: ReservedPort,
-    program: Option<Program>,
+    process: Option<ChildProcess>,
 }
 
-impl Office {
+impl BankNode {
     async fn open(
         server: Option<PrivateServer>,
         directory: &Path,
@@ -42,7 +43,7 @@ impl Office {
         let names = (0..accounts).map(|number| format!("account-{number}"));
         let database = match &server {
             None => {
-                let database = directory.join("office.redb").display().to_string();
+                let database = directory.join("bank.redb").display().to_string();
                 let store = RedbResource::open(&database)?;
                 let mut tx = store.begin_local()?;
                 for name in names {
@@ -54,7 +55,7 @@ impl Office {
                 database
             }
             Some(server) => {
-                let database = server.create_database("office")?;
+                let database = server.create_database("bank_service")?;
                 let rows: Vec<_> = names
                     .map(|name| format!("('{name}', {OPENING_BALANCE})"))
                     .collect();
@@ -67,21 +68,21 @@ impl Office {
             server,
             database,
             port: ReservedPort::take(),
-            program: None,
+            process: None,
         })
     }
 
     async fn start(&mut self, number: usize, cluster: &Cluster, directory: &Path) {
-        let mut office = command("office");
-        office.args([&self.port.address(), &self.database, &cluster.addresses()]);
-        let mut program = Program::start(&format!("office-{number}"), office, directory);
-        program.line("listening").await;
-        self.program = Some(program);
+        let mut node = command("bank_service");
+        node.args([&self.port.address(), &self.database, &cluster.addresses()]);
+        let mut process = ChildProcess::start(&format!("service-{number}"), node, directory);
+        process.line("listening").await;
+        self.process = Some(process);
     }
 
     async fn kill(&mut self) {
-        if let Some(program) = self.program.take() {
-            program.kill().await;
+        if let Some(process) = self.process.take() {
+            process.kill().await;
         }
     }
 
@@ -93,7 +94,7 @@ impl Office {
             .connect_lazy()
     }
 
-    /// The sum of all accounts, the amount of each transfer, and the number of prepared branches.
+    /// Returns the total balance, the amount of each transfer and the number of prepared branches.
     async fn read(&self) -> Result<(i64, BTreeMap<String, i64>, usize), BoxError> {
         const SUM: &str = "SELECT CAST(sum(balance) AS SIGNED) FROM accounts";
         const BOOK: &str = "SELECT name, amount FROM transfers";
@@ -140,10 +141,10 @@ async fn run(url: &str, text: String) -> Result<(), BoxError> {
     Ok(())
 }
 
-/// Makes transfers until `count` are done. Returns the names of those that committed.
+/// Runs transfers until `count` have been started. Returns the names of those that committed.
 async fn transfer(
     participant: &Participant,
-    offices: &[Channel],
+    nodes: &[Channel],
     accounts: usize,
     numbers: &AtomicUsize,
     count: usize,
@@ -154,36 +155,33 @@ async fn transfer(
         if number >= count {
             return Ok(committed);
         }
-        let (from, way) = (
-            fastrand::usize(..offices.len()),
-            fastrand::usize(1..offices.len()),
-        );
-        let moves = [(from, -1), ((from + way) % offices.len(), 1)].map(|(office, sign)| {
-            let asked = MoveRequest {
+        let (from, offset) = (fastrand::usize(..nodes.len()), fastrand::usize(1..nodes.len()));
+        let moves = [(from, -1), ((from + offset) % nodes.len(), 1)].map(|(node, sign)| {
+            let leg = MoveRequest {
                 transfer: format!("transfer-{number}"),
                 account: format!("account-{}", fastrand::usize(..accounts)),
                 amount: sign * fastrand::i64(1..20),
-                is_open: false,
+                is_shared: false,
             };
-            (offices[office].clone(), asked)
+            (nodes[node].clone(), leg)
         });
         let amount = moves[1].1.amount;
-        let options = RetryOptions::default().attempt_count_max(60);
+        let options = RetryOptions::default().max_attempts(60);
         let done = synod::retry(participant, options, async |txn| {
-            for (office, asked) in &moves {
-                let amount = amount * asked.amount.signum();
-                let asked = MoveRequest {
+            for (node, leg) in &moves {
+                let amount = amount * leg.amount.signum();
+                let leg = MoveRequest {
                     amount,
-                    ..asked.clone()
+                    ..leg.clone()
                 };
-                txn.client(office, BankClient::new).r#move(asked).await?;
+                txn.client(node, BankClient::new).r#move(leg).await?;
             }
             Ok(())
         });
         match done.await {
             Ok(_) => drop(committed.insert(format!("transfer-{number}"))),
-            // The account has too little money, so the transfer is given up.
-            Err(error) if error.to_string().contains("not that much there") => {}
+            // The account cannot cover the transfer, so it is abandoned.
+            Err(error) if error.to_string().contains("insufficient funds") => {}
             Err(error) => return Err(format!("transfer-{number}: {error}").into()),
         }
     }
@@ -191,7 +189,7 @@ async fn transfer(
 
 async fn bank(transfer_count: usize, kill_count: usize, accounts: usize) -> Result<(), BoxError> {
     let seed = std::env::var("BANK_SEED").map_or_else(|_| Ok(fastrand::u64(..)), |seed| seed.parse())?;
-    println!("the same transfers and kills again: BANK_SEED={seed}");
+    println!("to replay these transfers and kills, set BANK_SEED={seed}");
     fastrand::seed(seed);
     let directory = tempfile::tempdir()?;
     let path = directory.path();
@@ -202,16 +200,16 @@ async fn bank(transfer_count: usize, kill_count: usize, accounts: usize) -> Resu
         Some(PrivateServer::mariadb()?),
         None,
     ];
-    let mut offices = Vec::new();
+    let mut nodes = Vec::new();
     for (number, server) in servers.into_iter().enumerate() {
-        let mut office = Office::open(server, path, accounts).await?;
-        office.start(number, &cluster, path).await;
-        offices.push(office);
+        let mut node = BankNode::open(server, path, accounts).await?;
+        node.start(number, &cluster, path).await;
+        nodes.push(node);
     }
     let addresses = cluster.addresses();
     let addresses = addresses.split(',').map(|address| format!("http://{address}"));
     let participant = Participant::builder().coordinators(addresses).connect().await?;
-    let clients: Vec<_> = offices.iter().map(Office::client).collect();
+    let clients: Vec<_> = nodes.iter().map(BankNode::client).collect();
 
     let numbers = AtomicUsize::new(0);
     let callers =
@@ -222,25 +220,25 @@ async fn bank(transfer_count: usize, kill_count: usize, accounts: usize) -> Resu
             while numbers.load(Ordering::Relaxed) < kill * transfer_count / (kill_count + 1) {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
-            let away = Duration::from_millis(fastrand::u64(0..400));
+            let downtime = Duration::from_millis(fastrand::u64(0..400));
             match kill % 3 {
                 0 => {
                     let leader = cluster.busy_leader().await;
                     cluster.kill(leader).await;
-                    tokio::time::sleep(away).await;
+                    tokio::time::sleep(downtime).await;
                     cluster.start_replica(leader).await;
                 }
                 1 => {
-                    let server = offices[kill / 3 % 3].server.as_ref().unwrap();
+                    let server = nodes[kill / 3 % 3].server.as_ref().unwrap();
                     server.kill()?;
-                    tokio::time::sleep(away).await;
+                    tokio::time::sleep(downtime).await;
                     server.start()?;
                 }
                 _ => {
-                    let number = kill / 3 % offices.len();
-                    offices[number].kill().await;
-                    tokio::time::sleep(away).await;
-                    offices[number].start(number, &cluster, path).await;
+                    let number = kill / 3 % nodes.len();
+                    nodes[number].kill().await;
+                    tokio::time::sleep(downtime).await;
+                    nodes[number].start(number, &cluster, path).await;
                 }
             }
         }
@@ -249,12 +247,12 @@ async fn bank(transfer_count: usize, kill_count: usize, accounts: usize) -> Resu
     let (committed, killed) = tokio::join!(futures::future::try_join_all(callers), killer);
     killed?;
     let committed: BTreeSet<_> = committed?.into_iter().flatten().collect();
-    cluster.all_delivered().await;
+    cluster.wait_all_delivered().await;
     participant.shutdown().await;
-    // A branch whose transaction has aborted learns this by an inquiry, which takes a moment.
-    eventually("no branch is prepared in any server", async || {
-        for office in offices.iter().filter(|office| office.server.is_some()) {
-            if office.read().await.ok()?.2 > 0 {
+    // A branch of an aborted transaction learns the outcome through an inquiry, which takes some time.
+    eventually("no server has a prepared branch", async || {
+        for node in nodes.iter().filter(|node| node.server.is_some()) {
+            if node.read().await.ok()?.2 > 0 {
                 return None;
             }
         }
@@ -263,9 +261,9 @@ async fn bank(transfer_count: usize, kill_count: usize, accounts: usize) -> Resu
     .await;
 
     let (mut total, mut booked) = (0, BTreeMap::<String, Vec<i64>>::new());
-    for office in &mut offices {
-        office.kill().await;
-        let (sum, book, _) = office.read().await?;
+    for node in &mut nodes {
+        node.kill().await;
+        let (sum, book, _) = node.read().await?;
         total += sum;
         for (name, amount) in book {
             booked.entry(name).or_default().push(amount);
@@ -273,34 +271,34 @@ async fn bank(transfer_count: usize, kill_count: usize, accounts: usize) -> Resu
     }
     assert_eq!(
         total,
-        OPENING_BALANCE * i64::try_from(accounts * offices.len())?,
-        "the sum holds"
+        OPENING_BALANCE * i64::try_from(accounts * nodes.len())?,
+        "the total balance is conserved"
     );
     for (name, amounts) in &booked {
         assert!(
             matches!(amounts[..], [one, other] if one == -other),
-            "{name} is in two books: {amounts:?}"
+            "{name} must have two matching legs: {amounts:?}"
         );
     }
     assert!(
         booked.keys().eq(&committed),
-        "the books have what was told to be committed, and nothing else"
+        "the databases contain exactly the transfers reported as committed"
     );
     assert!(
         committed.len() > transfer_count / 2,
-        "{} of {transfer_count} have committed",
+        "only {} of {transfer_count} transfers committed",
         committed.len()
     );
     Ok(())
 }
 
 #[tokio::test]
-async fn money_is_neither_made_nor_lost() {
+async fn total_balance_is_conserved() {
     bank(1_500, 9, 250).await.unwrap();
 }
 
-/// For `./tests/run --long`.
+/// The long variant, run by `./tests/run --long`.
 #[tokio::test]
-async fn a_day_at_the_bank() {
+async fn total_balance_is_conserved_in_long_run() {
     bank(20_000, 40, 250).await.unwrap();
 }

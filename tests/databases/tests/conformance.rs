@@ -1,4 +1,4 @@
-//! The conformance kit for resource managers, on PostgreSQL and on MariaDB.
+//! Runs the resource manager conformance suite against PostgreSQL and MariaDB.
 
 use std::io;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -9,27 +9,28 @@ use synod::BoxError;
 use synod::resource::ResourceError;
 use synod::stores::mariadb::{MariaDbOptions, MariaDbResource};
 use synod::stores::postgres::{PostgresOptions, PostgresResource};
-use synod_conformance::{Claims, Harness, Instances, PrivateServer, run};
+use synod_conformance::{Claims, Harness, InstanceSupport, PrivateServer, run};
 use tokio::task::block_in_place;
 
-/// Short, because some checks wait until it is over.
+/// Kept short because some checks wait for it to expire.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 static COUNT: AtomicU32 = AtomicU32::new(0);
 
-/// A database name that no other check has.
-fn fresh(check: &str) -> String {
+/// Returns a database name that is unique to this check.
+fn unique_database_name(check: &str) -> String {
     format!("{check}_{}", COUNT.fetch_add(1, Ordering::Relaxed))
 }
 
-/// A server of which only every so many crashes is a kill. Other crashes only end its connections, which is quicker.
-struct Server {
+/// A database server on which only every n-th simulated crash kills the process. The other crashes only
+/// terminate its connections, which is faster.
+struct CrashableServer {
     server: PrivateServer,
     killed_every: u32,
     crash_count: AtomicU32,
 }
 
-impl Server {
+impl CrashableServer {
     fn new(server: io::Result<PrivateServer>, killed_every: u32) -> Self {
         Self {
             server: server.unwrap(),
@@ -38,35 +39,35 @@ impl Server {
         }
     }
 
-    /// Counts a crash, and kills and restarts the server if it is due. Returns whether it did.
-    fn is_killed(&self) -> io::Result<bool> {
+    /// Counts a crash, and kills and restarts the server if a kill is due. Returns whether it did.
+    fn kill_if_due(&self) -> io::Result<bool> {
         let count = self.crash_count.fetch_add(1, Ordering::Relaxed);
-        let is_killed = count.is_multiple_of(self.killed_every);
-        if is_killed {
+        let is_due = count.is_multiple_of(self.killed_every);
+        if is_due {
             block_in_place(|| self.server.start())?;
         }
-        Ok(is_killed)
+        Ok(is_due)
     }
 }
 
-struct Postgres(Server, PostgresOptions);
+struct PostgresHarness(CrashableServer, PostgresOptions);
 
-impl Harness for Postgres {
+impl Harness for PostgresHarness {
     type Store = PostgresResource;
     type Database = String;
 
     fn claims(&self) -> Claims {
         Claims {
             items_are_independent: true,
-            reads_repeat: false,
-            looking_is_read_only: true,
+            repeatable_reads: false,
+            plain_reads_vote_read_only: true,
             remembers_outcomes: false,
-            instances: Instances::Many,
+            instances: InstanceSupport::Many,
         }
     }
 
     async fn create(&self, check: &str) -> Result<String, BoxError> {
-        let url = self.0.server.create_database(&fresh(check))?;
+        let url = self.0.server.create_database(&unique_database_name(check))?;
         let mut database = PgConnection::connect(&url).await?;
         sqlx::raw_sql("CREATE TABLE items (name TEXT PRIMARY KEY, count BIGINT NOT NULL)")
             .execute(&mut database)
@@ -79,7 +80,7 @@ impl Harness for Postgres {
     }
 
     async fn crash(&self, url: &String) -> Result<(), BoxError> {
-        if self.0.is_killed()? {
+        if self.0.kill_if_due()? {
             return Ok(());
         }
         let mut database = PgConnection::connect(url).await?;
@@ -101,9 +102,9 @@ impl Harness for Postgres {
         Ok(())
     }
 
-    async fn look(&self, tx: &mut PgConnection, item: &str) -> Result<u64, ResourceError> {
-        let look = sqlx::query_scalar("SELECT count FROM items WHERE name = $1").bind(item);
-        let count: Option<i64> = look.fetch_optional(tx).await?;
+    async fn read(&self, tx: &mut PgConnection, item: &str) -> Result<u64, ResourceError> {
+        let query = sqlx::query_scalar("SELECT count FROM items WHERE name = $1").bind(item);
+        let count: Option<i64> = query.fetch_optional(tx).await?;
         Ok(count.unwrap_or_default().cast_unsigned())
     }
 
@@ -121,30 +122,30 @@ impl Harness for Postgres {
     }
 
     async fn effect(&self, store: &PostgresResource, item: &str) -> Result<u64, BoxError> {
-        let look = sqlx::query_scalar("SELECT count FROM items WHERE name = $1").bind(item);
-        let count: Option<i64> = look.fetch_optional(store.pool()).await?;
+        let query = sqlx::query_scalar("SELECT count FROM items WHERE name = $1").bind(item);
+        let count: Option<i64> = query.fetch_optional(store.pool()).await?;
         Ok(count.unwrap_or_default().cast_unsigned())
     }
 }
 
-struct MariaDb(Server);
+struct MariaDbHarness(CrashableServer);
 
-impl Harness for MariaDb {
+impl Harness for MariaDbHarness {
     type Store = MariaDbResource;
     type Database = String;
 
     fn claims(&self) -> Claims {
         Claims {
             items_are_independent: true,
-            reads_repeat: false,
-            looking_is_read_only: false,
+            repeatable_reads: false,
+            plain_reads_vote_read_only: false,
             remembers_outcomes: false,
-            instances: Instances::Many,
+            instances: InstanceSupport::Many,
         }
     }
 
     async fn create(&self, check: &str) -> Result<String, BoxError> {
-        let url = self.0.server.create_database(&fresh(check))?;
+        let url = self.0.server.create_database(&unique_database_name(check))?;
         let mut database = MySqlConnection::connect(&url).await?;
         let create = "CREATE TABLE items (name VARBINARY(2000) PRIMARY KEY, count BIGINT NOT NULL)";
         sqlx::raw_sql(create).execute(&mut database).await?;
@@ -159,7 +160,7 @@ impl Harness for MariaDb {
     }
 
     async fn crash(&self, url: &String) -> Result<(), BoxError> {
-        if self.0.is_killed()? {
+        if self.0.kill_if_due()? {
             return Ok(());
         }
         let mut database = MySqlConnection::connect(url).await?;
@@ -167,7 +168,7 @@ impl Harness for MariaDb {
             "SELECT id FROM information_schema.processlist WHERE db = DATABASE() AND id <> CONNECTION_ID()";
         let others: Vec<i64> = sqlx::query_scalar(others).fetch_all(&mut database).await?;
         for other in others {
-            // The connection may have ended by itself.
+            // The connection may have closed already.
             let _ = sqlx::raw_sql(AssertSqlSafe(format!("KILL {other}")))
                 .execute(&mut database)
                 .await;
@@ -181,9 +182,9 @@ impl Harness for MariaDb {
         Ok(())
     }
 
-    async fn look(&self, tx: &mut MySqlConnection, item: &str) -> Result<u64, ResourceError> {
-        let look = sqlx::query_scalar("SELECT count FROM items WHERE name = ?").bind(item);
-        let count: Option<i64> = look.fetch_optional(tx).await?;
+    async fn read(&self, tx: &mut MySqlConnection, item: &str) -> Result<u64, ResourceError> {
+        let query = sqlx::query_scalar("SELECT count FROM items WHERE name = ?").bind(item);
+        let count: Option<i64> = query.fetch_optional(tx).await?;
         Ok(count.unwrap_or_default().cast_unsigned())
     }
 
@@ -195,37 +196,40 @@ impl Harness for MariaDb {
     }
 
     async fn effect(&self, store: &MariaDbResource, item: &str) -> Result<u64, BoxError> {
-        let look = sqlx::query_scalar("SELECT count FROM items WHERE name = ?").bind(item);
-        let count: Option<i64> = look.fetch_optional(store.pool()).await?;
+        let query = sqlx::query_scalar("SELECT count FROM items WHERE name = ?").bind(item);
+        let count: Option<i64> = query.fetch_optional(store.pool()).await?;
         Ok(count.unwrap_or_default().cast_unsigned())
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn postgres_keeps_the_contract() {
-    let server = Server::new(PrivateServer::postgres(), 12);
-    run(&Postgres(server, PostgresOptions::default()))
+async fn postgres_conforms() {
+    let server = CrashableServer::new(PrivateServer::postgres(), 12);
+    run(&PostgresHarness(server, PostgresOptions::default()))
         .await
         .assert_passed();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn postgres_with_proofs_keeps_the_contract_killed_at_every_step() {
-    let server = Server::new(PrivateServer::postgres(), 1);
-    run(&Postgres(server, PostgresOptions::default().write_proofs()))
-        .await
-        .assert_passed();
+async fn postgres_with_commit_markers_conforms_when_killed_at_every_step() {
+    let server = CrashableServer::new(PrivateServer::postgres(), 1);
+    run(&PostgresHarness(
+        server,
+        PostgresOptions::default().commit_markers(),
+    ))
+    .await
+    .assert_passed();
 }
 
-/// E2: if a commit is repeated, only the row of proof shows whether the first one was applied.
+/// E2: when a commit is retried, only the commit marker shows whether the first attempt was applied.
 #[tokio::test(flavor = "multi_thread")]
-async fn mariadb_keeps_the_contract() {
-    let server = Server::new(PrivateServer::mariadb(), 12);
-    run(&MariaDb(server)).await.assert_passed();
+async fn e2_mariadb_conforms() {
+    let server = CrashableServer::new(PrivateServer::mariadb(), 12);
+    run(&MariaDbHarness(server)).await.assert_passed();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn mariadb_keeps_the_contract_killed_at_every_step() {
-    let server = Server::new(PrivateServer::mariadb(), 1);
-    run(&MariaDb(server)).await.assert_passed();
+async fn mariadb_conforms_when_killed_at_every_step() {
+    let server = CrashableServer::new(PrivateServer::mariadb(), 1);
+    run(&MariaDbHarness(server)).await.assert_passed();
 }

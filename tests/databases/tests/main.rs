@@ -1,26 +1,27 @@
-//! The resource managers for PostgreSQL and MariaDB, against real servers that each test starts for itself.
+//! Tests of the PostgreSQL and MariaDB resource managers against real servers, which the tests start
+//! themselves.
 
 mod bank;
 mod conformance;
 mod mariadb;
 mod messages;
 mod postgres;
+mod proxy;
 mod savepoints;
-mod wire;
 
 use std::fmt::Debug;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use synod::resource::BranchContext;
-use synod::{BranchId, CallId, ExecutionId, Gtid, Lineage, UnixMillis};
+use synod::{BranchId, CallId, ClusterId, ExecutionId, Gtid, UnixMillis};
 
-pub const LINEAGE: Lineage = Lineage([7; 16]);
+pub const CLUSTER_ID: ClusterId = ClusterId([7; 16]);
 
-/// Numbers databases and branches.
+/// Counter for unique database names and branch ids.
 pub static COUNT: AtomicU64 = AtomicU64::new(0);
 
-/// A branch of a new transaction, whose deadline is `left` from now.
+/// Returns a branch of a new transaction whose deadline is `left` from now.
 pub fn branch(left: Duration) -> BranchContext {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
     let millis = |since: Duration| UnixMillis(since.as_millis().try_into().unwrap());
@@ -31,17 +32,18 @@ pub fn branch(left: Duration) -> BranchContext {
             call: CallId(number),
             execution: ExecutionId(number),
         },
-        lineage: LINEAGE,
+        cluster_id: CLUSTER_ID,
         deadline: millis(now + left),
     }
 }
 
-/// Asks until there is no error: after a restart, calls fail as long as they meet broken connections.
-pub async fn soon<T, E: Debug>(mut ask: impl AsyncFnMut() -> Result<T, E>) -> T {
+/// Retries an operation until it succeeds. After a server restart, calls fail until the broken connections
+/// have been discarded.
+pub async fn retry_until_ok<T, E: Debug>(mut operation: impl AsyncFnMut() -> Result<T, E>) -> T {
     let since = Instant::now();
     loop {
-        match ask().await {
-            Ok(answer) => return answer,
+        match operation().await {
+            Ok(value) => return value,
             Err(error) => assert!(since.elapsed() < Duration::from_secs(10), "{error:?}"),
         }
         tokio::time::sleep(Duration::from_millis(20)).await;

@@ -1,4 +1,5 @@
-//! Messages from one database of a server to another one, over real loopback gRPC: the same for PostgreSQL and MariaDB.
+//! Outbox and inbox tests between two databases of one server, over loopback gRPC. Each test runs against
+//! both PostgreSQL and MariaDB.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -17,29 +18,29 @@ use synod_conformance::PrivateServer;
 use synod_participant_core::inbox::Origin;
 use synod_processes::cluster::Cluster;
 use synod_proto::ids::ResourceId;
-use synod_proto::message::Watermark;
+use synod_proto::message::OutboxWatermark;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::TcpListenerStream;
 
-use crate::{LINEAGE, branch};
+use crate::{CLUSTER_ID, branch};
 
 const TOPIC: &str = "orders.placed";
 
-/// The PostgreSQL of this test program.
+/// Returns the PostgreSQL server shared by these tests.
 fn postgres() -> &'static PrivateServer {
     static SERVER: OnceLock<PrivateServer> = OnceLock::new();
     SERVER.get_or_init(|| PrivateServer::postgres().unwrap())
 }
 
-/// The MariaDB of this test program.
+/// Returns the MariaDB server shared by these tests.
 fn mariadb() -> &'static PrivateServer {
     static SERVER: OnceLock<PrivateServer> = OnceLock::new();
     SERVER.get_or_init(|| PrivateServer::mariadb().unwrap())
 }
 
-/// Waits until the state is reached.
+/// Polls until the condition holds.
 async fn eventually(what: &str, mut is_reached: impl AsyncFnMut() -> bool) {
     let reached = async {
         while !is_reached().await {
@@ -48,19 +49,19 @@ async fn eventually(what: &str, mut is_reached: impl AsyncFnMut() -> bool) {
     };
     timeout(Duration::from_secs(60), reached)
         .await
-        .unwrap_or_else(|_| panic!("never reached: {what}"));
+        .unwrap_or_else(|_| panic!("timed out waiting for: {what}"));
 }
 
-/// A task that ends when this is dropped.
-struct Task(JoinHandle<()>);
+/// A task that is aborted on drop.
+struct AbortOnDropTask(JoinHandle<()>);
 
-impl Drop for Task {
+impl Drop for AbortOnDropTask {
     fn drop(&mut self) {
         self.0.abort();
     }
 }
 
-impl Task {
+impl AbortOnDropTask {
     fn relay(relay: Relay) -> Self {
         Self(tokio::spawn(async move { match relay.run().await {} }))
     }
@@ -71,17 +72,17 @@ impl Task {
     }
 }
 
-async fn serve(inbox: &Inbox) -> (Task, String) {
+async fn serve(inbox: &Inbox) -> (AbortOnDropTask, String) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let router = tonic::transport::Server::builder().add_service(inbox.server());
     let serving = router.serve_with_incoming(TcpListenerStream::new(listener));
     let task = tokio::spawn(async move { serving.await.unwrap() });
-    (Task(task), url)
+    (AbortOnDropTask(task), url)
 }
 
 fn consumer(url: &str) -> Consumer {
-    let consumer = Consumer::new("billing", url).topic(TOPIC).attempt_count_max(3);
+    let consumer = Consumer::new("billing", url).topic(TOPIC).max_attempts(3);
     consumer.backoff(Duration::from_millis(5), Duration::from_millis(50))
 }
 
@@ -94,7 +95,7 @@ pub(crate) async fn coordinator(name: &str) -> (tempfile::TempDir, Cluster, Part
     (directory, cluster, participant.unwrap())
 }
 
-/// The tests for both databases, which differ only in types and in some SQL.
+/// Defines the tests for one database. The two variants differ only in types and some SQL.
 macro_rules! tests {
     ($database:ident, $resource:ident, $connection:ty, $serial:literal, $conflict:literal, $rights:literal) => {
         mod $database {
@@ -118,9 +119,9 @@ macro_rules! tests {
                         );
                         run(&mut connection, text).await.unwrap();
                     }
-                    // The tests then run as a role with only the documented rights.
+                    // From here on, the tests use a role that has only the documented privileges.
                     let maker = $resource::open(&url).await.unwrap();
-                    maker.identity(Some(LINEAGE)).await.unwrap();
+                    maker.identity(Some(CLUSTER_ID)).await.unwrap();
                     let rights = sqlx::raw_sql(sqlx::AssertSqlSafe($rights.replace("DATABASE", name)));
                     rights.execute(&mut connection).await.unwrap();
                     let (start, address) = url.split_once('@').unwrap();
@@ -139,7 +140,7 @@ macro_rules! tests {
                     builder.open().await.unwrap()
                 }
 
-                /// The texts in a table under this name, in their order.
+                /// Returns the bodies stored under `name` in a table, in insertion order.
                 async fn list(&self, table: &str, name: &str) -> String {
                     let select = format!("SELECT body FROM {table} WHERE name = '{name}' ORDER BY number");
                     let mut connection = self.connect().await;
@@ -160,7 +161,7 @@ macro_rules! tests {
                 }
             }
 
-            /// A sender's database, and its consumer's.
+            /// Creates a sender's database and a consumer's database.
             async fn pair(name: &str) -> (Store, Store) {
                 let [orders, billing] = ["orders", "billing"].map(|part| format!("{part}_{name}"));
                 (Store::new(&orders).await, Store::new(&billing).await)
@@ -186,7 +187,7 @@ macro_rules! tests {
                 .await
             }
 
-            /// Publishes a message in a local transaction, which also writes the text into the table `sent`.
+            /// Publishes a message in a local transaction that also inserts its body into the `sent` table.
             async fn send(outbox: &Outbox<$resource>, connection: &mut Connected, name: &str, body: &str) {
                 let mut tx = connection.begin().await.unwrap();
                 add(&mut tx, "sent", name, body).await.unwrap();
@@ -206,7 +207,7 @@ macro_rules! tests {
                 Ok(add(tx, "effects", &name, &body).await?)
             }
 
-            fn appending(store: &Store) -> Inbox {
+            fn appending_inbox(store: &Store) -> Inbox {
                 let inbox = Inbox::builder(&store.resource).handle(TOPIC, async |delivery, mut tx| {
                     append(&delivery, &mut tx).await
                 });
@@ -222,7 +223,8 @@ macro_rules! tests {
                 )
             }
 
-            /// In a rolling upgrade, an older process must not remove topics or consumers that a newer one has added.
+            /// During a rolling upgrade, an older process must not remove topics or consumers that a newer
+            /// one has added.
             #[tokio::test]
             async fn processes_of_two_versions_keep_each_others_consumers() {
                 let (orders, _) = pair("versions").await;
@@ -237,25 +239,25 @@ macro_rules! tests {
                 assert_eq!(topics.collect::<Vec<_>>(), [("audit", 2), ("billing", 2)]);
             }
 
-            /// H1, H2, H3, H4: local transactions and branches publish messages. A branch in doubt holds up its own key
-            /// alone, and its messages are sent when it commits. Each message takes effect once, and no row is left at
-            /// either end.
+            /// H1, H2, H3, H4: both local transactions and branches can publish. An in-doubt branch blocks
+            /// only its own key, and its messages are sent when it commits. Each message is applied exactly
+            /// once, and no row remains in the outbox or the inbox.
             #[tokio::test]
             async fn h2_messages_follow_their_transactions() {
                 let (orders, billing) = pair("follow").await;
-                let (_server, url) = serve(&appending(&billing)).await;
+                let (_server, url) = serve(&appending_inbox(&billing)).await;
                 let outbox = orders.open(&url).await;
-                let _relay = Task::relay(outbox.relay());
+                let _relay = AbortOnDropTask::relay(outbox.relay());
                 let mut connection = orders.connect().await;
                 send(&outbox, &mut connection, "a", "1").await;
                 let mut tx = connection.begin().await.unwrap();
                 outbox.publish(&mut tx, Message::new(TOPIC, "a", "never")).await.unwrap();
                 tx.rollback().await.unwrap();
 
-                let doubtful = branch(Duration::from_secs(60));
-                let mut tx = orders.resource.begin(&doubtful).await.unwrap();
+                let in_doubt = branch(Duration::from_secs(60));
+                let mut tx = orders.resource.begin(&in_doubt).await.unwrap();
                 outbox.publish(&mut tx, Message::new(TOPIC, "a", "2")).await.unwrap();
-                orders.resource.prepare(&doubtful, tx).await.unwrap();
+                orders.resource.prepare(&in_doubt, tx).await.unwrap();
                 for number in 1..=20 {
                     send(&outbox, &mut connection, "b", &number.to_string()).await;
                 }
@@ -264,17 +266,17 @@ macro_rules! tests {
                     send(&outbox, &mut connection, "a", "3").await;
                 };
                 let decided = async {
-                    eventually("the other key", async || {
+                    eventually("the other key's messages are applied", async || {
                         billing.list("effects", "b").await.ends_with("20")
                     }).await;
                     assert_eq!(billing.list("effects", "a").await, "1");
-                    orders.resource.commit(&doubtful.branch, 0).await.unwrap();
+                    orders.resource.commit(&in_doubt.branch, 0).await.unwrap();
                 };
                 tokio::join!(later, decided);
-                eventually("all of the key", async || {
+                eventually("all messages of the key are applied", async || {
                     billing.list("effects", "a").await == "1 2 3"
                 }).await;
-                eventually("nothing is left", async || {
+                eventually("the outbox and the inbox are empty", async || {
                     stored(&outbox).await == (0, 0, 0) && billing.count("synod_inbox").await == 0
                 }).await;
                 assert_eq!(orders.count("synod_outbox_new").await, 0);
@@ -284,14 +286,14 @@ macro_rules! tests {
             #[tokio::test]
             async fn h9_operators_requeue_discard_cancel_and_unsubscribe() {
                 let (orders, billing) = pair("operated").await;
-                let is_mended = Arc::new(AtomicBool::new(false));
-                let mended = is_mended.clone();
+                let is_repaired = Arc::new(AtomicBool::new(false));
+                let fixed = is_repaired.clone();
                 let inbox = Inbox::builder(&billing.resource).handle(TOPIC, move |delivery, mut tx| {
-                    let is_mended = mended.load(Ordering::SeqCst);
+                    let is_repaired = fixed.load(Ordering::SeqCst);
                     async move {
                         append(&delivery, &mut tx).await?;
-                        match delivery.body.starts_with(b"poison") && !is_mended {
-                            // PostgreSQL has no such character in a text.
+                        match delivery.body.starts_with(b"poison") && !is_repaired {
+                            // PostgreSQL does not allow NUL in text values.
                             true => Err("not\0that".into()),
                             false => Ok(()),
                         }
@@ -299,7 +301,7 @@ macro_rules! tests {
                 });
                 let (_server, url) = serve(&inbox.build().unwrap()).await;
                 let outbox = orders.open(&url).await;
-                let relay = Task::relay(outbox.relay());
+                let relay = AbortOnDropTask::relay(outbox.relay());
                 let mut connection = orders.connect().await;
                 for (name, body) in [
                     ("a", "poison"),
@@ -310,15 +312,15 @@ macro_rules! tests {
                 ] {
                     send(&outbox, &mut connection, name, body).await;
                 }
-                eventually("two are dead", async || stored(&outbox).await == (4, 0, 2)).await;
+                eventually("two messages are dead-lettered", async || stored(&outbox).await == (4, 0, 2)).await;
                 let letters = outbox.dead_letters(None, Position(0), 10).await.unwrap();
                 assert_eq!(letters[0].reason, "not?that");
                 let content = outbox.content(letters[0].message.id).await.unwrap().unwrap();
                 assert_eq!(&content.body[..], b"poison");
-                is_mended.store(true, Ordering::SeqCst);
-                outbox.requeue(letters[0].message.id, None, "ops", "mended").await.unwrap();
+                is_repaired.store(true, Ordering::SeqCst);
+                outbox.requeue(letters[0].message.id, None, "ops", "repaired").await.unwrap();
                 outbox.discard(letters[1].message.id, None, "ops", "no need").await.unwrap();
-                eventually("both keys go on", async || {
+                eventually("delivery resumes for both keys", async || {
                     billing.list("effects", "a").await == "poison 1"
                         && billing.list("effects", "b").await == "2"
                 }).await;
@@ -338,11 +340,11 @@ macro_rules! tests {
                 }
                 assert_eq!(outbox.scheduled(None, 10).await.unwrap().len(), 2);
                 outbox.cancel(ids[1], "ops", "no need").await.unwrap();
-                eventually("its time has come", async || {
+                eventually("the scheduled message is delivered", async || {
                     billing.list("effects", "later").await == "1"
                 }).await;
-                eventually("nothing is left", async || stored(&outbox).await == (0, 0, 0)).await;
-                let records = outbox.records(10).await.unwrap();
+                eventually("the outbox is empty", async || stored(&outbox).await == (0, 0, 0)).await;
+                let records = outbox.audit_log(10).await.unwrap();
                 assert_eq!(records.len(), 3, "{records:?}");
                 assert!(
                     records[0].contains(" ms: ops cancelled message"),
@@ -358,8 +360,8 @@ macro_rules! tests {
                     .await
                     .unwrap();
                 send(&outbox, &mut connection, "a", "9").await;
-                eventually("both are to get it", async || stored(&outbox).await.0 == 2).await;
-                eventually("this outbox relays", async || {
+                eventually("the message is queued for both consumers", async || stored(&outbox).await.0 == 2).await;
+                eventually("this outbox becomes the active relay", async || {
                     outbox
                         .unsubscribe("billing", None, "ops", "moved")
                         .await
@@ -368,7 +370,8 @@ macro_rules! tests {
                 assert_eq!(outbox.status().await.unwrap().consumers.len(), 1);
             }
 
-            /// H9: a deadlock in a handler's own statement is not a failed attempt, however often it happens.
+            /// H9: a deadlock in a handler's own statement never counts as a failed attempt, however often it
+            /// occurs.
             #[tokio::test]
             async fn h9_a_conflict_of_the_moment_makes_no_dead_letter() {
                 let (orders, billing) = pair("conflict").await;
@@ -381,15 +384,16 @@ macro_rules! tests {
                 });
                 let (_server, url) = serve(&inbox.build().unwrap()).await;
                 let outbox = orders.open(&url).await;
-                let _relay = Task::relay(outbox.relay());
+                let _relay = AbortOnDropTask::relay(outbox.relay());
                 let mut connection = orders.connect().await;
                 send(&outbox, &mut connection, "a", "1").await;
-                eventually("it is applied", async || {
+                eventually("the message is applied", async || {
                     billing.list("effects", "a").await == "1"
                 }).await;
             }
 
-            /// H1: quick handlers share a local transaction. If one ends it, every message still takes effect once.
+            /// H1: fast handlers share a local transaction. Even if one of them ends it, every message is
+            /// applied exactly once.
             #[tokio::test]
             async fn h1_a_handler_that_ends_its_transaction_harms_no_other_message() {
                 const COUNT: i64 = 60;
@@ -410,9 +414,9 @@ macro_rules! tests {
                 });
                 let (_server, url) = serve(&inbox.build().unwrap()).await;
                 let outbox = orders.open(&url).await;
-                let _relay = Task::relay(outbox.relay());
+                let _relay = AbortOnDropTask::relay(outbox.relay());
                 let mut connection = orders.connect().await;
-                // After the first round the inbox treats the topic as quick.
+                // After the first round, the inbox classifies the topic as fast.
                 for round in 1..=2 {
                     let mut tx = connection.begin().await.unwrap();
                     for number in 0..COUNT {
@@ -427,74 +431,75 @@ macro_rules! tests {
                         outbox.publish(&mut tx, message).await.unwrap();
                     }
                     tx.commit().await.unwrap();
-                    eventually("nothing is left", async || stored(&outbox).await == (0, 0, 0)).await;
+                    eventually("the outbox is empty", async || stored(&outbox).await == (0, 0, 0)).await;
                     let names = "(SELECT DISTINCT name FROM effects) AS names";
                     let found = (billing.count("effects").await, billing.count(names).await);
                     assert_eq!(found, (round * COUNT, round * COUNT));
                 }
             }
 
-            /// Several processes open one outbox. All can publish, one relays, and another one takes over.
+            /// Several processes open the same outbox. All can publish, only one relays, and another takes
+            /// over when it exits.
             #[tokio::test]
             async fn one_process_relays_and_others_publish() {
                 let (orders, billing) = pair("shared").await;
-                let (_server, url) = serve(&appending(&billing)).await;
+                let (_server, url) = serve(&appending_inbox(&billing)).await;
                 let first = orders.open(&url).await;
-                let relay = Task::relay(first.relay());
+                let relay = AbortOnDropTask::relay(first.relay());
                 let other = Store {
                     url: orders.url.clone(),
                     resource: $resource::open(&orders.url).await.unwrap(),
                 };
                 let second = other.open(&url).await;
-                let _other_relay = Task::relay(second.relay());
+                let _other_relay = AbortOnDropTask::relay(second.relay());
                 let mut connection = orders.connect().await;
                 send(&second, &mut connection, "a", "1").await;
-                eventually("the first one relays it", async || {
+                eventually("the first process relays the message", async || {
                     billing.list("effects", "a").await == "1"
                 }).await;
-                let refused = second.requeue_all("billing", None, "ops", "mended").await;
+                let rejected = second.requeue_all("billing", None, "ops", "repaired").await;
                 assert!(
-                    matches!(refused, Err(OutboxError::RelayedElsewhere)),
-                    "{refused:?}"
+                    matches!(rejected, Err(OutboxError::RelayedElsewhere)),
+                    "{rejected:?}"
                 );
                 relay.kill().await;
                 drop(first);
                 send(&second, &mut connection, "a", "2").await;
-                eventually("the second one takes over", async || {
+                eventually("the second process takes over", async || {
                     billing.list("effects", "a").await == "1 2"
                 }).await;
-                second.requeue_all("billing", None, "ops", "mended").await.unwrap();
+                second.requeue_all("billing", None, "ops", "repaired").await.unwrap();
             }
 
-            /// A relay that stands still may keep its connection to the database. The elected relay ends it.
+            /// A hung relay may keep its database connection. The elected relay terminates that connection.
             #[tokio::test]
-            async fn an_elected_relay_replaces_one_that_stands_still() {
+            async fn elected_relay_replaces_stalled_relay() {
                 let (orders, billing) = pair("elected").await;
-                let (_server, url) = serve(&appending(&billing)).await;
-                let _stands_still = orders.open(&url).await;
+                let (_server, url) = serve(&appending_inbox(&billing)).await;
+                let _stalled = orders.open(&url).await;
                 let (_directory, _cluster, participant) = coordinator("elected").await;
                 let other = $resource::open(&orders.url).await.unwrap();
                 let second = Outbox::builder(&other)
                     .consumer(consumer(&url))
                     .elected_by(&participant);
                 let second = second.open().await.unwrap();
-                let _relay = Task::relay(second.relay());
+                let _relay = AbortOnDropTask::relay(second.relay());
                 let mut connection = orders.connect().await;
                 send(&second, &mut connection, "a", "1").await;
-                eventually("the elected one relays it", async || {
+                eventually("the elected relay delivers the message", async || {
                     billing.list("effects", "a").await == "1"
                 }).await;
             }
 
-            /// I1: a database refuses tokens lower than one that it has seen in a committed transaction.
+            /// I1: a database rejects fencing tokens lower than one it has seen in a committed transaction.
             #[tokio::test]
-            async fn i1_a_stale_token_is_refused() {
+            async fn i1_a_stale_token_is_rejected() {
                 let (_directory, _cluster, participant) = coordinator("fenced").await;
                 let url = $database().create_database("fenced").unwrap();
                 let resource = $resource::open(&url).await.unwrap();
                 let resource = participant.attach(resource).await.unwrap();
                 let mut connection = Connected::connect(&url).await.unwrap();
-                let shown = [
+                let raw = [
                     (3, "COMMIT"),
                     (7, "ROLLBACK"),
                     (5, "COMMIT"),
@@ -502,25 +507,26 @@ macro_rules! tests {
                     (4, "ROLLBACK"),
                     (6, "COMMIT"),
                 ];
-                let mut refused = Vec::new();
-                for (token, end) in shown {
+                let mut rejected = Vec::new();
+                for (token, end) in raw {
                     run(&mut connection, "BEGIN".to_owned()).await.unwrap();
                     let fenced = resource
                         .fence(&mut connection, "stock", FencingToken(token))
                         .await;
-                    refused.extend(fenced.is_err().then_some(token));
+                    rejected.extend(fenced.is_err().then_some(token));
                     run(&mut connection, end.to_owned()).await.unwrap();
                 }
-                assert_eq!(refused, [4], "what was rolled back counts for nothing");
+                assert_eq!(rejected, [4], "tokens of rolled-back transactions are ignored");
                 participant.shutdown().await;
             }
 
-            /// H8: the table has many rows and no statistics yet, as after an hour without its consumer.
+            /// H8: the table has many rows and no planner statistics yet, as after an hour-long consumer
+            /// outage.
             #[tokio::test]
             async fn h8_what_is_settled_is_deleted_in_parts() {
                 let store = Store::new("sweep").await;
-                let inbox = store.resource.inbox().expect("nobody has it open");
-                // 140 times 140: MariaDB ends a recursion after 1000 steps.
+                let inbox = store.resource.inbox().expect("the inbox is not open yet");
+                // 140 × 140 rows, because MariaDB limits recursion to 1000 iterations.
                 let many = "INSERT INTO synod_inbox (source, consumer, position, id) WITH RECURSIVE n (n) AS (SELECT 1 UNION ALL \
                             SELECT n + 1 FROM n WHERE n < 140) SELECT 'the other outbox', 'billing', 140 * a.n + b.n - 140, \
                             'sixteen bytes id' FROM n AS a CROSS JOIN n AS b";
@@ -529,25 +535,26 @@ macro_rules! tests {
                     source: ResourceId(*b"the other outbox"),
                     consumer: "billing".to_owned(),
                 };
-                let watermark = Watermark {
+                let watermark = OutboxWatermark {
                     up_to: Position(18_601),
                     unsettled: vec![Position(3), Position(5000)],
                 };
                 let mut count = 1;
-                while inbox.raise(&origin, &watermark).await.unwrap() {
+                while inbox.raise_watermark(&origin, &watermark).await.unwrap() {
                     count += 1;
                 }
                 assert_eq!((count, store.count("synod_inbox").await), (5, 1002));
             }
 
-            /// H1, H2, H4, H5, H7: writers use transactions of up to two seconds, some of them in two phases, while the
-            /// relay is killed again and again. Each committed message takes effect once, in the order of its key.
+            /// H1, H2, H4, H5, H7: writers run transactions of up to two seconds, some with two-phase commit,
+            /// while the relay is killed repeatedly. Each committed message is applied exactly once, in
+            /// per-key order.
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
             async fn h1_many_writers_while_the_relay_is_killed_again_and_again() {
                 const WRITER_COUNT: u64 = 32;
                 const SENT_COUNT: u64 = 12;
                 let (orders, billing) = pair("many").await;
-                let (_server, url) = serve(&appending(&billing)).await;
+                let (_server, url) = serve(&appending_inbox(&billing)).await;
                 let outbox = orders.open(&url).await;
                 let is_over = AtomicBool::new(false);
                 let failed_count = AtomicU64::new(0);
@@ -584,7 +591,7 @@ macro_rules! tests {
                             }
                             .await
                         };
-                        // Some writers wait too long for a key that another transaction has locked.
+                        // Some writers time out on a key that another transaction has locked.
                         failed_count.fetch_add(u64::from(sent.is_err()), Ordering::SeqCst);
                     }
                 };
@@ -594,20 +601,20 @@ macro_rules! tests {
                 };
                 let killing = async {
                     while !is_over.load(Ordering::SeqCst) {
-                        let relay = Task::relay(outbox.relay());
+                        let relay = AbortOnDropTask::relay(outbox.relay());
                         sleep(Duration::from_millis(700)).await;
                         relay.kill().await;
                     }
                 };
                 tokio::join!(writing, killing);
-                let _relay = Task::relay(outbox.relay());
-                eventually("nothing is left", async || {
+                let _relay = AbortOnDropTask::relay(outbox.relay());
+                eventually("the outbox is empty", async || {
                     stored(&outbox).await == (0, 0, 0) && orders.count("synod_outbox_new").await == 0
                 }).await;
                 let sent_count = orders.count("sent").await;
                 assert!(
                     sent_count > i64::try_from(WRITER_COUNT * SENT_COUNT / 2).unwrap(),
-                    "{failed_count:?} have failed"
+                    "{failed_count:?} transactions failed"
                 );
                 assert_eq!(billing.count("effects").await, sent_count);
                 for key in 0..20 {

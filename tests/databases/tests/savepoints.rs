@@ -1,18 +1,18 @@
-//! Nested transactions of sqlx in a branch, for both databases.
+//! Checks of nested sqlx transactions within a branch, shared by both databases.
 
 use std::ops::DerefMut;
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use sqlx::{AssertSqlSafe, Connection, Executor};
-use synod::resource::{Effect, Prepared, ResourceManager};
+use synod::resource::{FinishResult, PrepareResult, ResourceManager};
 
 use crate::branch;
 
 const SELL: &str = "UPDATE items SET count = count - 1 WHERE name = 'bolt'";
 
 /// Sells one bolt: the first nested transaction commits, and the second rolls back.
-pub(crate) async fn a_transaction_in_a_branch_is_a_savepoint<S, C>(store: &S)
+pub(crate) async fn check_nested_transaction_is_savepoint<S, C>(store: &S)
 where
     S: ResourceManager<Transaction: DerefMut<Target = C>>,
     C: Connection,
@@ -27,17 +27,18 @@ where
     inner.execute(AssertSqlSafe(SELL)).await.unwrap();
     inner.rollback().await.unwrap();
     let vote = store.prepare(&context, tx).await.unwrap();
-    let Prepared::Durable { proof } = vote else {
+    let PrepareResult::Durable { proof } = vote else {
         panic!("{vote:?}")
     };
     assert_eq!(
         store.commit(&context.branch, proof).await.unwrap(),
-        Effect::Applied
+        FinishResult::Applied
     );
 }
 
-/// The work drops the future of `begin`: sqlx 0.9.1 then rolls back more than the savepoint. No bolt may be sold.
-pub(crate) async fn a_savepoint_that_nobody_waits_for_ends_no_branch<S, C>(store: &S)
+/// Drops the future of `begin`, after which sqlx 0.9.1 rolls back more than the savepoint. No bolt may be
+/// sold.
+pub(crate) async fn check_cancelled_savepoint_commits_nothing<S, C>(store: &S)
 where
     S: ResourceManager<Transaction: DerefMut<Target = C>>,
     C: Connection,

@@ -1,76 +1,82 @@
-//! `./tests/mutations/run`: finds the bugs that are planted on purpose.
+//! The runner behind `./tests/mutations/run`: checks that the simulator detects each mutation.
 //!
-//! Each bug is looked for in a process of its own, which selects the bug for good. What finds a bug must find nothing in another process that
-//! has not selected it. The table goes to standard output, progress to standard error. Exit code 0: every bug was found as `bugs.rs` states.
-//! 1: a bug was not found, or something was found where there is no bug. 2: the command line cannot be used.
+//! Each search runs in its own process, because selecting a mutation is permanent. A seed, scenario or
+//! exploration that detects a mutation must pass in another process without it. The table goes to stdout, and
+//! progress to stderr.
+//!
+//! The exit code is 0 if every mutation was detected as `bugs.rs` specifies, 1 if one was not detected or a
+//! run failed without a mutation, and 2 if the command line is invalid.
 
-mod hunt;
+mod search;
 
 use clap::Parser;
-use hunt::{Outcome, hunt, look};
+use search::{SearchResult, detect, search_seeds};
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
-use synod_proto::planted::{Bug, Means, PLANTED, Planted, select};
+use synod_proto::mutation::{Bug, DetectionMethod, MUTATIONS, Mutation, select};
 use synod_simulator::plan::seed::parse_seed;
-use synod_simulator::threads::{core_count, count_up};
+use synod_simulator::threads::{core_count, parallel_map};
 
-/// How long the search for one bug may take: a bug may keep a run from ever ending.
-const PATIENCE: Duration = Duration::from_secs(900);
+/// Timeout for one search, since a mutation can keep a run from terminating.
+const TIMEOUT: Duration = Duration::from_secs(900);
 
-/// How many of a checker's words the table shows.
-const WORDS_MAX: usize = 15;
-
-/// Finds the bugs that are planted on purpose.
+/// Checks that the simulator detects deliberately introduced bugs (mutations).
 #[derive(Debug, Parser)]
 #[command(bin_name = "./tests/mutations/run", args_override_self = true)]
 #[command(group(clap::ArgGroup::new("what").required(true).args(["list", "all", "bug"])))]
-struct Arguments {
-    /// Shows every bug, the rule that it breaks, and by what it must be found.
+struct MutationArgs {
+    /// List every mutation, the rule that it violates and its detection method.
     #[arg(long)]
     list: bool,
-    /// Finds every bug; then runs as many seeds without any, which must find nothing.
+    /// Search for every mutation, then run as many seeds without one, which must pass.
     #[arg(long)]
     all: bool,
-    /// Finds one bug.
+    /// Search for one mutation.
     #[arg(long, value_name = "NAME", value_parser = parse_bug)]
     bug: Option<Bug>,
-    /// Looks with so many seeds at most, and by no other means, whatever is stated.
+    /// Search with at most N seeds instead of the specified detection methods.
     #[arg(long, value_name = "N")]
     seeds: Option<u64>,
     /// The first seed.
     #[arg(long, value_name = "SEED", default_value = "1", value_parser = parse_seed)]
     from: u64,
-    /// How many threads; all cores by default.
+    /// Number of threads; defaults to the number of cores.
     #[arg(long, value_name = "N")]
     threads: Option<usize>,
-    /// Does only the search of this number, and hands over what it found.
+    /// Run only the search with this index and print its result for the parent process.
     #[arg(long, hide = true)]
     only: Option<usize>,
-    /// Does that search without the bug, and with the first seed alone.
+    /// Run that search without the mutation, and with the first seed only.
     #[arg(long, hide = true)]
     without: bool,
 }
 
-/// A bug, and one means by which it must be found.
-type Search = (&'static Planted, Means);
+/// A mutation and one method that must detect it.
+type Search = (&'static Mutation, DetectionMethod);
 
 fn parse_bug(text: &str) -> Result<Bug, String> {
-    let named = PLANTED.iter().find(|one| one.name.eq_ignore_ascii_case(text));
+    let named = MUTATIONS
+        .iter()
+        .find(|mutation| mutation.name.eq_ignore_ascii_case(text));
     named
-        .map(|one| one.bug)
-        .ok_or_else(|| "no bug of that name; --list shows them".to_string())
+        .map(|mutation| mutation.bug)
+        .ok_or_else(|| "no mutation with this name; use --list to list them".to_string())
 }
 
 fn main() -> ExitCode {
-    let arguments = Arguments::parse();
-    let asked_for = PLANTED
+    let arguments = MutationArgs::parse();
+    let selected = MUTATIONS
         .iter()
-        .filter(|one| arguments.bug.is_none_or(|bug| bug == one.bug));
-    let searches = asked_for.flat_map(|one| match arguments.seeds {
-        Some(count) => vec![(one, Means::Seeds(count))],
-        None => one.means.iter().map(|means| (one, *means)).collect(),
+        .filter(|mutation| arguments.bug.is_none_or(|bug| bug == mutation.bug));
+    let searches = selected.flat_map(|mutation| match arguments.seeds {
+        Some(count) => vec![(mutation, DetectionMethod::Seeds(count))],
+        None => mutation
+            .methods
+            .iter()
+            .map(|method| (mutation, *method))
+            .collect(),
     });
     let searches: Vec<Search> = searches.collect();
     let thread_count = arguments.threads.unwrap_or_else(core_count).max(1);
@@ -78,148 +84,146 @@ fn main() -> ExitCode {
         return search(&arguments, searches[number], thread_count);
     }
     if arguments.list {
-        for (one, means) in searches {
+        for (mutation, method) in searches {
             println!(
                 "{:<28} {:<4} {:<48} {}",
-                one.name,
-                one.rule,
-                stated(means),
-                one.sentence
+                mutation.name,
+                mutation.rule,
+                describe_method(method),
+                mutation.description
             );
         }
         return ExitCode::SUCCESS;
     }
     let outcomes = find_all(&searches, thread_count);
-    println!("| bug | rule | what goes wrong | stated | taken | found by |\n|---|---|---|--:|--:|---|");
-    for ((one, means), outcome) in searches.iter().zip(&outcomes) {
-        println!("{}", row(one, *means, outcome.as_ref()));
-    }
-    let mut is_good = outcomes
+    let detected = outcomes
         .iter()
-        .flatten()
-        .filter(|one| one.found.is_some())
-        .count()
-        == searches.len();
+        .map(|outcome| outcome.as_ref().is_some_and(|outcome| outcome.found.is_some()));
+    let results: Vec<(Search, bool)> = searches.iter().copied().zip(detected).collect();
+    println!("| Mutation | Rule | Defect | Must be detected by |\n|---|---|---|---|");
+    for group in results.chunk_by(|((left, _), _), ((right, _), _)| left.bug == right.bug) {
+        println!("{}", row(group));
+    }
+    let mut passed = results.len() == searches.len() && results.iter().all(|&(_, is_detected)| is_detected);
     if arguments.all {
-        // As many as any bug may take: what is found there would be taken for the bug.
-        let counts = searches.iter().map(|(_, means)| match means {
-            Means::Seeds(count) => *count,
-            Means::Exploration(_) | Means::Scenario(_) => 0,
+        // Control run over as many seeds as any mutation may need: a failure there would be mistaken for a
+        // detection.
+        let counts = searches.iter().map(|(_, method)| match method {
+            DetectionMethod::Seeds(count) => *count,
+            DetectionMethod::Exploration(_) | DetectionMethod::Scenario(_) => 0,
         });
-        let control = hunt(arguments.from, counts.max().unwrap_or_default(), thread_count);
+        let control = search_seeds(arguments.from, counts.max().unwrap_or_default(), thread_count);
         let found = control
             .found
-            .map(|(seed, text)| format!("seed {seed} found {text}"));
-        is_good &= found.is_none();
-        let found = found.unwrap_or_else(|| "nothing found".to_string());
-        println!("\nWithout a bug: {found} in {} seeds.", control.seed_count);
+            .map(|(seed, text)| format!("seed {seed} failed with {text}"));
+        passed &= found.is_none();
+        let found = found.unwrap_or_else(|| "no violation".to_string());
+        println!("\nWithout a mutation: {found} in {} seeds.", control.seed_count);
     }
-    ExitCode::from(u8::from(!is_good))
+    ExitCode::from(u8::from(!passed))
 }
 
-// ---- the process that looks ----
+// ---- child process ----
 
-fn search(arguments: &Arguments, (one, means): Search, thread_count: usize) -> ExitCode {
-    // Panics of runs are findings, and are shown as such.
+fn search(arguments: &MutationArgs, (mutation, method): Search, thread_count: usize) -> ExitCode {
+    // Panics in runs are reported as violations.
     std::panic::set_hook(Box::new(|_| {}));
-    let means = match means {
-        Means::Seeds(_) if arguments.without => Means::Seeds(1),
-        means => means,
+    let method = match method {
+        DetectionMethod::Seeds(_) if arguments.without => DetectionMethod::Seeds(1),
+        method => method,
     };
     if !arguments.without {
-        select(one.bug);
+        select(mutation.bug);
     }
     let first = arguments.from;
     let (ended, outcome) = mpsc::channel();
-    thread::spawn(move || ended.send(look(means, first, thread_count)));
-    let Ok(outcome) = outcome.recv_timeout(PATIENCE) else {
+    thread::spawn(move || ended.send(detect(method, first, thread_count)));
+    let Ok(outcome) = outcome.recv_timeout(TIMEOUT) else {
         return ExitCode::FAILURE;
     };
     println!(
         "{}",
-        serde_json::to_string(&outcome).expect("an outcome has a form")
+        serde_json::to_string(&outcome).expect("a search result is serializable")
     );
     ExitCode::SUCCESS
 }
 
-// ---- the process that has others look ----
+// ---- parent process ----
 
-/// What came of each search, in their order; `None` if that took too long.
-fn find_all(searches: &[Search], thread_count: usize) -> Vec<Option<Outcome>> {
-    // Where there are fewer searches than threads, each search has several.
+/// Runs the searches and returns their results in order; `None` for one that timed out.
+fn find_all(searches: &[Search], thread_count: usize) -> Vec<Option<SearchResult>> {
+    // With fewer searches than threads, each search gets several threads.
     let threads_each = (thread_count / searches.len()).max(1);
-    count_up(thread_count, |number| {
+    parallel_map(thread_count, |number| {
         let number = usize::try_from(number).ok()?;
-        let (one, means) = searches.get(number)?;
+        let (mutation, method) = searches.get(number)?;
         let outcome = find(number, threads_each);
-        let text = match &outcome {
-            None => "ended without a result",
-            Some(Outcome { found: None, .. }) => "NOT FOUND",
-            Some(Outcome {
-                found: Some((_, text)),
-                ..
-            }) => text.as_str(),
-        };
-        eprintln!("{}, {}: {text}", one.name, stated(*means));
+        let text = describe_result(outcome.as_ref());
+        eprintln!("{}, {}: {text}", mutation.name, describe_method(*method));
         Some(outcome)
     })
 }
 
-/// Has another process do this search. What is found without the bug as well says nothing of the bug.
-fn find(number: usize, thread_count: usize) -> Option<Outcome> {
-    let mut outcome = run_again(number, &["--threads", &thread_count.to_string()])?;
+/// Runs a search in a child process. A failure that also occurs without the mutation does not count as a
+/// detection.
+fn find(number: usize, thread_count: usize) -> Option<SearchResult> {
+    let mut outcome = run_child(number, &["--threads", &thread_count.to_string()])?;
     if let Some((seed, _)) = &outcome.found {
-        let without = run_again(
+        let without = run_child(
             number,
             &["--threads", "1", "--from", &seed.to_string(), "--without"],
         )?;
         if let Some((_, text)) = without.found {
-            eprintln!("found without the bug, too: {text}");
+            eprintln!("also fails without the mutation: {text}");
             outcome.found = None;
         }
     }
     Some(outcome)
 }
 
-/// This program once more, with the same words and some that take the place of earlier ones.
-fn run_again(number: usize, words: &[&str]) -> Option<Outcome> {
-    let own = std::env::current_exe().expect("a program knows its own file");
+/// Runs this binary again with the same arguments, followed by overriding ones.
+fn run_child(number: usize, overrides: &[&str]) -> Option<SearchResult> {
+    let own = std::env::current_exe().expect("cannot locate the current executable");
     let output = Command::new(own)
         .args(std::env::args_os().skip(1))
         .args(["--only", &number.to_string()])
-        .args(words)
+        .args(overrides)
         .stderr(Stdio::inherit())
         .output()
-        .expect("this program can start itself again");
+        .expect("cannot start a child process");
     serde_json::from_slice(&output.stdout).ok()
 }
 
-// ---- words ----
+// ---- output ----
 
-fn stated(means: Means) -> String {
-    match means {
-        Means::Seeds(count) => format!("{count} seeds"),
-        Means::Exploration(name) => format!("exploration {name}"),
-        Means::Scenario(name) => format!("script {name}"),
+fn describe_method(method: DetectionMethod) -> String {
+    match method {
+        DetectionMethod::Seeds(count) => format!("{count} seeds"),
+        DetectionMethod::Exploration(name) => format!("exploration {name}"),
+        DetectionMethod::Scenario(name) => format!("scenario {name}"),
     }
 }
 
-/// A row of the table in `tests/mutations/README.md`.
-fn row(one: &Planted, means: Means, outcome: Option<&Outcome>) -> String {
-    let found = outcome.and_then(|outcome| Some((outcome.seed_count, &outcome.found.as_ref()?.1)));
-    let (taken, text) = match found {
-        None => ("-".to_string(), "NOT FOUND"),
-        Some((0, text)) => ("once".to_string(), text.as_str()),
-        Some((1, text)) => ("1 seed".to_string(), text.as_str()),
-        Some((count, text)) => (format!("{count} seeds"), text.as_str()),
+/// Formats a search's result for the progress output.
+fn describe_result(outcome: Option<&SearchResult>) -> String {
+    let Some(outcome) = outcome else {
+        return "exited without a result".to_string();
     };
-    let mut words = text.split_whitespace();
-    let mut short: Vec<&str> = words.by_ref().take(WORDS_MAX).collect();
-    short.extend(words.next().map(|_| "..."));
-    let short = short.join(" ").replace('|', "/");
-    let (name, rule, sentence) = (one.name, one.rule, one.sentence);
-    format!(
-        "| {name} | {rule} | {sentence} | {} | {taken} | {short} |",
-        stated(means)
-    )
+    match (&outcome.found, outcome.seed_count) {
+        (None, _) => "NOT DETECTED".to_string(),
+        (Some((_, message)), 0) => format!("detected: {message}"),
+        (Some((seed, message)), _) => format!("detected by seed {seed}: {message}"),
+    }
+}
+
+/// Formats one mutation's searches as a row of the table in `tests/mutations/README.md`.
+fn row(results: &[(Search, bool)]) -> String {
+    let ((mutation, _), _) = results[0];
+    let methods = results.iter().map(|&((_, method), is_detected)| {
+        let suffix = if is_detected { "" } else { " (NOT DETECTED)" };
+        format!("{}{suffix}", describe_method(method))
+    });
+    let methods = methods.collect::<Vec<_>>().join(" and ");
+    let (name, rule, description) = (mutation.name, mutation.rule, mutation.description);
+    format!("| {name} | {rule} | {description} | {methods} |")
 }

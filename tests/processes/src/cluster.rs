@@ -1,4 +1,4 @@
-//! The coordinator: three processes `synod start`, each with its own port and directory.
+//! A coordinator cluster of three `synod start` processes, each with its own port and data directory.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use synod::Participant;
-use synod_proto::ids::{Gtid, Lineage};
+use synod_proto::ids::{ClusterId, Gtid};
 use synod_proto::session::TransactionStatus;
 use synod_proto::v1;
 use synod_proto::v1::coordinator_client::CoordinatorClient;
@@ -14,33 +14,33 @@ use tokio::process::Command;
 use tonic::transport::{Channel, Endpoint};
 
 use super::eventually;
-use super::program::{Program, ReservedPort, Signal, command, run};
+use super::process::{ChildProcess, ReservedPort, Signal, command, run};
 
-/// The replicas that a cluster begins with.
+/// Ids of a cluster's initial replicas.
 pub const REPLICAS: [u32; 3] = [1, 2, 3];
 
-/// How long a question waits for a replica that is stopped, or that starts.
-const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout of a request to a replica that is paused or still starting.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A coordinator. Its replicas run unless they were killed.
+/// A coordinator cluster under test control.
 #[derive(Debug)]
 pub struct Cluster {
     name: String,
     directory: PathBuf,
     ports: BTreeMap<u32, ReservedPort>,
-    running: BTreeMap<u32, Program>,
-    stopped: Option<u32>,
+    running: BTreeMap<u32, ChildProcess>,
+    paused: Option<u32>,
 }
 
 impl Cluster {
-    /// Three replicas that do not run yet, with their data and traces under `directory`.
+    /// Creates a three-replica cluster without starting it. Data and logs go under `directory`.
     pub fn new(name: &str, directory: &Path) -> Self {
         Self {
             name: name.to_owned(),
             directory: directory.to_owned(),
             ports: REPLICAS.map(|id| (id, ReservedPort::take())).into(),
             running: BTreeMap::new(),
-            stopped: None,
+            paused: None,
         }
     }
 
@@ -52,33 +52,33 @@ impl Cluster {
         cluster
     }
 
-    /// Where the traces are.
+    /// Returns the directory that holds the log files.
     pub fn directory(&self) -> &Path {
         &self.directory
     }
 
-    /// The command that starts a replica of this cluster, running or not.
+    /// Returns the command that starts a replica of this cluster, whether or not it is running.
     pub fn command(&self, id: u32) -> Command {
         self.command_on(id, &self.data(id))
     }
 
-    /// The same, with another directory.
+    /// Like `command`, but with a different data directory.
     pub fn command_on(&self, id: u32, data: &Path) -> Command {
         let mut start = command("synod");
         start.arg("start");
-        self.describe(&mut start, id, data);
+        self.add_replica_args(&mut start, id, data);
         start
     }
 
-    /// The command that makes a replica's directory from a backup.
+    /// Returns the command that restores a replica's data directory from a backup.
     pub fn restore_command(&self, id: u32, backup: &Path) -> Command {
         let mut restore = command("synod");
         restore.args(["restore", "directory", "--from"]).arg(backup);
-        self.describe(&mut restore, id, &self.data(id));
+        self.add_replica_args(&mut restore, id, &self.data(id));
         restore
     }
 
-    fn describe(&self, command: &mut Command, id: u32, data: &Path) {
+    fn add_replica_args(&self, command: &mut Command, id: u32, data: &Path) {
         command.args(["--cluster", &self.name, "--replica", &id.to_string()]);
         command.arg("--data").arg(data);
         for (peer, port) in &self.ports {
@@ -91,31 +91,31 @@ impl Cluster {
     }
 
     pub async fn start_replica(&mut self, id: u32) {
-        self.start_by(id, self.command(id)).await;
+        self.start_with(id, self.command(id)).await;
     }
 
-    pub async fn start_by(&mut self, id: u32, command: Command) {
-        let mut program = Program::start(&format!("replica-{id}"), command, &self.directory);
-        assert_eq!(program.line("listening").await, self.address(id));
+    pub async fn start_with(&mut self, id: u32, command: Command) {
+        let mut process = ChildProcess::start(&format!("replica-{id}"), command, &self.directory);
+        assert_eq!(process.line("listening").await, self.address(id));
         assert!(
-            self.running.insert(id, program).is_none(),
-            "replica {id} runs already"
+            self.running.insert(id, process).is_none(),
+            "replica {id} is already running"
         );
     }
 
     pub async fn kill(&mut self, id: u32) {
-        self.stopped.take_if(|stopped| *stopped == id);
+        self.paused.take_if(|paused| *paused == id);
         self.take(id).kill().await;
     }
 
-    /// Kills a replica, deletes its directory, and starts it on an empty one.
+    /// Kills a replica, deletes its data directory and restarts it on an empty one.
     pub async fn wipe(&mut self, id: u32) {
         self.kill(id).await;
         std::fs::remove_dir_all(self.data(id)).unwrap();
         self.start_replica(id).await;
     }
 
-    /// Starts further replicas. Their `--peer` options name all replicas.
+    /// Starts additional replicas. Their `--peer` options list all replicas.
     pub async fn expand(&mut self, ids: &[u32]) {
         self.ports
             .extend(ids.iter().map(|id| (*id, ReservedPort::take())));
@@ -124,110 +124,110 @@ impl Cluster {
         }
     }
 
-    /// Kills a replica and deletes its directory. Replicas that start later are not told of it.
+    /// Kills a replica and deletes its data directory. Replicas started later do not list it as a peer.
     pub async fn leave(&mut self, id: u32) {
         self.kill(id).await;
         std::fs::remove_dir_all(self.data(id)).unwrap();
         self.ports.remove(&id);
     }
 
-    pub fn runs(&self, id: u32) -> bool {
+    pub fn is_running(&self, id: u32) -> bool {
         self.running.contains_key(&id)
     }
 
-    /// Ends a replica by SIGTERM, and returns its exit code.
+    /// Stops a replica with SIGTERM and returns its exit code.
     pub async fn terminate(&mut self, id: u32) -> Option<i32> {
         self.take(id).terminate().await
     }
 
-    /// Stops a replica with SIGSTOP: it keeps its connections and answers nothing.
-    pub fn stop(&mut self, id: u32) {
+    /// Pauses a replica with SIGSTOP. It keeps its connections but does not respond.
+    pub fn pause(&mut self, id: u32) {
         self.running[&id].signal(Signal::STOP);
-        self.stopped = Some(id);
+        self.paused = Some(id);
     }
 
-    /// Lets a stopped replica go on.
-    pub fn wake(&mut self, id: u32) {
+    /// Resumes a paused replica.
+    pub fn resume(&mut self, id: u32) {
         self.running[&id].signal(Signal::CONT);
-        self.stopped = None;
+        self.paused = None;
     }
 
-    fn take(&mut self, id: u32) -> Program {
+    fn take(&mut self, id: u32) -> ChildProcess {
         self.running
             .remove(&id)
-            .unwrap_or_else(|| panic!("replica {id} does not run"))
+            .unwrap_or_else(|| panic!("replica {id} is not running"))
     }
 
-    /// Where a replica listens, running or not.
+    /// Returns a replica's listen address, whether or not it is running.
     pub fn address(&self, id: u32) -> String {
         self.ports[&id].address()
     }
 
-    /// All addresses, as `--endpoints` takes them.
+    /// Returns all addresses in the format of `--endpoints`.
     pub fn addresses(&self) -> String {
         let addresses: Vec<_> = self.ports.values().map(ReservedPort::address).collect();
         addresses.join(",")
     }
 
-    /// A participant in this process, connected to the leader.
+    /// Returns an in-process participant that is connected to the leader.
     pub async fn participant(&self) -> Participant {
         let addresses = self.ports.values().map(ReservedPort::address);
         let participant = Participant::builder().coordinators(addresses).connect().await;
-        participant.expect("a replica leads")
+        participant.expect("the cluster has a leader")
     }
 
-    /// The answer of `synod` to a command: its exit code, and the JSON.
-    pub async fn ask(&self, words: &[&str]) -> (Option<i32>, Value) {
+    /// Runs a `synod` subcommand against this cluster and returns its exit code and JSON output.
+    pub async fn cli(&self, arguments: &[&str]) -> (Option<i32>, Value) {
         let mut synod = command("synod");
         synod
-            .args(words)
+            .args(arguments)
             .args(["--endpoints", &self.addresses(), "--json"]);
         let output = run(synod).await;
         let json = serde_json::from_slice(&output.stdout).unwrap_or_default();
         (output.status.code(), json)
     }
 
-    /// What a running replica wrote to stderr.
-    pub fn trace(&self, id: u32) -> String {
-        self.running[&id].trace()
+    /// Returns the log output (stderr) of a running replica.
+    pub fn log_output(&self, id: u32) -> String {
+        self.running[&id].log_output()
     }
 
     pub async fn client(&self, id: u32) -> Option<CoordinatorClient<Channel>> {
         let endpoint = Endpoint::from_shared(format!("http://{}", self.address(id))).ok()?;
         let channel = endpoint
-            .connect_timeout(ASK_TIMEOUT)
-            .timeout(ASK_TIMEOUT)
+            .connect_timeout(REQUEST_TIMEOUT)
+            .timeout(REQUEST_TIMEOUT)
             .connect()
             .await
             .ok()?;
         Some(CoordinatorClient::new(channel))
     }
 
-    pub async fn status(&self, id: u32) -> Option<v1::StatusReply> {
+    pub async fn status(&self, id: u32) -> Option<v1::StatusResponse> {
         let reply = self.client(id).await?.status(v1::StatusRequest {}).await;
         Some(reply.ok()?.into_inner())
     }
 
-    /// Waits for a leader that every running replica follows, and that no running replica lags behind.
+    /// Waits for a leader that every running replica follows and has caught up with.
     pub async fn leader(&self) -> u32 {
-        eventually("one leader that all running replicas follow", async || {
+        eventually("all running replicas follow one leader", async || {
             let mut views = Vec::new();
-            for id in self.running.keys().filter(|id| Some(**id) != self.stopped) {
+            for id in self.running.keys().filter(|id| Some(**id) != self.paused) {
                 views.push(self.status(*id).await?);
             }
             let leader = views.iter().find(|view| view.role == "leader")?;
-            let is_whole = views
+            let is_caught_up = views
                 .iter()
                 .all(|view| view.leader == leader.replica && view.applied_up_to >= leader.applied_up_to);
-            is_whole.then_some(leader.replica)
+            is_caught_up.then_some(leader.replica)
         })
         .await
     }
 
-    /// Waits for a leader, but not for the followers, which always lag a little under load.
+    /// Waits for a leader without waiting for the followers, which always lag slightly under load.
     pub async fn busy_leader(&self) -> u32 {
         eventually("a leader", async || {
-            for id in self.running.keys().filter(|id| Some(**id) != self.stopped) {
+            for id in self.running.keys().filter(|id| Some(**id) != self.paused) {
                 if self.status(*id).await.is_some_and(|view| view.role == "leader") {
                     return Some(*id);
                 }
@@ -237,21 +237,24 @@ impl Cluster {
         .await
     }
 
-    pub async fn leader_client(&self) -> (CoordinatorClient<Channel>, Lineage) {
+    pub async fn leader_client(&self) -> (CoordinatorClient<Channel>, ClusterId) {
         let leader = self.leader().await;
-        eventually("the leader answers", async || {
-            let lineage = self.status(leader).await?.lineage;
-            Some((self.client(leader).await?, Lineage(lineage[..].try_into().ok()?)))
+        eventually("the leader responds", async || {
+            let cluster_id = self.status(leader).await?.cluster_id;
+            Some((
+                self.client(leader).await?,
+                ClusterId(cluster_id[..].try_into().ok()?),
+            ))
         })
         .await
     }
 
-    /// Waits for the outcome of a transaction in the log.
+    /// Waits until a transaction's outcome is decided, and returns it.
     pub async fn outcome(&self, gtid: Gtid) -> TransactionStatus {
-        eventually("an outcome in the log", async || {
-            for id in self.running.keys().filter(|id| Some(**id) != self.stopped) {
+        eventually("the outcome is decided", async || {
+            for id in self.running.keys().filter(|id| Some(**id) != self.paused) {
                 let gtid = gtid.to_bytes().to_vec().into();
-                // A follower does not answer, and the next replica is asked.
+                // A follower rejects the request, so try the next replica.
                 let Ok(reply) = self.client(*id).await?.outcome(v1::OutcomeRequest { gtid }).await else {
                     continue;
                 };
@@ -263,8 +266,8 @@ impl Cluster {
         .await
     }
 
-    /// Waits until no committed transaction lacks an acknowledgement.
-    pub async fn all_delivered(&self) {
+    /// Waits until every branch of every committed transaction has been acknowledged.
+    pub async fn wait_all_delivered(&self) {
         eventually("every commit is delivered and acknowledged", async || {
             let leader = self.leader().await;
             (self.status(leader).await?.unfinished_count == 0).then_some(())

@@ -1,4 +1,4 @@
-//! The offices' files, read when no process has them open. They show what really happened.
+//! Offline inspection of the bank services' database files, which are the ground truth for a test.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -7,24 +7,24 @@ use synod::stores::redb::RedbFile;
 
 use super::{ACCOUNT_COUNT, ACCOUNTS, OPENING_BALANCE, TRANSFERS, account};
 
-/// The committed rows of one office.
+/// The committed rows of one bank service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Ledger {
+pub struct BankLedger {
     /// Balances by account.
     pub accounts: BTreeMap<String, u64>,
-    /// Amounts by transfer; money that left is negative.
+    /// Amounts by transfer. Debits are negative.
     pub transfers: BTreeMap<String, i64>,
-    /// Branches that are prepared and do not know their outcome.
+    /// Number of prepared branches that are waiting for their outcome.
     pub in_doubt_count: usize,
 }
 
-impl Ledger {
-    /// Reads an office's file.
+impl BankLedger {
+    /// Reads a bank service's database file.
     pub fn read(path: &Path) -> Self {
         let file = RedbFile::open(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
         let rows = file.snapshot().expect("a store's file");
         let scan = |table| rows.scan(table, "").unwrap().into_iter();
-        let name = |key: &[u8]| String::from_utf8(key.to_vec()).expect("names are text");
+        let name = |key: &[u8]| String::from_utf8(key.to_vec()).expect("names are UTF-8");
         let number = |value: &[u8]| <[u8; 8]>::try_from(value).unwrap();
         Self {
             accounts: scan(ACCOUNTS)
@@ -38,45 +38,53 @@ impl Ledger {
     }
 }
 
-/// Checks two offices against each other: no branch is in doubt, both offices or neither have a transfer, with the same
-/// amount, and each account differs from its opening balance by exactly its transfers. `account_of` names a transfer's
-/// account. Returns the transfers that took effect.
-pub fn check(here: &Ledger, there: &Ledger, account_of: impl Fn(&str) -> String) -> BTreeSet<String> {
+/// Checks the invariants across two bank services: no branch is in doubt, each transfer is recorded in both
+/// or in neither with matching amounts, and each balance differs from the opening balance by exactly its
+/// transfers. `account_of` maps a transfer to its account. Returns the committed transfers.
+pub fn check(
+    source: &BankLedger,
+    destination: &BankLedger,
+    account_of: impl Fn(&str) -> String,
+) -> BTreeSet<String> {
     assert_eq!(
-        (here.in_doubt_count, there.in_doubt_count),
+        (source.in_doubt_count, destination.in_doubt_count),
         (0, 0),
-        "nobody is in doubt"
+        "no branch is in doubt"
     );
-    let mirrored: BTreeMap<_, _> = there
+    let mirrored: BTreeMap<_, _> = destination
         .transfers
         .iter()
         .map(|(name, amount)| (name.clone(), -amount))
         .collect();
     assert_eq!(
-        here.transfers, mirrored,
-        "a transfer is booked at both offices, or at neither"
+        source.transfers, mirrored,
+        "a transfer is recorded in both services or in neither"
     );
     let opening: BTreeMap<_, _> = (0..ACCOUNT_COUNT)
         .map(|index| (account(index), OPENING_BALANCE))
         .collect();
-    for (ledger, who) in [(here, "the first office"), (there, "the second office")] {
+    for (ledger, owner) in [(source, "the first service"), (destination, "the second service")] {
         let mut expected = opening.clone();
         for (transfer, amount) in &ledger.transfers {
             let balance = expected.get_mut(&account_of(transfer)).expect("a known account");
             *balance = balance
                 .checked_add_signed(*amount)
-                .expect("nobody has less than nothing");
+                .expect("no balance is negative");
         }
         assert_eq!(
             ledger.accounts, expected,
-            "{who}: every balance is what its transfers make it"
+            "{owner}: every balance matches its transfers"
         );
     }
-    let total: u64 = here.accounts.values().chain(there.accounts.values()).sum();
+    let total: u64 = source
+        .accounts
+        .values()
+        .chain(destination.accounts.values())
+        .sum();
     assert_eq!(
         total,
         2 * OPENING_BALANCE * ACCOUNT_COUNT as u64,
-        "no money is made or lost"
+        "the total balance is conserved"
     );
-    here.transfers.keys().cloned().collect()
+    source.transfers.keys().cloned().collect()
 }

@@ -1,34 +1,34 @@
-//! What the tests of real processes share. A test starts three replicas (`synod start`), offices of a bank, and
-//! stations that send each other messages. It kills, stops and restarts them, and reads their files at the end.
+//! Harness for tests with real processes. A test starts three replicas (`synod start`), bank services, and
+//! services that exchange messages. It kills, pauses and restarts them, and inspects their files at the end.
 //!
-//! | part | is |
+//! | module | provides |
 //! |---|---|
-//! | [`program`] | one process: its lines, its signals, its end, its trace |
-//! | [`proxy`] | a connection that loses everything in one direction |
-//! | [`cluster`] | three `synod start` |
-//! | [`service`] | one `test_service`: its port, its file, its [points](Point) |
-//! | [`office`] | a `test_service` that begins transfers and keeps accounts |
-//! | [`half`] | an office's half of a transfer |
-//! | [`station`] | a `test_service` that sends or receives messages |
-//! | [`stage`] | a coordinator with two offices |
-//! | [`load`] | transfers from many callers at once, and what each was told |
-//! | [`ledger`] | the offices' files, read when no process has them open |
+//! | [`process`] | one child process: its output, signals, exit status and log |
+//! | [`proxy`] | a TCP proxy that can drop all traffic in one direction |
+//! | [`cluster`] | three `synod start` processes |
+//! | [`service`] | one `test_service`: its port, database file and [failpoints](Failpoint) |
+//! | [`bank_service`] | a `test_service` that keeps accounts and initiates transfers |
+//! | [`transfer_leg`] | one leg of a transfer |
+//! | [`message_service`] | a `test_service` that sends or receives messages |
+//! | [`fixture`] | a fixture of a coordinator and two bank services |
+//! | [`load`] | concurrent transfers and their responses |
+//! | [`ledger`] | offline inspection of the bank services' files |
 //!
-//! The tests take the programs from their own folder, `target/<profile>/`, where `cargo build --bins` puts them. They
-//! never sleep to wait for a state: they wait for lines and answers, or ask [again and again](eventually).
+//! The tests use the binaries in `target/<profile>/`, where `cargo build --bins` puts them. They never sleep
+//! to wait for a state: they wait for output lines and responses, or [poll](eventually).
 //!
-//! Ids such as T11 in tests: see `tests/FAILURE_MODES.md`.
+//! Ids such as T11 refer to `tests/FAILURE_MODES.md`.
 
+pub mod bank_service;
 pub mod cluster;
-pub mod half;
+pub mod fixture;
 pub mod ledger;
 pub mod load;
-pub mod office;
-pub mod program;
+pub mod message_service;
+pub mod process;
 pub mod proxy;
 pub mod service;
-pub mod stage;
-pub mod station;
+pub mod transfer_leg;
 
 /// Generated from `proto/bank.proto`.
 #[allow(missing_docs, unreachable_pub, clippy::all)]
@@ -36,89 +36,96 @@ pub mod bank {
     include!("generated/bank.v1.rs");
 }
 
-/// Generated from `proto/post.proto`.
+/// Generated from `proto/messaging.proto`.
 #[allow(missing_docs, unreachable_pub, clippy::all)]
-pub mod post {
-    include!("generated/post.v1.rs");
+pub mod messaging {
+    include!("generated/messaging.v1.rs");
 }
 
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
-/// The most time that a single step may take. Generous: the machine may be busy building.
-pub const STEP: Duration = Duration::from_secs(30);
+/// Timeout of a single test step. It is generous because the machine may be busy with a build.
+pub const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The pause between two questions.
-const POLL: Duration = Duration::from_millis(15);
+/// Interval between two polls.
+const POLL_INTERVAL: Duration = Duration::from_millis(15);
 
-/// The offices' table of balances.
+/// Name of the bank services' balance table.
 pub const ACCOUNTS: &str = "accounts";
 
-/// The offices' table of transfers: the amount as a big-endian `i64` under the transfer's name.
+/// Name of the bank services' transfer table, which maps a transfer's name to its amount as a big-endian
+/// `i64`.
 pub const TRANSFERS: &str = "transfers";
 
-/// How many accounts each office keeps.
+/// Number of accounts in each bank service.
 pub const ACCOUNT_COUNT: usize = 64;
 
-/// What each account holds in the beginning.
+/// Initial balance of each account.
 pub const OPENING_BALANCE: u64 = 1_000_000;
 
 pub fn account(index: usize) -> String {
     format!("account-{:02}", index % ACCOUNT_COUNT)
 }
 
-/// Where a service can be stopped. The steps are those of the picture in the repository's README.
+/// A point at which a service can be paused. The variants follow the order of a transaction's steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Point {
-    /// Step 2: a branch's work is done, nothing is prepared.
-    Worked,
-    /// Step 3: a branch is durable, and its vote is not sent yet.
-    Prepared,
-    /// Step 3: the initiator has every vote, and has not asked for the commit.
-    Voted,
-    /// Step 4: the initiator has sent the commit request, and does not read the answer.
-    Requested,
-    /// Step 4: the initiator's commit is in doubt, and it has not begun to resolve it.
-    Doubted,
-    /// Step 5: a commit was delivered, the local transaction has not committed.
-    Delivered,
-    /// Step 5: the local transaction has committed, nothing is acknowledged.
-    Applied,
-    /// Step 6: the relay has a consumer's acknowledgement, and has not recorded it.
-    Answered,
+pub enum Failpoint {
+    /// A branch has finished its work and is not yet prepared.
+    BeforePrepare,
+    /// A branch is prepared, and its vote has not been sent.
+    AfterPrepare,
+    /// The initiator has all votes and has not requested the commit.
+    BeforeCommitRequest,
+    /// The initiator has sent the commit request and has not read the response.
+    AfterCommitRequest,
+    /// The initiator's commit is in doubt, and it has not started to resolve it.
+    BeforeResolve,
+    /// A commit has been delivered, and the local transaction has not committed.
+    BeforeLocalCommit,
+    /// The local transaction has committed, and the delivery has not been acknowledged.
+    AfterLocalCommit,
+    /// The relay has received a consumer's acknowledgement and has not recorded it.
+    AfterConsumerAck,
 }
 
-impl Point {
-    /// The name on the wire between a test and its service.
+impl Failpoint {
+    /// Returns the name used in the protocol between a test and its service.
     pub const fn name(self) -> &'static str {
         match self {
-            Self::Worked => "worked",
-            Self::Prepared => "prepared",
-            Self::Voted => "voted",
-            Self::Requested => "requested",
-            Self::Doubted => "doubted",
-            Self::Delivered => "delivered",
-            Self::Applied => "applied",
-            Self::Answered => "answered",
+            Self::BeforePrepare => "before-prepare",
+            Self::AfterPrepare => "after-prepare",
+            Self::BeforeCommitRequest => "before-commit-request",
+            Self::AfterCommitRequest => "after-commit-request",
+            Self::BeforeResolve => "before-resolve",
+            Self::BeforeLocalCommit => "before-local-commit",
+            Self::AfterLocalCommit => "after-local-commit",
+            Self::AfterConsumerAck => "after-consumer-ack",
         }
     }
 
-    /// Whether the initiator stops at this point, or the other participant.
-    pub const fn is_initiators(self) -> bool {
-        matches!(self, Self::Voted | Self::Requested | Self::Doubted)
+    /// Returns whether this failpoint is in the initiator rather than in the other participant.
+    pub const fn is_in_initiator(self) -> bool {
+        matches!(
+            self,
+            Self::BeforeCommitRequest | Self::AfterCommitRequest | Self::BeforeResolve
+        )
     }
 }
 
-/// Asks again and again until there is an answer.
-pub async fn eventually<T>(what: &str, mut ask: impl AsyncFnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + STEP;
+/// Polls until the closure returns `Some`. Panics on timeout.
+pub async fn eventually<T>(what: &str, mut poll: impl AsyncFnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + STEP_TIMEOUT;
     loop {
-        // A question that gets no answer in time counts like one that was answered with `None`.
-        if let Ok(Some(answer)) = timeout(STEP, ask()).await {
-            return answer;
+        // A poll that times out is treated as `None`.
+        if let Ok(Some(value)) = timeout(STEP_TIMEOUT, poll()).await {
+            return value;
         }
-        assert!(Instant::now() < deadline, "within {STEP:?}: {what}");
-        sleep(POLL).await;
+        assert!(
+            Instant::now() < deadline,
+            "timed out after {STEP_TIMEOUT:?} waiting for: {what}"
+        );
+        sleep(POLL_INTERVAL).await;
     }
 }

@@ -1,4 +1,4 @@
-//! A proxy between an office and a replica. A test can make it lose all replies.
+//! A TCP proxy between a bank service and a replica that can drop all responses.
 
 use std::io;
 
@@ -7,31 +7,31 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-/// Forwards connections to one address. Dropping it cuts them.
+/// Forwards connections to one address. Dropping the proxy closes them.
 #[derive(Debug)]
-pub struct Proxy {
+pub struct LossyProxy {
     address: String,
-    state: watch::Sender<State>,
+    state: watch::Sender<ProxyState>,
     task: JoinHandle<()>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct State {
-    is_losing_replies: bool,
-    /// How often the test has cut all connections.
+struct ProxyState {
+    is_dropping_responses: bool,
+    /// Number of times that the test has closed all connections.
     cut_count: u64,
 }
 
-impl Proxy {
-    /// Listens on a port of its own.
+impl LossyProxy {
+    /// Starts the proxy on a free port.
     pub async fn start(target: String) -> Self {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let state = watch::Sender::new(State::default());
+        let state = watch::Sender::new(ProxyState::default());
         let of_connections = state.clone();
         let task = tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
-                tokio::spawn(carry(client, target.clone(), of_connections.subscribe()));
+                tokio::spawn(forward(client, target.clone(), of_connections.subscribe()));
             }
         });
         Self { address, state, task }
@@ -41,28 +41,28 @@ impl Proxy {
         &self.address
     }
 
-    /// From now on the proxy forwards requests and drops replies.
-    pub fn lose_replies(&self) {
-        self.state.send_modify(|state| state.is_losing_replies = true);
+    /// Makes the proxy drop responses while it continues to forward requests.
+    pub fn drop_responses(&self) {
+        self.state.send_modify(|state| state.is_dropping_responses = true);
     }
 
-    /// Cuts every connection. New connections work in both directions.
+    /// Closes every connection. New connections work in both directions.
     pub fn cut(&self) {
         self.state.send_modify(|state| {
-            state.is_losing_replies = false;
+            state.is_dropping_responses = false;
             state.cut_count += 1;
         });
     }
 }
 
-impl Drop for Proxy {
+impl Drop for LossyProxy {
     fn drop(&mut self) {
         self.task.abort();
         self.cut();
     }
 }
 
-async fn carry(client: TcpStream, target: String, state: watch::Receiver<State>) {
+async fn forward(client: TcpStream, target: String, state: watch::Receiver<ProxyState>) {
     let cut_count = state.borrow().cut_count;
     let Ok(server) = TcpStream::connect(target).await else {
         return;
@@ -72,7 +72,7 @@ async fn carry(client: TcpStream, target: String, state: watch::Receiver<State>)
     let mut cuts = state.clone();
     let _ended = tokio::select! {
         ended = copy(from_client, to_server, || false) => ended,
-        ended = copy(from_server, to_client, || state.borrow().is_losing_replies) => ended,
+        ended = copy(from_server, to_client, || state.borrow().is_dropping_responses) => ended,
         _ = cuts.wait_for(|state| state.cut_count > cut_count) => Ok(()),
     };
 }

@@ -1,46 +1,46 @@
-//! One `test_service`, running or not: its port, its file and its points.
+//! Handle to one `test_service`, running or not: its port, database file and failpoints.
 
 use std::path::{Path, PathBuf};
 
 use tokio::process::Command;
 
-use super::Point;
-use super::program::{Program, ReservedPort, Signal};
+use super::Failpoint;
+use super::process::{ChildProcess, ReservedPort, Signal};
 
-/// A service's process, and what stays when the process ends.
+/// A service's process, and the state that persists across its restarts.
 #[derive(Debug)]
-pub struct Service {
+pub struct ServiceProcess {
     name: &'static str,
     directory: PathBuf,
     port: ReservedPort,
-    program: Option<Program>,
+    process: Option<ChildProcess>,
 }
 
-impl Service {
+impl ServiceProcess {
     pub(super) fn new(name: &'static str, directory: &Path) -> Self {
         Self {
             name,
             directory: directory.to_owned(),
             port: ReservedPort::take(),
-            program: None,
+            process: None,
         }
     }
 
-    /// Starts the process, or starts it again, and waits until it serves.
-    pub(super) async fn start_by(&mut self, mut command: Command) {
-        assert!(self.program.is_none(), "{} runs already", self.name);
+    /// Starts or restarts the process and waits until it is ready.
+    pub(super) async fn start_with(&mut self, mut command: Command) {
+        assert!(self.process.is_none(), "{} is already running", self.name);
         command.args(["--listen", &self.address()]);
         command.arg("--database").arg(self.database());
-        let mut program = Program::start(self.name, command, &self.directory);
-        assert_eq!(program.line("listening").await, self.address());
-        self.program = Some(program);
+        let mut process = ChildProcess::start(self.name, command, &self.directory);
+        assert_eq!(process.line("listening").await, self.address());
+        self.process = Some(process);
     }
 
     pub const fn name(&self) -> &'static str {
         self.name
     }
 
-    /// The service's address, whether it runs or not.
+    /// Returns the service's address, whether or not it is running.
     pub fn address(&self) -> String {
         self.port.address()
     }
@@ -49,59 +49,60 @@ impl Service {
         self.directory.join(format!("{}.redb", self.name))
     }
 
-    /// Whether it was started, and not ended by the test.
+    /// Returns whether the test has started the service and not stopped it.
     pub fn is_running(&self) -> bool {
-        self.program.is_some()
+        self.process.is_some()
     }
 
-    fn program(&mut self) -> &mut Program {
-        self.program
+    fn process(&mut self) -> &mut ChildProcess {
+        self.process
             .as_mut()
-            .unwrap_or_else(|| panic!("{} does not run", self.name))
+            .unwrap_or_else(|| panic!("{} is not running", self.name))
     }
 
-    fn take_program(&mut self) -> Program {
-        self.program
+    fn take_process(&mut self) -> ChildProcess {
+        self.process
             .take()
-            .unwrap_or_else(|| panic!("{} does not run", self.name))
+            .unwrap_or_else(|| panic!("{} is not running", self.name))
     }
 
     pub async fn kill(&mut self) {
-        self.take_program().kill().await;
+        self.take_process().kill().await;
     }
 
-    /// Waits, however long that takes, until the process has died without the test's doing.
-    pub async fn died(&mut self) {
-        self.program().died().await;
-        self.program = None;
+    /// Waits, without a timeout, for the process to exit on its own.
+    pub async fn wait_for_exit(&mut self) {
+        self.process().wait_without_timeout().await;
+        self.process = None;
     }
 
     pub async fn terminate(&mut self) {
-        let status = self.take_program().terminate().await;
-        assert_eq!(status, Some(0), "{} ends well", self.name);
+        let status = self.take_process().terminate().await;
+        assert_eq!(status, Some(0), "{} exits successfully", self.name);
     }
 
     pub fn signal(&mut self, signal: Signal) {
-        self.program().signal(signal);
+        self.process().signal(signal);
     }
 
-    /// Arms the point: the next transaction or consumer that reaches it stops there.
-    pub async fn arm(&mut self, point: Point) {
-        self.program().tell(&format!("arm {}", point.name())).await;
-        assert_eq!(self.program().line("armed").await, point.name());
+    /// Arms a failpoint. The next transaction or consumer that reaches it pauses there.
+    pub async fn arm(&mut self, point: Failpoint) {
+        self.process().write_line(&format!("arm {}", point.name())).await;
+        assert_eq!(self.process().line("armed").await, point.name());
     }
 
-    /// Waits until a transaction or a consumer stops at the armed point, and returns its name.
-    pub async fn paused(&mut self, point: Point) -> String {
-        let line = self.program().line("paused").await;
-        let who = line.strip_prefix(point.name());
-        who.unwrap_or_else(|| panic!("paused at `{line}` instead of {point:?}"))
+    /// Waits until a transaction or consumer pauses at the armed failpoint, and returns its name.
+    pub async fn paused(&mut self, point: Failpoint) -> String {
+        let line = self.process().line("paused").await;
+        let subject = line.strip_prefix(point.name());
+        subject
+            .unwrap_or_else(|| panic!("paused at `{line}` instead of {point:?}"))
             .trim_start()
             .to_owned()
     }
 
-    /// Lets the transaction or consumer that is stopped at a point go on.
-    pub async fn go(&mut self) {
-        self.program().tell("go").await;
+    /// Resumes the transaction or consumer that is paused at a failpoint.
+    pub async fn resume(&mut self) {
+        self.process().write_line("resume").await;
     }
 }

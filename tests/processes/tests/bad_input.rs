@@ -1,20 +1,20 @@
-//! Bad input, end to end: each bad input gets its own clear error, and leaves nothing behind.
+//! End-to-end tests of invalid input: each case produces a specific error and has no side effects.
 
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use synod_processes::bank::{MoveRequest, TransferRequest, Verdict};
 use synod_processes::cluster::Cluster;
-use synod_processes::program::{Program, ReservedPort, binary, command, run};
-use synod_processes::stage::{LONG_MS, Stage};
+use synod_processes::fixture::{BankFixture, LONG_DEADLINE_MS};
+use synod_processes::process::{ChildProcess, ReservedPort, binary, command, run};
 use synod_processes::{account, eventually};
-use synod_proto::ids::{Gtid, Lineage, ResourceId, UnixMillis};
+use synod_proto::ids::{ClusterId, Gtid, ResourceId, UnixMillis};
 use synod_proto::v1;
 use tokio::process::Command;
 use tonic::Code;
 
-/// Runs a `synod` that must refuse to start. Returns its exit code and stderr.
-async fn refused(start: Command) -> (Option<i32>, String) {
+/// Runs a `synod` command that must fail to start. Returns its exit code and stderr.
+async fn run_rejected(start: Command) -> (Option<i32>, String) {
     let output = run(start).await;
     (
         output.status.code(),
@@ -28,14 +28,17 @@ fn start(arguments: &[&str], data: &Path) -> Command {
     start
 }
 
-fn assert_refused((code, text): &(Option<i32>, String), expected_code: i32, sentence: &str) {
-    assert!(text.contains(sentence), "expected: {sentence}\nfound: {text}");
+fn assert_rejected((code, text): &(Option<i32>, String), expected_code: i32, expected_message: &str) {
+    assert!(
+        text.contains(expected_message),
+        "expected: {expected_message}\nfound: {text}"
+    );
     assert_eq!(*code, Some(expected_code), "{text}");
 }
 
-/// J3: a replica checks its id and its address before it opens anything.
+/// J3: a replica validates its id and address before it opens any file.
 #[tokio::test]
-async fn a_replica_that_is_not_among_its_peers_or_has_no_port_does_not_start() {
+async fn replica_with_invalid_id_or_address_does_not_start() {
     let directory = tempfile::tempdir().unwrap();
     let data = directory.path().join("data");
     let peers = [
@@ -46,30 +49,30 @@ async fn a_replica_that_is_not_among_its_peers_or_has_no_port_does_not_start() {
         "--cluster",
         "orders",
     ];
-    let with = |more: &[&str]| refused(start(&[&peers, more].concat(), &data));
+    let with = |more: &[&str]| run_rejected(start(&[&peers, more].concat(), &data));
 
-    let text = "replica 4 is not among the peers (1, 2): name every replica there, this one included";
-    assert_refused(&with(&["--replica", "4"]).await, 3, text);
+    let text = "replica 4 is not among the peers (1, 2); list every replica as a peer, including this one";
+    assert_rejected(&with(&["--replica", "4"]).await, 3, text);
     let wide = with(&["--replica", "1", "--peer", "256=127.0.0.1:7903"]).await;
-    assert_refused(&wide, 3, "`256` is not a replica's number: 1 to 255");
+    assert_rejected(&wide, 3, "`256` is not a replica id: expected 1 to 255");
     let same = with(&["--replica", "1", "--peer", "3=127.0.0.1:7902"]).await;
-    assert_refused(&same, 3, "replicas 2 and 3 have the same address 127.0.0.1:7902");
+    assert_rejected(&same, 3, "replicas 2 and 3 have the same address 127.0.0.1:7902");
 
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
     let occupied = with(&["--replica", "1", "--listen", &address]).await;
-    assert_refused(&occupied, 4, &format!("cannot listen at {address}"));
-    assert_refused(
+    assert_rejected(&occupied, 4, &format!("cannot listen on {address}"));
+    assert_rejected(
         &occupied,
         4,
-        "another process listens there: end it, or choose another port",
+        "another process is listening there; stop it or choose another port",
     );
-    assert!(!data.exists(), "nothing was begun");
+    assert!(!data.exists(), "no data directory was created");
 }
 
-/// J3, L10: a directory that is not this replica's own is not touched.
+/// J3, L10: a replica does not modify a directory that is not its own.
 #[tokio::test]
-async fn a_directory_that_is_not_the_replicas_own_is_refused() {
+async fn foreign_data_directory_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name);
     let port = ReservedPort::take();
@@ -83,43 +86,43 @@ async fn a_directory_that_is_not_the_replicas_own_is_refused() {
 
     std::fs::create_dir(path("foreign")).unwrap();
     std::fs::write(path("foreign/letter.txt"), "dear").unwrap();
-    let foreign = refused(open("orders", &path("foreign"))).await;
-    assert_refused(&foreign, 3, "is not a Synod data directory and not empty");
+    let foreign = run_rejected(open("orders", &path("foreign"))).await;
+    assert_rejected(&foreign, 3, "is not empty and is not a Synod data directory");
     let names: Vec<_> = std::fs::read_dir(path("foreign"))
         .unwrap()
         .flatten()
         .map(|e| e.file_name())
         .collect();
-    assert_eq!(names, ["letter.txt"], "what is not ours stays as it was");
+    assert_eq!(names, ["letter.txt"], "the foreign directory is unchanged");
 
-    // Nobody, not even root, can make a directory there.
-    assert_refused(
-        &refused(open("orders", Path::new("/proc/synod"))).await,
+    // Not even root can create a directory there.
+    assert_rejected(
+        &run_rejected(open("orders", Path::new("/proc/synod"))).await,
         3,
         "/proc/synod",
     );
 
-    let mut running = Program::start("first", open("orders", &path("mine")), directory.path());
+    let mut running = ChildProcess::start("first", open("orders", &path("mine")), directory.path());
     running.line("listening").await;
-    eventually("the first process holds the directory", async || {
+    eventually("the first process has locked the directory", async || {
         path("mine/identity").exists().then_some(())
     })
     .await;
-    // Another address, so that only the directory is in the way.
+    // Use another address, so that only the directory conflicts.
     let mut second = open("orders", &path("mine"));
     second.args(["--listen", "127.0.0.1:0"]);
-    assert_refused(&refused(second).await, 3, "is in use by another process");
+    assert_rejected(&run_rejected(second).await, 3, "is in use by another process");
     assert_eq!(running.terminate().await, Some(0));
-    assert_refused(
-        &refused(open("billing", &path("mine"))).await,
+    assert_rejected(
+        &run_rejected(open("billing", &path("mine"))).await,
         3,
         "belongs to cluster `orders`, not `billing`",
     );
 }
 
-/// J4: a value that cannot be read is not replaced by a default.
+/// J4: an invalid value is an error and is not replaced by a default.
 #[tokio::test]
-async fn a_configuration_file_is_refused_with_its_line() {
+async fn configuration_error_reports_line_number() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("synod.toml");
     let good = "cluster = \"orders\"\nreplica = 1\ndata = \"data\"\nheartbeat_ms = 50\n\n[peers]\n1 = \"127.0.0.1:7911\"\n";
@@ -137,7 +140,7 @@ async fn a_configuration_file_is_refused_with_its_line() {
         ("= 50", "= 0", "synod.toml:4: 0 is out of range: 1 to 60000"),
         ("7911", "port", "synod.toml:7: `127.0.0.1:port` is not HOST:PORT"),
     ];
-    for (right, wrong, sentence) in cases {
+    for (right, wrong, expected_message) in cases {
         std::fs::write(&file, good.replace(right, wrong)).unwrap();
         let mut start = command("synod");
         start
@@ -145,22 +148,25 @@ async fn a_configuration_file_is_refused_with_its_line() {
             .arg("--config")
             .arg(&file)
             .current_dir(&directory);
-        assert_refused(&refused(start).await, 3, sentence);
+        assert_rejected(&run_rejected(start).await, 3, expected_message);
     }
-    assert!(!directory.path().join("data").exists(), "nothing was begun");
+    assert!(
+        !directory.path().join("data").exists(),
+        "no data directory was created"
+    );
 }
 
-/// J1: replicas of two clusters whose addresses got mixed up refuse each other, and say why.
+/// J1: replicas of two clusters with mixed-up addresses reject each other and log the reason.
 #[tokio::test]
-async fn replicas_of_another_cluster_are_not_listened_to() {
+async fn j1_replicas_of_another_cluster_are_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let cluster = Cluster::start("orders", directory.path()).await;
     cluster.leader().await;
-    let stranger_port = ReservedPort::take();
+    let foreign_port = ReservedPort::take();
     let peers = [
         format!("1={}", cluster.address(1)),
         format!("2={}", cluster.address(2)),
-        format!("3={}", stranger_port.address()),
+        format!("3={}", foreign_port.address()),
     ];
     let mut start = start(
         &["--cluster", "billing", "--replica", "3"],
@@ -169,15 +175,15 @@ async fn replicas_of_another_cluster_are_not_listened_to() {
     for peer in &peers {
         start.args(["--peer", peer]);
     }
-    let mut stranger = Program::start("stranger", start, directory.path());
-    stranger.line("listening").await;
-    let ours = "wrong cluster: that replica belongs to `billing`, this one to `orders`: check the addresses under `peers`";
-    eventually("both sides say what is wrong", async || {
-        let is_told = cluster.trace(1).contains(ours) && cluster.trace(2).contains(ours);
-        (is_told && stranger.trace().contains("wrong cluster")).then_some(())
+    let mut foreign_peer = ChildProcess::start("stranger", start, directory.path());
+    foreign_peer.line("listening").await;
+    let ours = "wrong cluster: the other replica belongs to `billing`, this one to `orders`; check the addresses in `peers`";
+    eventually("both sides log the mismatch", async || {
+        let is_logged = cluster.log_output(1).contains(ours) && cluster.log_output(2).contains(ours);
+        (is_logged && foreign_peer.log_output().contains("wrong cluster")).then_some(())
     })
     .await;
-    // The stranger has no peers, and does not disturb the cluster.
+    // The foreign replica has no peers and does not disturb the cluster.
     let leader = cluster.leader().await;
     assert!(
         cluster
@@ -188,7 +194,7 @@ async fn replicas_of_another_cluster_are_not_listened_to() {
             .iter()
             .all(|peer| peer.connected)
     );
-    assert_eq!(stranger.terminate().await, Some(0));
+    assert_eq!(foreign_peer.terminate().await, Some(0));
 }
 
 fn gtid_at(ms: u64) -> Gtid {
@@ -202,8 +208,8 @@ fn now() -> u64 {
     u64::try_from(since.as_millis()).unwrap()
 }
 
-fn commit(gtid: Gtid, lineage: Lineage, resource: ResourceId, branch_count: u64) -> v1::CommitRequest {
-    let branch = |call| v1::NamedBranch {
+fn commit(gtid: Gtid, cluster_id: ClusterId, resource: ResourceId, branch_count: u64) -> v1::CommitRequest {
+    let branch = |call| v1::BranchRef {
         call,
         execution: call,
         resource: resource.0.to_vec().into(),
@@ -211,7 +217,7 @@ fn commit(gtid: Gtid, lineage: Lineage, resource: ResourceId, branch_count: u64)
     };
     v1::CommitRequest {
         gtid: gtid.to_bytes().to_vec().into(),
-        lineage: lineage.0.to_vec().into(),
+        cluster_id: cluster_id.0.to_vec().into(),
         deadline_unix_ms: gtid.began_at().plus(30_000).0,
         branches: (1..=branch_count).map(branch).collect(),
         read_only_count: 0,
@@ -219,10 +225,10 @@ fn commit(gtid: Gtid, lineage: Lineage, resource: ResourceId, branch_count: u64)
     }
 }
 
-/// L6: replicas that name different members form no cluster, and both sides trace both sets of members. Once the
-/// configuration is right, they form one.
+/// L6: replicas with different member lists do not form a cluster, and both sides log both lists. They form
+/// one once the configuration is corrected.
 #[tokio::test]
-async fn replicas_with_other_members_found_no_cluster() {
+async fn replicas_with_different_member_lists_form_no_cluster() {
     let directory = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::new("orders", directory.path());
     for id in [1, 2] {
@@ -230,16 +236,19 @@ async fn replicas_with_other_members_found_no_cluster() {
     }
     let mut wrong = cluster.command(3);
     wrong.args(["--peer", "4=127.0.0.1:1"]);
-    let mut wrong = Program::start("wrong", wrong, directory.path());
+    let mut wrong = ChildProcess::start("wrong", wrong, directory.path());
     wrong.line("listening").await;
     let (ours, theirs) = ("1, 2, 3", "1, 2, 3, 4");
-    let told =
-        format!("other members: replica 3 was started with the replicas {theirs}, replica 1 with {ours}");
-    let told_there =
-        format!("other members: replica 1 was started with the replicas {ours}, replica 3 with {theirs}");
-    eventually("both sides say what is wrong", async || {
-        let is_told = cluster.trace(1).contains(&told) && wrong.trace().contains(&told_there);
-        is_told.then_some(())
+    let message = format!(
+        "initial members differ: replica 3 was started with replicas {theirs}, but replica 1 with {ours}"
+    );
+    let peer_message = format!(
+        "initial members differ: replica 1 was started with replicas {ours}, but replica 3 with {theirs}"
+    );
+    eventually("both sides log the mismatch", async || {
+        let is_logged =
+            cluster.log_output(1).contains(&message) && wrong.log_output().contains(&peer_message);
+        is_logged.then_some(())
     })
     .await;
     assert_eq!(wrong.terminate().await, Some(0));
@@ -247,17 +256,18 @@ async fn replicas_with_other_members_found_no_cluster() {
     cluster.leader().await;
 }
 
-/// J6, J8, A20, T5, T9, T11, T14: each bad request is refused by name, and the register holds nothing of it.
+/// J6, J8, A20, T5, T9, T11, T14: each invalid request is rejected with a specific error and leaves no entry
+/// in the outcome table.
 #[tokio::test]
-async fn bad_requests_are_refused_and_leave_no_trace() {
-    let mut stage = Stage::start("bad-requests").await;
-    let (mut client, lineage) = stage.cluster.leader_client().await;
+async fn invalid_requests_are_rejected_without_side_effects() {
+    let mut fixture = BankFixture::start("bad-requests").await;
+    let (mut client, cluster_id) = fixture.cluster.leader_client().await;
     let unknown = ResourceId([7; 16]);
 
-    let future = commit(gtid_at(now() + 3_600_000), lineage, unknown, 1);
-    let wide = commit(gtid_at(now()), lineage, unknown, 65);
-    let nobody = commit(gtid_at(now()), lineage, unknown, 1);
-    let foreign = commit(gtid_at(now()), Lineage([9; 16]), unknown, 1);
+    let future = commit(gtid_at(now() + 3_600_000), cluster_id, unknown, 1);
+    let wide = commit(gtid_at(now()), cluster_id, unknown, 65);
+    let unattached = commit(gtid_at(now()), cluster_id, unknown, 1);
+    let foreign = commit(gtid_at(now()), ClusterId([9; 16]), unknown, 1);
     let cases = [
         (
             future,
@@ -269,29 +279,29 @@ async fn bad_requests_are_refused_and_leave_no_trace() {
             Code::InvalidArgument,
             "`CommitRequest.branches` has 65 branches, more than 64",
         ),
-        (nobody, Code::InvalidArgument, "never attached"),
+        (unattached, Code::InvalidArgument, "never attached"),
         (
             foreign,
             Code::FailedPrecondition,
             "the request belongs to another coordinator",
         ),
     ];
-    for (request, code, sentence) in cases {
-        let status = client.commit(request).await.expect_err(sentence);
+    for (request, code, expected_message) in cases {
+        let status = client.commit(request).await.expect_err(expected_message);
         assert!(
-            status.message().contains(sentence),
-            "expected: {sentence}\nfound: {status}"
+            status.message().contains(expected_message),
+            "expected: {expected_message}\nfound: {status}"
         );
         assert_eq!(status.code(), code, "{status}");
     }
     let huge = v1::AbortRequest {
         gtid: gtid_at(now()).to_bytes().to_vec().into(),
-        lineage: lineage.0.to_vec().into(),
+        cluster_id: cluster_id.0.to_vec().into(),
         deadline_unix_ms: now() + 30_000,
         reason: "x".repeat(1 << 20),
         branches: Vec::new(),
     };
-    let status = client.abort(huge).await.expect_err("too large");
+    let status = client.abort(huge).await.expect_err("the request is too large");
     assert_eq!(status.code(), Code::OutOfRange, "{status}");
     assert!(
         status.message().contains("too large") && status.message().contains("1048576"),
@@ -303,26 +313,26 @@ async fn bad_requests_are_refused_and_leave_no_trace() {
         .await
         .unwrap()
         .into_inner();
-    assert_eq!(list.transactions, [], "nothing is half done");
-    stage.close_offices().await;
+    assert_eq!(list.transactions, [], "no transaction was recorded");
+    fixture.stop_services().await;
 }
 
-/// A service and its caller misuse the library. Each misuse is refused, and no money moves.
+/// Each misuse of the library by a service or its caller is rejected, and no money moves.
 #[tokio::test]
-async fn wrong_use_of_a_service_is_refused_and_changes_nothing() {
-    let mut stage = Stage::start("bad-use").await;
+async fn service_misuse_is_rejected_without_side_effects() {
+    let mut fixture = BankFixture::start("bad-use").await;
     let alone = MoveRequest {
         transfer: "alone".to_owned(),
         account: account(0),
         amount: 1,
-        is_open: false,
+        is_shared: false,
     };
-    let status = stage
-        .there
+    let status = fixture
+        .destination
         .client()
         .r#move(alone)
         .await
-        .expect_err("outside a transaction");
+        .expect_err("the call is outside a transaction");
     assert_eq!(status.code(), Code::FailedPrecondition, "{status}");
     assert!(
         status
@@ -335,27 +345,31 @@ async fn wrong_use_of_a_service_is_refused_and_changes_nothing() {
         transfer: name.to_owned(),
         account,
         amount,
-        deadline_ms: LONG_MS,
+        deadline_ms: LONG_DEADLINE_MS,
         extra_branch_count,
-        is_open: false,
+        is_shared: false,
     };
-    let ask = async |request| stage.here.transfer(request).await.unwrap().unwrap();
-    // One branch here, one there, and 63 more.
-    let wide = ask(transfer("wide", account(1), 1, 63)).await;
-    assert_eq!(wide.verdict(), Verdict::Refused, "{}", wide.text);
+    let run_transfer = async |request| fixture.source.transfer(request).await.unwrap().unwrap();
+    // One branch in each service, and 63 more.
+    let wide = run_transfer(transfer("wide", account(1), 1, 63)).await;
+    assert_eq!(wide.verdict(), Verdict::Rejected, "{}", wide.text);
     assert!(wide.text.contains("65 branches"), "{}", wide.text);
-    let stranger = ask(transfer("stranger", "nobody".to_owned(), 1, 0)).await;
-    assert_eq!(stranger.verdict(), Verdict::Refused, "{}", stranger.text);
-    assert!(stranger.text.contains("no account nobody"), "{}", stranger.text);
-    let good = ask(transfer("good", account(2), 5, 0)).await;
+    let foreign_peer = run_transfer(transfer("stranger", "nobody".to_owned(), 1, 0)).await;
+    assert_eq!(foreign_peer.verdict(), Verdict::Rejected, "{}", foreign_peer.text);
+    assert!(
+        foreign_peer.text.contains("no account nobody"),
+        "{}",
+        foreign_peer.text
+    );
+    let good = run_transfer(transfer("good", account(2), 5, 0)).await;
     assert_eq!(good.verdict(), Verdict::Committed, "{}", good.text);
 
-    let booked = stage.booked(|_| account(2)).await;
-    assert_eq!(booked, ["good".to_owned()].into());
+    let committed = fixture.verify_ledgers(|_| account(2)).await;
+    assert_eq!(committed, ["good".to_owned()].into());
 }
 
-/// If the programs are missing, `binary` says what to do.
+/// If the binaries are missing, `binary` explains how to build them.
 #[test]
-fn the_programs_are_beside_the_tests() {
+fn binaries_are_built() {
     assert!(binary("synod").is_file() && binary("test_service").is_file());
 }

@@ -1,28 +1,29 @@
-//! `synod status`, `synod txn` and `synod dump` on a real cluster, with real transactions and replicas that go away.
-//! (The fields of `status` are pinned in `coordinator/cli/tests/cli.rs`.)
+//! Tests of `synod status`, `synod txn` and `synod dump` on a real cluster, with real transactions and
+//! failing replicas. The fields of `status` are pinned in `coordinator/cli/tests/cli.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use serde_json::{Value, json};
-use synod_processes::Point;
+use synod_processes::Failpoint;
 use synod_processes::bank::Verdict;
 use synod_processes::cluster::REPLICAS;
-use synod_processes::program::{command, run};
-use synod_processes::stage::{LONG_MS, Stage};
+use synod_processes::fixture::{BankFixture, LONG_DEADLINE_MS};
+use synod_processes::process::{command, run};
 
 fn fields(value: &Value) -> BTreeSet<&str> {
     value.as_object().unwrap().keys().map(String::as_str).collect()
 }
 
-/// `synod status` and `synod txn` during a real transaction, and while one replica after the other is killed.
+/// Runs `synod status` and `synod txn` after a real transaction, and while the replicas are killed one by
+/// one.
 #[tokio::test]
-async fn status_and_txn_tell_what_happened() {
-    let mut stage = Stage::start("looked-at").await;
-    let reply = stage.committed("t").await;
-    stage.settled().await;
+async fn status_and_txn_report_cluster_state() {
+    let mut fixture = BankFixture::start("looked-at").await;
+    let reply = fixture.committed("t").await;
+    fixture.wait_until_idle().await;
 
-    let (code, got) = stage.cluster.ask(&["txn", "get", &reply.gtid]).await;
+    let (code, got) = fixture.cluster.cli(&["txn", "get", &reply.gtid]).await;
     assert_eq!(
         (code, &got["gtid"], &got["status"]),
         (Some(0), &json!(reply.gtid), &json!("committed"))
@@ -57,19 +58,19 @@ async fn status_and_txn_tell_what_happened() {
     }
     let name = |one: &Value| one["resource_name"].as_str().unwrap().to_owned();
     let names: BTreeSet<_> = branches.iter().map(name).collect();
-    assert_eq!(names.len(), 2, "each by its file's name: {got}");
-    let (code, list) = stage.cluster.ask(&["txn", "list"]).await;
+    assert_eq!(names.len(), 2, "each resource is named after its file: {got}");
+    let (code, list) = fixture.cluster.cli(&["txn", "list"]).await;
     assert_eq!(
         (code, list["transactions"][0]["gtid"].as_str(), &list["more"]),
         (Some(0), Some(&*reply.gtid), &json!(false))
     );
     assert_eq!(
-        stage.cluster.ask(&["txn", "list", "--unfinished"]).await,
+        fixture.cluster.cli(&["txn", "list", "--unfinished"]).await,
         (Some(0), json!({ "more": false, "transactions": [] }))
     );
 
-    let leader = stage.cluster.leader().await;
-    let status = stage.cluster.ask(&["status"]).await.1;
+    let leader = fixture.cluster.leader().await;
+    let status = fixture.cluster.cli(&["status"]).await.1;
     let of_leader = status
         .as_array()
         .unwrap()
@@ -91,17 +92,17 @@ async fn status_and_txn_tell_what_happened() {
     assert_eq!(
         databases.map(name).collect::<BTreeSet<_>>(),
         names,
-        "all are connected"
+        "all databases are connected"
     );
     assert_eq!(
         (&of_leader["cluster"], &of_leader["read_only"]),
         (&json!("looked-at"), &Value::Null)
     );
 
-    // The exit code is 0 while two replicas are left, 1 without a quorum, and 6 if no replica answers.
-    stage.cluster.kill(leader).await;
-    stage.cluster.leader().await;
-    let (code, status) = stage.cluster.ask(&["status"]).await;
+    // The exit code is 0 with two replicas left, 1 without a quorum, and 6 if no replica responds.
+    fixture.cluster.kill(leader).await;
+    fixture.cluster.leader().await;
+    let (code, status) = fixture.cluster.cli(&["status"]).await;
     let reachable = |status: &Value| {
         status
             .as_array()
@@ -121,26 +122,27 @@ async fn status_and_txn_tell_what_happened() {
         BTreeSet::from(["address", "error", "reachable"])
     );
     let others: Vec<_> = [1, 2, 3].into_iter().filter(|id| *id != leader).collect();
-    stage.cluster.kill(others[0]).await;
-    synod_processes::eventually("a leader without a quorum resigns", async || {
-        let (code, status) = stage.cluster.ask(&["status"]).await;
+    fixture.cluster.kill(others[0]).await;
+    synod_processes::eventually("a leader without a quorum steps down", async || {
+        let (code, status) = fixture.cluster.cli(&["status"]).await;
         (code == Some(1) && reachable(&status) == 1).then_some(())
     })
     .await;
-    stage.cluster.kill(others[1]).await;
-    let (code, status) = stage.cluster.ask(&["status"]).await;
+    fixture.cluster.kill(others[1]).await;
+    let (code, status) = fixture.cluster.cli(&["status"]).await;
     assert_eq!((code, reachable(&status)), (Some(6), 0), "{status}");
-    stage.close_offices().await;
+    fixture.stop_services().await;
 }
 
-/// Exit code, JSON and stderr of `synod dump`.
+/// Runs `synod dump` and returns its exit code, JSON output and stderr.
 async fn dump(data: &Path, arguments: &[&str]) -> (Option<i32>, Value, String) {
-    let mut verb = command("synod");
-    verb.args(["dump", "--json"])
+    let mut synod = command("synod");
+    synod
+        .args(["dump", "--json"])
         .args(arguments)
         .arg("--data")
         .arg(data);
-    let output = run(verb).await;
+    let output = run(synod).await;
     (
         output.status.code(),
         serde_json::from_slice(&output.stdout).unwrap_or_default(),
@@ -163,37 +165,37 @@ fn list(value: &Value) -> &Vec<Value> {
     value.as_array().unwrap()
 }
 
-/// A10, L3, J3: `synod dump` shows what a directory holds and does not change it. The dumps of all replicas agree on
-/// decided slots. A dump names what is lost, and shows the rest all the same.
+/// A10, L3, J3: `synod dump` shows the contents of a data directory without modifying it. The dumps of all
+/// replicas agree on decided slots. A dump reports lost data and still shows the rest.
 #[tokio::test]
-async fn dump_shows_what_replicas_agree_on_and_what_is_lost() {
-    let mut stage = Stage::start("dumped").await;
-    let reply = stage.committed("t").await;
-    stage.settled().await;
+async fn dump_shows_decided_slots_and_reports_corruption() {
+    let mut fixture = BankFixture::start("dumped").await;
+    let reply = fixture.committed("t").await;
+    fixture.wait_until_idle().await;
 
-    let (code, _, text) = dump(&stage.cluster.data(1), &[]).await;
+    let (code, _, text) = dump(&fixture.cluster.data(1), &[]).await;
     assert_eq!(
         (code, text.contains("in use by a running replica")),
         (Some(3), true),
         "{text}"
     );
-    let (code, _, text) = dump(&stage.path().join("nowhere"), &[]).await;
+    let (code, _, text) = dump(&fixture.path().join("nowhere"), &[]).await;
     assert_eq!(
-        (code, text.contains("is no data directory")),
+        (code, text.contains("is not a data directory")),
         (Some(3), true),
         "{text}"
     );
 
-    stage.close_offices().await;
+    fixture.stop_services().await;
     for id in REPLICAS {
-        assert_eq!(stage.cluster.terminate(id).await, Some(0));
+        assert_eq!(fixture.cluster.terminate(id).await, Some(0));
     }
-    let before = files(&stage.cluster.data(1));
+    let before = files(&fixture.cluster.data(1));
     let mut hashes: BTreeMap<u64, BTreeSet<String>> = BTreeMap::new();
     let mut informed_count = 0;
     let mut first = Value::Null;
     for id in REPLICAS {
-        let (code, dump, text) = dump(&stage.cluster.data(id), &[]).await;
+        let (code, dump, text) = dump(&fixture.cluster.data(id), &[]).await;
         assert_eq!(
             (code, &dump["identity"]["replica"]),
             (Some(0), &json!(id)),
@@ -223,19 +225,19 @@ async fn dump_shows_what_replicas_agree_on_and_what_is_lost() {
             first = dump;
         }
     }
-    assert!(informed_count >= 1, "whoever led has decided it");
+    assert!(informed_count >= 1, "at least the leader has applied the outcome");
     assert!(hashes.len() >= 3, "{hashes:?}");
     assert!(
         hashes.values().all(|hashes| hashes.len() == 1),
-        "one slot, one value: {hashes:?}"
+        "replicas agree on the value of each slot: {hashes:?}"
     );
-    assert_eq!(files(&stage.cluster.data(1)), before, "nothing was touched");
+    assert_eq!(files(&fixture.cluster.data(1)), before, "dump modified no file");
 
-    // Find the commit in its slot.
+    // Find the slot that holds the commit.
     let mut found = None;
     for slot in list(&first["slots"]) {
         let slot = slot["slot"].to_string();
-        let (code, content, text) = dump(&stage.cluster.data(1), &["--slot", &slot]).await;
+        let (code, content, text) = dump(&fixture.cluster.data(1), &["--slot", &slot]).await;
         assert_eq!(code, Some(0), "{text}");
         let commands = list(&content["commands"]).clone();
         found = commands
@@ -252,15 +254,15 @@ async fn dump_shows_what_replicas_agree_on_and_what_is_lost() {
         ),
         (&json!("decide"), &json!("commit"), 2)
     );
-    let (code, _, text) = dump(&stage.cluster.data(1), &["--slot", "999999"]).await;
+    let (code, _, text) = dump(&fixture.cluster.data(1), &["--slot", "999999"]).await;
     assert_eq!(
-        (code, text.contains("there is no record of slot 999999")),
+        (code, text.contains("this replica has no record of slot 999999")),
         (Some(1), true),
         "{text}"
     );
 
-    // A copy, without its lock, and with a batch that has rotted.
-    let copy = stage.path().join("copy");
+    // Make a copy without the lock file, then corrupt one of its batches.
+    let copy = fixture.path().join("copy");
     std::fs::create_dir(&copy).unwrap();
     for (name, bytes) in before.iter().filter(|(name, _)| *name != "lock") {
         std::fs::write(copy.join(name), bytes).unwrap();
@@ -268,20 +270,20 @@ async fn dump_shows_what_replicas_agree_on_and_what_is_lost() {
     let (code, of_copy, text) = dump(&copy, &[]).await;
     assert_eq!((code, &of_copy["slots"]), (Some(0), &first["slots"]), "{text}");
     let segment = before.keys().find(|name| name.starts_with("segment-")).unwrap();
-    let mut rotten = before[segment].clone();
-    for byte in &mut rotten[3 * 4096 + 8..3 * 4096 + 64] {
+    let mut corrupted_bytes = before[segment].clone();
+    for byte in &mut corrupted_bytes[3 * 4096 + 8..3 * 4096 + 64] {
         *byte ^= 0x55;
     }
-    std::fs::write(copy.join(segment), rotten).unwrap();
-    let (code, damaged, text) = dump(&copy, &[]).await;
+    std::fs::write(copy.join(segment), corrupted_bytes).unwrap();
+    let (code, corrupt, text) = dump(&copy, &[]).await;
     assert_eq!(
-        (code, list(&damaged["corrupt"]).is_empty()),
+        (code, list(&corrupt["corrupt"]).is_empty()),
         (Some(1), false),
-        "{text}{damaged}"
+        "{text}{corrupt}"
     );
-    assert!(!list(&damaged["slots"]).is_empty(), "the rest is shown");
+    assert!(!list(&corrupt["slots"]).is_empty(), "the intact slots are shown");
 
-    // Without a readable identity, only the segments say whose directory it is.
+    // Without a readable identity file, only the segments identify the directory's owner.
     std::fs::write(copy.join("identity"), "format = what").unwrap();
     let (code, anonymous, text) = dump(&copy, &[]).await;
     assert_eq!(
@@ -294,9 +296,9 @@ async fn dump_shows_what_replicas_agree_on_and_what_is_lost() {
         "{text}"
     );
     assert_eq!(list(&anonymous["problems"]).len(), 1, "{anonymous}");
-    assert_eq!(anonymous["slots"], damaged["slots"]);
+    assert_eq!(anonymous["slots"], corrupt["slots"]);
 
-    // A segment that is cut short: the dump says that the end is lost.
+    // For a truncated segment, the dump reports that the end of the log is lost.
     std::fs::write(copy.join(segment), &before[segment][..5 * 4096]).unwrap();
     let (code, cut, _) = dump(&copy, &[]).await;
     let problems = cut["problems"].to_string();
@@ -307,22 +309,22 @@ async fn dump_shows_what_replicas_agree_on_and_what_is_lost() {
     );
     std::fs::remove_file(copy.join(segment)).unwrap();
     let (code, _, text) = dump(&copy, &[]).await;
-    let says = text.contains("no readable identity and no readable segment");
-    assert_eq!((code, says), (Some(3), true), "{text}");
+    let is_reported = text.contains("no readable identity and no readable segment");
+    assert_eq!((code, is_reported), (Some(3), true), "{text}");
 }
 
-/// J7: an operator can give up a database that will never return, so that no commit waits for it.
+/// J7: an operator can settle the branches of a permanently lost database, so that no commit waits for it.
 #[tokio::test]
-async fn an_operator_forgets_a_database_that_is_gone() {
-    let mut stage = Stage::start("forgotten").await;
-    stage.there.arm(Point::Delivered).await;
-    let transfer = stage.transfer("t", 0, LONG_MS);
-    stage.there.paused(Point::Delivered).await;
+async fn operator_forgets_lost_database() {
+    let mut fixture = BankFixture::start("forgotten").await;
+    fixture.destination.arm(Failpoint::BeforeLocalCommit).await;
+    let transfer = fixture.transfer("t", 0, LONG_DEADLINE_MS);
+    fixture.destination.paused(Failpoint::BeforeLocalCommit).await;
     let reply = transfer.await.unwrap().unwrap();
     assert_eq!(reply.verdict(), Verdict::Committed, "{}", reply.text);
-    stage.there.kill().await;
+    fixture.destination.kill().await;
     let gone = synod_processes::eventually("one commit waits for one database", async || {
-        let listed = stage.cluster.ask(&["txn", "list", "--in-doubt"]).await.1;
+        let listed = fixture.cluster.cli(&["txn", "list", "--in-doubt"]).await.1;
         let branches = list(&listed["transactions"][0]["branches"]).clone();
         (branches.len() == 1).then(|| branches[0]["resource"].as_str().unwrap().to_owned())
     })
@@ -336,19 +338,19 @@ async fn an_operator_forgets_a_database_that_is_gone() {
         "--reason",
         "its disk is scrap",
     ];
-    let (code, told) = stage.cluster.ask(&forget).await;
+    let (code, response) = fixture.cluster.cli(&forget).await;
     assert_eq!(
-        (code, &told["count"], &told["forgotten"]),
+        (code, &response["count"], &response["forgotten"]),
         (Some(1), &json!(1), &json!(false))
     );
-    let (code, told) = stage.cluster.ask(&[&forget[..], &["--yes"]].concat()).await;
+    let (code, response) = fixture.cluster.cli(&[&forget[..], &["--yes"]].concat()).await;
     assert_eq!(
-        (code, &told["count"], &told["forgotten"]),
+        (code, &response["count"], &response["forgotten"]),
         (Some(0), &json!(1), &json!(true))
     );
-    stage.cluster.all_delivered().await;
-    let (_, told) = stage.cluster.ask(&["records"]).await;
-    let text = told["records"][0]["text"].as_str().unwrap();
-    assert!(text.starts_with("ada took the delivery to branch "), "{text}");
+    fixture.cluster.wait_all_delivered().await;
+    let (_, response) = fixture.cluster.cli(&["audit"]).await;
+    let text = response["records"][0]["text"].as_str().unwrap();
+    assert!(text.starts_with("ada marked the delivery to branch "), "{text}");
     assert!(text.ends_with(" as settled: its disk is scrap"), "{text}");
 }

@@ -1,37 +1,37 @@
-//! Faults without a lost disk or a lost process: a leader that sleeps, a reply that is lost, an initiator that comes
-//! back too late, and a participant that is away when its commit is delivered.
+//! Transient faults: a paused leader, a lost response, an initiator that returns too late, and a participant
+//! that is unavailable when its commit is delivered.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde_json::{Value, json};
 use synod_processes::bank::Verdict;
-use synod_processes::load::{Answers, Load, account_of};
-use synod_processes::proxy::Proxy;
-use synod_processes::stage::{LONG_MS, SHORT_MS, Stage};
-use synod_processes::{Point, account, eventually};
+use synod_processes::fixture::{BankFixture, LONG_DEADLINE_MS, SHORT_DEADLINE_MS};
+use synod_processes::load::{TransferLoad, TransferResponses, account_of};
+use synod_processes::proxy::LossyProxy;
+use synod_processes::{Failpoint, account, eventually};
 use tokio::time::{Instant, sleep_until};
 
 const CALLER_COUNT: usize = 8;
 
 const COMMIT_COUNT: usize = 40;
 
-/// How long the leader sleeps. This is the fault itself, and not a wait for anything.
-const PAUSE: Duration = Duration::from_secs(5);
+/// Duration of the leader's pause. This is the injected fault, not a wait for a condition.
+const LEADER_PAUSE: Duration = Duration::from_secs(5);
 
-/// How soon commits go on once the offices have found the new leader.
-const RESUME: Duration = Duration::from_secs(2);
+/// Maximum time for commits to resume once the services have found the new leader.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a participant stays away from the delivery of its commit: until after the transaction's deadline.
-const AWAY: Duration = Duration::from_secs(10);
+/// Duration of the participant's outage, which lasts past the transaction's deadline.
+const OUTAGE: Duration = Duration::from_secs(10);
 
-/// How soon idle offices must have a session with the next leader when theirs falls silent: 2.5 s of keep-alive, half a
-/// second of election, a redirect, and what a busy machine adds.
-const NOTICE: Duration = Duration::from_secs(5);
+/// Maximum time for idle services to connect to the new leader after theirs becomes unresponsive: 2.5 s for
+/// the keep-alive, 0.5 s for the election, a redirect, and slack for a busy machine.
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What `synod txn list --in-doubt` shows.
-async fn in_doubt(stage: &Stage) -> Vec<Value> {
-    let (code, report) = stage.cluster.ask(&["txn", "list", "--in-doubt"]).await;
+/// Returns the transactions listed by `synod txn list --in-doubt`.
+async fn in_doubt(fixture: &BankFixture) -> Vec<Value> {
+    let (code, report) = fixture.cluster.cli(&["txn", "list", "--in-doubt"]).await;
     assert_eq!(
         (code, &report["inquiries_dropped_count"]),
         (Some(0), &json!(0)),
@@ -40,104 +40,107 @@ async fn in_doubt(stage: &Stage) -> Vec<Value> {
     report["transactions"].as_array().unwrap().clone()
 }
 
-/// Checks that the files hold exactly the transfers that callers were told are committed. An office notices a silent
-/// leader only when its session's keep-alive fails, and until then its finished branches keep their locks. So a
-/// transfer may be refused because its account is locked, but for no other reason.
-async fn close_with_no_wrong_answer(mut stage: Stage, answers: &Answers) {
+/// Checks that the databases contain exactly the transfers reported as committed. A service detects an
+/// unresponsive leader only when its session's keep-alive fails, and its prepared branches keep their locks
+/// until then. A transfer may therefore be rejected because its account is locked, but for no other reason.
+async fn verify_responses(mut fixture: BankFixture, responses: &TransferResponses) {
     let mut committed = BTreeSet::new();
-    for (transfer, answer) in answers {
-        let reply = answer
+    for (transfer, response) in responses {
+        let reply = response
             .as_ref()
-            .unwrap_or_else(|| panic!("{transfer} was not answered"));
+            .unwrap_or_else(|| panic!("{transfer} got no response"));
         match reply.verdict() {
             Verdict::Committed => {
                 committed.insert(transfer.clone());
             }
-            Verdict::Refused if reply.text.contains("stayed locked") => {}
+            Verdict::Rejected if reply.text.contains("waiting for the lock") => {}
             other => panic!("{transfer}: {other:?}: {}", reply.text),
         }
     }
-    assert_eq!(stage.booked(account_of).await, committed);
+    assert_eq!(fixture.verify_ledgers(account_of).await, committed);
 }
 
-/// A5, A16, T1: the leader stops for some seconds under load, and then goes on. Meanwhile another leader has taken over
-/// and work has gone on. No answer is wrong, and the old leader becomes a follower.
+/// A5, A16, T1: the leader is paused for several seconds under load and then resumed. Meanwhile a new leader
+/// takes over and commits continue. No response is wrong, and the old leader becomes a follower.
 #[tokio::test]
-async fn a_leader_that_sleeps_under_load_is_replaced_and_steps_down() {
-    let mut stage = Stage::start("pause").await;
-    let load = Load::start(&stage.here, CALLER_COUNT, LONG_MS);
-    load.commits(COMMIT_COUNT).await;
-    let old = stage.cluster.leader().await;
-    stage.cluster.stop(old);
-    let woken_at = Instant::now() + PAUSE;
+async fn paused_leader_is_replaced_and_steps_down() {
+    let mut fixture = BankFixture::start("pause").await;
+    let load = TransferLoad::start(&fixture.source, CALLER_COUNT, LONG_DEADLINE_MS);
+    load.wait_for_commits(COMMIT_COUNT).await;
+    let old = fixture.cluster.leader().await;
+    fixture.cluster.pause(old);
+    let woken_at = Instant::now() + LEADER_PAUSE;
 
-    let new = stage.cluster.leader().await;
+    let new = fixture.cluster.leader().await;
     assert_ne!(new, old);
-    eventually("both offices found the new leader", async || {
-        (stage.cluster.status(new).await?.session_count >= 2).then_some(())
+    eventually("both services connect to the new leader", async || {
+        (fixture.cluster.status(new).await?.session_count >= 2).then_some(())
     })
     .await;
     let found_at = Instant::now();
-    load.commits(1).await;
-    assert!(found_at.elapsed() < RESUME, "{:?}", found_at.elapsed());
-    load.commits(COMMIT_COUNT).await;
+    load.wait_for_commits(1).await;
+    assert!(found_at.elapsed() < RESUME_TIMEOUT, "{:?}", found_at.elapsed());
+    load.wait_for_commits(COMMIT_COUNT).await;
 
     sleep_until(woken_at).await;
-    stage.cluster.wake(old);
-    eventually("the old leader follows", async || {
-        let status = stage.cluster.status(old).await?;
+    fixture.cluster.resume(old);
+    eventually("the old leader becomes a follower", async || {
+        let status = fixture.cluster.status(old).await?;
         (status.role == "follower" && status.leader != old).then_some(())
     })
     .await;
-    load.commits(COMMIT_COUNT).await;
-    let answers = load.stop().await;
-    close_with_no_wrong_answer(stage, &answers).await;
+    load.wait_for_commits(COMMIT_COUNT).await;
+    let responses = load.stop().await;
+    verify_responses(fixture, &responses).await;
 }
 
-/// A5, B10: a leader stops, with open connections, while no participant asks it for anything. The idle participants
-/// notice, and have sessions with the next leader soon, so that no delivery waits long for them.
+/// A5, B10: the leader is paused, with its connections open, while all participants are idle. They detect
+/// this and promptly connect to the new leader, so that deliveries to them are not delayed for long.
 #[tokio::test]
-async fn idle_participants_notice_a_silent_leader() {
-    let mut stage = Stage::start("silent").await;
-    let reply = stage.transfer("t", 0, LONG_MS).await.unwrap();
+async fn idle_participants_detect_unresponsive_leader() {
+    let mut fixture = BankFixture::start("silent").await;
+    let reply = fixture.transfer("t", 0, LONG_DEADLINE_MS).await.unwrap();
     assert_eq!(reply.unwrap().verdict(), Verdict::Committed);
-    stage.settled().await;
-    let old = stage.cluster.leader().await;
-    stage.cluster.stop(old);
+    fixture.wait_until_idle().await;
+    let old = fixture.cluster.leader().await;
+    fixture.cluster.pause(old);
     let stopped_at = Instant::now();
-    let new = stage.cluster.leader().await;
+    let new = fixture.cluster.leader().await;
     let elected = stopped_at.elapsed();
-    eventually("both offices found the new leader", async || {
-        (stage.cluster.status(new).await?.session_count >= 2).then_some(())
+    eventually("both services connect to the new leader", async || {
+        (fixture.cluster.status(new).await?.session_count >= 2).then_some(())
     })
     .await;
     let noticed = stopped_at.elapsed();
-    eprintln!("the next leader served after {elected:?}, both offices were with it after {noticed:?}");
-    assert!(noticed < NOTICE, "{noticed:?}");
-    stage.cluster.wake(old);
-    assert_eq!(stage.booked(|_| account(0)).await, ["t".to_owned()].into());
+    eprintln!("new leader elected after {elected:?}; both services connected after {noticed:?}");
+    assert!(noticed < DETECTION_TIMEOUT, "{noticed:?}");
+    fixture.cluster.resume(old);
+    assert_eq!(
+        fixture.verify_ledgers(|_| account(0)).await,
+        ["t".to_owned()].into()
+    );
 }
 
-/// B8: the commit is in the log, and the reply is lost with its connection. The initiator asks again and gets the same
-/// answer, and the work has taken effect once.
+/// B8: the commit is in the log, but the response is lost with its connection. The initiator retries and gets
+/// the same outcome, and the work is applied exactly once.
 #[tokio::test]
-async fn a_commit_whose_reply_is_lost_is_told_the_same_again() {
-    let mut stage = Stage::without_offices("reply-lost").await;
-    let leader = stage.cluster.leader().await;
-    let wire = Proxy::start(stage.cluster.address(leader)).await;
-    stage.here.connect_by(wire.address());
-    stage.here.start().await;
-    stage.there.start().await;
-    stage.here.arm(Point::Voted).await;
-    let transfer = stage.transfer("t", 0, LONG_MS);
-    let gtid = stage.here.paused(Point::Voted).await;
-    wire.lose_replies();
-    stage.here.go().await;
-    // The outcome is in the log, so the leader has replied, and the proxy has dropped the reply.
-    assert!(stage.is_committed(gtid).await);
-    let before = stage.cluster.outcome(gtid).await;
-    assert!(!transfer.is_finished(), "nobody was told");
-    wire.cut();
+async fn commit_retry_after_lost_response_returns_same_outcome() {
+    let mut fixture = BankFixture::without_services("reply-lost").await;
+    let leader = fixture.cluster.leader().await;
+    let proxy = LossyProxy::start(fixture.cluster.address(leader)).await;
+    fixture.source.connect_via(proxy.address());
+    fixture.source.start().await;
+    fixture.destination.start().await;
+    fixture.source.arm(Failpoint::BeforeCommitRequest).await;
+    let transfer = fixture.transfer("t", 0, LONG_DEADLINE_MS);
+    let gtid = fixture.source.paused(Failpoint::BeforeCommitRequest).await;
+    proxy.drop_responses();
+    fixture.source.resume().await;
+    // The outcome is in the log, so the leader has responded and the proxy has dropped the response.
+    assert!(fixture.is_committed(gtid).await);
+    let before = fixture.cluster.outcome(gtid).await;
+    assert!(!transfer.is_finished(), "the initiator has received no response");
+    proxy.cut();
     let reply = transfer.await.unwrap().unwrap();
     assert_eq!(
         (reply.verdict(), reply.gtid),
@@ -145,7 +148,7 @@ async fn a_commit_whose_reply_is_lost_is_told_the_same_again() {
         "{}",
         reply.text
     );
-    stage.settled().await;
+    fixture.wait_until_idle().await;
     let named = |status| match status {
         synod_proto::session::TransactionStatus::Committed { branches, .. } => branches
             .into_iter()
@@ -153,24 +156,25 @@ async fn a_commit_whose_reply_is_lost_is_told_the_same_again() {
             .collect::<BTreeSet<_>>(),
         other => panic!("{other:?}"),
     };
-    assert_eq!(named(stage.cluster.outcome(gtid).await), named(before));
-    let booked = stage.booked(|_| account(0)).await;
-    assert_eq!(booked, ["t".to_owned()].into());
+    assert_eq!(named(fixture.cluster.outcome(gtid).await), named(before));
+    let recorded = fixture.verify_ledgers(|_| account(0)).await;
+    assert_eq!(recorded, ["t".to_owned()].into());
 }
 
-/// T6, T8: the initiator dies after the votes and stays away. The other branch asks for the outcome, an operator sees
-/// since when, and the deadline aborts the transaction. No branch stays in doubt.
+/// T6, T8: the initiator crashes after the votes and stays down. The other branch inquires about the outcome,
+/// an operator can see how long it has been in doubt, and the transaction aborts at its deadline. No branch
+/// stays in doubt.
 #[tokio::test]
-async fn branches_without_their_initiator_abort_after_the_deadline() {
-    let mut stage = Stage::start("orphans").await;
-    stage.here.arm(Point::Voted).await;
-    let transfer = stage.transfer("t", 0, 2 * SHORT_MS);
-    let gtid = stage.here.paused(Point::Voted).await;
-    stage.here.kill().await;
+async fn orphaned_branches_abort_after_deadline() {
+    let mut fixture = BankFixture::start("orphans").await;
+    fixture.source.arm(Failpoint::BeforeCommitRequest).await;
+    let transfer = fixture.transfer("t", 0, 2 * SHORT_DEADLINE_MS);
+    let gtid = fixture.source.paused(Failpoint::BeforeCommitRequest).await;
+    fixture.source.kill().await;
     assert!(transfer.await.unwrap().is_err());
 
-    let orphan = eventually("the branch inquires, and the operator is shown it", async || {
-        in_doubt(&stage).await.into_iter().next()
+    let orphan = eventually("the branch inquires and is listed as in doubt", async || {
+        in_doubt(&fixture).await.into_iter().next()
     })
     .await;
     assert_eq!(
@@ -178,41 +182,46 @@ async fn branches_without_their_initiator_abort_after_the_deadline() {
         (&json!(gtid.to_string()), &json!("undecided"))
     );
     assert!(orphan["since_unix_ms"].as_u64() >= orphan["began_at_unix_ms"].as_u64());
-    let deadline = gtid.began_at().plus(2 * SHORT_MS).0;
-    let told = orphan["deadline_unix_ms"].as_u64().unwrap();
-    assert!(told.abs_diff(deadline) < 1_000, "{told} {deadline}");
+    let deadline = gtid.began_at().plus(2 * SHORT_DEADLINE_MS).0;
+    let reported = orphan["deadline_unix_ms"].as_u64().unwrap();
+    assert!(reported.abs_diff(deadline) < 1_000, "{reported} {deadline}");
     let branches = orphan["branches"].as_array().unwrap();
-    assert_eq!(branches.len(), 1, "only the other office is alive to ask");
+    assert_eq!(
+        branches.len(),
+        1,
+        "only the other service is running and can inquire"
+    );
     assert_eq!(branches[0]["waits_for"], json!("outcome"));
 
-    eventually("the branch there is not in doubt any more", async || {
-        (stage.there.in_doubt_count().await? == 0).then_some(())
+    eventually("the destination's branch is no longer in doubt", async || {
+        (fixture.destination.in_doubt_count().await? == 0).then_some(())
     })
     .await;
-    assert!(!stage.is_committed(gtid).await);
-    assert_eq!(in_doubt(&stage).await, Vec::<Value>::new());
-    stage.here.start().await;
-    stage.settled().await;
-    assert!(stage.booked(|_| account(0)).await.is_empty());
+    assert!(!fixture.is_committed(gtid).await);
+    assert_eq!(in_doubt(&fixture).await, Vec::<Value>::new());
+    fixture.source.start().await;
+    fixture.wait_until_idle().await;
+    assert!(fixture.verify_ledgers(|_| account(0)).await.is_empty());
 }
 
-/// B10, B20, T8: a participant is away when its commit is delivered. The commit stays unfinished, also after a change
-/// of leader, and an operator sees which branch it waits for. The participant gets the commit when it is back.
+/// B10, B20, T8: a participant is down when its commit is delivered. The commit stays unfinished, even across
+/// a leader change, and an operator can see which branch it is waiting for. The participant receives the
+/// commit when it returns.
 #[tokio::test]
-async fn a_commit_waits_for_a_participant_that_is_away() {
-    let mut stage = Stage::start("away").await;
-    stage.there.arm(Point::Delivered).await;
-    let deadline_ms = u64::try_from(AWAY.as_millis()).unwrap();
-    let transfer = stage.transfer("t", 0, deadline_ms);
-    let gtid = stage.there.paused(Point::Delivered).await;
+async fn commit_waits_for_unavailable_participant() {
+    let mut fixture = BankFixture::start("unavailable").await;
+    fixture.destination.arm(Failpoint::BeforeLocalCommit).await;
+    let deadline_ms = u64::try_from(OUTAGE.as_millis()).unwrap();
+    let transfer = fixture.transfer("t", 0, deadline_ms);
+    let gtid = fixture.destination.paused(Failpoint::BeforeLocalCommit).await;
     let reply = transfer.await.unwrap().unwrap();
     assert_eq!(reply.verdict(), Verdict::Committed, "{}", reply.text);
-    stage.there.kill().await;
-    let back_at = Instant::now() + AWAY;
+    fixture.destination.kill().await;
+    let back_at = Instant::now() + OUTAGE;
 
-    let owed = async |stage: &Stage| {
+    let pending_delivery = async |fixture: &BankFixture| {
         let found = eventually("one commit waits for one branch", async || {
-            let found = in_doubt(stage).await;
+            let found = in_doubt(fixture).await;
             let is_here_done = found
                 .first()
                 .is_some_and(|one| one["branches"].as_array().map(Vec::len) == Some(1));
@@ -231,19 +240,23 @@ async fn a_commit_waits_for_a_participant_that_is_away() {
             one["branches"][0]["resource"].clone(),
         )
     };
-    let first = owed(&stage).await;
-    // The log has the unfinished commit, so the next leader shows the same branch and the same time.
-    let leader = stage.cluster.leader().await;
-    stage.cluster.kill(leader).await;
-    stage.cluster.leader().await;
-    assert_eq!(owed(&stage).await, first);
-    stage.cluster.start_replica(leader).await;
+    let first = pending_delivery(&fixture).await;
+    // The unfinished commit is in the log, so the new leader reports the same branch and time.
+    let leader = fixture.cluster.leader().await;
+    fixture.cluster.kill(leader).await;
+    fixture.cluster.leader().await;
+    assert_eq!(pending_delivery(&fixture).await, first);
+    fixture.cluster.start_replica(leader).await;
     sleep_until(back_at).await;
-    assert_eq!(owed(&stage).await, first, "it is never given up");
+    assert_eq!(
+        pending_delivery(&fixture).await,
+        first,
+        "the delivery is never abandoned"
+    );
 
-    stage.there.start().await;
-    stage.settled().await;
-    assert_eq!(in_doubt(&stage).await, Vec::<Value>::new());
-    let booked = stage.booked(|_| account(0)).await;
-    assert_eq!(booked, ["t".to_owned()].into());
+    fixture.destination.start().await;
+    fixture.wait_until_idle().await;
+    assert_eq!(in_doubt(&fixture).await, Vec::<Value>::new());
+    let recorded = fixture.verify_ledgers(|_| account(0)).await;
+    assert_eq!(recorded, ["t".to_owned()].into());
 }

@@ -1,65 +1,68 @@
-//! An initiator that gets no reply to its commit request (T7): `InDoubt`, and how `resolve` finds the outcome.
+//! An initiator that gets no response to its commit request (T7): the `InDoubt` error, and finding the
+//! outcome with `resolve`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use synod_processes::bank::Verdict;
-use synod_processes::program::{command, run};
-use synod_processes::stage::{LONG_MS, Stage};
-use synod_processes::{Point, account};
+use synod_processes::fixture::{BankFixture, LONG_DEADLINE_MS};
+use synod_processes::process::{command, run};
+use synod_processes::{Failpoint, account};
 use synod_proto::ids::Gtid;
 use synod_proto::session::{AbortCause, AbortKind, TransactionStatus};
 
-/// Much longer than a round trip, and much shorter than a session takes to notice a silent leader.
+/// Much longer than a round trip, and much shorter than the time a session needs to detect an unresponsive
+/// leader.
 const OUTCOME_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Stops the leader before the initiator sends its commit request, which then gets no reply. Returns the stage with the
-/// initiator in doubt, the stopped replica, the transaction, and the answer to come.
-async fn in_doubt(cluster: &str) -> (Stage, u32, Gtid, tokio::task::JoinHandle<(Verdict, bool)>) {
-    let mut stage = Stage::without_offices(cluster).await;
-    stage.here.outcome_timeout = OUTCOME_TIMEOUT;
-    stage.here.start().await;
-    stage.there.start().await;
-    stage.here.arm(Point::Voted).await;
-    stage.here.arm(Point::Doubted).await;
-    let transfer = stage.transfer("t", 0, LONG_MS);
-    let gtid = stage.here.paused(Point::Voted).await;
-    let old = stage.cluster.leader().await;
-    stage.cluster.stop(old);
-    stage.here.go().await;
-    assert_eq!(stage.here.paused(Point::Doubted).await, gtid);
-    let answer = tokio::spawn(async move {
+/// Pauses the leader before the initiator sends its commit request, which therefore gets no response. Returns
+/// the fixture with the initiator in doubt, the paused replica, the gtid and the pending response.
+async fn in_doubt(cluster: &str) -> (BankFixture, u32, Gtid, tokio::task::JoinHandle<(Verdict, bool)>) {
+    let mut fixture = BankFixture::without_services(cluster).await;
+    fixture.source.outcome_timeout = OUTCOME_TIMEOUT;
+    fixture.source.start().await;
+    fixture.destination.start().await;
+    fixture.source.arm(Failpoint::BeforeCommitRequest).await;
+    fixture.source.arm(Failpoint::BeforeResolve).await;
+    let transfer = fixture.transfer("t", 0, LONG_DEADLINE_MS);
+    let gtid = fixture.source.paused(Failpoint::BeforeCommitRequest).await;
+    let old = fixture.cluster.leader().await;
+    fixture.cluster.pause(old);
+    fixture.source.resume().await;
+    assert_eq!(fixture.source.paused(Failpoint::BeforeResolve).await, gtid);
+    let response = tokio::spawn(async move {
         let reply = transfer.await.unwrap().unwrap();
         (reply.verdict(), reply.was_in_doubt)
     });
-    // This waits until the other replicas have a leader.
-    assert_ne!(stage.cluster.leader().await, old);
-    (stage, old, gtid, answer)
+    // Waits until the other replicas have elected a leader.
+    assert_ne!(fixture.cluster.leader().await, old);
+    (fixture, old, gtid, response)
 }
 
-async fn close(mut stage: Stage, expected: &[&str]) {
+async fn close(mut fixture: BankFixture, expected: &[&str]) {
     let expected: BTreeSet<_> = expected.iter().map(ToString::to_string).collect();
-    assert_eq!(stage.booked(|_| account(0)).await, expected);
+    assert_eq!(fixture.verify_ledgers(|_| account(0)).await, expected);
 }
 
-/// B8: the leader dies with the request. The next leader gets the same request, and it commits.
+/// B8: the leader crashes before processing the request. The request is resent to the new leader and commits.
 #[tokio::test]
-async fn a_commit_in_doubt_is_resolved_to_what_the_log_says() {
-    let (mut stage, old, gtid, answer) = in_doubt("doubt-commit").await;
-    stage.cluster.kill(old).await;
-    stage.here.go().await;
-    assert_eq!(answer.await.unwrap(), (Verdict::Committed, true));
-    assert!(stage.is_committed(gtid).await);
-    stage.cluster.start_replica(old).await;
-    close(stage, &["t"]).await;
+async fn in_doubt_commit_resolves_to_logged_outcome() {
+    let (mut fixture, old, gtid, response) = in_doubt("doubt-commit").await;
+    fixture.cluster.kill(old).await;
+    fixture.source.resume().await;
+    assert_eq!(response.await.unwrap(), (Verdict::Committed, true));
+    assert!(fixture.is_committed(gtid).await);
+    fixture.cluster.start_replica(old).await;
+    close(fixture, &["t"]).await;
 }
 
-/// B7: an operator's abort is in the log before the commit request. The abort wins, and the initiator is told.
+/// B7: an operator's abort reaches the log before the commit request. The abort wins and is reported to the
+/// initiator.
 #[tokio::test]
-async fn a_commit_in_doubt_learns_that_it_lost() {
-    let (mut stage, old, gtid, answer) = in_doubt("doubt-abort").await;
-    // The stopped replica would take the connection and not answer, so name the new leader.
-    let leader = stage.cluster.address(stage.cluster.leader().await);
+async fn b7_in_doubt_commit_resolves_to_earlier_abort() {
+    let (mut fixture, old, gtid, response) = in_doubt("doubt-abort").await;
+    // The paused replica would accept the connection and never respond, so address the new leader directly.
+    let leader = fixture.cluster.address(fixture.cluster.leader().await);
     let mut resolve = command("synod");
     resolve.args([
         "txn",
@@ -73,27 +76,27 @@ async fn a_commit_in_doubt_learns_that_it_lost() {
     let resolved = run(resolve).await;
     assert_eq!(resolved.status.code(), Some(0), "{resolved:?}");
 
-    stage.cluster.kill(old).await;
-    stage.here.go().await;
-    assert_eq!(answer.await.unwrap(), (Verdict::Aborted, true));
+    fixture.cluster.kill(old).await;
+    fixture.source.resume().await;
+    assert_eq!(response.await.unwrap(), (Verdict::Aborted, true));
     let cause = AbortCause::new(AbortKind::Operator, "ada: stuck");
     assert_eq!(
-        stage.cluster.outcome(gtid).await,
+        fixture.cluster.outcome(gtid).await,
         TransactionStatus::Aborted(cause)
     );
-    stage.cluster.start_replica(old).await;
-    close(stage, &[]).await;
+    fixture.cluster.start_replica(old).await;
+    close(fixture, &[]).await;
 }
 
-/// A5, T10: the old leader slept through an election, with a request in its socket. When it wakes up it must decide
-/// nothing, and answer nothing from its memory.
+/// A5, T10: the old leader was paused through an election, with a request in its socket buffer. When it
+/// resumes, it must neither decide anything nor respond from stale state.
 #[tokio::test]
-async fn a_leader_that_slept_decides_nothing() {
-    let (mut stage, old, gtid, answer) = in_doubt("doubt-sleep").await;
-    stage.cluster.wake(old);
-    stage.here.go().await;
-    assert_eq!(answer.await.unwrap(), (Verdict::Committed, true));
-    stage.cluster.leader().await;
-    assert!(stage.is_committed(gtid).await);
-    close(stage, &["t"]).await;
+async fn resumed_stale_leader_decides_nothing() {
+    let (mut fixture, old, gtid, response) = in_doubt("doubt-sleep").await;
+    fixture.cluster.resume(old);
+    fixture.source.resume().await;
+    assert_eq!(response.await.unwrap(), (Verdict::Committed, true));
+    fixture.cluster.leader().await;
+    assert!(fixture.is_committed(gtid).await);
+    close(fixture, &["t"]).await;
 }

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use synod_processes::ledger::{Ledger, check};
+use synod_processes::ledger::{BankLedger, check};
 use synod_processes::{ACCOUNT_COUNT, OPENING_BALANCE, account};
 
-fn ledger(account: &str, transfer: &str, amount: i64) -> Ledger {
-    let mut ledger = Ledger::default();
+fn ledger(account: &str, transfer: &str, amount: i64) -> BankLedger {
+    let mut ledger = BankLedger::default();
     for index in 0..ACCOUNT_COUNT {
         ledger
             .accounts
@@ -18,27 +18,31 @@ fn ledger(account: &str, transfer: &str, amount: i64) -> Ledger {
     ledger
 }
 
-fn outcome(here: &Ledger, there: &Ledger) -> Result<BTreeSet<String>, String> {
+fn outcome(here: &BankLedger, there: &BankLedger) -> Result<BTreeSet<String>, String> {
     let checked = std::panic::catch_unwind(|| check(here, there, |_| account(0)));
-    checked.map_err(|panic| *panic.downcast::<String>().expect("a panic with arguments"))
+    checked.map_err(|panic| {
+        *panic
+            .downcast::<String>()
+            .expect("the panic has a formatted message")
+    })
 }
 
 #[test]
-fn what_does_not_add_up_is_found() {
+fn invariant_violations_are_detected() {
     let (here, there) = (ledger("account-00", "t", -5), ledger("account-00", "t", 5));
     assert_eq!(outcome(&here, &there), Ok(["t".to_owned()].into()));
 
-    let half = Ledger {
+    let half = BankLedger {
         transfers: BTreeMap::new(),
         ..there.clone()
     };
-    assert!(outcome(&here, &half).is_err_and(|text| text.contains("at both offices, or at neither")));
+    assert!(outcome(&here, &half).is_err_and(|text| text.contains("in both services or in neither")));
     let twice = ledger("account-00", "t", 10);
-    assert!(outcome(&here, &twice).is_err_and(|text| text.contains("at both offices, or at neither")));
+    assert!(outcome(&here, &twice).is_err_and(|text| text.contains("in both services or in neither")));
     let mut unbooked = there.clone();
     *unbooked.accounts.get_mut("account-07").unwrap() += 1;
     assert!(outcome(&here, &unbooked).is_err_and(|text| text.contains("every balance")));
-    let waiting = Ledger {
+    let waiting = BankLedger {
         in_doubt_count: 1,
         ..there
     };

@@ -1,4 +1,4 @@
-//! Many transfers at once, while replicas, offices or all processes are killed or stopped in good order.
+//! Concurrent transfers while replicas, services or all processes are killed or stopped gracefully.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,95 +8,98 @@ use rand::seq::SliceRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 use synod_processes::bank::Verdict;
 use synod_processes::cluster::REPLICAS;
-use synod_processes::load::{Answers, Load, account_of};
-use synod_processes::stage::{LONG_MS, SHORT_MS, Stage};
+use synod_processes::fixture::{BankFixture, LONG_DEADLINE_MS, SHORT_DEADLINE_MS};
+use synod_processes::load::{TransferLoad, TransferResponses, account_of};
 use tokio::time::sleep;
 
 const CALLER_COUNT: usize = 16;
 
-/// How many commits there are between two faults: enough for every caller to be in the middle of a transfer.
+/// Number of commits between two faults; enough for every client to be in the middle of a transfer.
 const COMMIT_COUNT: usize = 60;
 
-/// Waits until everything is settled, ends the offices, and compares the callers' answers with the files.
-async fn close_and_check(mut stage: Stage, answers: &Answers) {
-    let booked = stage.booked(account_of).await;
-    for (transfer, answer) in answers {
-        match answer.as_ref().map(|reply| (reply.verdict(), reply)) {
-            Some((Verdict::Committed, _)) => assert!(booked.contains(transfer), "{transfer} is lost"),
-            Some((Verdict::Aborted | Verdict::Refused, _)) => {
-                assert!(!booked.contains(transfer), "{transfer} took effect");
+/// Waits until the system is idle, stops the services and compares the clients' responses with the databases.
+async fn close_and_check(mut fixture: BankFixture, responses: &TransferResponses) {
+    let recorded = fixture.verify_ledgers(account_of).await;
+    for (transfer, response) in responses {
+        match response.as_ref().map(|reply| (reply.verdict(), reply)) {
+            Some((Verdict::Committed, _)) => assert!(recorded.contains(transfer), "{transfer} is lost"),
+            Some((Verdict::Aborted | Verdict::Rejected, _)) => {
+                assert!(
+                    !recorded.contains(transfer),
+                    "{transfer} was applied although it was reported as failed"
+                );
             }
             Some((Verdict::Unspecified, reply)) => panic!("{transfer}: {}", reply.text),
-            // The call broke off: the files of both offices must agree, and nothing else was promised.
+            // The RPC failed, so the only guarantee is that both databases agree.
             None => {}
         }
     }
-    let asked: BTreeSet<_> = answers.keys().cloned().collect();
+    let requested: BTreeSet<_> = responses.keys().cloned().collect();
     assert!(
-        booked.is_subset(&asked),
-        "nothing took effect that nobody asked for"
+        recorded.is_subset(&requested),
+        "only requested transfers were applied"
     );
 }
 
 /// Checks that every transfer committed.
-fn assert_none_lost(answers: &Answers) {
-    for (transfer, answer) in answers {
-        let reply = answer
+fn assert_none_lost(responses: &TransferResponses) {
+    for (transfer, response) in responses {
+        let reply = response
             .as_ref()
-            .unwrap_or_else(|| panic!("{transfer} was not answered"));
+            .unwrap_or_else(|| panic!("{transfer} got no response"));
         assert_eq!(reply.verdict(), Verdict::Committed, "{transfer}: {}", reply.text);
     }
 }
 
-/// T1, T7: two leaders in a row die under load. Callers see a delay, and no transaction aborts.
+/// T1, T7: two successive leaders crash under load. Clients see a delay, and no transaction aborts.
 #[tokio::test]
 async fn leaders_killed_under_load_abort_nothing() {
-    let mut stage = Stage::start("load-leader").await;
-    let load = Load::start(&stage.here, CALLER_COUNT, LONG_MS);
+    let mut fixture = BankFixture::start("load-leader").await;
+    let load = TransferLoad::start(&fixture.source, CALLER_COUNT, LONG_DEADLINE_MS);
     for _ in 0..2 {
-        load.commits(COMMIT_COUNT).await;
-        let leader = stage.cluster.leader().await;
-        stage.cluster.kill(leader).await;
-        load.commits(COMMIT_COUNT).await;
-        stage.cluster.start_replica(leader).await;
+        load.wait_for_commits(COMMIT_COUNT).await;
+        let leader = fixture.cluster.leader().await;
+        fixture.cluster.kill(leader).await;
+        load.wait_for_commits(COMMIT_COUNT).await;
+        fixture.cluster.start_replica(leader).await;
     }
-    load.commits(COMMIT_COUNT).await;
-    let answers = load.stop().await;
-    assert_none_lost(&answers);
-    stage.cluster.leader().await;
-    close_and_check(stage, &answers).await;
+    load.wait_for_commits(COMMIT_COUNT).await;
+    let responses = load.stop().await;
+    assert_none_lost(&responses);
+    fixture.cluster.leader().await;
+    close_and_check(fixture, &responses).await;
 }
 
-/// All processes are killed under load, twice. What callers were told stands. A transfer without an answer has taken
-/// effect at both offices or at neither (B1, B11, L2, L7).
+/// All processes are killed under load, twice. Every reported outcome holds. A transfer without a response is
+/// applied in both services or in neither (B1, B11, L2, L7).
 #[tokio::test]
-async fn power_cuts_under_load_lose_nothing_that_was_told() {
-    let mut stage = Stage::start("load-power").await;
-    let load = Load::start(&stage.here, CALLER_COUNT, SHORT_MS);
+async fn power_failures_under_load_lose_no_acknowledged_commit() {
+    let mut fixture = BankFixture::start("load-power").await;
+    let load = TransferLoad::start(&fixture.source, CALLER_COUNT, SHORT_DEADLINE_MS);
     for _ in 0..2 {
-        load.commits(COMMIT_COUNT).await;
-        stage.cut_power().await;
-        stage.restore_power().await;
+        load.wait_for_commits(COMMIT_COUNT).await;
+        fixture.cut_power().await;
+        fixture.restore_power().await;
     }
-    load.commits(COMMIT_COUNT).await;
-    let answers = load.stop().await;
-    close_and_check(stage, &answers).await;
+    load.wait_for_commits(COMMIT_COUNT).await;
+    let responses = load.stop().await;
+    close_and_check(fixture, &responses).await;
 }
 
-/// Participants are killed under load: first the one that only votes, then the initiator.
+/// Participants are killed under load: first the destination, then the initiator.
 #[tokio::test]
-async fn offices_killed_under_load_come_back_and_agree() {
-    let mut stage = Stage::start("load-offices").await;
-    let load = Load::start(&stage.here, CALLER_COUNT, SHORT_MS);
-    load.commits(COMMIT_COUNT).await;
-    stage.there.kill().await;
-    stage.there.start().await;
-    load.commits(COMMIT_COUNT).await;
-    stage.here.kill().await;
-    stage.here.start().await;
-    load.commits(COMMIT_COUNT).await;
-    let answers = load.stop().await;
-    close_and_check(stage, &answers).await;
+async fn services_killed_under_load_recover_consistently() {
+    let mut fixture = BankFixture::start("load-services").await;
+    let load = TransferLoad::start(&fixture.source, CALLER_COUNT, SHORT_DEADLINE_MS);
+    load.wait_for_commits(COMMIT_COUNT).await;
+    fixture.destination.kill().await;
+    fixture.destination.start().await;
+    load.wait_for_commits(COMMIT_COUNT).await;
+    fixture.source.kill().await;
+    fixture.source.start().await;
+    load.wait_for_commits(COMMIT_COUNT).await;
+    let responses = load.stop().await;
+    close_and_check(fixture, &responses).await;
 }
 
 /// Leaders, followers and services are killed in random order and at random times, without waiting for recovery to
@@ -104,24 +107,24 @@ async fn offices_killed_under_load_come_back_and_agree() {
 #[tokio::test]
 async fn no_money_is_made_or_lost_under_random_kills() {
     #[derive(Clone, Copy)]
-    enum Victim {
+    enum KillTarget {
         Leader,
         Follower,
         FirstService,
         SecondService,
     }
-    use Victim::{FirstService, Follower, Leader, SecondService};
+    use KillTarget::{FirstService, Follower, Leader, SecondService};
 
     let mut rng = StdRng::seed_from_u64(5);
     let mut victims = [Leader, Leader, Follower, FirstService, SecondService].repeat(2);
     victims.shuffle(&mut rng);
-    let mut stage = Stage::start("load-random").await;
-    let forward = Load::start(&stage.here, 6, SHORT_MS);
-    let backward = Load::start(&stage.there, 2, SHORT_MS);
+    let mut fixture = BankFixture::start("load-random").await;
+    let forward = TransferLoad::start(&fixture.source, 6, SHORT_DEADLINE_MS);
+    let backward = TransferLoad::start(&fixture.destination, 2, SHORT_DEADLINE_MS);
     for victim in victims {
         sleep(Duration::from_millis(rng.random_range(200..1_500))).await;
         let downtime = Duration::from_millis(rng.random_range(0..800));
-        let leader = stage.cluster.busy_leader().await;
+        let leader = fixture.cluster.busy_leader().await;
         match victim {
             Leader | Follower => {
                 let id = if matches!(victim, Leader) {
@@ -129,15 +132,15 @@ async fn no_money_is_made_or_lost_under_random_kills() {
                 } else {
                     leader % 3 + 1
                 };
-                stage.cluster.kill(id).await;
+                fixture.cluster.kill(id).await;
                 sleep(downtime).await;
-                stage.cluster.start_replica(id).await;
+                fixture.cluster.start_replica(id).await;
             }
             FirstService | SecondService => {
                 let service = if matches!(victim, FirstService) {
-                    &mut stage.here
+                    &mut fixture.source
                 } else {
-                    &mut stage.there
+                    &mut fixture.destination
                 };
                 service.kill().await;
                 sleep(downtime).await;
@@ -145,33 +148,34 @@ async fn no_money_is_made_or_lost_under_random_kills() {
             }
         }
     }
-    tokio::join!(forward.commits(1), backward.commits(1));
-    let (mut answers, backward) = tokio::join!(forward.stop(), backward.stop());
-    answers.extend(backward);
-    close_and_check(stage, &answers).await;
+    tokio::join!(forward.wait_for_commits(1), backward.wait_for_commits(1));
+    let (mut responses, backward) = tokio::join!(forward.stop(), backward.stop());
+    responses.extend(backward);
+    close_and_check(fixture, &responses).await;
 }
 
-/// Each replica in turn gets SIGTERM, as in an upgrade. Each exits with 0, and no transaction aborts.
+/// Each replica in turn receives SIGTERM, as in a rolling upgrade. Each exits with code 0, and no transaction
+/// aborts.
 #[tokio::test]
-async fn replicas_that_end_in_good_order_lose_nothing() {
-    let mut stage = Stage::start("load-orderly").await;
-    let load = Load::start(&stage.here, CALLER_COUNT, LONG_MS);
-    // The leader ends first, and the others after it, so that a new leader may have to end as well.
-    let first = stage.cluster.leader().await;
+async fn rolling_restart_aborts_nothing() {
+    let mut fixture = BankFixture::start("load-orderly").await;
+    let load = TransferLoad::start(&fixture.source, CALLER_COUNT, LONG_DEADLINE_MS);
+    // Stop the leader first and the others afterwards, so that a new leader may be stopped as well.
+    let first = fixture.cluster.leader().await;
     let order = REPLICAS.map(|offset| (first + offset - 2) % 3 + 1);
     assert_eq!(order[0], first);
     for id in order {
-        load.commits(COMMIT_COUNT).await;
+        load.wait_for_commits(COMMIT_COUNT).await;
         assert_eq!(
-            stage.cluster.terminate(id).await,
+            fixture.cluster.terminate(id).await,
             Some(0),
-            "SIGTERM is an orderly end"
+            "SIGTERM causes a graceful shutdown"
         );
-        load.commits(COMMIT_COUNT).await;
-        stage.cluster.start_replica(id).await;
-        stage.cluster.leader().await;
+        load.wait_for_commits(COMMIT_COUNT).await;
+        fixture.cluster.start_replica(id).await;
+        fixture.cluster.leader().await;
     }
-    let answers = load.stop().await;
-    assert_none_lost(&answers);
-    close_and_check(stage, &answers).await;
+    let responses = load.stop().await;
+    assert_none_lost(&responses);
+    close_and_check(fixture, &responses).await;
 }

@@ -1,6 +1,6 @@
-//! Leases, locks and elections with a real coordinator, through the library and through `synod lock`, `elect` and
-//! `value`. (The example `single_runner`, which `examples/tests` runs, has a holder that is killed and one that is
-//! stopped.)
+//! Leases, locks and elections against a real coordinator, through the library and through `synod lock`,
+//! `elect` and `value`. Killed and paused holders are covered by the `single_runner` example, which
+//! `examples/tests` runs.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -9,37 +9,38 @@ use std::time::{Duration, Instant};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use serde_json::{Value, json};
-use synod::locks::{FenceError, FencingToken, LeaseOptions, LockError, Locking, Version};
+use synod::locks::{FenceError, FencingToken, LeaseOptions, LockAcquisition, LockError, Version};
 use synod::stores::redb::RedbResource;
 use synod::{AbortKind, CommitError};
 use synod_processes::cluster::{Cluster, REPLICAS};
 use synod_processes::eventually;
-use synod_processes::program::{Program, Signal, command, run};
+use synod_processes::process::{ChildProcess, Signal, command, run};
 
 const TTL: Duration = Duration::from_secs(2);
 
-/// Runs a script under a lock or an election.
-fn under(cluster: &Cluster, verb: &str, options: &[&str], script: &str) -> tokio::process::Command {
+/// Returns a command that runs a script while holding a lock or an election.
+fn run_under(cluster: &Cluster, subcommand: &str, options: &[&str], script: &str) -> tokio::process::Command {
     let mut lock = command("synod");
-    lock.args([verb, "job", "--endpoints", &cluster.addresses()]);
+    lock.args([subcommand, "job", "--endpoints", &cluster.addresses()]);
     lock.args(options).args(["--", "sh", "-c", script]);
     lock
 }
 
-/// Prints the lock's token, and keeps the lock.
+/// A script that prints the fencing token and keeps holding the lock.
 const HOLD: &str = "echo holds $SYNOD_FENCING_TOKEN; sleep 100";
 
-fn hold(cluster: &Cluster, name: &str, directory: &Path) -> Program {
-    Program::start(name, under(cluster, "lock", &["--ttl", "2"], HOLD), directory)
+fn hold(cluster: &Cluster, name: &str, directory: &Path) -> ChildProcess {
+    ChildProcess::start(name, run_under(cluster, "lock", &["--ttl", "2"], HOLD), directory)
 }
 
-async fn token(program: &mut Program) -> u64 {
-    program.line("holds").await.parse().unwrap()
+async fn token(process: &mut ChildProcess) -> u64 {
+    process.line("holds").await.parse().unwrap()
 }
 
-/// I9: a thousand clients wait for one lock. Each release wakes exactly one of them, and each gets the lock once.
+/// I9: a thousand clients wait for one lock. Each release wakes exactly one of them, and each acquires the
+/// lock once.
 #[tokio::test]
-async fn a_thousand_wait_in_line_and_one_wakes_at_a_time() {
+async fn release_wakes_one_of_a_thousand_waiters() {
     const COUNT: usize = 1000;
     let directory = tempfile::tempdir().unwrap();
     let cluster = Cluster::start("line", directory.path()).await;
@@ -51,9 +52,9 @@ async fn a_thousand_wait_in_line_and_one_wakes_at_a_time() {
         let lease = &lease;
         line.push(async move { (number, lease.lock("line").await) });
     }
-    eventually("all stand in line", async || {
+    eventually("all clients are queued", async || {
         assert!(futures::poll!(line.next()).is_pending(), "the lock is held");
-        let locks = cluster.ask(&["lock", "get", "line"]).await.1;
+        let locks = cluster.cli(&["lock", "get", "line"]).await.1;
         (locks["waiting_count"] == json!(COUNT)).then_some(())
     })
     .await;
@@ -62,12 +63,12 @@ async fn a_thousand_wait_in_line_and_one_wakes_at_a_time() {
     for _ in 0..COUNT {
         let token = held.token();
         held.release().await.unwrap();
-        let (number, next) = line.next().await.expect("somebody waits");
+        let (number, next) = line.next().await.expect("a waiter remains");
         held = next.unwrap();
         assert!(held.token() > token);
         assert!(
             futures::poll!(line.next()).is_pending() || line.is_empty(),
-            "one woke"
+            "only one waiter was woken"
         );
         assert!(numbers.insert(number));
     }
@@ -75,25 +76,32 @@ async fn a_thousand_wait_in_line_and_one_wakes_at_a_time() {
     participant.shutdown().await;
 }
 
-/// I5, I6, I10: a holder without a coordinator gives up by its own clock before anybody else can get the lock.
+/// I5, I6, I10: a holder that cannot reach the coordinator expires its lease by its own clock before another
+/// client can acquire the lock.
 #[tokio::test]
-async fn without_a_coordinator_a_lock_is_lost_in_time() {
+async fn i6_i10_lock_expires_locally_without_coordinator() {
     let directory = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start("cut-off", directory.path()).await;
     let participant = cluster.participant().await;
     let lease = participant.lease(TTL).await.unwrap();
-    let elected = lease.campaign("chief", "here").await.expect("nobody else stands");
+    let elected = lease
+        .campaign("chief", "here")
+        .await
+        .expect("there is no other candidate");
     let mut observer = participant.values().observe("chief");
     assert_eq!(observer.next().await.unwrap().as_deref(), Some(&b"here"[..]));
     elected.proclaim("there").await.expect("elected");
     assert_eq!(observer.next().await.unwrap().as_deref(), Some(&b"there"[..]));
 
-    // One dead leader does not end the lease.
+    // A single leader failure does not expire the lease.
     let leader = cluster.leader().await;
     cluster.kill(leader).await;
     tokio::time::sleep(TTL).await;
     assert!(elected.is_held());
-    let others: Vec<u32> = REPLICAS.into_iter().filter(|id| cluster.runs(*id)).collect();
+    let others: Vec<u32> = REPLICAS
+        .into_iter()
+        .filter(|id| cluster.is_running(*id))
+        .collect();
     for id in &others {
         cluster.kill(*id).await;
     }
@@ -107,7 +115,7 @@ async fn without_a_coordinator_a_lock_is_lost_in_time() {
     for id in others {
         cluster.start_replica(id).await;
     }
-    eventually("nobody is elected", async || {
+    eventually("the election has no holder", async || {
         observer.next().await.ok()?.is_none().then_some(())
     })
     .await;
@@ -115,14 +123,14 @@ async fn without_a_coordinator_a_lock_is_lost_in_time() {
     let again = lease
         .campaign("chief", "again")
         .await
-        .expect("nobody else stands");
+        .expect("there is no other candidate");
     assert!(again.token() > elected.token());
     participant.shutdown().await;
 }
 
-/// I1: the database and the coordinator refuse a holder that has lost its lock without knowing it.
+/// I1: both the database and the coordinator reject a holder that has lost its lock without noticing.
 #[tokio::test]
-async fn who_has_lost_a_lock_changes_nothing() {
+async fn stale_lock_holder_is_fenced() {
     let directory = tempfile::tempdir().unwrap();
     let cluster = Cluster::start("fenced", directory.path()).await;
     let participant = cluster.participant().await;
@@ -141,17 +149,17 @@ async fn who_has_lost_a_lock_changes_nothing() {
         tx.commit().await.unwrap();
         Ok::<_, FenceError>(())
     };
-    write(old.token()).await.expect("it holds the lock");
+    write(old.token()).await.expect("the token is current");
     let guarded = participant.begin();
-    guarded.require(&old).expect("held, as far as anybody knows");
+    guarded.require(&old).expect("the lock is still held");
 
-    let word = ["--author", "ann", "--reason", "it hangs"];
+    let audit_args = ["--author", "ann", "--reason", "it hangs"];
     let taken = cluster
-        .ask(&[&["lock", "release", "books", "--force"][..], &word].concat())
+        .cli(&[&["lock", "release", "books", "--force"][..], &audit_args].concat())
         .await;
     assert_eq!(taken.0, Some(0), "{}", taken.1);
     let new = second.lock("books").await.unwrap();
-    write(new.token()).await.expect("it holds the lock");
+    write(new.token()).await.expect("the token is current");
     let stale = write(old.token()).await.expect_err("lost");
     assert!(
         matches!(&stale, FenceError::Stale { seen, .. } if *seen == new.token()),
@@ -160,11 +168,11 @@ async fn who_has_lost_a_lock_changes_nothing() {
     guarded
         .branch(&books, async |mut tx| Ok(tx.put("days", "today", "open").await?))
         .await
-        .expect("the branch knows nothing of locks");
-    let refused = guarded.commit().await.expect_err("the lock is somebody else's");
+        .expect("branches do not check locks");
+    let rejected = guarded.commit().await.expect_err("another lease holds the lock");
     assert!(
-        matches!(&refused, CommitError::Aborted { cause, .. } if cause.kind == AbortKind::LockLost),
-        "{refused}"
+        matches!(&rejected, CommitError::Aborted { cause, .. } if cause.kind == AbortKind::LockLost),
+        "{rejected}"
     );
     let requires = participant.begin();
     requires.require(&new).unwrap();
@@ -174,28 +182,29 @@ async fn who_has_lost_a_lock_changes_nothing() {
     participant.shutdown().await;
 }
 
-/// `synod lock` passes on its command's exit code, and ends the command when it finds out that it has lost the lock.
+/// `synod lock` propagates its command's exit code, and terminates the command when it detects that the lock
+/// is lost.
 #[tokio::test]
-async fn a_command_runs_under_a_lock_and_ends_with_it() {
+async fn command_is_terminated_when_lock_is_lost() {
     let directory = tempfile::tempdir().unwrap();
     let cluster = Cluster::start("commands", directory.path()).await;
     cluster.leader().await;
-    let ended = run(under(&cluster, "lock", &[], "exit 7")).await;
+    let ended = run(run_under(&cluster, "lock", &[], "exit 7")).await;
     assert_eq!(ended.status.code(), Some(7));
 
     let mut first = hold(&cluster, "first", directory.path());
     let first_token = token(&mut first).await;
-    let taken = run(under(&cluster, "lock", &["--within", "0"], "exit 7")).await;
+    let taken = run(run_under(&cluster, "lock", &["--within", "0"], "exit 7")).await;
     assert_eq!(taken.status.code(), Some(121), "the command does not run");
     let mut second = hold(&cluster, "second", directory.path());
-    eventually("the second waits", async || {
-        let lock = cluster.ask(&["lock", "get", "job"]).await.1;
+    eventually("the second process is queued", async || {
+        let lock = cluster.cli(&["lock", "get", "job"]).await.1;
         assert_eq!(lock["holders"][0]["token"], json!(first_token));
         (lock["waiting_count"] == json!(1)).then_some(())
     })
     .await;
     assert_eq!(
-        cluster.ask(&["lease", "list"]).await.1["leases"]
+        cluster.cli(&["lease", "list"]).await.1["leases"]
             .as_array()
             .map(Vec::len),
         Some(2)
@@ -205,18 +214,23 @@ async fn a_command_runs_under_a_lock_and_ends_with_it() {
     let second_token = token(&mut second).await;
     assert!(second_token > first_token);
     first.signal(Signal::CONT);
-    assert_eq!(first.end().await, Some(120), "its lock was lost");
+    assert_eq!(first.wait().await, Some(120), "the lock was lost");
 
-    assert_eq!(second.terminate().await, Some(128 + 15), "the command's own end");
-    let free = cluster.ask(&["lock", "get", "job"]).await;
+    assert_eq!(
+        second.terminate().await,
+        Some(128 + 15),
+        "the command's own exit status is propagated"
+    );
+    let free = cluster.cli(&["lock", "get", "job"]).await;
     assert_eq!(
         free,
         (Some(1), Value::Null),
-        "a lock that nobody holds costs nothing"
+        "a lock without holders is not stored"
     );
 }
 
-/// `synod elect` and `synod value`: the elected holder's value ends with the election; other values are compared and set.
+/// `synod elect` and `synod value`: the lease holder's value is deleted when its election ends, and other
+/// values support compare-and-set.
 #[tokio::test]
 async fn values_are_compared_set_and_watched() {
     let directory = tempfile::tempdir().unwrap();
@@ -225,11 +239,11 @@ async fn values_are_compared_set_and_watched() {
     let mut watch = command("synod");
     watch.args(["value", "watch", "--json", "--after", "0"]);
     watch.args(["--endpoints", &cluster.addresses()]);
-    let mut watch = Program::start("watch", watch, directory.path());
+    let mut watch = ChildProcess::start("watch", watch, directory.path());
     let mut next = async || -> Value { serde_json::from_str(&watch.line("").await).expect("a line of JSON") };
 
     let (code, set) = cluster
-        .ask(&["value", "set", "limit", "10", "--expected", "0"])
+        .cli(&["value", "set", "limit", "10", "--expected", "0"])
         .await;
     assert_eq!(code, Some(0), "{set}");
     let changed = next().await;
@@ -238,32 +252,32 @@ async fn values_are_compared_set_and_watched() {
         (&json!("limit"), &json!("10"))
     );
     let (code, _) = cluster
-        .ask(&["value", "set", "limit", "11", "--expected", "0"])
+        .cli(&["value", "set", "limit", "11", "--expected", "0"])
         .await;
-    assert_eq!(code, Some(1), "it has a version by now");
-    let got = cluster.ask(&["value", "get", "limit"]).await.1;
+    assert_eq!(code, Some(1), "the value already has a version");
+    let got = cluster.cli(&["value", "get", "limit"]).await.1;
     assert_eq!((&got["value"], &got["version"]), (&json!("10"), &set["version"]));
 
-    let elect = under(&cluster, "elect", &["--value", "me"], HOLD);
-    let mut elected = Program::start("elected", elect, directory.path());
+    let elect = run_under(&cluster, "elect", &["--value", "me"], HOLD);
+    let mut elected = ChildProcess::start("elected", elect, directory.path());
     let token = token(&mut elected).await;
-    let got = cluster.ask(&["value", "get", "job"]).await.1;
+    let got = cluster.cli(&["value", "get", "job"]).await.1;
     assert_eq!((&got["value"], &got["token"]), (&json!("me"), &json!(token)));
     assert_eq!(next().await["value"], json!("me"));
     elected.terminate().await;
     assert_eq!(next().await["value"], Value::Null);
-    assert_eq!(cluster.ask(&["value", "get", "job"]).await.0, Some(1));
+    assert_eq!(cluster.cli(&["value", "get", "job"]).await.0, Some(1));
     watch.kill().await;
 }
 
-/// Readers share a lock, a semaphore counts its holders, and a claim to several names takes all of them or none.
+/// Readers share a lock, a semaphore limits its holders, and a multi-name lock is acquired atomically.
 #[tokio::test]
-async fn locks_are_shared_counted_and_taken_together() {
+async fn shared_locks_semaphores_and_multi_name_locks() {
     let directory = tempfile::tempdir().unwrap();
     let cluster = Cluster::start("kinds", directory.path()).await;
     let participant = cluster.participant().await;
     let lease = participant.lease(Duration::from_secs(60)).await.unwrap();
-    let is_free = async |locking: Locking<'_>| match locking.try_now().await.unwrap() {
+    let is_free = async |locking: LockAcquisition<'_>| match locking.try_acquire().await.unwrap() {
         Some(lock) => lock.release().await.is_ok(),
         None => false,
     };
@@ -281,16 +295,16 @@ async fn locks_are_shared_counted_and_taken_together() {
     assert!(!is_free(lease.lock("cover").and("page")).await);
     assert!(
         is_free(lease.lock("cover")).await,
-        "the claim that failed keeps nothing"
+        "a failed acquisition holds no name"
     );
     reader.release().await.unwrap();
     let _both = lease.lock("cover").and("page").await.unwrap();
     assert!(!is_free(lease.lock("cover")).await && !is_free(lease.lock("page").shared()).await);
 }
 
-/// The library's side of values: only the expected version is replaced or deleted, and a watch misses no change.
+/// The library's value API: only the expected version is replaced or deleted, and a watch misses no change.
 #[tokio::test]
-async fn a_program_compares_lists_and_watches_values() {
+async fn library_compares_lists_and_watches_values() {
     let directory = tempfile::tempdir().unwrap();
     let cluster = Cluster::start("values", directory.path()).await;
     let values = cluster.participant().await.values();

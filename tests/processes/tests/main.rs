@@ -1,5 +1,5 @@
-//! Tests with real processes on real disks, in one program: each further program would link its own copy of the
-//! libraries.
+//! Tests with real processes and real disks. They form one binary, because each additional binary would link
+//! its own copy of the libraries.
 
 mod bad_input;
 mod cli;
@@ -8,9 +8,9 @@ mod disks;
 mod faults;
 mod in_doubt;
 mod ledger;
+mod liveness;
 mod load;
 mod locks;
 mod members;
 mod operator;
 mod outbox;
-mod standstill;

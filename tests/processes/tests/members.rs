@@ -1,15 +1,15 @@
-//! Replicas whose directory was copied, put back or lost, and changes of the cluster's members.
+//! Replicas whose data directory was cloned, rolled back or lost, and membership changes.
 
 use std::path::Path;
 use std::time::Duration;
 
 use synod_processes::cluster::{Cluster, REPLICAS};
 use synod_processes::eventually;
-use synod_processes::program::{Program, ReservedPort, Signal, command, run};
+use synod_processes::process::{ChildProcess, ReservedPort, Signal, command, run};
 use tokio::time::sleep;
 
-/// How long the copies run after they were told to wait.
-const COPIES_RUN: Duration = Duration::from_secs(3);
+/// Time for which the clones keep running once they are waiting for admission.
+const CLONE_RUN_TIME: Duration = Duration::from_secs(3);
 
 fn copy_directory(from: &Path, to: &Path) {
     std::fs::create_dir(to).unwrap();
@@ -19,10 +19,10 @@ fn copy_directory(from: &Path, to: &Path) {
     }
 }
 
-/// L10: copies of two running replicas' directories are started on other addresses. The copies must wait, and the
-/// originals go on undisturbed, also after a restart.
+/// L10: clones of two running replicas' data directories are started on other addresses. The clones must
+/// wait, and the originals continue undisturbed, even after a restart.
 #[tokio::test]
-async fn l10_copies_that_run_beside_their_originals_change_nothing() {
+async fn l10_cloned_replicas_do_not_disturb_originals() {
     let directory = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start("copied", directory.path()).await;
     let leader = cluster.leader().await;
@@ -32,17 +32,18 @@ async fn l10_copies_that_run_beside_their_originals_change_nothing() {
         copy_directory(&cluster.data(id), &copy);
         let (port, mut start) = (ReservedPort::take(), cluster.command_on(id, &copy));
         start.args(["--listen", &port.address()]);
-        let mut program = Program::start(&format!("copy-{id}"), start, directory.path());
-        program.line("listening").await;
-        copies.push((program, port));
+        let mut process = ChildProcess::start(&format!("copy-{id}"), start, directory.path());
+        process.line("listening").await;
+        copies.push((process, port));
     }
-    eventually("the copies are told to wait", async || {
-        let waits = |copy: &(Program, _)| copy.0.trace().contains("still hears another process");
+    eventually("the clones are waiting", async || {
+        let waits =
+            |copy: &(ChildProcess, _)| copy.0.log_output().contains("still connected to another process");
         copies.iter().all(waits).then_some(())
     })
     .await;
-    sleep(COPIES_RUN).await;
-    assert_eq!(cluster.leader().await, leader, "nobody was disturbed");
+    sleep(CLONE_RUN_TIME).await;
+    assert_eq!(cluster.leader().await, leader, "the leader is unchanged");
     for (copy, _) in copies {
         assert_eq!(copy.terminate().await, Some(0));
     }
@@ -57,10 +58,10 @@ async fn l10_copies_that_run_beside_their_originals_change_nothing() {
     }
 }
 
-/// L10, A12: a replica's directory is replaced by an older copy, without the replica's latest promises. The replica
-/// does not vote until it is readmitted, and then it counts.
+/// L10, A12: a replica's data directory is rolled back to an older copy that lacks its latest promises. The
+/// replica does not vote until it is readmitted, and then counts toward the quorum.
 #[tokio::test]
-async fn l10_an_old_copy_of_a_directory_that_is_put_back_waits_to_be_readmitted() {
+async fn l10_rolled_back_data_directory_requires_readmission() {
     let directory = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start("put-back", directory.path()).await;
     let leader = cluster.leader().await;
@@ -69,7 +70,7 @@ async fn l10_an_old_copy_of_a_directory_that_is_put_back_waits_to_be_readmitted(
     cluster.kill(follower).await;
     copy_directory(&data, &copy);
     cluster.start_replica(follower).await;
-    eventually("the replica is let in again", async || {
+    eventually("the restarted replica is admitted", async || {
         (cluster.status(follower).await?.admission == "admitted").then_some(())
     })
     .await;
@@ -77,7 +78,7 @@ async fn l10_an_old_copy_of_a_directory_that_is_put_back_waits_to_be_readmitted(
     std::fs::remove_dir_all(&data).unwrap();
     std::fs::rename(&copy, &data).unwrap();
     cluster.start_replica(follower).await;
-    eventually("the copy is refused", async || {
+    eventually("the stale copy is rejected", async || {
         let text = cluster.status(follower).await?.admission_text;
         text.contains("older copy").then_some(())
     })
@@ -87,20 +88,21 @@ async fn l10_an_old_copy_of_a_directory_that_is_put_back_waits_to_be_readmitted(
     cluster.leader().await;
 }
 
-/// Runs the command that `synod status` names for a refused replica, and waits until the replica takes part again.
+/// Runs the command that `synod status` suggests for a rejected replica, and waits until the replica is
+/// admitted.
 async fn readmit(cluster: &Cluster, id: u32) {
-    let verb = format!("synod member readmit {id}");
-    eventually("status names the command", async || {
+    let suggestion = format!("synod member readmit {id}");
+    eventually("status suggests the command", async || {
         let mut status = command("synod");
         status.args(["status", "--endpoints", &cluster.addresses()]);
         String::from_utf8_lossy(&run(status).await.stdout)
-            .contains(&verb)
+            .contains(&suggestion)
             .then_some(())
     })
     .await;
-    // The leader may hear of the refusal a moment later than the replica itself.
-    eventually("the command is taken", async || {
-        let words = [
+    // The leader may learn of the rejection slightly later than the replica itself.
+    eventually("the command succeeds", async || {
+        let arguments = [
             "member",
             "readmit",
             &id.to_string(),
@@ -109,87 +111,97 @@ async fn readmit(cluster: &Cluster, id: u32) {
             "--reason",
             "a new disk",
         ];
-        (cluster.ask(&words).await.0 == Some(0)).then_some(())
+        (cluster.cli(&arguments).await.0 == Some(0)).then_some(())
     })
     .await;
-    eventually("the replica takes part again", async || {
+    eventually("the replica is admitted again", async || {
         (cluster.status(id).await?.admission == "admitted").then_some(())
     })
     .await;
 }
 
-/// A load of transactions with two branches each, which goes on until the test ends it.
-pub(crate) struct Load(Program);
+/// A background load of two-branch transactions that runs until the test stops it.
+pub(crate) struct BenchLoad(ChildProcess);
 
-impl Load {
-    /// Starts `synod bench` with these options.
-    pub(crate) fn begin(cluster: &Cluster, options: &[&str]) -> Self {
+impl BenchLoad {
+    /// Starts `synod bench` with these options and waits for its first commit. Before that, the cluster is not
+    /// under load and [`stop`](Self::stop) would kill the process before it handles signals.
+    pub(crate) async fn start(cluster: &Cluster, options: &[&str]) -> Self {
+        let leader = cluster.busy_leader().await;
+        let outcome_count = async || Some(cluster.status(leader).await?.outcome_count);
+        let before = eventually("the leader reports its status", outcome_count).await;
         let mut load = command("synod");
         load.args(["bench", "--json", "--branches", "2"])
             .args(["--warm-up", "0", "--seconds", "3600"])
             .args(options)
             .args(["--endpoints", &cluster.addresses()]);
-        Self(Program::start("load", load, cluster.directory()))
+        let load = Self(ChildProcess::start("load", load, cluster.directory()));
+        eventually("the load commits", async || {
+            (outcome_count().await? > before).then_some(())
+        })
+        .await;
+        load
     }
 
-    /// Ends the load, and returns the figures of `synod bench`.
-    pub(crate) async fn end(mut self) -> serde_json::Value {
+    /// Stops the load and returns the statistics of `synod bench`.
+    pub(crate) async fn stop(mut self) -> serde_json::Value {
         self.0.signal(Signal::INT);
-        let told = self.0.line("").await;
-        assert_eq!(self.0.end().await, Some(0), "{}", self.0.trace());
-        let told: serde_json::Value = serde_json::from_str(&told).unwrap();
-        assert_ne!(told["transactions"], 0, "{told}");
-        told
+        let stats = self.0.line("").await;
+        assert_eq!(self.0.wait().await, Some(0), "{}", self.0.log_output());
+        let stats: serde_json::Value = serde_json::from_str(&stats).unwrap();
+        assert_ne!(stats["transactions"], 0, "{stats}");
+        stats
     }
 }
 
-/// L10: a follower loses its disk under load and is readmitted. Then the leader dies, and there is a majority only
-/// because the follower counts again.
+/// L10: a follower loses its disk under load and is readmitted. The leader then crashes, and a majority
+/// remains only because the follower counts again.
 #[tokio::test]
-async fn l10_a_replica_that_lost_its_directory_counts_again_once_it_is_readmitted() {
+async fn l10_wiped_replica_counts_toward_quorum_after_readmission() {
     let directory = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start("wiped", directory.path()).await;
     let leader = cluster.leader().await;
     let follower = leader % 3 + 1;
-    let load = Load::begin(&cluster, &["--in-flight", "8"]);
+    let load = BenchLoad::start(&cluster, &["--in-flight", "8"]).await;
     cluster.wipe(follower).await;
     readmit(&cluster, follower).await;
     cluster.kill(leader).await;
     cluster.busy_leader().await;
-    load.end().await;
+    load.stop().await;
 }
 
-/// Under load, one replica after the other gets an empty disk, as if its machine had been replaced.
+/// Under load, each replica in turn gets an empty disk, as if its machine had been replaced.
 #[tokio::test]
 async fn l10_all_replicas_are_replaced_under_load() {
     let directory = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start("replaced", directory.path()).await;
     cluster.leader().await;
-    let load = Load::begin(&cluster, &["--in-flight", "8"]);
+    let load = BenchLoad::start(&cluster, &["--in-flight", "8"]).await;
     for id in REPLICAS {
         cluster.wipe(id).await;
         readmit(&cluster, id).await;
     }
-    let told = load.end().await;
-    assert_eq!(told["aborted"], 0, "{told}");
-    let waited_us = told["latency_us"]["max"].as_u64();
-    assert!(waited_us.is_some_and(|us| us < 3_000_000), "{told}");
+    let stats = load.stop().await;
+    assert_eq!(stats["aborted"], 0, "{stats}");
+    let waited_us = stats["latency_us"]["max"].as_u64();
+    assert!(waited_us.is_some_and(|us| us < 3_000_000), "{stats}");
     let leader = cluster.leader().await;
     let outcome_count = cluster.status(leader).await.unwrap().outcome_count;
-    assert!(Some(outcome_count) >= told["transactions"].as_u64(), "{told}");
+    assert!(Some(outcome_count) >= stats["transactions"].as_u64(), "{stats}");
 }
 
-/// L10: a directory is lost before all replicas have ever run, and the replica is readmitted.
+/// L10: a data directory is lost before all replicas have started for the first time, and the replica is
+/// readmitted.
 #[tokio::test]
-async fn l10_a_directory_that_was_lost_at_the_first_start_is_readmitted() {
+async fn l10_replica_wiped_during_bootstrap_is_readmitted() {
     let directory = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::new("emptied", directory.path());
     cluster.start_replica(1).await;
     cluster.start_replica(2).await;
-    // This shows that replica 1 has recorded the directory of replica 2.
-    eventually("only the third is missing to the second", async || {
+    // This shows that replica 1 has recorded the incarnation of replica 2.
+    eventually("replica 2 is waiting only for replica 3", async || {
         let text = cluster.status(2).await?.admission_text;
-        text.contains("hear from replica 3 that").then_some(())
+        text.contains("waiting for replica 3 to").then_some(())
     })
     .await;
     cluster.wipe(2).await;
@@ -199,9 +211,10 @@ async fn l10_a_directory_that_was_lost_at_the_first_start_is_readmitted() {
     cluster.leader().await;
 }
 
-/// An operator makes each replica lead in turn under load. The former leader becomes a follower, and may lead again.
+/// An operator transfers leadership to each replica in turn under load. The previous leader becomes a
+/// follower and can lead again later.
 #[tokio::test]
-async fn an_operator_moves_the_leadership_under_load_and_nothing_aborts() {
+async fn leader_transfer_under_load_aborts_nothing() {
     let directory = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start("handed-over", directory.path()).await;
     let first = cluster.leader().await;
@@ -217,55 +230,62 @@ async fn an_operator_moves_the_leadership_under_load_and_nothing_aborts() {
         lead.args(["--author", "ada", "--reason", "a busy machine"]);
         run(lead).await
     };
-    let load = Load::begin(&cluster, &["--in-flight", "8"]);
+    let load = BenchLoad::start(&cluster, &["--in-flight", "8"]).await;
     for offset in 0..6 {
         let next = (first + offset) % 3 + 1;
-        let led = lead(&cluster, next).await;
+        // A replica that has not yet learned the previous transfer declines, and nothing changes.
+        let led = eventually("the replica has caught up", async || {
+            let led = lead(&cluster, next).await;
+            let is_behind = String::from_utf8_lossy(&led.stderr).contains("it is still catching up");
+            (!is_behind).then_some(led)
+        })
+        .await;
         assert!(led.status.success(), "{}", String::from_utf8_lossy(&led.stderr));
         assert_eq!(cluster.busy_leader().await, next);
     }
-    let told = load.end().await;
-    assert_eq!(told["aborted"], 0, "{told}");
+    let stats = load.stop().await;
+    assert_eq!(stats["aborted"], 0, "{stats}");
 
     let leader = cluster.leader().await;
-    let away = leader % 3 + 1;
-    cluster.kill(away).await;
-    let refused = eventually("the leader misses it", async || {
-        let refused = lead(&cluster, away).await;
-        let text = String::from_utf8_lossy(&refused.stderr).into_owned();
-        text.contains("is not heard").then_some(refused)
+    let down = leader % 3 + 1;
+    cluster.kill(down).await;
+    let rejected = eventually("the leader detects that the replica is down", async || {
+        let rejected = lead(&cluster, down).await;
+        let text = String::from_utf8_lossy(&rejected.stderr).into_owned();
+        text.contains("is unreachable").then_some(rejected)
     });
-    assert_eq!(refused.await.status.code(), Some(1));
+    assert_eq!(rejected.await.status.code(), Some(1));
     assert_eq!(cluster.leader().await, leader);
 }
 
-/// L6: under load, a cluster moves to other machines with other replica numbers. During each move a random replica is
-/// killed, and after it the new one. The new replicas then start with a configuration that names no old one.
+/// L6: under load, a cluster migrates to new machines with new replica ids. A random replica is killed during
+/// each replacement, and the new replica is killed after it. Finally the new replicas restart with a
+/// configuration that lists none of the old ones.
 #[tokio::test]
-async fn l6_a_cluster_moves_to_other_machines_under_load() {
+async fn l6_cluster_migrates_to_new_machines_under_load() {
     let directory = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start("moved", directory.path()).await;
     cluster.leader().await;
     cluster.expand(&[4, 5, 6]).await;
-    let load = Load::begin(&cluster, &["--in-flight", "8"]);
+    let load = BenchLoad::start(&cluster, &["--in-flight", "8"]).await;
     for (old, new) in [(1, 4), (2, 5), (3, 6)] {
         let numbers = [old, new].map(|id: u32| id.to_string());
-        let by = ["--author", "ada", "--reason", "another rack"];
-        let words = [&["member", "replace", &numbers[0], &numbers[1]][..], &by].concat();
+        let audit_args = ["--author", "ada", "--reason", "another rack"];
+        let arguments = [&["member", "replace", &numbers[0], &numbers[1]][..], &audit_args].concat();
         let mut first = command("synod");
-        first.args(&words).args(["--endpoints", &cluster.addresses()]);
+        first.args(&arguments).args(["--endpoints", &cluster.addresses()]);
         let first = tokio::spawn(run(first));
-        let running: Vec<u32> = (1..=6).filter(|id| cluster.runs(*id)).collect();
+        let running: Vec<u32> = (1..=6).filter(|id| cluster.is_running(*id)).collect();
         let victim = running[rand::random_range(0..running.len())];
         let after = Duration::from_millis(rand::random_range(0..600));
-        eprintln!("replica {victim} is killed {after:?} after the command to replace {old} by {new}");
+        eprintln!("killing replica {victim} {after:?} after the command to replace {old} with {new}");
         tokio::time::sleep(after).await;
         cluster.kill(victim).await;
         cluster.start_replica(victim).await;
         first.await.unwrap();
-        // The command is refused while the killed replica is missing, and may be repeated.
-        eventually("the replacement", async || {
-            let (code, _) = cluster.ask(&words).await;
+        // The command is rejected while the killed replica is unavailable, and is safe to retry.
+        eventually("the replacement succeeds", async || {
+            let (code, _) = cluster.cli(&arguments).await;
             (code == Some(0)).then_some(())
         })
         .await;
@@ -273,10 +293,10 @@ async fn l6_a_cluster_moves_to_other_machines_under_load() {
         cluster.kill(new).await;
         cluster.start_replica(new).await;
     }
-    let told = load.end().await;
-    assert_eq!(told["aborted"], 0, "{told}");
-    let waited_us = told["latency_us"]["max"].as_u64();
-    assert!(waited_us.is_some_and(|us| us < 3_000_000), "{told}");
+    let stats = load.stop().await;
+    assert_eq!(stats["aborted"], 0, "{stats}");
+    let waited_us = stats["latency_us"]["max"].as_u64();
+    assert!(waited_us.is_some_and(|us| us < 3_000_000), "{stats}");
 
     for id in [4, 5, 6] {
         assert_eq!(cluster.terminate(id).await, Some(0));
@@ -287,8 +307,8 @@ async fn l6_a_cluster_moves_to_other_machines_under_load() {
     let leader = cluster.leader().await;
     let status = cluster.status(leader).await.unwrap();
     assert!(
-        Some(status.outcome_count) >= told["transactions"].as_u64(),
-        "{told}"
+        Some(status.outcome_count) >= stats["transactions"].as_u64(),
+        "{stats}"
     );
     let voters: Vec<_> = status
         .members

@@ -1,14 +1,17 @@
-//! Messages between real processes, each with its own redb file. A relay is killed after a consumer's acknowledgement,
-//! a message kills its consumer, and many writers go on while a relay is killed again and again.
+//! Messaging between real processes, each with its own redb file: a relay is killed after a consumer's
+//! acknowledgement, a message crashes its consumer, and many writers continue while a relay is killed
+//! repeatedly.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use synod_processes::post::SendRequest;
-use synod_processes::station::{DEADLY, RECEIVER, Station, line, stations};
-use synod_processes::{Point, eventually};
+use synod_processes::message_service::{
+    CRASH_TEXT, MessageService, RECEIVER, journal_key, start_message_services,
+};
+use synod_processes::messaging::SendRequest;
+use synod_processes::{Failpoint, eventually};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -16,90 +19,95 @@ const WRITER_COUNT: usize = 32;
 
 const KEY_COUNT: usize = 10;
 
-/// How often a sender is killed.
+/// Number of times that a sender is killed.
 const KILL_COUNT: usize = 12;
 
-/// Between two kills, each sender sends so many messages, and the one that is killed delivers so many.
+/// Number of messages that each sender publishes, and that the killed sender delivers, between two kills.
 const SENT_BETWEEN: usize = 60;
 
-/// The pause after a call that found no sender.
-const PAUSE: Duration = Duration::from_millis(20);
+/// Backoff after a failed call to a sender.
+const BACKOFF: Duration = Duration::from_millis(20);
 
-/// H6, H7: the relay is killed after the consumer's acknowledgement, before it has recorded it. The message is
-/// delivered again, and takes effect once.
+/// H6, H7: the relay is killed after receiving the consumer's acknowledgement and before recording it. The
+/// message is redelivered and applied exactly once.
 #[tokio::test]
-async fn a_relay_killed_between_acknowledgement_and_record_repeats_nothing() {
-    let (_directory, mut receiver, [mut sender]) = stations(["orders"], 1).await;
-    sender.arm(Point::Answered).await;
+async fn redelivery_after_relay_crash_is_deduplicated() {
+    let (_directory, mut receiver, [mut sender]) = start_message_services(["orders"], 1).await;
+    sender.arm(Failpoint::AfterConsumerAck).await;
     sender.send("a", "1").await;
-    assert_eq!(sender.paused(Point::Answered).await, RECEIVER);
-    receiver.has(&sender, "a", "1").await;
+    assert_eq!(sender.paused(Failpoint::AfterConsumerAck).await, RECEIVER);
+    receiver.wait_for_texts(&sender, "a", "1").await;
     sender.kill().await;
-    // The sender's file does not show the delivery.
+    // The sender has not recorded the delivery.
     assert_eq!(sender.row_count("synod:outbox"), 1);
 
     sender.start().await;
     sender.send("a", "2").await;
-    // Only an acknowledgement removes a message from the outbox, so the first message was delivered again.
-    sender.is_through().await;
-    receiver.has(&sender, "a", "1 2").await;
-    // The receiver can end although the sender is still connected.
+    // Only an acknowledgement removes a message from the outbox, so the first message was redelivered.
+    sender.wait_until_drained().await;
+    receiver.wait_for_texts(&sender, "a", "1 2").await;
+    // The receiver can shut down while the sender is still connected.
     receiver.terminate().await;
     sender.terminate().await;
-    assert_eq!(receiver.book(), sender.book());
+    assert_eq!(receiver.journal(), sender.journal());
     assert_eq!(sender.row_count("synod:outbox"), 0);
 }
 
-/// How many keys have messages on their way together with the deadly one.
-const INNOCENT_COUNT: usize = 8;
+/// Number of other keys whose messages are in flight together with the crashing message.
+const BYSTANDER_COUNT: usize = 8;
 
-/// How often the message kills its consumer here. More deaths would make it a dead letter.
-const DEATH_COUNT: usize = 12;
+/// Number of times that the message crashes its consumer. More crashes would dead-letter it.
+const CRASH_COUNT: usize = 12;
 
-/// H9: a message kills its consumer's process whenever its handler begins, and the deliveries under way fail with it.
-/// If the process is only started again and again, every other message still takes effect.
+/// H9: a message crashes its consumer's process whenever its handler starts, and the deliveries in flight
+/// fail with it. As long as the process keeps being restarted, every other message is still applied.
 #[tokio::test]
-async fn h9_a_message_that_kills_its_consumers_process_holds_up_no_other() {
+async fn h9_message_that_crashes_consumer_blocks_no_other_key() {
     let directory = tempfile::tempdir().unwrap();
-    let mut receiver = Station::receiver(directory.path());
-    let mut sender = Station::sender("orders", directory.path(), &receiver, 1);
+    let mut receiver = MessageService::receiver(directory.path());
+    let mut sender = MessageService::sender("orders", directory.path(), &receiver, 1);
     sender.start().await;
-    let innocent: Vec<String> = (0..INNOCENT_COUNT).map(|key| format!("key-{key}")).collect();
-    for key in &innocent {
+    let bystanders: Vec<String> = (0..BYSTANDER_COUNT).map(|key| format!("key-{key}")).collect();
+    for key in &bystanders {
         sender.send(key, "1").await;
     }
-    sender.send("last", DEADLY).await;
-    for key in &innocent {
+    sender.send("last", CRASH_TEXT).await;
+    for key in &bystanders {
         sender.send(key, "2").await;
     }
-    for _ in 0..DEATH_COUNT {
+    for _ in 0..CRASH_COUNT {
         receiver.start().await;
-        receiver.died().await;
+        receiver.wait_for_exit().await;
     }
     sender.terminate().await;
-    let expected: BTreeMap<String, String> = innocent
+    let expected: BTreeMap<String, String> = bystanders
         .iter()
-        .map(|key| (line("orders", key), "1 2".to_owned()))
+        .map(|key| (journal_key("orders", key), "1 2".to_owned()))
         .collect();
-    assert_eq!(receiver.book(), expected, "once each, and in order");
+    assert_eq!(
+        receiver.journal(),
+        expected,
+        "each message is applied once, in order"
+    );
     assert_eq!(sender.row_count("synod:outbox"), 1);
 }
 
 #[derive(Debug, Default)]
-struct Counts {
+struct MessageCounts {
     sent: AtomicUsize,
     is_over: AtomicBool,
 }
 
-/// Writes texts, each to the next key. Returns the lines and texts that were acknowledged.
+/// Publishes texts to the keys in round-robin order. Returns the journal keys and texts that were
+/// acknowledged.
 async fn write(
     sender: usize,
-    post: Post,
+    client: SenderClient,
     name: &'static str,
     writer: usize,
-    counts: Arc<[Counts; 2]>,
+    counts: Arc<[MessageCounts; 2]>,
 ) -> Vec<(String, String)> {
-    let mut post = post;
+    let mut client = client;
     let mut acknowledged = Vec::new();
     for number in writer.. {
         if counts[sender].is_over.load(Ordering::SeqCst) {
@@ -111,36 +119,37 @@ async fn write(
             key: key.clone(),
             text: text.clone(),
         };
-        if post.send(request).await.is_ok() {
+        if client.send(request).await.is_ok() {
             counts[sender].sent.fetch_add(1, Ordering::SeqCst);
-            acknowledged.push((line(name, &key), text));
+            acknowledged.push((journal_key(name, &key), text));
         } else {
-            sleep(PAUSE).await;
+            sleep(BACKOFF).await;
         }
     }
     acknowledged
 }
 
-type Post = synod_processes::post::post_client::PostClient<tonic::transport::Channel>;
+type SenderClient =
+    synod_processes::messaging::message_sender_client::MessageSenderClient<tonic::transport::Channel>;
 
-/// H4, H5, H7, H10: 32 writers send messages with ten keys through two processes, each with two relays, to one
-/// consumer. One process is killed again and again. Every committed message takes effect once, in the order of its key,
-/// and every acknowledged message was committed.
+/// H4, H5, H7, H10: 32 writers send messages with ten keys through two processes, each with two relays, to
+/// one consumer. One process is killed repeatedly. Every committed message is applied exactly once, in
+/// per-key order, and every acknowledged message was committed.
 #[tokio::test]
-async fn many_writers_while_a_relay_is_killed_again_and_again() {
-    let (_directory, mut receiver, mut senders) = stations(["left", "right"], 2).await;
-    let counts: Arc<[Counts; 2]> = Arc::default();
+async fn exactly_once_with_many_writers_and_repeated_relay_kills() {
+    let (_directory, mut receiver, mut senders) = start_message_services(["left", "right"], 2).await;
+    let counts: Arc<[MessageCounts; 2]> = Arc::default();
     let mut writers = JoinSet::new();
     for writer in 0..WRITER_COUNT {
         let sender = writer % senders.len();
-        let (post, name) = (senders[sender].post(), senders[sender].name());
-        writers.spawn(write(sender, post, name, writer, counts.clone()));
+        let (client, name) = (senders[sender].sender_client(), senders[sender].name());
+        writers.spawn(write(sender, client, name, writer, counts.clone()));
     }
     let killed = &mut senders[0];
     for _ in 0..KILL_COUNT {
         let sent = [0, 1].map(|sender| counts[sender].sent.load(Ordering::SeqCst));
         let before = delivered(killed).await;
-        eventually("both senders send, and the relay delivers", async || {
+        eventually("both senders publish and the relay delivers", async || {
             let is_sent =
                 |sender: usize| counts[sender].sent.load(Ordering::SeqCst) >= sent[sender] + SENT_BETWEEN;
             let is_delivered = delivered(killed).await >= before + SENT_BETWEEN as u64;
@@ -158,18 +167,22 @@ async fn many_writers_while_a_relay_is_killed_again_and_again() {
         acknowledged.extend(written.unwrap());
     }
     for sender in &mut senders {
-        sender.is_through().await;
+        sender.wait_until_drained().await;
         sender.terminate().await;
     }
     receiver.terminate().await;
 
     let mut sent: BTreeMap<String, String> = BTreeMap::new();
     for sender in &senders {
-        sent.extend(sender.book());
-        assert_eq!(sender.row_count("synod:outbox"), 0, "nothing was given up");
+        sent.extend(sender.journal());
+        assert_eq!(
+            sender.row_count("synod:outbox"),
+            0,
+            "no message was left undelivered"
+        );
     }
     assert_eq!(sent.len(), 2 * KEY_COUNT);
-    assert_eq!(receiver.book(), sent, "once each, and in order");
+    assert_eq!(receiver.journal(), sent, "each message is applied once, in order");
     for (line, text) in &acknowledged {
         assert!(
             sent[line].split(' ').any(|sent| sent == text),
@@ -179,9 +192,9 @@ async fn many_writers_while_a_relay_is_killed_again_and_again() {
     eprintln!("{} messages acknowledged, {KILL_COUNT} kills", acknowledged.len());
 }
 
-/// The sender's watermark, which counts the messages that are settled.
-async fn delivered(sender: &Station) -> u64 {
-    eventually("the outbox answers", async || {
+/// Returns the sender's watermark, which counts the settled messages.
+async fn delivered(sender: &MessageService) -> u64 {
+    eventually("the outbox responds", async || {
         Some(sender.outbox().await?.consumers.first()?.watermark)
     })
     .await

@@ -1,10 +1,11 @@
-//! The code that is generated from the `.proto` files is committed, so that nobody needs a compiler for them to build
-//! Synod. This test generates the code again and compares.
+//! The code generated from the `.proto` files is committed, so that building Synod needs no protobuf
+//! compiler. This test regenerates the code and compares it.
 
 use prost::Message as _;
 use std::path::Path;
 
-/// Each package with `.proto` files, and the files. The generated code lies in `src/generated` of the package.
+/// The packages that have `.proto` files, with those files. Generated code lives in the package's
+/// `src/generated`.
 const PACKAGES: [(&str, &[&str]); 3] = [
     (
         "proto",
@@ -24,40 +25,43 @@ const PACKAGES: [(&str, &[&str]); 3] = [
             "proto/journal.proto",
         ],
     ),
-    ("tests/processes", &["proto/bank.proto", "proto/post.proto"]),
+    ("tests/processes", &["proto/bank.proto", "proto/messaging.proto"]),
 ];
 
-/// With this variable the test writes what it would compare.
+/// Environment variable that makes the test write the generated code instead of comparing it.
 const UPDATE: &str = "UPDATE_GENERATED";
 
 #[test]
-fn the_committed_code_is_what_the_proto_files_make() {
+fn generated_code_is_up_to_date() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let made = tempfile::tempdir().expect("a directory");
     let mut outdated = Vec::new();
     for (package, files) in PACKAGES {
         let package = root.join(package);
         let files = files.iter().map(|file| package.join(file));
-        let descriptors =
-            protox::compile(files, [package.join("proto")]).expect("the .proto files are right");
-        let out = made.path().join(package.file_name().expect("has a name"));
+        let descriptors = protox::compile(files, [package.join("proto")]).expect("the .proto files compile");
+        let out = made
+            .path()
+            .join(package.file_name().expect("the path has a file name"));
         std::fs::create_dir(&out).expect("created");
         let builder = tonic_prost_build::configure().out_dir(&out);
         let builder = match package.ends_with("proto") {
-            // Requests are cut out of what arrived, and not copied.
+            // Use `Bytes`, so that requests are slices of the receive buffer instead of copies.
             true => {
                 std::fs::write(out.join("synod.v1.bin"), descriptors.encode_to_vec()).expect("written");
                 builder.bytes(".")
             }
             false => builder,
         };
-        builder.compile_fds(descriptors).expect("code is made");
-        for made in std::fs::read_dir(&out).expect("is there") {
-            let made = made.expect("is there").path();
+        builder
+            .compile_fds(descriptors)
+            .expect("code generation succeeds");
+        for made in std::fs::read_dir(&out).expect("the output directory is readable") {
+            let made = made.expect("the directory entry is readable").path();
             let committed = package
                 .join("src/generated")
-                .join(made.file_name().expect("has a name"));
-            let text = std::fs::read(&made).expect("is there");
+                .join(made.file_name().expect("the path has a file name"));
+            let text = std::fs::read(&made).expect("the generated file is readable");
             if std::env::var_os(UPDATE).is_some() {
                 std::fs::create_dir_all(package.join("src/generated")).expect("created");
                 std::fs::write(&committed, text).expect("written");
@@ -68,6 +72,6 @@ fn the_committed_code_is_what_the_proto_files_make() {
     }
     assert!(
         outdated.is_empty(),
-        "not what the .proto files make: {outdated:?}; write them anew with {UPDATE}=1 cargo test --workspace --test repository generated"
+        "generated code is out of date: {outdated:?}; regenerate it with {UPDATE}=1 cargo test --workspace --test repository generated"
     );
 }

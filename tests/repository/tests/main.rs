@@ -1,6 +1,8 @@
 //! Consistency checks of the repository. They only read files and link none of Synod's crates, so they build in seconds.
 
+mod documents;
+mod failure_modes;
 mod generated;
-mod planted;
-mod programs;
-mod traps;
+mod mutations;
+mod support;
+mod test_binaries;

@@ -1,101 +1,103 @@
-//! One machine with one replica, driven by the contract of `synod_coordinator_core` in its four steps.
+//! A simulated machine with one replica, driven through the four steps of the `synod_coordinator_core` driver
+//! contract.
 
-use crate::checkers::{Check, Violation, require};
-use crate::clocks::Clocks;
-use crate::log_disk::{Done, End, LogDisk, Written};
+use crate::checkers::{CheckKind, Violation, require};
+use crate::clocks::SimClocks;
+use crate::disk_model::{DiskModel, UnsyncedWrite};
+use crate::log_disk::{CheckpointTaskResult, LogDisk, Termination, WriteResult};
 use crate::schedule::Micros;
-use crate::store::{Store, UnsyncedWrite};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_coordinator_core::effects::{
-    CheckpointTask, Effects, Fetch, GroupCommit, Notice, Synced, Told, Unsynced,
+    CheckpointTask, Effects, Fetch, GroupCommit, Notice, OutgoingResponse, Synced, Unsynced,
 };
 use synod_coordinator_core::paxos::{Envelope, Slot};
-use synod_coordinator_core::replica::{Config, Input, Replica, WriteFailure};
+use synod_coordinator_core::replica::{Config, Replica, ReplicaInput, WriteFailure};
 use synod_coordinator_core::time::Now;
 use synod_proto::ids::{ProcessNonce, ReplicaId, SessionId};
 
-/// A replica that answers itself in more rounds than this, within one turn, would never stop.
-const ROUNDS_MAX: usize = 1_000;
+/// Maximum rounds of self-addressed messages in one turn; a replica that exceeds it is livelocked.
+const MAX_ROUNDS: usize = 1_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Disk {
-    /// It writes; a sync takes this long.
+pub enum DiskHealth {
+    /// Writes succeed, with this sync latency.
     Healthy(Micros),
-    /// The next write fails like this.
+    /// The next write fails in this way.
     Failing(WriteFailure),
 }
 
 #[derive(Debug)]
-pub struct Process {
+pub struct ReplicaProcess {
     pub replica: Replica,
     group: GroupCommit,
-    inputs: Vec<Input>,
-    /// The sessions that have reached it.
+    inputs: Vec<ReplicaInput>,
+    /// Sessions that have sent a request to this process.
     pub sessions: BTreeSet<SessionId>,
-    /// The write under way waits for room.
+    /// The write in flight is waiting for disk space.
     is_full: bool,
-    /// Nothing is written, and nothing that waits for a write leaves, after a failure (L9).
+    /// After a disk failure nothing is written, and no gated message is sent (L9).
     is_broken: bool,
-    /// When it is woken, if that is arranged.
+    /// Time of the next scheduled wakeup, if any.
     pub wake_at: Option<Micros>,
-    /// Until then the process, or its machine, stands still.
+    /// The process, or its machine, is paused until this time.
     pub paused_until: Micros,
-    /// How long inputs wait before the process looks at them, at most: what arrives meanwhile is taken in one step.
-    pub mail_us_max: Micros,
+    /// Maximum time that inputs wait before they are processed; inputs that arrive meanwhile are batched into
+    /// one step.
+    pub max_input_delay_us: Micros,
 }
 
 #[derive(Debug)]
 pub struct Host {
     pub config: Config,
-    /// Its directory, as it must be.
-    pub store: Store,
-    /// The real log in it, where the run has one: compared with the model at every turn.
+    /// Reference model of the data directory.
+    pub store: DiskModel,
+    /// The real log, if the run uses one. It is compared with the model on every turn.
     pub log: Option<LogDisk>,
-    /// Synced values that faults took from the disk. They still count for the quorum that held them.
+    /// Synced values that faults destroyed. They still count towards the quorum that accepted them.
     pub lost: BTreeMap<Slot, BTreeSet<Bytes>>,
-    pub disk: Disk,
-    pub clocks: Clocks,
-    /// Counts its processes: what was meant for a former one does not reach the next.
-    pub life: u64,
-    pub process: Option<Process>,
+    pub disk: DiskHealth,
+    pub clocks: SimClocks,
+    /// Number of process starts. Events addressed to a previous run do not reach the next.
+    pub start_count: u64,
+    pub process: Option<ReplicaProcess>,
 }
 
-/// What a process asked of the world in one turn.
+/// Effects that a process produced in one turn.
 #[derive(Debug, Default)]
-pub struct Output {
+pub struct HostOutput {
     pub envelopes: Vec<Envelope>,
-    pub told: Vec<Told>,
-    /// Sessions to end after that.
+    pub responses: Vec<OutgoingResponse>,
+    /// Sessions to close after those responses are sent.
     pub ended: Vec<SessionId>,
     pub fetches: Vec<Fetch>,
     pub checkpoint_tasks: Vec<CheckpointTask>,
     pub notices: Vec<Notice>,
     pub write_began: bool,
-    /// The write under way found no room, and is to be tried again.
-    pub waits_for_room: bool,
-    /// A write that had found no room is done.
-    pub has_room_again: bool,
-    /// The disk has just failed, in this way.
+    /// The write in flight hit a full disk and must be retried.
+    pub waits_for_space: bool,
+    /// A write that had hit a full disk has completed.
+    pub space_recovered: bool,
+    /// Description of a disk failure that occurred in this turn.
     pub failed: Option<&'static str>,
-    /// The disk failed for good: the process has ended (L9).
-    pub is_over: bool,
-    /// The machine has stopped, at an operation of its disk that was planned.
-    pub is_stopped: bool,
+    /// The disk failed permanently and the process has exited (L9).
+    pub has_exited: bool,
+    /// The machine crashed at a planned crash point.
+    pub has_crashed: bool,
 }
 
 impl Host {
-    /// A machine whose replica does not run yet.
-    pub fn new(config: Config, store: Store) -> Self {
-        let clocks = Clocks::new(0, 0, 0, 0);
+    /// Creates a machine whose replica is not running yet.
+    pub fn new(config: Config, store: DiskModel) -> Self {
+        let clocks = SimClocks::new(0, 0, 0, 0);
         Self {
             config,
             store,
             log: None,
             lost: BTreeMap::new(),
-            disk: Disk::Healthy(300),
+            disk: DiskHealth::Healthy(300),
             clocks,
-            life: 0,
+            start_count: 0,
             process: None,
         }
     }
@@ -104,30 +106,35 @@ impl Host {
         self.config.replica
     }
 
-    /// The core, if the process runs.
+    /// Returns the replica core if the process is running.
     pub fn replica(&self) -> Option<&Replica> {
         self.process.as_ref().map(|process| &process.replica)
     }
 
-    /// Whether the process waits for room on its disk, and will go on by itself.
+    /// Returns whether the process is waiting for disk space, after which it resumes automatically.
     pub fn is_full(&self) -> bool {
         self.process.as_ref().is_some_and(|process| process.is_full)
     }
 
-    /// Whether everything that the replica has asked to be written is on disk. After a failed write it is not, for the
-    /// rest of the process.
+    /// Returns whether every write that the replica requested is on disk. After a failed write this stays
+    /// `false` until the process exits.
     pub fn is_synced(&self) -> bool {
         self.process
             .as_ref()
             .is_none_or(|process| !process.is_broken && process.group.is_idle())
     }
 
-    /// Starts a process on the directory.
-    pub fn start(&mut self, now: Micros, seed: u64, mail_us_max: Micros) -> Result<Output, Violation> {
-        assert!(self.process.is_none(), "one process at a time");
-        self.life += 1;
+    /// Starts a process on the data directory.
+    pub fn start(
+        &mut self,
+        now: Micros,
+        seed: u64,
+        max_input_delay_us: Micros,
+    ) -> Result<HostOutput, Violation> {
+        assert!(self.process.is_none(), "the process is already running");
+        self.start_count += 1;
         self.config.incarnation = self.store.incarnation;
-        self.store.read_states();
+        self.store.read_checkpoints();
         let (recovered, values) = match &mut self.log {
             Some(log) => log.start(&self.store)?,
             None => self.store.recover(),
@@ -140,7 +147,7 @@ impl Host {
             replica.load(value);
         }
         let effects = replica.start(self.clocks.read(now));
-        self.process = Some(Process {
+        self.process = Some(ReplicaProcess {
             replica,
             group: GroupCommit::default(),
             inputs: Vec::new(),
@@ -149,32 +156,32 @@ impl Host {
             is_broken: false,
             wake_at: None,
             paused_until: 0,
-            mail_us_max,
+            max_input_delay_us,
         });
-        let mut output = Output::default();
+        let mut output = HostOutput::default();
         self.route(effects, &mut output);
         self.turn(now, &mut output)?;
         Ok(output)
     }
 
-    /// The process ends, with its machine or alone.
-    pub fn crash(&mut self, end: End) -> Check {
+    /// Terminates the process, or crashes its whole machine.
+    pub fn crash(&mut self, end: Termination) -> CheckKind {
         self.process = None;
         match (&mut self.log, end) {
             (Some(log), _) => log.crash(&mut self.store, end),
-            (None, End::Stop(unsynced)) => {
+            (None, Termination::Crash(unsynced)) => {
                 self.store.crash(unsynced);
                 Ok(())
             }
-            (None, End::Planned | End::Exit) => {
+            (None, Termination::Planned | Termination::Exit) => {
                 self.store.crash(UnsyncedWrite::Lost);
                 Ok(())
             }
         }
     }
 
-    /// The directory is another one, or holds less, from now on. While no process runs.
-    pub fn replace(&mut self, store: Store, log: Option<LogDisk>) {
+    /// Replaces the data directory with a different or degraded one. No process may be running.
+    pub fn replace(&mut self, store: DiskModel, log: Option<LogDisk>) {
         for (slot, (_, value)) in self.store.records() {
             if store.record(*slot).is_none_or(|(_, left)| left != value) {
                 self.lost.entry(*slot).or_default().insert(value.clone());
@@ -183,7 +190,7 @@ impl Host {
         (self.store, self.log) = (store, log);
     }
 
-    /// Whether this value of a slot is on its disk, or was until a fault took it.
+    /// Returns whether this value of a slot is on disk, or was until a fault destroyed it.
     pub fn has_synced(&self, slot: Slot, value: &Bytes) -> bool {
         let is_on_disk = self
             .store
@@ -191,7 +198,7 @@ impl Host {
             .get(&slot)
             .is_some_and(|(_, held)| held == value);
         is_on_disk
-            || self.store.gave_up(slot, value)
+            || self.store.was_compacted(slot, value)
             || self.lost.get(&slot).is_some_and(|lost| lost.contains(value))
     }
 
@@ -203,116 +210,117 @@ impl Host {
         }
     }
 
-    /// Runs a checkpoint task, and posts its result to the replica. Returns whether the machine has stopped meanwhile.
+    /// Runs a checkpoint task and posts its result to the replica. Returns whether the machine crashed during
+    /// the task.
     pub fn run_checkpoint_task(&mut self, task: CheckpointTask) -> Result<bool, Violation> {
-        // The model alone has no checkpoints, and none is due.
+        // Without a real log there are no checkpoints, and none becomes due.
         let Some(log) = &mut self.log else {
             return Ok(false);
         };
         match log.run_checkpoint_task(task, &mut self.store)? {
-            Done::Stopped => return Ok(true),
-            Done::Told(input) => {
-                self.post(input);
+            CheckpointTaskResult::Crashed => return Ok(true),
+            CheckpointTaskResult::Input(input) => {
+                self.enqueue_input(input);
             }
-            Done::Nothing => {}
+            CheckpointTaskResult::Nothing => {}
         }
         Ok(false)
     }
 
-    /// Puts an input where the process finds it at its next turn. Returns how many wait there now.
-    pub fn post(&mut self, input: Input) -> usize {
+    /// Queues an input for the process's next turn. Returns the number of queued inputs.
+    pub fn enqueue_input(&mut self, input: ReplicaInput) -> usize {
         let Some(process) = &mut self.process else {
             return 0;
         };
-        if let Input::Request { session, .. } = &input {
+        if let ReplicaInput::Request { session, .. } = &input {
             process.sessions.insert(*session);
         }
         process.inputs.push(input);
         process.inputs.len()
     }
 
-    /// The process takes its mail.
-    pub fn wake(&mut self, now: Micros) -> Result<Output, Violation> {
-        let mut output = Output::default();
+    /// Processes the queued inputs.
+    pub fn wake(&mut self, now: Micros) -> Result<HostOutput, Violation> {
+        let mut output = HostOutput::default();
         self.turn(now, &mut output)?;
         Ok(output)
     }
 
-    /// The write under way has ended.
-    pub fn on_synced(&mut self, now: Micros) -> Result<Output, Violation> {
-        let mut output = Output::default();
+    /// Completes the write in flight.
+    pub fn on_synced(&mut self, now: Micros) -> Result<HostOutput, Violation> {
+        let mut output = HostOutput::default();
         let Some(process) = &mut self.process else {
             return Ok(output);
         };
-        let batch = self.store.under_way().expect("a write is under way");
+        let batch = self.store.in_flight().expect("a write is in flight");
         let written = match (self.disk, &mut self.log) {
-            (Disk::Healthy(_), Some(log)) => log.append(batch, &self.store)?,
-            (Disk::Healthy(_), None) => Written::Synced,
-            (Disk::Failing(WriteFailure::Full), _) => {
-                Written::Failed(WriteFailure::Full, "no write fits any more")
+            (DiskHealth::Healthy(_), Some(log)) => log.append(batch, &self.store)?,
+            (DiskHealth::Healthy(_), None) => WriteResult::Synced,
+            (DiskHealth::Failing(WriteFailure::Full), _) => {
+                WriteResult::Failed(WriteFailure::Full, "every write hits a full disk")
             }
-            (Disk::Failing(WriteFailure::Broken), log) => {
+            (DiskHealth::Failing(WriteFailure::Broken), log) => {
                 log.iter_mut().for_each(|log| log.fail(batch));
-                Written::Failed(WriteFailure::Broken, "no write succeeds any more")
+                WriteResult::Failed(WriteFailure::Broken, "every write fails")
             }
         };
         match written {
-            Written::Synced => {
+            WriteResult::Synced => {
                 self.store.complete();
                 if std::mem::take(&mut process.is_full) {
-                    process.inputs.push(Input::RoomAgain);
-                    output.has_room_again = true;
+                    process.inputs.push(ReplicaInput::WritesResumed);
+                    output.space_recovered = true;
                 }
                 for synced in process.group.on_synced() {
                     self.send_gated(synced, &mut output);
                 }
             }
-            Written::Stopped => {
-                output.is_stopped = true;
+            WriteResult::Crashed => {
+                output.has_crashed = true;
                 return Ok(output);
             }
-            Written::Failed(kind, how) => self.on_write_failed(kind, how, &mut output),
+            WriteResult::Failed(kind, fault_name) => self.on_write_failed(kind, fault_name, &mut output),
         }
         self.turn(now, &mut output)?;
         Ok(output)
     }
 
-    fn on_write_failed(&mut self, kind: WriteFailure, how: &'static str, output: &mut Output) {
+    fn on_write_failed(&mut self, kind: WriteFailure, fault_name: &'static str, output: &mut HostOutput) {
         let Some(process) = &mut self.process else { return };
-        output.waits_for_room = kind == WriteFailure::Full;
-        output.is_over = kind == WriteFailure::Broken;
-        if output.waits_for_room && std::mem::replace(&mut process.is_full, true) {
+        output.waits_for_space = kind == WriteFailure::Full;
+        output.has_exited = kind == WriteFailure::Broken;
+        if output.waits_for_space && std::mem::replace(&mut process.is_full, true) {
             return;
         }
-        if output.is_over {
+        if output.has_exited {
             process.is_broken = true;
             process.group = GroupCommit::default();
         }
-        process.inputs.push(Input::WriteFailed {
+        process.inputs.push(ReplicaInput::WriteFailed {
             text: "the disk failed".to_string(),
             kind,
         });
-        output.failed = Some(how);
+        output.failed = Some(fault_name);
     }
 
-    /// Steps until nothing is left to do but to wait, and starts a write if there is one to do and the disk is free.
-    fn turn(&mut self, now: Micros, output: &mut Output) -> Check {
+    /// Steps the replica until it is idle, and starts a pending write if the disk is not busy.
+    fn turn(&mut self, now: Micros, output: &mut HostOutput) -> CheckKind {
         let now = self.clocks.read(now);
         loop {
             self.step_through(now, output)?;
             self.begin_write(output);
-            // What the replica has postponed comes after the write that it must not hold up, as in the real driver.
-            if !self.replica().is_some_and(Replica::has_postponed) {
+            // As in the real driver, postponed work runs after the write that it must not delay.
+            if !self.replica().is_some_and(Replica::has_deferred_work) {
                 return Ok(());
             }
         }
     }
 
-    /// What the replica sends to itself, it hears at once.
-    fn step_through(&mut self, now: Now, output: &mut Output) -> Check {
+    /// Steps the replica, delivering its messages to itself immediately.
+    fn step_through(&mut self, now: Now, output: &mut HostOutput) -> CheckKind {
         for round in 1.. {
-            require(round <= ROUNDS_MAX, || {
-                format!("replica {} answers itself without end", self.id())
+            require(round <= MAX_ROUNDS, || {
+                format!("replica {} sends messages to itself endlessly", self.id())
             })?;
             let Some(process) = &mut self.process else {
                 return Ok(());
@@ -331,7 +339,7 @@ impl Host {
         Ok(())
     }
 
-    fn begin_write(&mut self, output: &mut Output) {
+    fn begin_write(&mut self, output: &mut HostOutput) {
         if let Some(process) = &mut self.process
             && !process.is_broken
             && let Some(batch) = process.group.next_write()
@@ -341,14 +349,14 @@ impl Host {
         }
     }
 
-    fn route(&mut self, mut effects: Effects<Unsynced>, output: &mut Output) {
+    fn route(&mut self, mut effects: Effects<Unsynced>, output: &mut HostOutput) {
         for envelope in effects.take_early() {
             self.send(envelope, output);
         }
-        output.told.extend(effects.take_told());
-        output.ended.extend(effects.take_ended());
+        output.responses.extend(effects.take_responses());
+        output.ended.extend(effects.take_closed_sessions());
         output.notices.extend(effects.take_notices());
-        output.checkpoint_tasks.extend(effects.take_giving_up());
+        output.checkpoint_tasks.extend(effects.take_compaction());
         let Some(process) = &mut self.process else { return };
         if !process.is_broken
             && let Some(synced) = process.group.push(effects)
@@ -357,7 +365,7 @@ impl Host {
         }
     }
 
-    fn send_gated(&mut self, mut synced: Effects<Synced>, output: &mut Output) {
+    fn send_gated(&mut self, mut synced: Effects<Synced>, output: &mut HostOutput) {
         output.fetches.extend(synced.take_fetches());
         output.checkpoint_tasks.extend(synced.take_checkpoint_tasks());
         for envelope in synced.into_gated() {
@@ -365,9 +373,9 @@ impl Host {
         }
     }
 
-    fn send(&mut self, envelope: Envelope, output: &mut Output) {
+    fn send(&mut self, envelope: Envelope, output: &mut HostOutput) {
         if envelope.to == self.id() {
-            self.post(Input::Envelope(envelope));
+            self.enqueue_input(ReplicaInput::Envelope(envelope));
         } else {
             output.envelopes.push(envelope);
         }

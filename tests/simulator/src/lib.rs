@@ -1,29 +1,32 @@
-//! The simulator: it runs a whole cluster in one thread and in virtual time, with the real core of the coordinator.
+//! Deterministic simulator: runs a whole cluster on one thread in virtual time, using the real coordinator
+//! core.
 //!
-//! A [`World`](world::World) owns replicas ([`host`]) with a disk each ([`store`]) and a clock each ([`clocks`]), a
-//! network that loses, repeats, delays and reorders envelopes ([`network`]), and services that use the coordinator
-//! ([`actors`]). The same seed gives the same run, to the byte, and a test checks that.
+//! A [`World`](world::World) owns replicas ([`host`]), each with a disk ([`disk_model`]) and clocks ([`clocks`]),
+//! a network that drops, duplicates, delays and reorders messages ([`network`]), and services that use the
+//! coordinator ([`actors`]). The same seed produces a byte-identical run, which a test verifies.
 //!
-//! The [`checkers`] check what must hold. They know nothing of how the system works inside: they see what is decided,
-//! what a replica sends, what is on its disk, and what services are told.
+//! The [`checkers`] verify the invariants. They treat the system as a black box and observe only the decided
+//! values, the messages that replicas send, the contents of their disks and the responses that services
+//! receive.
 //!
-//! The package `synod-processes` tests the real programs on real sockets and disks, and shares no code with this one.
+//! The package `synod-processes` tests the real binaries on real sockets and disks, and shares no code with
+//! this one.
 //!
-//! | to add | touch |
+//! | to add | change |
 //! |---|---|
-//! | a workload | a new file in [`workloads`], with its [`Actor`](actors::Actor)s, checker and faults, and its place in [`workloads::of`] |
-//! | a kind of fault | [`Fault`](faults::Fault), and where it takes hold in [`World`](world::World) |
-//! | a property | a new file in [`checkers`], and its calls in [`Checkers`](checkers::Checkers) |
-//! | faults that matter only together | a script in [`scenarios`]; in drawn runs, an [`Ambush`](faults::ambush::Ambush) |
+//! | a workload | a new file in [`workloads`] with its [`Actor`](actors::Actor)s, checker and faults, and an entry in [`workloads::for_run`] |
+//! | a kind of fault | [`Fault`](faults::Fault), and its handler in [`World`](world::World) |
+//! | an invariant | a new file in [`checkers`], and its calls in [`Checkers`](checkers::Checkers) |
+//! | faults that matter only in combination | a script in [`scenarios`]; for randomized runs, a [`TriggeredFault`](faults::triggered_faults::TriggeredFault) |
 //!
-//! Ids such as T11 in tests: see `tests/FAILURE_MODES.md`.
+//! For ids such as T11 in test names, see `tests/FAILURE_MODES.md`.
 #![forbid(unsafe_code)]
 
 pub mod actors;
-mod chance;
 pub mod checkers;
 pub mod clocks;
-pub mod exhaustive;
+pub mod crash_points;
+pub mod disk_model;
 pub mod explore;
 pub mod faults;
 pub mod host;
@@ -31,11 +34,11 @@ pub mod log_disk;
 pub mod network;
 pub mod panics;
 pub mod plan;
+mod rng;
 pub mod run;
 pub mod scenarios;
 pub mod schedule;
 pub mod script;
-pub mod store;
 pub mod threads;
 pub mod trace;
 pub mod workloads;

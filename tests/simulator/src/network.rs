@@ -1,4 +1,5 @@
-//! The network between replicas: it delays, reorders, loses, repeats and replays, and links may be cut one way.
+//! The simulated network between replicas. It delays, reorders, drops, duplicates and replays messages, and
+//! links can be cut in one direction.
 
 use crate::schedule::Micros;
 use serde::{Deserialize, Serialize};
@@ -6,82 +7,82 @@ use std::collections::{BTreeMap, BTreeSet};
 use synod_coordinator_core::random::Random;
 use synod_proto::ids::ReplicaId;
 
-/// How the network behaves while no link is cut.
+/// Latency, loss and duplication on links that are not cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Weather {
-    /// The shortest and the longest delay of an envelope.
+pub struct NetworkConditions {
+    /// Minimum and maximum delay of a message.
     pub delay_us: (Micros, Micros),
-    /// How many of a million envelopes are lost.
+    /// Message loss rate, in parts per million.
     pub loss_ppm: u64,
-    /// How many of a million come twice.
+    /// Message duplication rate, in parts per million.
     pub duplicate_ppm: u64,
-    /// How much later than usual a repeated one may come: seconds make it a replay of old traffic.
-    pub replay_us_max: Micros,
+    /// Maximum extra delay of a duplicate; a delay of seconds amounts to a replay of old traffic.
+    pub max_replay_us: Micros,
 }
 
-impl Weather {
-    /// A quiet local network.
-    pub const CALM: Self = Self {
+impl NetworkConditions {
+    /// A healthy local network.
+    pub const HEALTHY: Self = Self {
         delay_us: (200, 600),
         loss_ppm: 0,
         duplicate_ppm: 0,
-        replay_us_max: 0,
+        max_replay_us: 0,
     };
-    /// Every envelope takes the same time: for scripted runs, in which the order of events must not depend on chance.
-    pub const EVEN: Self = Self {
+    /// Constant latency, for scripted runs in which the order of events must not be random.
+    pub const CONSTANT_LATENCY: Self = Self {
         delay_us: (500, 500),
         loss_ppm: 0,
         duplicate_ppm: 0,
-        replay_us_max: 0,
+        max_replay_us: 0,
     };
 }
 
-/// What a script does to one envelope.
+/// A scripted fault for one message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum MessageFault {
     Lost,
-    /// The envelope comes twice, the second time this much later.
-    Repeated(Micros),
+    /// The message is duplicated, and the duplicate arrives this much later.
+    Duplicated(Micros),
 }
 
 #[derive(Debug)]
 pub struct Network {
     random: Random,
-    pub weather: Weather,
+    pub conditions: NetworkConditions,
     cut: BTreeSet<(ReplicaId, ReplicaId)>,
-    script: BTreeMap<u64, Fate>,
+    script: BTreeMap<u64, MessageFault>,
     sent_count: u64,
 }
 
 impl Network {
-    /// A network with its own stream of chance.
-    pub fn new(seed: u64, weather: Weather) -> Self {
+    /// Creates a network with its own random number generator.
+    pub fn new(seed: u64, conditions: NetworkConditions) -> Self {
         Self {
             random: Random::new(seed),
-            weather,
+            conditions,
             cut: BTreeSet::new(),
             script: BTreeMap::new(),
             sent_count: 0,
         }
     }
 
-    /// Sets the fate of the `number`-th envelope from now, from 0.
-    pub fn set_fate(&mut self, number: u64, fate: Fate) {
-        self.script.insert(self.sent_count + number, fate);
+    /// Schedules a fault for the `number`-th message from now, counting from 0.
+    pub fn set_message_fault(&mut self, number: u64, fault: MessageFault) {
+        self.script.insert(self.sent_count + number, fault);
     }
 
-    /// How many envelopes were handed to the network.
+    /// Returns the number of messages sent so far.
     pub fn sent_count(&self) -> u64 {
         self.sent_count
     }
 
-    /// Cuts one direction. What is on its way is lost.
+    /// Cuts one direction of a link. Messages in flight are lost.
     pub fn cut(&mut self, from: ReplicaId, to: ReplicaId) {
         self.cut.insert((from, to));
     }
 
-    /// Mends one direction; returns whether both directions hold now and one of them did not before.
-    pub fn mend(&mut self, from: ReplicaId, to: ReplicaId) -> bool {
+    /// Restores one direction of a link. Returns whether this made the link work in both directions.
+    pub fn heal(&mut self, from: ReplicaId, to: ReplicaId) -> bool {
         self.cut.remove(&(from, to)) && !self.cut.contains(&(to, from))
     }
 
@@ -89,21 +90,21 @@ impl Network {
         !self.cut.contains(&(from, to))
     }
 
-    /// Takes an envelope and returns after how long it arrives: never, once, or twice.
-    pub fn carry(&mut self, from: ReplicaId, to: ReplicaId) -> Vec<Micros> {
+    /// Sends a message and returns the delays after which it arrives: none, one or two.
+    pub fn send(&mut self, from: ReplicaId, to: ReplicaId) -> Vec<Micros> {
         let number = self.sent_count;
         self.sent_count += 1;
-        let weather = self.weather;
-        let delay = self.random.between(weather.delay_us.0, weather.delay_us.1);
-        let is_lost = self.happens(weather.loss_ppm);
-        let is_repeated = self.happens(weather.duplicate_ppm);
-        let replay = self.random.between(0, weather.replay_us_max);
+        let conditions = self.conditions;
+        let delay = self.random.between(conditions.delay_us.0, conditions.delay_us.1);
+        let is_lost = self.happens(conditions.loss_ppm);
+        let is_repeated = self.happens(conditions.duplicate_ppm);
+        let replay = self.random.between(0, conditions.max_replay_us);
         if !self.is_open(from, to) {
             return Vec::new();
         }
         match self.script.remove(&number) {
-            Some(Fate::Lost) => Vec::new(),
-            Some(Fate::Repeated(later)) => vec![delay, delay + later],
+            Some(MessageFault::Lost) => Vec::new(),
+            Some(MessageFault::Duplicated(later)) => vec![delay, delay + later],
             None if is_lost => Vec::new(),
             None if is_repeated => vec![delay, delay + replay],
             None => vec![delay],

@@ -1,68 +1,75 @@
-//! A seeded run: a phase of faults in which no checker may find anything, then healing, after which all work must end.
+//! A seeded run: a fault phase in which no invariant may be violated, followed by healing, after which all
+//! work must complete.
 
 use crate::actors::ActorId;
-use crate::chance::{pick, place, place_of, small};
 use crate::checkers::directories::DirectoryChecker;
-use crate::checkers::{Check, Violation, require};
+use crate::checkers::{CheckKind, Violation, require};
 use crate::clocks::true_wall;
-use crate::faults::{self, Fault, clog, lines, members, rot, storm};
-use crate::network::Weather;
+use crate::faults::{self, Fault, client_links, corruption, members, stalled_links, storm};
+use crate::network::NetworkConditions;
+use crate::rng::{index_of, pick, random_index, random_u32};
 use crate::schedule::Micros;
-use crate::script::{self, Desk};
-use crate::trace::Detail;
-use crate::workloads::{self, Sizes, Workload};
-use crate::world::{DRIFT_PPM_USUAL, Lines, NOTICE_US_USUAL, Setup, World};
+use crate::script::{self, TestSession};
+use crate::trace::TraceDetail;
+use crate::workloads::{self, Workload, WorkloadSizes};
+use crate::world::{ClientNetwork, DEFAULT_DETECTION_US, DEFAULT_DRIFT_PPM, World, WorldSetup};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use synod_coordinator_core::random::Random;
 use synod_coordinator_core::replica::Limits;
 use synod_proto::command::Proposal;
 use synod_proto::ids::ReplicaId;
-use synod_proto::limits::WATERMARK_LAG_MS_DEFAULT;
-use synod_proto::session::{Decision, Response, Selection};
+use synod_proto::limits::DEFAULT_WATERMARK_LAG_MS;
+use synod_proto::session::{Decision, SessionResponse, TransactionFilter};
 
 pub use crate::workloads::scripted::{populate, resource};
 
-/// How long a healed world may take to come to rest: the longest deadline, an election and some rounds of asking.
+/// Time limit for a healed world to converge: the longest deadline, an election and a few rounds of
+/// inquiries.
 pub const CONVERGENCE_US: Micros = 90_000_000;
 
-/// How long a healed world runs at least before it must be at rest: as long as its ballots are counted.
-const WATCH_US: Micros = MINUTE_US;
+/// Minimum time that a healed world runs before it must be quiescent; equal to the window in which ballots
+/// are counted.
+const OBSERVATION_US: Micros = MINUTE_US;
 
 const MINUTE_US: Micros = 60_000_000;
 
-/// A healed cluster settles on one leader: more ballots a minute than this is a livelock. Some sixteen are none: while a replica that has
-/// started again is kept out, for up to 4 s, the others may need what only its log has, and then each candidate waits for 250 ms in vain.
-pub const BALLOTS_PER_MINUTE_MAX: usize = 20;
+/// Maximum number of ballots per minute in a healed cluster; more indicates a livelock. About sixteen are
+/// legitimate: a restarted replica is excluded for up to 4 s, the others may need a slot that only its log
+/// has, and each candidate then times out after 250 ms.
+pub const MAX_BALLOTS_PER_MINUTE: usize = 20;
 
-/// One of so many seeds has a long phase of faults, with work throughout. The phase is longer than the watermark's lag,
-/// so that the watermark passes finished transactions while others are running.
+/// One in this many seeds has a long fault phase under continuous load. It exceeds the watermark lag, so the
+/// watermark passes finished transactions while others are running.
 const LONG_EVERY: u64 = 16;
 
-/// One of so many seeds goes on at rest until the watermark has passed every transaction.
-const OUTLIVED_EVERY: u64 = 64;
+/// One in this many seeds keeps running while idle until the watermark has passed every transaction.
+const AWAIT_WATERMARK_EVERY: u64 = 64;
 
-/// In one of so many seeds a minority of the replicas stays broken until the others have come to rest.
-const CORE_EVERY: u64 = 4;
+/// In one of this many seeds, a minority of the replicas stays faulty until the others have converged.
+const MAJORITY_HEAL_EVERY: u64 = 4;
 
-/// In one of so many seeds any wall clocks may be wrong, also those of a majority, which the protocol cannot mend. In
-/// the others, only a minority of them are (T14).
-const DISTRUST_EVERY: u64 = 8;
+/// In one of this many seeds, any wall clocks may be wrong, even those of a majority, which the protocol
+/// cannot correct. In the other seeds only a minority is wrong (T14).
+const MAJORITY_SKEW_EVERY: u64 = 8;
 
-/// In one of so many seeds an operator changes the members, and has this many spare machines.
+/// In one of this many seeds an operator changes the membership, using one of these numbers of spare
+/// machines.
 const MEMBERS_EVERY: u64 = 4;
 const SPARE_COUNTS: [u8; 3] = [1, 2, 3];
 
-/// One of so many seeds has a register that is soon full, and stays full. Only services that cope with that take part.
-const CROWDED_EVERY: u64 = 16;
+/// In one of this many seeds the outcome table soon fills up and stays full. Only services that tolerate this
+/// take part.
+const FULL_TABLE_EVERY: u64 = 16;
 
-/// What most entries take of the log.
-const ENTRY_BYTES_USUAL: u64 = 4 << 10;
+/// Typical size of an entry in the log.
+const TYPICAL_ENTRY_BYTES: u64 = 4 << 10;
 
-/// The lengths of the log's segments among which runs differ.
+/// Segment sizes that runs choose from.
 const SEGMENT_BYTES: [u64; 4] = [8 << 10, 32 << 10, 128 << 10, 512 << 10];
 
-/// Each concern draws from its own stream, so that a change to one concern leaves the draws of the others as they were.
+/// Returns an independent random stream per concern, so that changing one concern does not affect the values
+/// drawn for the others.
 fn stream(seed: u64, concern: &[u8; 6]) -> Random {
     let name = concern
         .iter()
@@ -70,166 +77,169 @@ fn stream(seed: u64, concern: &[u8; 6]) -> Random {
     Random::new(seed ^ name)
 }
 
-/// In a quarter of the seeds, clocks run up to a fifth too fast or too slow. In a quarter, services notice a dead
-/// machine only by its silence, since nobody closes its sessions.
-const DRIFT_PPM_MAX: u32 = 200_000;
-const NOTICE_US_MAX: Micros = 10_000_000;
+/// In a quarter of the seeds, clocks drift by up to 20%. In a quarter, services detect a dead machine only by
+/// timeout, because its sessions are not closed.
+const MAX_DRIFT_PPM: u32 = 200_000;
+const MAX_NOTICE_US: Micros = 10_000_000;
 
-/// What a seed draws before its run begins.
+/// The parameters and fault schedule of a run, generated from a seed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Draw {
-    pub setup: Setup,
-    /// How long the phase of faults lasts.
+pub struct RunSpec {
+    pub setup: WorldSetup,
+    /// Duration of the fault phase.
     pub faults_us: Micros,
     #[serde(skip)]
-    pub plan: faults::Plan,
-    /// How many services have a database.
+    pub schedule: faults::FaultSchedule,
+    /// Number of services with a database.
     pub participant_count: u32,
-    /// How many services begin transactions.
+    /// Number of services that begin transactions.
     pub initiator_count: u32,
-    /// How many transactions each of them begins.
+    /// Number of transactions per initiator.
     pub transaction_count: u64,
-    /// How many services the other workloads have.
-    pub sizes: Sizes,
-    /// The shortest and the longest pause of an initiator between two begins.
+    /// Number of services in the other workloads.
+    pub sizes: WorkloadSizes,
+    /// Minimum and maximum delay between two transactions of an initiator.
     pub pause_us: (Micros, Micros),
     pub limits: Limits,
-    /// Whether the world is watched until the watermark has passed everything.
-    pub is_long: bool,
-    /// The seed that picks the replicas that stay broken until the others are at rest; `None`: all are healed at once.
-    pub core: Option<u64>,
+    /// Whether the run continues until the watermark has passed every transaction.
+    pub awaits_watermark: bool,
+    /// Seed that selects the replicas that stay faulty until the others have converged; `None` heals all at
+    /// once.
+    pub majority_heal_seed: Option<u64>,
 }
 
-impl Draw {
-    /// Draws everything from `seed`. `detail` changes nothing in the run.
-    pub fn new(seed: u64, detail: Detail) -> Self {
+impl RunSpec {
+    /// Generates a run from `seed`. `detail` does not affect the run.
+    pub fn new(seed: u64, detail: TraceDetail) -> Self {
         let mut shape = stream(seed, b"shape ");
         let replica_count = if shape.between(0, 3) == 0 { 5 } else { 3 };
-        let (participant_count, initiator_count) = (small(&mut shape, 1, 4), small(&mut shape, 1, 3));
-        let is_long_lasting = shape.between(1, LONG_EVERY) == 1;
-        let faults_us = match is_long_lasting {
+        let (participant_count, initiator_count) =
+            (random_u32(&mut shape, 1, 4), random_u32(&mut shape, 1, 3));
+        let is_long_run = shape.between(1, LONG_EVERY) == 1;
+        let faults_us = match is_long_run {
             true => shape.between(12 * 60, 24 * 60) * 1_000_000,
             false => shape.between(5, 40) * 1_000_000,
         };
         let is_lossy = shape.between(0, 1) == 0;
-        let is_long = shape.between(1, OUTLIVED_EVERY) == 1;
+        let awaits_watermark = shape.between(1, AWAIT_WATERMARK_EVERY) == 1;
         let mut spares = stream(seed, b"spares");
         let spare_count = match spares.between(1, MEMBERS_EVERY) {
             1 => pick(&mut spares, &SPARE_COUNTS),
             _ => 0,
         };
-        let mut setup = Setup {
+        let mut setup = WorldSetup {
             seed,
             replica_count,
             spare_count,
-            weather: Weather::CALM,
-            lines: Lines {
+            peer_network: NetworkConditions::HEALTHY,
+            client_network: ClientNetwork {
                 delay_us: (100, shape.between(200, 30_000)),
                 loss_ppm: if is_lossy { 30_000 } else { 0 },
             },
-            mail_us_max: shape.between(1, 3_000),
+            max_input_delay_us: shape.between(1, 3_000),
             sync_us: shape.between(50, 3_000),
-            notice_us_max: NOTICE_US_USUAL,
-            drift_ppm_max: DRIFT_PPM_USUAL,
+            max_detection_us: DEFAULT_DETECTION_US,
+            max_drift_ppm: DEFAULT_DRIFT_PPM,
             detail,
         };
         let mut work = stream(seed, b"work  ");
-        let (transaction_count, pause_us) = match is_long_lasting {
+        let (transaction_count, pause_us) = match is_long_run {
             true => spread(work.between(300, 1_000), faults_us),
-            // Either all in one burst, or the same number spread over the whole time.
+            // Either one burst, or the same number spread over the whole phase.
             false if work.between(0, 1) == 0 => (work.between(5, 60), (10_000, 400_000)),
             false => spread(work.between(5, 60), faults_us),
         };
         let mut limits = stream(seed, b"limits");
-        let mut crowd = stream(seed, b"crowd\0");
-        let is_crowded = crowd.between(1, CROWDED_EVERY) == 1;
+        let mut table_random = stream(seed, b"crowd\0");
+        let is_table_full = table_random.between(1, FULL_TABLE_EVERY) == 1;
         let mut checkpoints = stream(seed, b"state\0");
         let limits = Limits {
-            pipeline_depth: 1 + place(&mut limits, 12),
-            // So little that a lagging peer is served from the disk at once.
-            retained_bytes_max: if limits.between(0, 2) == 0 {
+            pipeline_depth: 1 + random_index(&mut limits, 12),
+            // So little that a lagging peer is immediately served from disk.
+            max_retained_bytes: if limits.between(0, 2) == 0 {
                 300
             } else {
-                Limits::default().retained_bytes_max
+                Limits::default().max_retained_bytes
             },
-            // So few that some are refused as overloaded.
-            queue_count_max: if limits.between(0, 3) == 0 {
-                1 + place(&mut limits, 3)
+            // So few that some requests are rejected as overloaded.
+            max_queued_commands: if limits.between(0, 3) == 0 {
+                1 + random_index(&mut limits, 3)
             } else {
-                Limits::default().queue_count_max
+                Limits::default().max_queued_commands
             },
-            register_count_max: if is_crowded {
-                1 + place(&mut crowd, 20)
+            max_outcomes: if is_table_full {
+                1 + random_index(&mut table_random, 20)
             } else {
-                Limits::default().register_count_max
+                Limits::default().max_outcomes
             },
-            // So often that a replica soon lags behind the logs of its peers.
-            checkpoint_bytes_min: if checkpoints.between(0, 3) == 0 {
-                Limits::default().checkpoint_bytes_min
+            // So often that a replica soon falls behind the start of its peers' logs.
+            min_checkpoint_bytes: if checkpoints.between(0, 3) == 0 {
+                Limits::default().min_checkpoint_bytes
             } else {
-                checkpoints.between(2, 100) * ENTRY_BYTES_USUAL
+                checkpoints.between(2, 100) * TYPICAL_ENTRY_BYTES
             },
             ..Limits::default()
         };
-        let mut sizes = Sizes::draw(seed);
-        if is_crowded {
+        let mut sizes = WorkloadSizes::draw(seed);
+        if is_table_full {
             (sizes.bank, sizes.has_messages) = (0, false);
         }
         let mut machines = stream(seed, b"mach\0\0");
         if machines.between(0, 3) == 0 {
-            setup.drift_ppm_max = (DRIFT_PPM_MAX, DRIFT_PPM_MAX);
+            setup.max_drift_ppm = (MAX_DRIFT_PPM, MAX_DRIFT_PPM);
         }
         if machines.between(0, 3) == 0 {
-            setup.notice_us_max = NOTICE_US_MAX;
+            setup.max_detection_us = MAX_NOTICE_US;
         }
-        let mut core = stream(seed, b"core\0\0");
-        let core = (core.between(1, CORE_EVERY) == 1).then(|| core.next_u64());
-        let mut draw = Self {
+        let mut heal_random = stream(seed, b"core\0\0");
+        let majority_heal_seed =
+            (heal_random.between(1, MAJORITY_HEAL_EVERY) == 1).then(|| heal_random.next_u64());
+        let mut spec = Self {
             setup,
             faults_us,
-            plan: Vec::new(),
+            schedule: Vec::new(),
             participant_count,
             initiator_count,
             transaction_count,
             sizes,
             pause_us,
             limits,
-            is_long,
-            core,
+            awaits_watermark,
+            majority_heal_seed,
         };
-        // Each start reads the whole log: with crashes as often as in a short run, a long run would do little else.
-        draw.plan = draw_plan(&draw, if is_long_lasting { 20_000_000 } else { 3_000_000 });
-        draw
+        // Every start reads the whole log, so crashes at a short run's rate would dominate a long run.
+        spec.schedule = draw_schedule(&spec, if is_long_run { 20_000_000 } else { 3_000_000 });
+        spec
     }
 }
 
-/// Everything that goes wrong in a run, with at most `gap_us_max` between two faults of a kind.
-fn draw_plan(draw: &Draw, gap_us_max: Micros) -> faults::Plan {
-    let (seed, faults_us) = (draw.setup.seed, draw.faults_us);
-    let pace = (faults_us, gap_us_max);
-    let replicas = draw.setup.machines();
-    let has_spares = draw.setup.spare_count > 0;
-    let scripted_count = draw.participant_count + draw.initiator_count;
+/// Generates the complete fault schedule of a run, with at most `max_gap_us` between two faults of one kind.
+fn draw_schedule(spec: &RunSpec, max_gap_us: Micros) -> faults::FaultSchedule {
+    let (seed, faults_us) = (spec.setup.seed, spec.faults_us);
+    let pace = (faults_us, max_gap_us);
+    let replicas = spec.setup.machines();
+    let has_spares = spec.setup.spare_count > 0;
+    let scripted_count = spec.participant_count + spec.initiator_count;
     let scripted: Vec<ActorId> = (0..scripted_count).map(ActorId).collect();
     let mut plan = faults::draw(&mut stream(seed, b"faults"), &replicas, &scripted, pace);
     if has_spares {
-        // Which replicas may lose records depends on who votes at that moment: `members` draws such faults.
-        plan.retain(|(_, fault)| !fault.costs_records() && !matches!(fault, Fault::Double(..)));
+        // Which replicas may lose records depends on the current voters, so `members` generates such faults.
+        plan.retain(|(_, fault)| !fault.loses_records() && !matches!(fault, Fault::CloneReplica(..)));
     }
-    // A directory that is put back needs calm around it (L10).
-    let needs_calm = plan
+    // Restoring a data directory requires a fault-free period around it (L10).
+    let needs_quiet_period = plan
         .iter()
-        .any(|(_, fault)| matches!(fault, Fault::Rollback(_) | Fault::Double(..)));
-    if !needs_calm {
+        .any(|(_, fault)| matches!(fault, Fault::Rollback(_) | Fault::CloneReplica(..)));
+    if !needs_quiet_period {
         let storms = storm::draw(&mut stream(seed, b"storm\0"), &replicas, faults_us);
-        let clogs = clog::draw(&mut stream(seed, b"clog\0\0"), &replicas, pace);
-        plan.extend(storms.into_iter().chain(clogs));
+        let stalls = stalled_links::draw(&mut stream(seed, b"clog\0\0"), &replicas, pace);
+        plan.extend(storms.into_iter().chain(stalls));
         plan.sort_by_key(|(at, _)| *at);
     }
     let (mut first, mut machines) = (0, Vec::new());
     let (mut with_databases, mut callers) = (Vec::new(), Vec::new());
-    for workload in workloads::of(draw) {
+    for workload in workloads::for_run(spec) {
         plan.extend(workload.faults(first, faults_us));
         for (group, count) in [
             (&mut machines, workload.machine_count()),
@@ -240,167 +250,183 @@ fn draw_plan(draw: &Draw, gap_us_max: Micros) -> faults::Plan {
         }
         first += workload.actor_count();
     }
-    let paused = if needs_calm { &BTreeSet::new() } else { &replicas };
-    let cuts = lines::draw(&mut stream(seed, b"line\0\0"), &replicas, &machines, pace);
-    let pauses = lines::draw_pauses(&mut stream(seed, b"pause\0"), paused, &machines, pace);
-    let absence = lines::draw_absence(
+    let paused = if needs_quiet_period {
+        &BTreeSet::new()
+    } else {
+        &replicas
+    };
+    let cuts = client_links::draw(&mut stream(seed, b"line\0\0"), &replicas, &machines, pace);
+    let pauses = client_links::draw_pauses(&mut stream(seed, b"pause\0"), paused, &machines, pace);
+    let absence = client_links::draw_outage(
         &mut stream(seed, b"absent"),
         &replicas,
         &with_databases,
         faults_us,
     );
-    let lost_calls = lines::draw_calls(&mut stream(seed, b"calls\0"), &callers, pace);
+    let lost_calls = client_links::draw_calls(&mut stream(seed, b"calls\0"), &callers, pace);
     plan.extend([cuts, pauses, absence, lost_calls].concat());
-    plan.extend(rot::draw(&mut stream(seed, b"rot\0\0\0"), &replicas, &plan, pace));
+    plan.extend(corruption::draw(
+        &mut stream(seed, b"rot\0\0\0"),
+        &replicas,
+        &plan,
+        pace,
+    ));
     if has_spares {
         plan.extend(members::draw(&mut stream(seed, b"member"), &replicas, pace));
     }
     plan.sort_by_key(|(at, _)| *at);
-    let minority_count = usize::from(draw.setup.replica_count - 1) / 2;
-    keep_clocks_honest(&mut stream(seed, b"clocks"), &replicas, minority_count, &mut plan);
+    let minority_count = usize::from(spec.setup.replica_count - 1) / 2;
+    limit_skew_to_minority(&mut stream(seed, b"clocks"), &replicas, minority_count, &mut plan);
     if !has_spares {
-        faults::ambush::draw(&mut stream(seed, b"ambush"), &mut plan, faults_us);
+        faults::triggered_faults::draw(&mut stream(seed, b"ambush"), &mut plan, faults_us);
     }
     plan
 }
 
-/// Keeps the wall clocks of most replicas right, in most seeds: gives their faults to a minority instead.
-fn keep_clocks_honest(
+/// In most seeds, keeps the wall clocks of a majority correct by redirecting their faults to a minority.
+fn limit_skew_to_minority(
     random: &mut Random,
     replicas: &BTreeSet<ReplicaId>,
     minority_count: usize,
-    plan: &mut faults::Plan,
+    plan: &mut faults::FaultSchedule,
 ) {
-    if random.between(1, DISTRUST_EVERY) == 1 {
+    if random.between(1, MAJORITY_SKEW_EVERY) == 1 {
         return;
     }
-    let mut honest: Vec<ReplicaId> = replicas.iter().copied().collect();
-    let lying: Vec<ReplicaId> = (0..minority_count)
-        .map(|_| honest.remove(place(random, honest.len())))
+    let mut correct: Vec<ReplicaId> = replicas.iter().copied().collect();
+    let skewed: Vec<ReplicaId> = (0..minority_count)
+        .map(|_| correct.remove(random_index(random, correct.len())))
         .collect();
     for (_, fault) in plan {
         if let Fault::WallClock(replica, _) = fault
-            && honest.contains(replica)
+            && correct.contains(replica)
         {
-            *replica = lying[usize::from(replica.0) % lying.len()];
+            *replica = skewed[usize::from(replica.0) % skewed.len()];
         }
     }
 }
 
-/// `count` transactions, and the pauses between them that make them last for `length`.
+/// Returns `count` and the range of delays that spreads that many transactions over `length`.
 fn spread(count: u64, length: Micros) -> (u64, (Micros, Micros)) {
     (count, (10_000, 2 * length / count))
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Report {
-    /// Everything that happened, as one number.
+pub struct RunReport {
+    /// Hash of the run's event trace.
     pub trace_hash: u64,
     pub event_count: u64,
     /// Virtual time.
     pub length_us: Micros,
-    /// Outcomes in the log.
+    /// Number of outcomes in the log.
     pub outcome_count: usize,
-    /// Branches that took effect.
+    /// Number of committed branches.
     pub effect_count: usize,
-    /// Answers and deliveries that were compared with the log.
-    pub told_count: u64,
-    /// The most ballots that began in the minute after a healing.
+    /// Number of responses and deliveries checked against the log.
+    pub response_count: u64,
+    /// Maximum number of ballots started in the minute after a healing.
     pub ballots_after_healing: usize,
 }
 
-/// Runs a draw. Returns the world in its last state, also after a failure; `None` if the run could not begin.
-pub fn play(draw: &Draw) -> (Check, Option<Box<World>>) {
-    play_with(draw, workloads::of(draw))
+/// Executes a run. Also returns the final world, even after a failure, or `None` if the run could not start.
+pub fn simulate(spec: &RunSpec) -> (CheckKind, Option<Box<World>>) {
+    simulate_with(spec, workloads::for_run(spec))
 }
 
-/// As [`play`], with other workloads.
-pub fn play_with(draw: &Draw, workloads: Vec<Box<dyn Workload>>) -> (Check, Option<Box<World>>) {
-    let world = World::with_config(draw.setup, |config| config.limits = draw.limits);
+/// Like [`simulate`], but with the given workloads.
+pub fn simulate_with(spec: &RunSpec, workloads: Vec<Box<dyn Workload>>) -> (CheckKind, Option<Box<World>>) {
+    let world = World::with_config(spec.setup, |config| config.limits = spec.limits);
     let mut world = match world {
         Ok(world) => Box::new(world),
         Err(violation) => return (Err(violation), None),
     };
-    // Short segments, so that a run fills several; the shortest hold hardly more than one batch.
-    world.attach_logs(SEGMENT_BYTES[place_of(draw.setup.seed, SEGMENT_BYTES.len())]);
+    // Small segments, so that a run fills several; the smallest hold little more than one batch.
+    world.attach_logs(SEGMENT_BYTES[index_of(spec.setup.seed, SEGMENT_BYTES.len())]);
     for workload in workloads {
         world.add_workload(workload);
     }
-    // What was planned for later than the healing does not happen.
-    for (at, fault) in draw.plan.iter().filter(|(at, _)| *at < draw.faults_us) {
-        world.plan(*at, fault.clone());
+    // Faults scheduled after healing are not injected.
+    for (at, fault) in spec.schedule.iter().filter(|(at, _)| *at < spec.faults_us) {
+        world.schedule_fault(*at, fault.clone());
     }
     let result = world
-        .run_until(draw.faults_us)
+        .run_until(spec.faults_us)
         .and_then(|()| {
-            converge(&mut world, WATCH_US, draw.core, serve).map_err(|violation| violation.by("convergence"))
+            converge(
+                &mut world,
+                OBSERVATION_US,
+                spec.majority_heal_seed,
+                check_accepts_work,
+            )
+            .map_err(|violation| violation.by("convergence"))
         })
         .and_then(|()| readmit(&mut world).map_err(|violation| violation.by("readmission")))
         .and_then(|()| {
-            if draw.is_long {
-                outlive_watermark(&mut world).map_err(|violation| violation.by("watermark"))
+            if spec.awaits_watermark {
+                check_watermark_clears_table(&mut world).map_err(|violation| violation.by("watermark"))
             } else {
                 Ok(())
             }
         });
-    world.take_points();
+    world.collect_coverage();
     (result, Some(world))
 }
 
-/// Heals the world, watches it for `watch_us` at least and sees it come to rest.
-pub fn converge_after(world: &mut World, watch_us: Micros) -> Check {
+/// Heals the world, runs it for at least `watch_us` and checks that it converges.
+pub fn converge_after(world: &mut World, watch_us: Micros) -> CheckKind {
     converge(world, watch_us, None, |_, _| Ok(()))
 }
 
-/// As [`converge_after`]. With a `core`, a minority of the replicas, drawn from that seed, stays broken at first: the
-/// others must come to rest without it, and it must then catch up. `ask` runs each time that the world is at rest.
+/// Like [`converge_after`]. With a `core` seed, the minority that it selects stays faulty at first: the
+/// others must converge without it, and it must then catch up. `on_converged` runs after each convergence.
 fn converge(
     world: &mut World,
     watch_us: Micros,
     core: Option<u64>,
-    ask: impl Fn(&mut World, u8) -> Check,
-) -> Check {
+    on_converged: impl Fn(&mut World, u8) -> CheckKind,
+) -> CheckKind {
     match core {
         None => world.heal()?,
-        Some(seed) => world.heal_core(seed)?,
+        Some(seed) => world.heal_majority(seed)?,
     }
-    world.rest();
+    world.quiesce();
     world.run_for(watch_us)?;
-    world.confirm_leapt_clocks()?;
-    come_to_rest(world, "everything is decided, delivered and acknowledged")?;
-    ask(world, 1)?;
-    if world.has_left_out() {
-        check_calm(world)?;
+    world.confirm_clock_jumps()?;
+    await_quiescence(world, "everything is decided, delivered and acknowledged")?;
+    on_converged(world, 1)?;
+    if world.has_unhealed() {
+        check_ballot_rate(world)?;
         world.heal()?;
         world.run_for(watch_us)?;
-        come_to_rest(world, "the replicas that were left broken catch up")?;
-        ask(world, 2)?;
+        await_quiescence(world, "the replicas that were left faulty catch up")?;
+        on_converged(world, 2)?;
     }
-    check_calm(world)
+    check_ballot_rate(world)
 }
 
-/// L10: refused replicas can take part again. Then every replica votes, and the world comes to rest as before.
-fn readmit(world: &mut World) -> Check {
-    // If a directory lost votes and no peer could know, the protocol promises nothing.
-    if world.checkers.directories.has_forgotten() {
+/// L10: readmits rejected replicas. Every replica then votes, and the world must converge again.
+fn readmit(world: &mut World) -> CheckKind {
+    // The protocol guarantees nothing if a data directory lost votes and no peer could detect it.
+    if world.checkers.directories.has_undetectable_loss() {
         return Ok(());
     }
     world.admit_all()?;
-    come_to_rest(world, "who was readmitted has caught up")
+    await_quiescence(world, "readmitted replicas catch up")
 }
 
-/// The last healing was followed by few ballots.
-fn check_calm(world: &World) -> Check {
+/// Checks that few ballots followed the last healing.
+fn check_ballot_rate(world: &World) -> CheckKind {
     let ballots = world.healings().last().map_or(0, |at| ballots_after(world, *at));
-    require(ballots <= BALLOTS_PER_MINUTE_MAX, || {
+    require(ballots <= MAX_BALLOTS_PER_MINUTE, || {
         format!("{ballots} ballots in the minute after healing")
     })
 }
 
-fn come_to_rest(world: &mut World, what: &str) -> Check {
-    let is_at_rest =
-        |world: &World| world.is_idle() && world.databases.prepared().next().is_none() && is_settled(world);
-    let rest = world.run_while_not(CONVERGENCE_US, what, is_at_rest);
+fn await_quiescence(world: &mut World, what: &str) -> CheckKind {
+    let is_quiescent = |world: &World| {
+        world.is_idle() && world.databases.prepared().next().is_none() && has_converged(world)
+    };
+    let rest = world.wait_until(CONVERGENCE_US, what, is_quiescent);
     rest.map_err(|violation| {
         let left: Vec<String> = world
             .unfinished()
@@ -408,23 +434,27 @@ fn come_to_rest(world: &mut World, what: &str) -> Check {
             .collect();
         Violation(format!("{violation}; {}", left.join(", ")))
     })?;
-    // The world must stay at rest, but for the empty entries of an idle leader, which followers learn a moment later.
+    // The world must stay quiescent, except for an idle leader's empty entries, which followers learn
+    // slightly later.
     world.run_for(1_000_000)?;
-    world.run_while_not(1_000_000, "a world at rest stays at rest", is_at_rest)?;
+    world.wait_until(1_000_000, "a quiescent world stays quiescent", is_quiescent)?;
     check_final(world)
 }
 
-/// A healed cluster takes new work: one transaction commits and takes effect, then each service does one more piece of
-/// work, and the world comes to rest again. A cluster that refused everything would have come to rest as well.
-fn serve(world: &mut World, number: u8) -> Check {
-    // A full register refuses the commit until the watermark has passed older ones. Nobody would then abort the branch.
-    if is_crowded(world) {
+/// Checks that a healed cluster accepts new work: one transaction commits and is delivered, each service
+/// performs one more operation, and the world converges again. A cluster that rejected everything would also
+/// have converged.
+fn check_accepts_work(world: &mut World, number: u8) -> CheckKind {
+    // A full outcome table rejects the commit until the watermark passes older outcomes, and nothing would
+    // then abort the branch.
+    if is_table_full(world) {
         return Ok(());
     }
     let gtid = script::gtid(world, number, 0);
-    // The branch is in the first scripted database. Without one, the transaction has a single read-only branch.
+    // The branch is in the first scripted database. If there is none, the transaction has a single read-only
+    // branch.
     let resource = resource(0);
-    let has_database = world.databases.lineage(resource).is_some();
+    let has_database = world.databases.cluster_id(resource).is_some();
     let branches = Vec::from_iter(has_database.then(|| script::named(u64::from(number), resource)));
     for named in &branches {
         script::prepare(world, gtid, named);
@@ -434,61 +464,64 @@ fn serve(world: &mut World, number: u8) -> Check {
         read_only_count: u32::from(!has_database),
     };
     let decide = script::propose(world, gtid, proposal);
-    let answer = Desk::at_leader(world).decide(world, &decide)?;
+    let response = TestSession::at_leader(world).decide(world, &decide)?;
     let committed = Decision::Committed;
-    let is_committed = matches!(&answer, Response::Recorded { decision, .. } if *decision == committed);
-    // Where most clocks were wrong, the log's time may be years ahead of the true time.
-    let may_refuse = world.checkers.clocks.is_beyond_trust || is_crowded(world);
-    require(is_committed || may_refuse, || {
-        format!("a healed cluster is asked for a commit and answers {answer:?}")
+    let is_committed =
+        matches!(&response, SessionResponse::Recorded { decision, .. } if *decision == committed);
+    // If a majority of the clocks was wrong, log time may be years ahead of the true time.
+    let may_reject = world.checkers.clocks.is_majority_ahead || is_table_full(world);
+    require(is_committed || may_reject, || {
+        format!("a healed cluster responded to a commit request with {response:?}")
     })?;
-    if !may_refuse {
-        world.call_upon_services()?;
+    if !may_reject {
+        world.probe_services()?;
     }
-    come_to_rest(world, "the work of a healed cluster is done")
+    await_quiescence(world, "a healed cluster completes new work")
 }
 
-/// Whether a register has no room for a new outcome.
-fn is_crowded(world: &World) -> bool {
-    let taken = world.checkers.log.reference().outcomes().room_taken();
+/// Returns whether any replica's outcome table is full.
+fn is_table_full(world: &World) -> bool {
+    let taken = world.checkers.log.reference().outcomes().used_capacity();
     let mut hosts = world.hosts.values();
-    hosts.any(|host| host.config.limits.register_count_max <= taken)
+    hosts.any(|host| host.config.limits.max_outcomes <= taken)
 }
 
-/// How many ballots began in the minute after a moment.
+/// Returns the number of ballots started in the minute after `at`.
 fn ballots_after(world: &World, at: Micros) -> usize {
     world.checkers.ballots.begun_between(at, at + MINUTE_US)
 }
 
-/// T9: once the watermark has passed everything, the register of an idle world is empty.
-fn outlive_watermark(world: &mut World) -> Check {
+/// T9: once the watermark has passed every transaction, an idle world's outcome table is empty.
+fn check_watermark_clears_table(world: &mut World) -> CheckKind {
     let rest_began = true_wall(world.now());
-    // Under a new leader the watermark at first goes on only as time passes, by a clock that may be slow by a fifth.
-    world.run_for((WATERMARK_LAG_MS_DEFAULT * 5 / 4 + 30_000) * 1_000)?;
-    // Two kinds of records stay: what an operator has settled, since somebody may ask about it (J7); and what has a
-    // later time in its gtid than the beginning of the rest, from a service whose clock was ahead.
+    // Under a new leader the watermark initially advances only with elapsed time, on a clock that may be 20%
+    // slow.
+    world.run_for((DEFAULT_WATERMARK_LAG_MS * 5 / 4 + 30_000) * 1_000)?;
+    // Two kinds of records remain: those that an operator settled, which may still be queried (J7), and those
+    // whose gtid is later than the start of the idle period, because the service's clock was ahead.
     let left = world
         .checkers
         .log
         .reference()
         .outcomes()
-        .page(None, Selection::All, usize::MAX);
+        .page(None, TransactionFilter::All, usize::MAX);
     let unsettled = left
         .iter()
         .find(|(gtid, record)| !record.is_settled() && gtid.began_at() <= rest_began);
     require(unsettled.is_none(), || {
-        format!("an outcome is left in an idle world's register: {unsettled:?}")
+        format!("an outcome remains in an idle world's outcome table: {unsettled:?}")
     })?;
     world
-        .core()
+        .healed_members()
         .try_for_each(|host| world.checkers.log.check_final(host))
 }
 
-/// Whether all replicas that were healed stand at the same slot with nothing unfinished, under one leader.
-pub fn is_settled(world: &World) -> bool {
+/// Returns whether all healed replicas follow one leader and have applied the same slot, with no unfinished
+/// transactions.
+pub fn has_converged(world: &World) -> bool {
     let up_to = world.checkers.log.decided_up_to();
     world.serving().is_some()
-        && world.core().all(|host| {
+        && world.healed_members().all(|host| {
             host.replica().is_some_and(|replica| {
                 let status = replica.status();
                 status.applied_up_to == up_to
@@ -498,13 +531,13 @@ pub fn is_settled(world: &World) -> bool {
         })
 }
 
-fn check_final(world: &World) -> Check {
+fn check_final(world: &World) -> CheckKind {
     world
-        .core()
+        .healed_members()
         .try_for_each(|host| world.checkers.log.check_final(host))
         .map_err(|violation| violation.by("agreement"))?;
-    let directories = world.checkers.directories.check_refused(world.core());
-    let directories = directories.and_then(|()| DirectoryChecker::check_whole(world.whole()));
+    let directories = world.checkers.directories.check_rejected(world.healed_members());
+    let directories = directories.and_then(|()| DirectoryChecker::check_intact(world.intact_members()));
     directories.map_err(|violation| violation.by("directories"))?;
     let outcomes = world.checkers.outcomes.check_final(&world.databases);
     outcomes.map_err(|violation| violation.by("outcomes"))?;
@@ -514,44 +547,44 @@ fn check_final(world: &World) -> Check {
         .map_err(|violation| violation.by("workloads"))
 }
 
-pub fn report(world: &World) -> Report {
+pub fn report(world: &World) -> RunReport {
     let healings = world.healings().iter().map(|at| ballots_after(world, *at));
-    Report {
+    RunReport {
         trace_hash: world.trace.hash(),
         event_count: world.event_count(),
         length_us: world.now(),
         outcome_count: world.checkers.outcomes.records().len(),
         effect_count: world.databases.committed_count(),
-        told_count: world.checkers.outcomes.told_count(),
+        response_count: world.checkers.outcomes.response_count(),
         ballots_after_healing: healings.max().unwrap_or(0),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{BALLOTS_PER_MINUTE_MAX, MINUTE_US, Setup, World, converge};
+    use super::{MAX_BALLOTS_PER_MINUTE, MINUTE_US, World, WorldSetup, converge};
+    use crate::disk_model::UnsyncedWrite;
     use crate::faults::Fault;
-    use crate::store::UnsyncedWrite;
 
-    /// A replica that comes back may unsettle the others, long after they were healed.
+    /// A returning replica can disrupt the others long after they were healed.
     #[test]
     fn ballots_are_counted_after_each_healing() {
-        let mut world = World::new(Setup::scripted(7, 3)).expect("it begins");
+        let mut world = World::new(WorldSetup::scripted(7, 3)).expect("the world starts");
         world.run_for(5_000_000).expect("a leader is elected");
-        let calm = converge(&mut world, 200_000, Some(1), |world, number| {
+        let result = converge(&mut world, 200_000, Some(1), |world, number| {
             if number == 1 {
                 return world.run_for(MINUTE_US);
             }
-            for _ in 0..BALLOTS_PER_MINUTE_MAX + 2 {
+            for _ in 0..MAX_BALLOTS_PER_MINUTE + 2 {
                 world.on_fault(Fault::CrashLeader(UnsyncedWrite::Kept))?;
                 for id in world.replicas() {
                     world.on_fault(Fault::Start(id))?;
                 }
-                world.run_while_not(5_000_000, "a leader", |world| world.serving().is_some())?;
+                world.wait_until(5_000_000, "a leader", |world| world.serving().is_some())?;
             }
             Ok(())
         });
-        let violation = calm.expect_err("too many leaders in a minute");
+        let violation = result.expect_err("too many ballots in a minute");
         assert!(
             violation.0.contains("ballots in the minute after healing"),
             "{violation}"

@@ -1,4 +1,4 @@
-//! Helpers for scripted tests: a world that has settled, sessions of the test's own, proposals.
+//! Helpers for scripted tests: a stable world, test-owned sessions and proposals.
 
 use crate::actors::databases::proof_of;
 use crate::actors::{ActorId, participant};
@@ -6,25 +6,25 @@ use crate::checkers::Violation;
 use crate::clocks::true_wall;
 use crate::run::{populate, resource};
 use crate::schedule::Micros;
-use crate::world::{Setup, World};
+use crate::world::{World, WorldSetup};
 use synod_coordinator_core::replica::Config;
-use synod_proto::command::{Decide, NamedBranch, Proposal};
+use synod_proto::command::{BranchRef, Decide, Proposal};
 use synod_proto::ids::{
-    BranchId, CallId, ExecutionId, Gtid, Lineage, ReplicaId, RequestId, ResourceId, SessionId, UnixMillis,
+    BranchId, CallId, ClusterId, ExecutionId, Gtid, ReplicaId, RequestId, ResourceId, SessionId, UnixMillis,
 };
-use synod_proto::session::{AbortCause, AbortKind, Decision, Request, Response};
+use synod_proto::session::{AbortCause, AbortKind, Decision, SessionRequest, SessionResponse};
 
-/// How long a leader may take to be found: two election timeouts and some round trips.
+/// Time limit for electing a leader: two election timeouts and a few round trips.
 pub const ELECTION_US: Micros = 2_500_000;
 
-/// A world in which a leader serves and `participant_count` participants are attached with it.
-pub fn settled(setup: Setup, participant_count: u32) -> Result<(World, Vec<ActorId>), Violation> {
+/// Returns a world with a serving leader to which `participant_count` participants are attached.
+pub fn settled(setup: WorldSetup, participant_count: u32) -> Result<(World, Vec<ActorId>), Violation> {
     settled_with(setup, participant_count, |_| {})
 }
 
-/// As [`settled`], with another configuration of the replicas.
+/// Like [`settled`], but with an adapted replica configuration.
 pub fn settled_with(
-    setup: Setup,
+    setup: WorldSetup,
     participant_count: u32,
     adapt: impl Fn(&mut Config),
 ) -> Result<(World, Vec<ActorId>), Violation> {
@@ -32,12 +32,14 @@ pub fn settled_with(
 }
 
 fn settle(mut world: World, participant_count: u32) -> Result<(World, Vec<ActorId>), Violation> {
-    world.run_while_not(ELECTION_US, "a first leader", |world| world.serving().is_some())?;
-    let habits = crate::actors::initiator::Habits::single();
+    world.wait_until(ELECTION_US, "an initial leader", |world| {
+        world.serving().is_some()
+    })?;
+    let profile = crate::actors::initiator::InitiatorProfile::single();
     let (participants, _) = populate(
         &mut world,
-        (participant_count, participant::Habits::PLAIN),
-        (0, &habits),
+        (participant_count, participant::ParticipantProfile::PLAIN),
+        (0, &profile),
     );
     let is_attached = |world: &World| {
         (0..participant_count).all(|number| {
@@ -49,15 +51,15 @@ fn settle(mut world: World, participant_count: u32) -> Result<(World, Vec<ActorI
                 .contains(resource(number))
         })
     };
-    world.run_while_not(ELECTION_US, "participants are attached", is_attached)?;
-    // Until the answers have reached them.
+    world.wait_until(ELECTION_US, "participants are attached", is_attached)?;
+    // Wait until the responses have reached them.
     world.run_for(100_000)?;
     Ok((world, participants))
 }
 
-/// As [`settled`], with the real log under every replica, in segments of this length.
+/// Like [`settled`], but every replica uses the real log, with this segment size.
 pub fn settled_on_logs(
-    setup: Setup,
+    setup: WorldSetup,
     participant_count: u32,
     segment_bytes: u64,
 ) -> Result<(World, Vec<ActorId>), Violation> {
@@ -66,14 +68,14 @@ pub fn settled_on_logs(
     settle(world, participant_count)
 }
 
-/// A session of the test itself.
+/// A session that the test itself drives.
 #[derive(Clone, Copy, Debug)]
-pub struct Desk {
+pub struct TestSession {
     pub session: SessionId,
     next_request: u64,
 }
 
-impl Desk {
+impl TestSession {
     pub fn open(world: &mut World, replica: ReplicaId) -> Self {
         Self {
             session: world.open_session(replica),
@@ -81,79 +83,79 @@ impl Desk {
         }
     }
 
-    /// Opens a session with the replica that serves.
+    /// Opens a session to the serving leader.
     pub fn at_leader(world: &mut World) -> Self {
-        let leader = world.serving().expect("a replica serves");
+        let leader = world.serving().expect("a leader is serving");
         Self::open(world, leader)
     }
 
-    pub fn number(&mut self) -> RequestId {
+    pub fn next_request_id(&mut self) -> RequestId {
         self.next_request += 1;
         RequestId(self.next_request)
     }
 
-    /// Asks, and waits for the answer.
-    pub fn ask(
+    /// Sends a request and waits for the response.
+    pub fn call(
         &mut self,
         world: &mut World,
-        request: impl FnOnce(RequestId) -> Request,
-    ) -> Result<Response, Violation> {
-        let number = self.number();
-        world.ask(self.session, request(number));
+        request: impl FnOnce(RequestId) -> SessionRequest,
+    ) -> Result<SessionResponse, Violation> {
+        let number = self.next_request_id();
+        world.send_request(self.session, request(number));
         self.wait(world)
     }
 
-    /// Waits for what the session is told next, and returns the first of it.
-    pub fn wait(&self, world: &mut World) -> Result<Response, Violation> {
+    /// Waits for the session's next responses and returns the first.
+    pub fn wait(&self, world: &mut World) -> Result<SessionResponse, Violation> {
         let session = self.session;
-        world.run_while_not(ELECTION_US, "an answer", |world| world.has_responses(session))?;
+        world.wait_until(ELECTION_US, "a response", |world| world.has_responses(session))?;
         Ok(world.take_responses(session).remove(0))
     }
 
-    /// Proposes an outcome, and waits for nothing.
+    /// Proposes an outcome without waiting.
     pub fn propose(&mut self, world: &mut World, decide: &Decide) -> RequestId {
-        let (request, command) = (self.number(), decide.encode());
-        world.ask(self.session, Request::Decide { request, command });
+        let (request, command) = (self.next_request_id(), decide.encode());
+        world.send_request(self.session, SessionRequest::Decide { request, command });
         request
     }
 
-    /// Proposes an outcome, and waits for the one in the log.
+    /// Proposes an outcome and waits for the one that the log records.
     pub fn decision(&mut self, world: &mut World, decide: &Decide) -> Result<Decision, Violation> {
         match self.decide(world, decide)? {
-            Response::Recorded { decision, .. } => Ok(decision),
-            other => Err(Violation(format!("a proposal is answered {other:?}"))),
+            SessionResponse::Recorded { decision, .. } => Ok(decision),
+            other => Err(Violation(format!("a proposal got the response {other:?}"))),
         }
     }
 
-    /// Proposes an outcome, and waits for the answer.
-    pub fn decide(&mut self, world: &mut World, decide: &Decide) -> Result<Response, Violation> {
-        self.ask(world, |request| Request::Decide {
+    /// Proposes an outcome and waits for the response.
+    pub fn decide(&mut self, world: &mut World, decide: &Decide) -> Result<SessionResponse, Violation> {
+        self.call(world, |request| SessionRequest::Decide {
             request,
             command: decide.encode(),
         })
     }
 }
 
-/// The lineage of the world's coordinator.
-pub fn lineage(world: &World) -> Lineage {
+/// Returns the coordinator's cluster id.
+pub fn cluster_id(world: &World) -> ClusterId {
     world
         .checkers
         .log
         .reference()
-        .lineage()
-        .expect("a lineage is established")
+        .cluster_id()
+        .expect("the cluster id is established")
 }
 
-/// A gtid that begins `ahead_ms` from now by the true clock.
+/// Returns a gtid whose begin time is `ahead_ms` after the true current time.
 pub fn gtid(world: &World, number: u8, ahead_ms: i64) -> Gtid {
     let began_at = UnixMillis(true_wall(world.now()).0.saturating_add_signed(ahead_ms));
     Gtid::new(began_at, [number; 10])
 }
 
-/// A branch of a database, as a commit record names it.
-pub fn named(number: u64, resource: ResourceId) -> NamedBranch {
+/// Returns a branch of a database as a commit record names it.
+pub fn named(number: u64, resource: ResourceId) -> BranchRef {
     let execution = ExecutionId(number + 1_000);
-    NamedBranch {
+    BranchRef {
         call: CallId(number),
         execution,
         resource,
@@ -161,7 +163,7 @@ pub fn named(number: u64, resource: ResourceId) -> NamedBranch {
     }
 }
 
-pub fn branch(gtid: Gtid, named: &NamedBranch) -> BranchId {
+pub fn branch(gtid: Gtid, named: &BranchRef) -> BranchId {
     BranchId {
         gtid,
         call: named.call,
@@ -169,8 +171,8 @@ pub fn branch(gtid: Gtid, named: &NamedBranch) -> BranchId {
     }
 }
 
-/// A commit of these branches, with a deadline three seconds after begin.
-pub fn commit(world: &World, gtid: Gtid, branches: Vec<NamedBranch>) -> Decide {
+/// Returns a commit proposal for these branches, with a deadline 3 s after begin.
+pub fn commit(world: &World, gtid: Gtid, branches: Vec<BranchRef>) -> Decide {
     propose(
         world,
         gtid,
@@ -181,8 +183,8 @@ pub fn commit(world: &World, gtid: Gtid, branches: Vec<NamedBranch>) -> Decide {
     )
 }
 
-/// A branch of a database, prepared there, and a commit of it alone.
-pub fn prepared_commit(world: &mut World, number: u8, resource: ResourceId) -> (NamedBranch, Decide) {
+/// Prepares a branch in a database, and returns it with a commit proposal for it alone.
+pub fn prepared_commit(world: &mut World, number: u8, resource: ResourceId) -> (BranchRef, Decide) {
     let gtid = gtid(world, number, 0);
     let named = named(u64::from(number), resource);
     prepare(world, gtid, &named);
@@ -202,11 +204,11 @@ pub fn abort(world: &World, gtid: Gtid) -> Decide {
     )
 }
 
-/// A proposal with a deadline three seconds after begin.
+/// Returns a proposal with a deadline 3 s after begin.
 pub fn propose(world: &World, gtid: Gtid, proposal: Proposal) -> Decide {
     let deadline = gtid.began_at().plus(3_000);
     Decide {
-        lineage: lineage(world),
+        cluster_id: cluster_id(world),
         gtid,
         deadline,
         proposal,
@@ -214,13 +216,13 @@ pub fn propose(world: &World, gtid: Gtid, proposal: Proposal) -> Decide {
     }
 }
 
-/// Prepares a branch in its database, as the participant would have done.
-pub fn prepare(world: &mut World, gtid: Gtid, named: &NamedBranch) {
-    let lineage = lineage(world);
+/// Prepares a branch in its database, as the participant would.
+pub fn prepare(world: &mut World, gtid: Gtid, named: &BranchRef) {
+    let cluster_id = cluster_id(world);
     world.databases.prepare(
         named.resource,
         branch(gtid, named),
-        lineage,
+        cluster_id,
         gtid.began_at().plus(3_000),
     );
 }

@@ -1,12 +1,13 @@
-//! Work on several threads.
+//! Parallel execution on scoped threads.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::thread;
 
-/// Calls `work` with 0, 1, 2 and so on, until it returns `None`. Returns the results in the same order.
-pub fn count_up<T: Send>(thread_count: usize, work: impl Fn(u64) -> Option<T> + Sync) -> Vec<T> {
+/// Calls `work` with 0, 1, 2 and so on, on several threads, until it returns `None`. Returns the results in
+/// index order.
+pub fn parallel_map<T: Send>(thread_count: usize, work: impl Fn(u64) -> Option<T> + Sync) -> Vec<T> {
     let (next, done) = (AtomicU64::new(0), Mutex::new(BTreeMap::new()));
     let count = || {
         loop {
@@ -26,7 +27,7 @@ pub fn count_up<T: Send>(thread_count: usize, work: impl Fn(u64) -> Option<T> + 
     done.into_values().collect()
 }
 
-/// How many cores there are.
+/// Returns the number of available cores.
 pub fn core_count() -> usize {
     thread::available_parallelism().map_or(1, usize::from)
 }

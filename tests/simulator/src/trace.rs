@@ -1,28 +1,28 @@
-//! The trace of a run: one number, and lines if somebody wants to read them.
+//! The event trace of a run: a hash and, optionally, one line per event.
 
 use crate::schedule::Micros;
 use std::fmt;
 
-/// How much a run keeps of what it did.
+/// Level of detail of a trace.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Detail {
-    /// The hash of the events' times and kinds.
+pub enum TraceDetail {
+    /// Only a hash of the events' times and kinds.
     #[default]
     Hash,
-    /// Every event as a line, in the hash and in memory.
+    /// One line per event, kept in memory and included in the hash.
     Lines,
 }
 
 #[derive(Debug)]
 pub struct Trace {
-    detail: Detail,
+    detail: TraceDetail,
     hash: u64,
     count: u64,
     lines: Vec<String>,
 }
 
 impl Trace {
-    pub fn new(detail: Detail) -> Self {
+    pub fn new(detail: TraceDetail) -> Self {
         Self {
             detail,
             hash: 0xcbf2_9ce4_8422_2325,
@@ -31,12 +31,12 @@ impl Trace {
         }
     }
 
-    /// Notes one event. `line` is formatted only where lines are kept.
-    pub fn note(&mut self, at: Micros, kind: u64, line: fmt::Arguments<'_>) {
+    /// Records one event. `line` is formatted only if lines are kept.
+    pub fn record(&mut self, at: Micros, kind: u64, line: fmt::Arguments<'_>) {
         self.count += 1;
         self.fold(at);
         self.fold(kind);
-        if self.detail == Detail::Lines {
+        if self.detail == TraceDetail::Lines {
             let line = format!("{:>12.3} ms  {line}", at as f64 / 1000.0);
             for byte in line.bytes() {
                 self.fold(u64::from(byte));
@@ -45,7 +45,7 @@ impl Trace {
         }
     }
 
-    /// FNV-1a over all that was noted.
+    /// Returns the FNV-1a hash of all recorded events.
     pub fn hash(&self) -> u64 {
         self.hash
     }
@@ -54,9 +54,9 @@ impl Trace {
         self.count
     }
 
-    /// The last lines, at most `count_max`.
-    pub fn tail(&self, count_max: usize) -> &[String] {
-        &self.lines[self.lines.len().saturating_sub(count_max)..]
+    /// Returns up to `max_count` of the last lines.
+    pub fn tail(&self, max_count: usize) -> &[String] {
+        &self.lines[self.lines.len().saturating_sub(max_count)..]
     }
 
     fn fold(&mut self, number: u64) {

@@ -1,64 +1,65 @@
-//! The bank: transfers over the library's real participant and the real redb store, in a simulated cluster.
+//! Bank workload tests: transfers through the real participant library and the real redb resource manager in
+//! a simulated cluster.
 
 use std::collections::BTreeMap;
 use synod_coordinator_core::replica::Limits;
 use synod_simulator::actors::ActorId;
 use synod_simulator::actors::service::ServiceFault;
 use synod_simulator::faults::Fault;
-use synod_simulator::run::{Draw, play_with};
-use synod_simulator::trace::Detail;
-use synod_simulator::workloads::Sizes;
-use synod_simulator::workloads::bank::Bank;
+use synod_simulator::run::{RunSpec, simulate_with};
+use synod_simulator::trace::TraceDetail;
+use synod_simulator::workloads::WorkloadSizes;
+use synod_simulator::workloads::bank::BankWorkload;
 
-/// Plays a bank alone, for 20 seconds in each of some seeds, and returns the counts of its points.
-fn play(seed_count: u64, adapt: impl Fn(&mut Draw)) -> BTreeMap<&'static str, u64> {
+/// Runs only the bank workload for 20 s per seed, and returns its coverage counters.
+fn run_seeds(seed_count: u64, adapt: impl Fn(&mut RunSpec)) -> BTreeMap<&'static str, u64> {
     let mut counts = BTreeMap::new();
     for seed in 1..=seed_count {
-        let mut draw = Draw::new(seed, Detail::Hash);
-        draw.plan.clear();
-        draw.faults_us = 20_000_000;
-        draw.is_long = false;
-        // Some seeds have a full register instead of a bank.
-        draw.sizes = Sizes::draw(seed);
-        draw.limits.register_count_max = Limits::default().register_count_max;
-        draw.setup.lines.loss_ppm = 0;
-        adapt(&mut draw);
-        let bank = Bank::new(seed, draw.sizes.bank);
-        let books = bank.books();
-        let (result, _world) = play_with(&draw, vec![Box::new(bank)]);
+        let mut spec = RunSpec::new(seed, TraceDetail::Hash);
+        spec.schedule.clear();
+        spec.faults_us = 20_000_000;
+        spec.awaits_watermark = false;
+        // Some seeds have a full outcome table instead of a bank.
+        spec.sizes = WorkloadSizes::draw(seed);
+        spec.limits.max_outcomes = Limits::default().max_outcomes;
+        spec.setup.client_network.loss_ppm = 0;
+        adapt(&mut spec);
+        let bank = BankWorkload::new(seed, spec.sizes.bank);
+        let history = bank.history();
+        let (result, _world) = simulate_with(&spec, vec![Box::new(bank)]);
         result.unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
-        for (what, count) in books.take().counts {
+        for (what, count) in history.take().counts {
             *counts.entry(what).or_default() += count;
         }
     }
     counts
 }
 
-fn strike_every(draw: &mut Draw, pause_us: u64, fault: impl Fn(u64, ActorId) -> Fault) {
-    draw.plan = (1..draw.faults_us / pause_us)
+fn inject_every(spec: &mut RunSpec, pause_us: u64, fault: impl Fn(u64, ActorId) -> Fault) {
+    spec.schedule = (1..spec.faults_us / pause_us)
         .map(|number| {
-            let service = ActorId(u32::try_from(number).expect("few") % draw.sizes.bank);
+            let service = ActorId(u32::try_from(number).expect("few") % spec.sizes.bank);
             (number * pause_us, fault(number, service))
         })
         .collect();
 }
 
-/// T4, T5: without faults most transfers commit, and each does all that it was asked for.
+/// T4, T5: without faults most transfers commit, and each has all of its requested effects.
 #[test]
-fn a_bank_in_peace_does_what_it_is_asked_for() {
-    let counts = play(6, |_| {});
+fn transfers_commit_without_faults() {
+    let counts = run_seeds(6, |_| {});
     assert!(counts["committed"] > 60, "{counts:?}");
-    for what in ["vote: read-only", "a call taken out by name", "refused to commit"] {
+    for what in ["vote: read-only", "call discarded", "commit rejected locally"] {
         assert!(counts.contains_key(what), "{what}: {counts:?}");
     }
 }
 
-/// T2, T8: calls that are lost and repeated, services that crash at any moment, in the middle of a write above all.
+/// T2, T8: calls are lost and duplicated, and services crash at any time, especially during a write.
 #[test]
-fn calls_come_again_and_services_crash_in_the_middle_of_a_write() {
-    let counts = play(6, |draw| {
-        draw.setup.lines.loss_ppm = 30_000;
-        strike_every(draw, 1_300_000, |number, service| match number % 3 {
+fn transfers_survive_duplicate_calls_and_crashes_during_writes() {
+    let counts = run_seeds(6, |spec| {
+        spec.setup.client_network.loss_ppm = 30_000;
+        inject_every(spec, 1_300_000, |number, service| match number % 3 {
             0 => Fault::Service(service, ServiceFault::CrashAtOperation(number % 11 + 1)),
             1 => Fault::Service(service, ServiceFault::FailAtOperation(number % 7 + 1)),
             _ => Fault::CrashActor(service),
@@ -66,23 +67,23 @@ fn calls_come_again_and_services_crash_in_the_middle_of_a_write() {
     });
     for what in [
         "committed",
-        "a call executed again",
-        "a start with prepared branches",
-        "power lost in the middle of a write",
-        "a store opened again by its process",
+        "duplicate execution",
+        "restart with prepared branches",
+        "power lost during a write",
+        "database reopened without a restart",
     ] {
         assert!(counts.contains_key(what), "{what}: {counts:?}");
     }
 }
 
-/// T8: a branch that somebody rolled back behind the library's back is reported as a hazard, and never acknowledged;
-/// the operator settles it.
+/// T8: a branch that was rolled back outside the library is reported as a heuristic hazard and never
+/// acknowledged; the operator settles it.
 #[test]
-fn a_branch_rolled_back_by_hand_is_a_hazard() {
-    let counts = play(4, |draw| {
-        strike_every(draw, 150_000, |number, service| {
-            Fault::Service(service, ServiceFault::RollBackByHand(number))
+fn manually_rolled_back_branch_is_a_hazard() {
+    let counts = run_seeds(4, |spec| {
+        inject_every(spec, 150_000, |number, service| {
+            Fault::Service(service, ServiceFault::ManualRollback(number))
         });
     });
-    assert!(counts.contains_key("a hazard noticed"), "{counts:?}");
+    assert!(counts.contains_key("notice: heuristic hazard"), "{counts:?}");
 }

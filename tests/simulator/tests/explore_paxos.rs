@@ -1,53 +1,55 @@
-//! Three replicas, explored: within small bounds, all events in every order.
+//! Exhaustive exploration of three replicas: every order of events within small bounds.
 
 use std::collections::BTreeSet;
-use synod_simulator::explore::paxos::host::Syncs;
-use synod_simulator::explore::paxos::{Beginning, Bounds, PaxosWorld};
-use synod_simulator::explore::search::{Bound, Report, explore};
-use synod_simulator::explore::worlds::TAKE_OVER;
+use synod_simulator::explore::models::TAKE_OVER;
+use synod_simulator::explore::paxos::host::SyncTiming;
+use synod_simulator::explore::paxos::{InitialState, PaxosBounds, PaxosModel};
+use synod_simulator::explore::search::{ExplorationReport, SearchLimits, explore};
 
-fn run(bounds: Bounds, state_count_max: usize) -> Report {
-    explore(&mut PaxosWorld::new(bounds), Bound::states(state_count_max))
+fn run(bounds: PaxosBounds, max_states: usize) -> ExplorationReport {
+    explore(&mut PaxosModel::new(bounds), SearchLimits::states(max_states))
 }
 
-/// A leader with a value under way, and a second replica that takes over: all of it.
+/// Explores the complete state space of a leader with a value in flight and a second replica that takes over.
 #[test]
-fn a_change_of_leaders_is_explored_completely() {
+fn leader_change_is_explored_completely() {
     let report = run(TAKE_OVER, 100_000);
     assert_eq!(report.violation, None);
     assert!(report.is_complete);
     assert!(report.state_count > 10_000, "{report:?}");
 }
 
-/// The cases that the invariants are about do occur: leaders overlap, values compete, replicas lag, sessions are told.
+/// The exploration reaches the states that the invariants concern: overlapping leaders, competing values,
+/// lagging replicas and responses to sessions.
 #[test]
-fn the_interesting_things_happen() {
-    let mut sights = BTreeSet::new();
-    let rivals = Bounds {
-        beginning: Beginning::Fresh,
-        stand_count: [1, 1, 0],
+fn exploration_reaches_relevant_states() {
+    let mut observations = BTreeSet::new();
+    let rivals = PaxosBounds {
+        initial_state: InitialState::Fresh,
+        election_count: [1, 1, 0],
         value_count: 0,
         ..TAKE_OVER
     };
     for bounds in [TAKE_OVER, rivals] {
-        let mut world = PaxosWorld::new(bounds);
-        let report = explore(&mut world, Bound::states(60_000));
+        let mut world = PaxosModel::new(bounds);
+        let report = explore(&mut world, SearchLimits::states(60_000));
         assert_eq!(report.violation, None);
-        sights.extend(world.sights().clone());
+        observations.extend(world.observations().clone());
     }
     let expected = BTreeSet::from([
         "a replica two slots behind",
         "a second leader that decides",
-        "a session told of a commit",
+        "a commit reported to a session",
         "two leaders at a time",
         "two values accepted in a slot",
     ]);
-    assert_eq!(sights, expected);
+    assert_eq!(observations, expected);
 }
 
-/// The same twice gives the same counts: nothing in the walk depends on chance or on addresses.
+/// Exploring a model twice gives the same counts: the search depends on neither randomness nor memory
+/// addresses.
 #[test]
-fn the_same_world_has_the_same_size_twice() {
+fn exploration_is_deterministic() {
     let sizes = [(); 2].map(|()| {
         let report = run(TAKE_OVER, 20_000);
         (report.state_count, report.transition_count, report.depth)
@@ -55,17 +57,17 @@ fn the_same_world_has_the_same_size_twice() {
     assert_eq!(sizes[0], sizes[1]);
 }
 
-/// L1, L2: a crash of any replica at any step, with what it had not synced lost or kept.
+/// L1, L2: any replica crashes at any step, and its unsynced write is lost or kept.
 #[test]
-fn a_crash_beside_a_change_of_leaders() {
-    let crash = Bounds {
+fn crash_during_leader_change() {
+    let crash = PaxosBounds {
         crash_count: 1,
         ..TAKE_OVER
     };
     for bounds in [
         crash,
-        Bounds {
-            syncs: Syncs::AtAnyTime,
+        PaxosBounds {
+            syncs: SyncTiming::AtAnyTime,
             ..crash
         },
     ] {

@@ -1,35 +1,39 @@
-//! One transaction, explored: within small bounds, all events in every order.
+//! Exhaustive exploration of one transaction: every order of events within small bounds.
 
 use std::collections::BTreeSet;
-use synod_simulator::explore::search::{Bound, Report, explore};
-use synod_simulator::explore::transaction::{Bounds, TransactionWorld};
-use synod_simulator::explore::worlds::TRANSACTION;
+use synod_simulator::explore::models::TRANSACTION;
+use synod_simulator::explore::search::{ExplorationReport, SearchLimits, explore};
+use synod_simulator::explore::transaction::{TransactionBounds, TransactionModel};
 
-fn run(bounds: Bounds, state_count_max: usize) -> Report {
-    explore(&mut TransactionWorld::new(bounds), Bound::states(state_count_max))
+fn run(bounds: TransactionBounds, max_states: usize) -> ExplorationReport {
+    explore(
+        &mut TransactionModel::new(bounds),
+        SearchLimits::states(max_states),
+    )
 }
 
-fn completely(bounds: Bounds, state_count_min: usize) {
+fn explore_completely(bounds: TransactionBounds, min_states: usize) {
     let report = run(bounds, 1_000_000);
     assert_eq!(report.violation, None);
     assert!(
-        report.is_complete && report.state_count >= state_count_min,
+        report.is_complete && report.state_count >= min_states,
         "{report:?}"
     );
 }
 
-/// T2, T5, T6: calls that run twice, commit or abort, the deadline, with every message lost, repeated and late.
+/// T2, T5, T6: duplicate executions, commit or abort, and the deadline, with every message lost, duplicated
+/// or delayed.
 #[test]
-fn messages_alone() {
-    completely(TRANSACTION, 1_000);
+fn message_faults_only() {
+    explore_completely(TRANSACTION, 1_000);
 }
 
-/// T6, T7, T8: a timer of any session at any moment: inquiries before and after the deadline, a commit request that is
-/// sent again over another stream, an initiator in doubt.
+/// T6, T7, T8: any session's timer fires at any point: inquiries before and after the deadline, a commit
+/// request retried on another stream, an initiator in doubt.
 #[test]
-fn a_timer_at_any_moment() {
-    completely(
-        Bounds {
+fn timer_fires_at_any_point() {
+    explore_completely(
+        TransactionBounds {
             timer_count: 1,
             wait_count: 1,
             ..TRANSACTION
@@ -38,39 +42,41 @@ fn a_timer_at_any_moment() {
     );
 }
 
-/// The cases that the invariants are about do occur: both outcomes, by each proposer, and an execution without a name.
+/// The exploration reaches the states that the invariants concern: both outcomes, from each proposer, and an
+/// execution that the commit record does not name.
 #[test]
-fn the_interesting_things_happen() {
-    let mut world = TransactionWorld::new(Bounds {
+fn exploration_reaches_relevant_states() {
+    let mut world = TransactionModel::new(TransactionBounds {
         timer_count: 1,
         ..TRANSACTION
     });
-    let report = explore(&mut world, Bound::states(1_000_000));
+    let report = explore(&mut world, SearchLimits::states(1_000_000));
     assert_eq!(report.violation, None);
     let expected = BTreeSet::from([
-        "a commit before the deadline that has passed",
+        "a commit in the log after the deadline",
         "a commit delivered everywhere",
         "a commit in the log",
         "an abort by an inquiry",
         "an abort in the log",
         "an execution that the commit does not name, rolled back",
-        "an initiator told of a commit",
-        "an initiator told of an abort",
+        "a commit reported to the initiator",
+        "an abort reported to the initiator",
     ]);
-    assert_eq!(*world.sights(), expected);
+    assert_eq!(*world.observations(), expected);
 }
 
-/// T1, B8, B11: the leader dies at any moment, also over a request; the next one finds what got into the log.
+/// T1, B8, B11: the leader crashes at any point, including during a request; its successor finds whatever
+/// reached the log.
 #[test]
-fn the_leader_dies_at_any_moment() {
-    let death = Bounds {
-        leader_death_count: 1,
+fn leader_crashes_at_any_point() {
+    let death = TransactionBounds {
+        leader_crash_count: 1,
         wait_count: 1,
         ..TRANSACTION
     };
-    completely(death, 10_000);
-    completely(
-        Bounds {
+    explore_completely(death, 10_000);
+    explore_completely(
+        TransactionBounds {
             replica_count: 3,
             ..death
         },
@@ -78,26 +84,26 @@ fn the_leader_dies_at_any_moment() {
     );
 }
 
-/// T8, C1, C2: a participant dies at any moment and starts on what its database holds.
+/// T8, C1, C2: a participant crashes at any point and recovers from its database.
 #[test]
-fn a_participant_dies_at_any_moment() {
-    let crash = Bounds {
-        execution_count_max: 1,
+fn participant_crashes_at_any_point() {
+    let crash = TransactionBounds {
+        max_executions: 1,
         crash_count: 1,
         wait_count: 1,
         ..TRANSACTION
     };
-    completely(crash, 1_000);
+    explore_completely(crash, 1_000);
 }
 
-/// All of it at once, as far as a test's time goes; `explore` goes further.
+/// All faults combined, up to a state limit that suits a test; `explore` goes further.
 #[test]
-fn everything_at_once_up_to_a_bound() {
-    let bounds = Bounds {
+fn all_faults_up_to_state_limit() {
+    let bounds = TransactionBounds {
         replica_count: 3,
         timer_count: 1,
         wait_count: 1,
-        leader_death_count: 1,
+        leader_crash_count: 1,
         crash_count: 1,
         ..TRANSACTION
     };

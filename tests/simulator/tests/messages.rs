@@ -1,22 +1,22 @@
-//! Messages between the services of the simulator's bank, over the real outbox, relay and inbox.
+//! Messaging between the simulated bank's services, through the real outbox, relay and inbox.
 
-use synod_simulator::run::{self, Draw};
-use synod_simulator::trace::Detail;
+use synod_simulator::run::{self, RunSpec};
+use synod_simulator::trace::TraceDetail;
 
-fn draw(seed: u64) -> Draw {
-    let mut draw = Draw::new(seed, Detail::Hash);
-    draw.sizes.has_messages = true;
-    draw
+fn spec(seed: u64) -> RunSpec {
+    let mut spec = RunSpec::new(seed, TraceDetail::Hash);
+    spec.sizes.has_messages = true;
+    spec
 }
 
-/// The counts of the points about messages, in a run that must pass.
-fn counts(draw: &Draw) -> (u64, impl Fn(&str) -> u64) {
-    let (result, world) = run::play(draw);
+/// Runs a simulation that must pass. Returns its trace hash and a lookup for the messaging coverage counters.
+fn counts(spec: &RunSpec) -> (u64, impl Fn(&str) -> u64) {
+    let (result, world) = run::simulate(spec);
     if let Err(violation) = result {
-        panic!("seed {}: {violation}", draw.setup.seed);
+        panic!("seed {}: {violation}", spec.setup.seed);
     }
-    let world = world.expect("it has run");
-    let counts = world.checkers.points.counts();
+    let world = world.expect("the run started");
+    let counts = world.checkers.coverage.counts();
     let count = move |name: &str| {
         let of_messages = counts
             .iter()
@@ -26,25 +26,25 @@ fn counts(draw: &Draw) -> (u64, impl Fn(&str) -> u64) {
     (world.trace.hash(), count)
 }
 
-/// H6, H7: without faults everything that was published takes effect, and hardly anything is sent twice.
+/// H6, H7: without faults every published message is applied, and almost none is sent twice.
 #[test]
-fn a_quiet_world_delivers_everything() {
-    let mut draw = draw(3);
-    draw.plan.clear();
-    draw.setup.lines.loss_ppm = 0;
-    draw.core = None;
-    let (_, count) = counts(&draw);
+fn all_messages_are_delivered_without_faults() {
+    let mut spec = spec(3);
+    spec.schedule.clear();
+    spec.setup.client_network.loss_ppm = 0;
+    spec.majority_heal_seed = None;
+    let (_, count) = counts(&spec);
     assert!(count("applied") > 20, "{}", count("applied"));
-    assert!(count("a message published in a branch") > 0);
-    assert!(count("a local transaction that published") > 0);
-    assert_eq!(count("a stream of a relay ended"), 0);
+    assert!(count("message published in a branch") > 0);
+    assert!(count("local transaction published") > 0);
+    assert_eq!(count("relay stream closed"), 0);
 }
 
-/// Same seed, same bytes, with messages too.
+/// Runs with messaging are deterministic too.
 #[test]
 fn the_same_seed_gives_the_same_run() {
-    let draw = draw(5);
-    let (first, count) = counts(&draw);
+    let spec = spec(5);
+    let (first, count) = counts(&spec);
     assert!(count("applied") > 0);
-    assert_eq!(first, counts(&draw).0);
+    assert_eq!(first, counts(&spec).0);
 }

@@ -1,31 +1,32 @@
-//! Partial partitions in which other protocols elect without end, or never (Ng, Haridi and Carbone, *Omni-Paxos:
-//! Breaking the Barriers of Partial Connectivity*, EuroSys 2023, figure 1 and section 2), and replicas that were away.
+//! Partial partitions in which other protocols livelock in elections or never elect a leader (Ng, Haridi and
+//! Carbone, *Omni-Paxos: Breaking the Barriers of Partial Connectivity*, EuroSys 2023, figure 1 and section
+//! 2), and replicas that were unavailable.
 
 use synod_coordinator_core::replica::{RoleName, Timing};
 use synod_proto::ids::ReplicaId;
 use synod_simulator::actors::ActorId;
-use synod_simulator::actors::initiator::{Habits, Initiator};
-use synod_simulator::checkers::Check;
-use synod_simulator::faults::lines::Direction;
+use synod_simulator::actors::initiator::{Initiator, InitiatorProfile};
+use synod_simulator::checkers::CheckKind;
+use synod_simulator::disk_model::UnsyncedWrite;
+use synod_simulator::faults::client_links::LinkDirection;
 use synod_simulator::faults::{Fault, topology};
-use synod_simulator::run::{BALLOTS_PER_MINUTE_MAX, converge_after};
+use synod_simulator::run::{MAX_BALLOTS_PER_MINUTE, converge_after};
 use synod_simulator::script::{ELECTION_US, settled, settled_with};
-use synod_simulator::store::UnsyncedWrite;
-use synod_simulator::world::{Setup, World};
+use synod_simulator::world::{World, WorldSetup};
 
-/// A busy initiator: twenty to thirty transactions a second, for ever.
-fn busy(world: &mut World, participants: &[ActorId]) {
-    let habits = Habits {
+/// Adds an initiator that runs twenty to thirty transactions per second indefinitely.
+fn add_load(world: &mut World, participants: &[ActorId]) {
+    let profile = InitiatorProfile {
         transaction_count: u64::MAX / 2,
         pause_us: (30_000, 50_000),
-        ..Habits::single()
+        ..InitiatorProfile::single()
     };
     let replicas = world.replicas();
-    world.add_actor(Initiator::new(replicas, participants.to_vec(), habits));
+    world.add_actor(Initiator::new(replicas, participants.to_vec(), profile));
 }
 
-/// Renumbers a link plan so that `leader` plays replica 1 of it and `hub` replica 2.
-fn cast(world: &World, leader: ReplicaId, hub: ReplicaId, links: &[(u8, u8)]) -> Fault {
+/// Renumbers a topology so that `leader` is its replica 1 and `hub` its replica 2.
+fn assign_topology(world: &World, leader: ReplicaId, hub: ReplicaId, links: &[(u8, u8)]) -> Fault {
     let mut roles = vec![leader, hub];
     roles.extend(
         world
@@ -48,10 +49,10 @@ fn other_than(world: &World, not: ReplicaId) -> ReplicaId {
         .expect("more than one replica")
 }
 
-/// The log grows by ten slots within a few seconds, and for a minute there are few ballots.
-fn goes_on_calmly(world: &mut World) -> Check {
+/// Checks that the log grows by ten slots within a few seconds, and that few ballots start within a minute.
+fn check_stable_progress(world: &mut World) -> CheckKind {
     let (began_at, from) = (world.now(), world.checkers.log.decided_up_to());
-    world.run_while_not(3 * ELECTION_US, "decisions", |world| {
+    world.wait_until(3 * ELECTION_US, "decisions", |world| {
         world.checkers.log.decided_up_to().0 >= from.0 + 10
     })?;
     world.run_until(began_at + 60_000_000)?;
@@ -60,87 +61,88 @@ fn goes_on_calmly(world: &mut World) -> Check {
         .ballots
         .begun_between(began_at, began_at + 60_000_000);
     let slots = world.checkers.log.decided_up_to().0 - from.0;
-    assert!(ballots <= BALLOTS_PER_MINUTE_MAX, "{ballots} ballots in a minute");
+    assert!(ballots <= MAX_BALLOTS_PER_MINUTE, "{ballots} ballots in a minute");
     assert!(slots > 500, "only {slots} slots in a minute");
     Ok(())
 }
 
-/// Figure 1a, quorum loss: the leader and all others reach only one replica, the hub. The leader has lost its quorum
-/// but still reaches the hub, the only one that could replace it.
+/// Figure 1a, quorum loss: the leader and all other replicas reach only the hub. The leader has lost its
+/// quorum but still reaches the hub, the only replica that could replace it.
 #[test]
-fn quorum_loss_the_hub_takes_over_from_a_leader_it_still_hears() -> Check {
-    let (mut world, participants) = settled(Setup::scripted(1, 5), 2)?;
-    busy(&mut world, &participants);
+fn quorum_loss_hub_replaces_reachable_leader() -> CheckKind {
+    let (mut world, participants) = settled(WorldSetup::scripted(1, 5), 2)?;
+    add_load(&mut world, &participants);
     let leader = world.serving().expect("a leader");
     let hub = other_than(&world, leader);
-    world.on_fault(cast(&world, leader, hub, &[(2, 1), (2, 3), (2, 4), (2, 5)]))?;
-    goes_on_calmly(&mut world)?;
+    world.on_fault(assign_topology(
+        &world,
+        leader,
+        hub,
+        &[(2, 1), (2, 3), (2, 4), (2, 5)],
+    ))?;
+    check_stable_progress(&mut world)?;
     assert_eq!(world.serving(), Some(hub));
     converge_after(&mut world, 1_000_000)
 }
 
-/// Figure 1b, constrained election: only a replica that lags reaches a quorum, so a protocol that demands an up-to-date
-/// log of candidates elects nobody. Here that replica wins, and catches up first (L5).
+/// Figure 1b, constrained election: only a lagging replica reaches a quorum, so a protocol that requires
+/// candidates to have an up-to-date log elects no leader. Here that replica wins and catches up first (L5).
 #[test]
-fn constrained_election_a_lagging_replica_wins_and_catches_up() -> Check {
-    let (mut world, participants) = settled(Setup::scripted(2, 5), 2)?;
-    busy(&mut world, &participants);
+fn constrained_election_a_lagging_replica_wins_and_catches_up() -> CheckKind {
+    let (mut world, participants) = settled(WorldSetup::scripted(2, 5), 2)?;
+    add_load(&mut world, &participants);
     let leader = world.serving().expect("a leader");
     let hub = other_than(&world, leader);
     let without_hub = [(1, 3), (1, 4), (1, 5), (3, 4), (3, 5), (4, 5)];
-    world.on_fault(cast(&world, leader, hub, &without_hub))?;
+    world.on_fault(assign_topology(&world, leader, hub, &without_hub))?;
     world.run_for(5_000_000)?;
     let lag = |world: &World| {
         let hub = world.status(hub).expect("runs").decided_up_to;
         world.checkers.log.decided_up_to().0 - hub.0
     };
     assert!(lag(&world) > 100, "the hub lags by {} slots", lag(&world));
-    world.on_fault(cast(&world, leader, hub, &[(2, 3), (2, 4), (2, 5)]))?;
-    goes_on_calmly(&mut world)?;
+    world.on_fault(assign_topology(&world, leader, hub, &[(2, 3), (2, 4), (2, 5)]))?;
+    check_stable_progress(&mut world)?;
     assert_eq!(world.serving(), Some(hub));
     converge_after(&mut world, 1_000_000)
 }
 
-/// Figure 1c, chain: two replicas at the ends do not hear each other, and the one in the middle hears both. The end
-/// that hears no leader must not depose the other again and again.
+/// Figure 1c, chain: the two replicas at the ends cannot reach each other, and the one in the middle reaches
+/// both. The end that cannot reach the leader must not repeatedly depose it.
 #[test]
-fn chained_the_end_that_hears_no_leader_deposes_nobody() -> Check {
-    let (mut world, participants) = settled(Setup::scripted(3, 3), 2)?;
-    busy(&mut world, &participants);
+fn chain_disconnected_end_does_not_depose_leader() -> CheckKind {
+    let (mut world, participants) = settled(WorldSetup::scripted(3, 3), 2)?;
+    add_load(&mut world, &participants);
     let leader = world.serving().expect("a leader");
     let middle = other_than(&world, leader);
-    world.on_fault(cast(&world, leader, middle, &[(1, 2), (2, 3)]))?;
+    world.on_fault(assign_topology(&world, leader, middle, &[(1, 2), (2, 3)]))?;
     let from = world.now();
-    goes_on_calmly(&mut world)?;
-    assert_eq!(
-        world.serving(),
-        Some(leader),
-        "the leader had its quorum all the time"
-    );
+    check_stable_progress(&mut world)?;
+    assert_eq!(world.serving(), Some(leader), "the leader never lost its quorum");
     assert_eq!(world.checkers.ballots.begun_between(from, world.now()), 0);
-    // The cut-off end still learns, from the middle.
+    // The disconnected end still learns decided slots from the middle.
     let end = world
         .replicas()
         .into_iter()
         .find(|one| *one != leader && *one != middle)
-        .expect("an end");
+        .expect("there is a third replica");
     let behind = world.checkers.log.decided_up_to().0 - world.status(end).expect("runs").decided_up_to.0;
     assert!(behind < 500, "the end lags by {behind} slots");
     converge_after(&mut world, 1_000_000)
 }
 
-/// A link that works one way only: a follower that hears nothing asks for votes, is denied, and disturbs nobody.
+/// One-way links: a follower that receives nothing requests pre-votes, is denied and causes no disruption.
 #[test]
-fn one_way_a_deaf_follower_raises_no_ballots() -> Check {
-    let (mut world, participants) = settled(Setup::scripted(4, 5), 2)?;
-    busy(&mut world, &participants);
+fn send_only_follower_starts_no_ballots() -> CheckKind {
+    let (mut world, participants) = settled(WorldSetup::scripted(4, 5), 2)?;
+    add_load(&mut world, &participants);
     let leader = world.serving().expect("a leader");
-    let deaf = other_than(&world, leader);
-    for peer in world.replicas().into_iter().filter(|peer| *peer != deaf) {
-        world.on_fault(Fault::Cut(peer, deaf))?;
+    let send_only = other_than(&world, leader);
+    for peer in world.replicas().into_iter().filter(|peer| *peer != send_only) {
+        world.on_fault(Fault::Cut(peer, send_only))?;
     }
     let from = world.now();
-    goes_on_calmly(&mut world)?;
+    check_stable_progress(&mut world)?;
     assert_eq!(
         (
             world.serving(),
@@ -151,10 +153,11 @@ fn one_way_a_deaf_follower_raises_no_ballots() -> Check {
     converge_after(&mut world, 1_000_000)
 }
 
-/// A leader alone steps down within the longest election timeout and a heartbeat, and sends its sessions away.
+/// An isolated leader steps down within the maximum election timeout plus a heartbeat, and closes its
+/// sessions.
 #[test]
-fn a_leader_without_a_quorum_steps_down_and_ends_its_sessions() -> Check {
-    let (mut world, _) = settled(Setup::scripted(5, 3), 2)?;
+fn a_leader_without_a_quorum_steps_down_and_ends_its_sessions() -> CheckKind {
+    let (mut world, _) = settled(WorldSetup::scripted(5, 3), 2)?;
     let leader = world.serving().expect("a leader");
     let others: Vec<ReplicaId> = world
         .replicas()
@@ -163,96 +166,101 @@ fn a_leader_without_a_quorum_steps_down_and_ends_its_sessions() -> Check {
         .collect();
     world.on_fault(Fault::Topology(topology(&[(others[0].0, others[1].0)])))?;
     let timing = Timing::default();
-    world.run_for(timing.election_timeout_us_max + 3 * timing.heartbeat_us)?;
+    world.run_for(timing.max_election_timeout_us + 3 * timing.heartbeat_us)?;
     let status = world.status(leader).expect("runs");
     assert_eq!((status.role, status.leader), (RoleName::Follower, None));
-    assert_eq!(world.ended_sessions.len(), 2, "both participants were sent away");
-    world.run_while_not(ELECTION_US, "another leader", |world| world.serving().is_some())?;
+    assert_eq!(
+        world.ended_sessions.len(),
+        2,
+        "the sessions of both participants were closed"
+    );
+    world.wait_until(ELECTION_US, "a new leader", |world| world.serving().is_some())?;
     assert_ne!(world.serving(), Some(leader));
     converge_after(&mut world, 1_000_000)
 }
 
-/// Hundreds of slots, more than lie in any memory: they are read from a disk, and applied in order (A13).
+/// The replica lags by hundreds of slots, more than any peer has in memory. They are read from disk and
+/// applied in order (A13).
 #[test]
-fn a_replica_that_was_away_for_hundreds_of_slots_catches_up_from_a_disk() -> Check {
-    let setup = Setup::scripted(6, 3);
+fn lagging_replica_catches_up_from_disk() -> CheckKind {
+    let setup = WorldSetup::scripted(6, 3);
     let (mut world, participants) =
-        settled_with(setup, 2, |config| config.limits.retained_bytes_max = 2_000)?;
-    busy(&mut world, &participants);
+        settled_with(setup, 2, |config| config.limits.max_retained_bytes = 2_000)?;
+    add_load(&mut world, &participants);
     let leader = world.serving().expect("a leader");
-    let away = other_than(&world, leader);
-    world.on_fault(Fault::Crash(away, UnsyncedWrite::Lost))?;
+    let lagging = other_than(&world, leader);
+    world.on_fault(Fault::Crash(lagging, UnsyncedWrite::Lost))?;
     world.run_for(15_000_000)?;
     assert!(world.checkers.log.decided_up_to().0 > 500);
-    world.on_fault(Fault::Start(away))?;
+    world.on_fault(Fault::Start(lagging))?;
     let is_current = |world: &World| {
-        let own = world.status(away).expect("runs").decided_up_to;
+        let own = world.status(lagging).expect("runs").decided_up_to;
         world.checkers.log.decided_up_to().0 < own.0 + 20
     };
-    world.run_while_not(2_000_000, "it catches up", is_current)?;
-    assert!(world.fetch_count > 0, "old slots came from a disk");
+    world.wait_until(2_000_000, "the replica catches up", is_current)?;
+    assert!(world.fetch_count > 0, "old slots were read from disk");
     converge_after(&mut world, 1_000_000)
 }
 
-/// What a leader said is held up for longer than an election takes, and then comes all at once to followers of another
-/// ballot: it is stale, and nobody's vote changes.
+/// A leader's messages are stalled for longer than an election, and then all arrive at followers of a newer
+/// ballot. They are stale and change no vote.
 #[test]
-fn what_a_clogged_link_held_comes_under_another_leader_and_changes_nothing() -> Check {
-    let (mut world, participants) = settled(Setup::scripted(6, 3), 2)?;
-    busy(&mut world, &participants);
+fn stalled_messages_from_previous_leader_are_ignored() -> CheckKind {
+    let (mut world, participants) = settled(WorldSetup::scripted(6, 3), 2)?;
+    add_load(&mut world, &participants);
     world.run_for(500_000)?;
     let leader = world.serving().expect("a leader");
     for peer in world.replicas().into_iter().filter(|one| *one != leader) {
-        world.on_fault(Fault::Clog(leader, peer, 2 * ELECTION_US))?;
+        world.on_fault(Fault::StallLink(leader, peer, 2 * ELECTION_US))?;
     }
-    goes_on_calmly(&mut world)?;
+    check_stable_progress(&mut world)?;
     assert_ne!(world.serving(), Some(leader));
     converge_after(&mut world, 1_000_000)?;
-    let clogged = ("network", "a clogged link delivered what it held");
-    assert_eq!(world.checkers.points.counts().get(&clogged), Some(&2));
+    let stall_released = ("network", "stalled peer link released");
+    assert_eq!(world.checkers.coverage.counts().get(&stall_released), Some(&2));
     Ok(())
 }
 
-/// A majority of whole directories suffices, whichever minority stays down, cut off, deaf or mute (L3, L10). Once it is
-/// healed, the minority catches up.
+/// A majority of intact data directories suffices, whichever minority stays down, isolated, or unable to
+/// receive or to send (L3, L10). The minority catches up once it is healed.
 #[test]
-fn a_majority_goes_on_whichever_minority_stays_broken() -> Check {
+fn majority_makes_progress_with_any_faulty_minority() -> CheckKind {
     for seed in 0..8 {
         let count = if seed % 2 == 0 { 3 } else { 5 };
-        let (mut world, participants) = settled(Setup::scripted(7, count), 2)?;
-        busy(&mut world, &participants);
+        let (mut world, participants) = settled(WorldSetup::scripted(7, count), 2)?;
+        add_load(&mut world, &participants);
         world.run_for(500_000)?;
-        world.heal_core(seed)?;
-        assert!(world.has_left_out(), "seed {seed}");
-        goes_on_calmly(&mut world)?;
+        world.heal_majority(seed)?;
+        assert!(world.has_unhealed(), "seed {seed}");
+        check_stable_progress(&mut world)?;
         world.heal()?;
-        assert!(!world.has_left_out());
+        assert!(!world.has_unhealed());
         converge_after(&mut world, 1_000_000)?;
     }
     Ok(())
 }
 
-/// A service that cannot speak with the leader for a while, one way or both, or hears it late, or stands still, gets
-/// outcomes again afterwards; the replicas do not notice.
+/// A service whose link to the leader is cut (in one or both directions) or stalled, or that is paused, gets
+/// outcomes again afterwards. The replicas are unaffected.
 #[test]
-fn a_line_to_the_leader_fails_alone_and_the_service_finds_back() -> Check {
-    let (mut world, participants) = settled(Setup::scripted(8, 3), 2)?;
-    busy(&mut world, &participants);
+fn service_recovers_from_link_failure_to_leader() -> CheckKind {
+    let (mut world, participants) = settled(WorldSetup::scripted(8, 3), 2)?;
+    add_load(&mut world, &participants);
     world.run_for(500_000)?;
     let service = ActorId(world.actor_count() - 1);
     let leader = world.serving().expect("a leader");
     for fault in [
-        Fault::CutLine(service, leader, Direction::ToReplica, 3_000_000),
-        Fault::CutLine(service, leader, Direction::ToService, 3_000_000),
-        Fault::CutLine(service, leader, Direction::Both, 3_000_000),
-        Fault::ClogLine(service, leader, 3_000_000),
+        Fault::CutClientLink(service, leader, LinkDirection::ToReplica, 3_000_000),
+        Fault::CutClientLink(service, leader, LinkDirection::ToService, 3_000_000),
+        Fault::CutClientLink(service, leader, LinkDirection::Both, 3_000_000),
+        Fault::StallClientLink(service, leader, 3_000_000),
         Fault::PauseActor(service, 3_000_000),
     ] {
         let from = world.checkers.log.decided_up_to();
         world.on_fault(fault.clone())?;
         world.run_for(3_000_000)?;
         world
-            .run_while_not(10_000_000, "decisions", |world| {
+            .wait_until(10_000_000, "decisions", |world| {
                 world.checkers.log.decided_up_to().0 >= from.0 + 10
             })
             .unwrap_or_else(|violation| panic!("after {fault:?}: {violation}"));
@@ -260,11 +268,11 @@ fn a_line_to_the_leader_fails_alone_and_the_service_finds_back() -> Check {
     }
     converge_after(&mut world, 1_000_000)?;
     for name in [
-        "a cut line to a replica lost what it carried",
-        "a clogged line to a replica delivered what it held",
-        "a paused service woke to what had come",
+        "message dropped by a client link cut",
+        "stalled client link released",
+        "paused service resumed with a backlog",
     ] {
-        let counts = world.checkers.points.counts();
+        let counts = world.checkers.coverage.counts();
         assert!(counts.contains_key(&("network", name)), "{name}");
     }
     Ok(())

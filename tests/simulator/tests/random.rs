@@ -1,32 +1,33 @@
-//! Seeded runs of whole clusters: whatever happens, no checker may find anything, and in the end all work must be done.
+//! Randomized simulation of whole clusters: no invariant may be violated, and all work must eventually
+//! complete.
 //!
-//! These are a few runs for `cargo test`; `cargo sim` plays as many as you like.
+//! `cargo test` runs only these few seeds; `cargo sim` runs any number.
 
 use std::collections::BTreeSet;
-use synod_proto::limits::WATERMARK_LAG_MS_DEFAULT;
-use synod_simulator::actors::{Actor, Scene};
+use synod_proto::limits::DEFAULT_WATERMARK_LAG_MS;
+use synod_simulator::actors::{Actor, ActorContext};
 use synod_simulator::faults::Fault;
-use synod_simulator::faults::lines::Direction;
+use synod_simulator::faults::client_links::LinkDirection;
 use synod_simulator::plan::Plan;
-use synod_simulator::plan::figures::Figures;
-use synod_simulator::plan::play::run;
+use synod_simulator::plan::runner::run;
 use synod_simulator::plan::seed::replay_line;
-use synod_simulator::run::{Draw, Report};
-use synod_simulator::trace::Detail;
-use synod_simulator::world::{Setup, World};
+use synod_simulator::plan::stats::SimStats;
+use synod_simulator::run::{RunReport, RunSpec};
+use synod_simulator::trace::TraceDetail;
+use synod_simulator::world::{World, WorldSetup};
 
-/// Not the seeds that `tests/run` has played before, which count from 1 and from its commit on.
+/// Distinct from the seeds that `tests/run` has already run, which start at 1 and at the commit hash.
 const FIRST_SEED: u64 = 1_000_001;
 const SEED_COUNT: u64 = 24;
 
 #[test]
-fn random_faults_break_nothing_and_healed_clusters_come_to_rest() {
-    let (mut figures, mut failures) = (Figures::default(), Vec::new());
+fn random_faults_preserve_safety_and_healed_clusters_converge() {
+    let (mut stats, mut failures) = (SimStats::default(), Vec::new());
     for seed in FIRST_SEED..FIRST_SEED + SEED_COUNT {
-        let plan = Plan::of_seed(seed);
-        let ending = run(&plan, Detail::Hash);
-        figures.add(&plan, &ending);
-        if let Err(failure) = ending.result {
+        let plan = Plan::from_seed(seed);
+        let run_result = run(&plan, TraceDetail::Hash);
+        stats.add(&plan, &run_result);
+        if let Err(failure) = run_result.result {
             failures.push(format!(
                 "{}\n{}",
                 failure.0,
@@ -34,15 +35,15 @@ fn random_faults_break_nothing_and_healed_clusters_come_to_rest() {
             ));
         }
     }
-    println!("{}", figures.to_text());
+    println!("{}", stats.to_text());
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
-/// A seed is a bug report: the same one does the same, to the byte.
+/// The same seed produces a byte-identical run, so a seed is a complete bug report.
 #[test]
-fn the_same_seed_leaves_the_same_trace() {
-    let report = |seed| -> Report {
-        let result = run(&Plan::of_seed(seed), Detail::Lines).result;
+fn same_seed_produces_same_trace() {
+    let report = |seed| -> RunReport {
+        let result = run(&Plan::from_seed(seed), TraceDetail::Lines).result;
         result.unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.0))
     };
     for seed in [3, 11] {
@@ -52,47 +53,47 @@ fn the_same_seed_leaves_the_same_trace() {
     }
 }
 
-/// T9: "a commit with an unacknowledged branch is kept for ever" is met only by a service that is away for longer than
-/// the watermark's lag. (The longest absence used to be 10 s.)
+/// T9: the rule that a commit with an unacknowledged branch is kept forever is exercised only by a service
+/// outage longer than the watermark lag. (The longest outage used to be 10 s.)
 #[test]
-fn t9_in_every_long_seed_a_service_is_away_while_the_watermark_passes() {
-    let lag_us = WATERMARK_LAG_MS_DEFAULT * 1_000;
-    let draws = (1..=100).map(|seed| Draw::new(seed, Detail::Hash));
-    let long: Vec<Draw> = draws.filter(|draw| draw.faults_us > lag_us).collect();
+fn t9_every_long_run_has_an_outage_beyond_the_watermark_lag() {
+    let lag_us = DEFAULT_WATERMARK_LAG_MS * 1_000;
+    let specs = (1..=100).map(|seed| RunSpec::new(seed, TraceDetail::Hash));
+    let long: Vec<RunSpec> = specs.filter(|spec| spec.faults_us > lag_us).collect();
     assert!(!long.is_empty());
-    for draw in long {
-        let mut away = BTreeSet::new();
-        for (at, fault) in &draw.plan {
-            if let Fault::CutLine(_, replica, Direction::Both, length) = fault
+    for spec in long {
+        let mut unreachable = BTreeSet::new();
+        for (at, fault) in &spec.schedule {
+            if let Fault::CutClientLink(_, replica, LinkDirection::Both, length) = fault
                 && *length > lag_us
-                && at + length <= draw.faults_us
+                && at + length <= spec.faults_us
             {
-                away.insert(*replica);
+                unreachable.insert(*replica);
             }
         }
-        assert_eq!(away, draw.setup.machines(), "seed {}", draw.setup.seed);
+        assert_eq!(unreachable, spec.setup.machines(), "seed {}", spec.setup.seed);
     }
 }
 
 /// A service whose next timer is always due.
 #[derive(Debug)]
-struct Restless;
+struct BusyLoopActor;
 
-impl Actor for Restless {
-    fn on_start(&mut self, scene: &mut Scene<'_>) {
-        scene.wake_after(1_000_000, 0);
+impl Actor for BusyLoopActor {
+    fn on_start(&mut self, context: &mut ActorContext<'_>) {
+        context.wake_after(1_000_000, 0);
     }
 
-    fn on_wake(&mut self, scene: &mut Scene<'_>, token: u64) {
-        scene.wake_after(0, token);
+    fn on_wake(&mut self, context: &mut ActorContext<'_>, token: u64) {
+        context.wake_after(0, token);
     }
 }
 
-/// A run in which the time stands still used to go on for ever, and nobody was told its seed.
+/// A run in which virtual time stopped advancing used to hang without reporting its seed.
 #[test]
-fn a_run_without_end_is_a_failure() {
-    let mut world = World::new(Setup::scripted(1, 3)).expect("a world");
-    world.add_actor(Restless);
-    let violation = world.run_for(2_000_000).expect_err("the time stands still");
-    assert!(violation.0.contains("stands still at 1000000 us"), "{violation}");
+fn infinite_event_loop_fails_the_run() {
+    let mut world = World::new(WorldSetup::scripted(1, 3)).expect("a world");
+    world.add_actor(BusyLoopActor);
+    let violation = world.run_for(2_000_000).expect_err("time does not advance");
+    assert!(violation.0.contains("not advancing at 1000000 us"), "{violation}");
 }

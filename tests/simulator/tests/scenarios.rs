@@ -1,134 +1,136 @@
-//! The scripts of faults that matter only together: each passes. `tests/mutations/README.md` says which planted bugs they find.
+//! Runs each scripted fault scenario, all of which must pass. `tests/mutations/README.md` lists the mutations
+//! that they detect.
 
-use synod_simulator::checkers::Check;
-use synod_simulator::scenarios::named;
+use synod_simulator::checkers::CheckKind;
+use synod_simulator::scenarios::by_name;
 
-fn play(name: &str) -> Check {
-    named(name).expect("a script of that name")()
+fn run_scenario(name: &str) -> CheckKind {
+    by_name(name).expect("no scenario with this name")()
 }
 
 #[test]
-fn l3_nothing_is_decided_over_a_lost_record() -> Check {
-    play("last-record-lost")
+fn l3_nothing_is_decided_over_a_lost_record() -> CheckKind {
+    run_scenario("last-record-lost")
 }
 
 #[test]
-fn l3_a_value_of_a_lower_ballot_does_not_stand_in_for_a_lost_record() -> Check {
-    play("lower-value-beside-lost-record")
+fn l3_lower_ballot_value_does_not_replace_lost_record() -> CheckKind {
+    run_scenario("lost-record-with-lower-value")
 }
 
 #[test]
-fn l3_two_replicas_that_lack_a_record_each_tell_each_other() -> Check {
-    play("each-lacks-a-record")
+fn l3_replicas_repair_each_others_lost_records() -> CheckKind {
+    run_scenario("each-lacks-a-record")
 }
 
 #[test]
-fn l4_a_late_accept_does_not_stand_in_for_a_lost_record() -> Check {
-    play("late-accept-over-lost-record")
+fn l4_late_accept_does_not_replace_lost_record() -> CheckKind {
+    run_scenario("late-accept-over-lost-record")
 }
 
-/// L4, A6: a replica keeps no leader in office that waits for a vote which the replica does not give.
+/// L4, A6: a replica does not keep following a leader that is blocked on a vote that the replica withholds.
 #[test]
-fn l4_a_lost_record_in_a_chain_of_replicas_stops_nobody() -> Check {
-    play("lost-record-in-a-chain")
+fn l4_lost_record_in_chain_topology_does_not_block_progress() -> CheckKind {
+    run_scenario("lost-record-in-a-chain")
 }
 
 /// L4, P2c.
 #[test]
-fn l4_what_rots_under_the_only_one_who_knows_is_asked_of_a_quorum() -> Check {
-    play("rot-under-the-only-one-who-knows")
+fn l4_corrupt_record_at_only_learner_is_repaired_from_quorum() -> CheckKind {
+    run_scenario("corruption-at-only-learner")
 }
 
 #[test]
-fn l6_what_rots_behind_a_change_of_members_is_not_made_up() -> Check {
-    play("rot-behind-a-change-of-members")
+fn l6_corrupt_record_is_not_repaired_from_later_membership() -> CheckKind {
+    run_scenario("corruption-across-membership-change")
 }
 
 #[test]
-fn l5_a_candidate_learns_what_its_promises_call_decided_first() -> Check {
-    play("candidate-behind-its-promises")
+fn l5_candidate_catches_up_before_proposing() -> CheckKind {
+    run_scenario("candidate-behind-its-promises")
 }
 
 #[test]
-fn l10_two_wiped_replicas_do_not_believe_each_other() -> Check {
-    play("two-directories-wiped")
+fn l10_two_wiped_replicas_do_not_admit_each_other() -> CheckKind {
+    run_scenario("two-directories-wiped")
 }
 
 #[test]
-fn l10_a_readmitted_replica_votes_once_it_knows_that_it_is() -> Check {
-    play("readmitted-before-it-knows")
+fn l10_readmitted_replica_votes_only_after_applying_readmission() -> CheckKind {
+    run_scenario("readmitted-before-catch-up")
 }
 
 #[test]
-fn l6_a_promise_ends_with_the_life_that_gave_it() -> Check {
-    play("promise-of-a-former-life")
+fn l6_promise_from_previous_incarnation_is_discarded() -> CheckKind {
+    run_scenario("promise-from-previous-incarnation")
 }
 
 #[test]
-fn l9_a_full_disk_makes_no_vote_rest_on_memory() -> Check {
-    play("full-disk-beside-a-proposal")
+fn l9_vote_after_full_disk_is_durable() -> CheckKind {
+    run_scenario("full-disk-during-proposal")
 }
 
 /// L6, L10, A14.
 #[test]
-fn l6_members_come_and_go_and_nothing_is_decided_twice() -> Check {
-    play("members-come-and-go")
+fn l6_membership_churn_preserves_agreement() -> CheckKind {
+    run_scenario("membership-churn")
 }
 
 #[test]
-fn j9_replicas_are_upgraded_one_after_the_other() -> Check {
-    play("upgraded-one-after-the-other")
+fn j9_rolling_upgrade() -> CheckKind {
+    run_scenario("rolling-upgrade")
 }
 
 #[test]
-fn t9_a_branch_that_slept_past_the_watermark_is_told_committed() -> Check {
-    play("branch-sleeps-past-watermark")
+fn t9_branch_returning_after_watermark_receives_commit() -> CheckKind {
+    run_scenario("branch-returns-after-watermark")
 }
 
 #[test]
-fn t9_a_commit_is_told_after_an_outage_longer_than_the_lag() -> Check {
-    play("commit-asked-for-after-long-outage")
+fn t9_commit_is_reported_after_outage_longer_than_lag() -> CheckKind {
+    run_scenario("commit-retried-after-long-outage")
 }
 
 /// T6, T14.
 #[test]
-fn t14_what_a_full_register_refuses_holds_no_lock_for_long() -> Check {
-    play("client-at-a-full-register")
+fn t14_transaction_rejected_by_full_outcome_table_releases_locks() -> CheckKind {
+    run_scenario("full-outcome-table")
 }
 
 #[test]
-fn t14_clocks_that_were_ahead_for_a_moment_cost_nothing_afterwards() -> Check {
-    play("clocks-ahead-for-a-moment")
+fn t14_temporary_clock_skew_has_no_lasting_effect() -> CheckKind {
+    run_scenario("clocks-temporarily-ahead")
 }
 
 #[test]
-fn t14_an_operator_sets_the_logs_time_back() -> Check {
-    play("log-set-back")
+fn t14_operator_sets_log_time_back() -> CheckKind {
+    run_scenario("log-time-set-back")
 }
 
 #[test]
-fn i5_a_lease_lives_by_the_time_that_passes() -> Check {
-    play("lease-under-a-leaping-clock")
+fn i5_lease_expiry_uses_monotonic_time() -> CheckKind {
+    run_scenario("lease-during-clock-jump")
 }
 
-/// Only an operator can say which outcomes there were after the backup.
+/// Only an operator can supply the outcomes that were decided after the backup.
 #[test]
-fn a_restored_cluster_decides_nothing_again() -> Check {
-    play("restored-after-a-month")
-}
-
-#[test]
-fn t5_what_one_database_has_committed_a_restored_cluster_aborts_nowhere() -> Check {
-    play("restored-with-proofs")
+fn restored_cluster_does_not_redecide_lost_outcomes() -> CheckKind {
+    run_scenario("restored-after-a-month")
 }
 
 #[test]
-fn c3_a_store_refuses_late_work() -> Check {
-    play("late-work-in-a-store")
+fn t5_restored_cluster_never_aborts_partially_committed_transaction() -> CheckKind {
+    run_scenario("restored-with-proofs")
 }
 
-/// The two clusters have other directories under the same names. Neither may take that for damage.
 #[test]
-fn l10_a_restored_cluster_and_what_is_left_of_the_lost_one_refuse_no_directory() -> Check {
-    play("restored-beside-a-lost-replica")
+fn c3_resource_manager_rejects_work_after_abort() -> CheckKind {
+    run_scenario("late-work-in-a-store")
+}
+
+/// The two clusters have different data directories under the same replica ids. Neither may treat that as
+/// data loss.
+#[test]
+fn l10_restored_and_stale_replicas_do_not_reject_each_other() -> CheckKind {
+    run_scenario("restored-with-stale-replica")
 }

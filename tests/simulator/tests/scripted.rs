@@ -1,44 +1,50 @@
-//! One transaction of two branches, steps 2 to 5, with one fault before every single event of it: whatever is
-//! interrupted, there is one outcome, every branch follows it, and nothing is left over. And since the deadline is far,
-//! a change of leader aborts nothing (T1). Under every replica lies the real log; a crash leaves any part of a write.
+//! Runs one transaction with two branches (steps 2 to 5), injecting one fault before each of its events in
+//! turn. Whatever is interrupted, there is one outcome, every branch follows it, and nothing is left
+//! unfinished. The deadline is distant, so a leader change aborts nothing (T1). Every replica uses the real
+//! log, and a crash can preserve any part of a write.
 
-use synod_coordinator_core::machine::outcomes::Verdict;
+use synod_coordinator_core::state_machine::outcomes::RecordedOutcome;
 use synod_proto::ids::ReplicaId;
 use synod_simulator::actors::ActorId;
-use synod_simulator::actors::initiator::{Habits, Initiator};
-use synod_simulator::checkers::{Check, Violation};
+use synod_simulator::actors::initiator::{Initiator, InitiatorProfile};
+use synod_simulator::checkers::{CheckKind, Violation};
+use synod_simulator::disk_model::UnsyncedWrite;
 use synod_simulator::faults::Fault;
-use synod_simulator::network::Fate;
+use synod_simulator::network::MessageFault;
 use synod_simulator::run::converge_after;
 use synod_simulator::script::settled_on_logs;
-use synod_simulator::store::UnsyncedWrite;
-use synod_simulator::world::{Setup, World};
+use synod_simulator::world::{World, WorldSetup};
 
 const SEED: u64 = 42;
 
-/// Hardly more than one batch a segment: every few writes begin a new one.
+/// Little more than one batch per segment, so that a new segment starts every few writes.
 const SEGMENT_BYTES: u64 = 16 << 10;
 
-/// A settled world in which one initiator is about to begin.
-fn stage(replica_count: u8) -> Result<(World, Vec<ActorId>), Violation> {
-    let (mut world, participants) = settled_on_logs(Setup::scripted(SEED, replica_count), 2, SEGMENT_BYTES)?;
+/// Returns a stable world in which one initiator is about to begin a transaction.
+fn fixture(replica_count: u8) -> Result<(World, Vec<ActorId>), Violation> {
+    let (mut world, participants) =
+        settled_on_logs(WorldSetup::scripted(SEED, replica_count), 2, SEGMENT_BYTES)?;
     let replicas = world.replicas();
-    world.add_actor(Initiator::new(replicas, participants.clone(), Habits::single()));
+    world.add_actor(Initiator::new(
+        replicas,
+        participants.clone(),
+        InitiatorProfile::single(),
+    ));
     Ok((world, participants))
 }
 
-/// Whether the transaction has come to its end, in every database and in the log.
-fn is_over(world: &World) -> bool {
+/// Returns whether the transaction has finished in every database and in the log.
+fn is_finished(world: &World) -> bool {
     let outcomes = world.checkers.log.reference().outcomes();
     world.is_idle() && outcomes.count() == 1 && outcomes.unfinished_count() == 0
 }
 
-/// The events and the envelopes of the run without a fault.
-fn quiet_run() -> (u64, u64) {
-    let (mut world, _) = stage(3).expect("settles");
+/// Returns the numbers of events and of messages in the fault-free run.
+fn fault_free_run() -> (u64, u64) {
+    let (mut world, _) = fixture(3).expect("settles");
     let (events, envelopes) = (world.event_count(), world.network.sent_count());
     world
-        .run_while_not(3_000_000, "the transaction ends", is_over)
+        .wait_until(3_000_000, "the transaction finishes", is_finished)
         .expect("ends");
     (
         world.event_count() - events,
@@ -46,32 +52,32 @@ fn quiet_run() -> (u64, u64) {
     )
 }
 
-fn expect_committed(world: &World) -> Check {
+fn expect_committed(world: &World) -> CheckKind {
     let records: Vec<_> = world.checkers.outcomes.records().values().collect();
-    let is_committed = matches!(records[..], [record] if matches!(&record.verdict, Verdict::Committed { branches, .. } if branches.len() == 2));
+    let is_committed = matches!(records[..], [record] if matches!(&record.verdict, RecordedOutcome::Committed { branches, .. } if branches.len() == 2));
     if is_committed && world.databases.committed_count() == 2 {
         return Ok(());
     }
     Err(Violation(format!(
-        "{} effects, records {records:?}",
+        "{} committed branches, records {records:?}",
         world.databases.committed_count()
     )))
 }
 
-/// Runs `fault` before event number `k`, for every `k` of the quiet run, and expects a commit every time.
-fn before_every_event(name: &str, fault: impl Fn(&mut World, &[ActorId]) -> Check) {
-    let (event_count, _) = quiet_run();
+/// Injects `fault` before event `k`, for every `k` of the fault-free run, and expects a commit each time.
+fn before_every_event(name: &str, fault: impl Fn(&mut World, &[ActorId]) -> CheckKind) {
+    let (event_count, _) = fault_free_run();
     assert!(
         event_count > 60,
-        "the run holds the whole transaction: {event_count} events"
+        "too few events to cover the whole transaction: {event_count}"
     );
     for k in 0..=event_count {
-        let result = stage(3).and_then(|(mut world, participants)| {
+        let result = fixture(3).and_then(|(mut world, participants)| {
             for _ in 0..k {
                 world.run_one()?;
             }
             fault(&mut world, &participants)?;
-            // Time for a call, and a proposal, to be made again.
+            // Allow time for a call and a proposal to be retried.
             world.run_for(2_500_000)?;
             converge_after(&mut world, 500_000)?;
             expect_committed(&world)
@@ -81,13 +87,13 @@ fn before_every_event(name: &str, fault: impl Fn(&mut World, &[ActorId]) -> Chec
 }
 
 fn crash_leader(world: &mut World, unsynced: UnsyncedWrite) -> Result<ReplicaId, Violation> {
-    let leader = world.serving().expect("a leader serves");
+    let leader = world.serving().expect("a leader is serving");
     world.on_fault(Fault::Crash(leader, unsynced))?;
     Ok(leader)
 }
 
 #[test]
-fn the_leader_crashes_for_good_before_every_event() {
+fn leader_crashes_permanently_before_every_event() {
     before_every_event("crash", |world, _| {
         crash_leader(world, UnsyncedWrite::Lost)?;
         world.run_for(2_000_000)
@@ -105,11 +111,12 @@ fn the_leader_crashes_and_restarts_before_every_event() {
     }
 }
 
-/// The old leader lives on, alone, and believes that it leads until it hears no quorum.
+/// The old leader keeps running in isolation, and considers itself leader until it notices that it has no
+/// quorum.
 #[test]
-fn the_leader_is_cut_off_before_every_event() {
+fn leader_is_isolated_before_every_event() {
     before_every_event("isolation", |world, _| {
-        let leader = world.serving().expect("a leader serves");
+        let leader = world.serving().expect("a leader is serving");
         for peer in world.replicas().into_iter().filter(|peer| *peer != leader) {
             world.on_fault(Fault::Cut(leader, peer))?;
             world.on_fault(Fault::Cut(peer, leader))?;
@@ -118,11 +125,11 @@ fn the_leader_is_cut_off_before_every_event() {
     });
 }
 
-/// Only the answers are lost: a half-open link.
+/// Only the responses are lost, as on a half-open connection.
 #[test]
-fn the_leader_hears_nobody_before_every_event() {
-    before_every_event("deafness", |world, _| {
-        let leader = world.serving().expect("a leader serves");
+fn leader_stops_receiving_before_every_event() {
+    before_every_event("one-way cut", |world, _| {
+        let leader = world.serving().expect("a leader is serving");
         for peer in world.replicas().into_iter().filter(|peer| *peer != leader) {
             world.on_fault(Fault::Cut(peer, leader))?;
         }
@@ -130,11 +137,11 @@ fn the_leader_hears_nobody_before_every_event() {
     });
 }
 
-/// A pause longer than an election, after which the old leader acts on what it believed before.
+/// A pause longer than an election, after which the old leader acts on stale state.
 #[test]
 fn the_leader_pauses_before_every_event() {
     before_every_event("pause", |world, _| {
-        let leader = world.serving().expect("a leader serves");
+        let leader = world.serving().expect("a leader is serving");
         world.on_fault(Fault::Pause(leader, 1_500_000))?;
         world.run_for(1_800_000)
     });
@@ -142,7 +149,7 @@ fn the_leader_pauses_before_every_event() {
 
 #[test]
 fn everything_restarts_before_every_event() {
-    before_every_event("restart of all", |world, participants| {
+    before_every_event("full restart", |world, participants| {
         for id in world.replicas() {
             world.on_fault(Fault::Crash(id, UnsyncedWrite::Lost))?;
         }
@@ -156,57 +163,66 @@ fn everything_restarts_before_every_event() {
     });
 }
 
-/// Two leaders in a row die: the second one as soon as it serves.
+/// Two consecutive leaders crash, the second as soon as it starts serving.
 #[test]
 fn two_leaders_crash_one_after_the_other() {
     before_every_event("double crash", |world, _| {
         let first = crash_leader(world, UnsyncedWrite::Kept)?;
         let has_another = |world: &World| world.serving().is_some_and(|id| id != first);
-        world.run_while_not(2_500_000, "a second leader", has_another)?;
+        world.wait_until(2_500_000, "a second leader", has_another)?;
         world.on_fault(Fault::Start(first))?;
         crash_leader(world, UnsyncedWrite::Lost)?;
         Ok(())
     });
 }
 
-/// Each envelope between replicas, in turn, is lost, comes twice, or comes again a second later.
+/// Each message between replicas in turn is lost, duplicated, or replayed a second later.
 #[test]
-fn every_single_envelope_is_lost_or_repeated() {
-    let (_, envelope_count) = quiet_run();
+fn each_message_is_lost_or_duplicated() {
+    let (_, envelope_count) = fault_free_run();
     assert!(envelope_count >= 10, "{envelope_count} envelopes");
-    for fate in [Fate::Lost, Fate::Repeated(0), Fate::Repeated(1_000_000)] {
+    for message_fault in [
+        MessageFault::Lost,
+        MessageFault::Duplicated(0),
+        MessageFault::Duplicated(1_000_000),
+    ] {
         for number in 0..envelope_count {
-            let result = stage(3).and_then(|(mut world, _)| {
-                world.network.set_fate(number, fate);
-                world.run_while_not(3_000_000, "the transaction ends", is_over)?;
+            let result = fixture(3).and_then(|(mut world, _)| {
+                world.network.set_message_fault(number, message_fault);
+                world.wait_until(3_000_000, "the transaction finishes", is_finished)?;
                 converge_after(&mut world, 1_500_000)?;
                 expect_committed(&world)
             });
-            result.unwrap_or_else(|violation| panic!("envelope {number} {fate:?}: {violation}"));
+            result.unwrap_or_else(|violation| panic!("envelope {number} {message_fault:?}: {violation}"));
         }
     }
 }
 
 #[test]
-fn every_envelope_comes_twice() {
-    let (mut world, _) = stage(3).expect("settles");
-    (0..10_000).for_each(|number| world.network.set_fate(number, Fate::Repeated(700)));
+fn all_messages_are_duplicated() {
+    let (mut world, _) = fixture(3).expect("settles");
+    (0..10_000).for_each(|number| {
+        world
+            .network
+            .set_message_fault(number, MessageFault::Duplicated(700));
+    });
     world
-        .run_while_not(3_000_000, "the transaction ends", is_over)
+        .wait_until(3_000_000, "the transaction finishes", is_finished)
         .expect("ends");
     converge_after(&mut world, 1_500_000)
         .and_then(|()| expect_committed(&world))
-        .expect("one outcome");
+        .expect("there is exactly one outcome");
 }
 
-/// B2, C1: whichever service dies at whichever moment, its prepared branches get the log's outcome. The transaction may
-/// abort here, since its initiator or the work may be lost, but nothing is left prepared and nothing is half done.
+/// B2, C1: whichever service crashes at whichever point, its prepared branches get the log's outcome. The
+/// transaction may abort, since its initiator or its work may be lost, but no branch stays prepared and the
+/// result is atomic.
 #[test]
-fn participants_and_initiators_crash_before_every_event() {
-    let (event_count, _) = quiet_run();
+fn b2_participants_and_initiators_crash_before_every_event() {
+    let (event_count, _) = fault_free_run();
     for k in 0..=event_count {
         for victim in 0..3 {
-            let result = stage(3).and_then(|(mut world, _)| {
+            let result = fixture(3).and_then(|(mut world, _)| {
                 for _ in 0..k {
                     world.run_one()?;
                 }
@@ -220,10 +236,10 @@ fn participants_and_initiators_crash_before_every_event() {
 }
 
 #[test]
-fn the_quiet_run_commits() {
-    let (mut world, _) = stage(3).expect("settles");
+fn fault_free_run_commits() {
+    let (mut world, _) = fixture(3).expect("settles");
     world
-        .run_while_not(3_000_000, "the transaction ends", is_over)
+        .wait_until(3_000_000, "the transaction finishes", is_finished)
         .expect("ends");
     expect_committed(&world).expect("committed");
 }

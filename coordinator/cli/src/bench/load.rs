@@ -1,112 +1,114 @@
-//! The transactions that are under way, what each still waits for, and the next message of each session.
+//! State of the load generator: the transactions in flight, the events that each awaits, and each session's
+//! next message.
 //!
-//! There is a fixed number of *places*. Each has one transaction at a time, and begins the next when that one has
-//! ended. With P places and S sessions, transaction *n* has place *n* mod P, and place *p* belongs to session *p* mod
-//! S. The branches belong to the databases of that session and of the next ones. So an outcome is mostly told to
-//! another session than the one that asked for it, as between services.
+//! There is a fixed number of *lanes*. Each runs one transaction at a time. With L lanes and S sessions,
+//! transaction *n* runs in lane *n* mod L, and lane *l* belongs to session *l* mod S. The branches belong to
+//! the databases of that session and the following ones. As with real services, most outcomes are therefore
+//! delivered to a session other than the initiator's.
 
 use crate::output::now_unix_ms;
-use crate::tally::Tally;
+use crate::stats::StatsCollector;
 use bytes::Bytes;
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
-use synod_proto::command::{Decide, NamedBranch, Proposal};
+use synod_proto::command::{BranchRef, Decide, Proposal};
 use synod_proto::database::{Database, DatabaseName};
-use synod_proto::ids::{CallId, ExecutionId, Gtid, Lineage, RequestId, ResourceId, UnixMillis};
-use synod_proto::limits::DEADLINE_MS_DEFAULT;
+use synod_proto::ids::{CallId, ClusterId, ExecutionId, Gtid, RequestId, ResourceId, UnixMillis};
+use synod_proto::limits::DEFAULT_DEADLINE_MS;
 use synod_proto::random::Random;
-use synod_proto::session::{Decision, Refusal, Request, Response};
+use synod_proto::session::{Decision, Rejection, SessionRequest, SessionResponse};
 use synod_proto::{v1, wire};
 
-/// What a transaction waits for is a set of bits: one for each branch, and this one for the decision.
+/// The decision's bit in a transaction's set of pending events. Each branch has one of the other bits.
 const DECISION: u64 = 1 << 63;
 
-/// The most requests, and the most groups of acknowledgements, in one message: with the most branches they just fit.
-const REQUEST_COUNT_MAX: usize = 128;
-const GROUP_COUNT_MAX: usize = 16;
+/// Maximum numbers of requests and of acknowledgement groups per message. They just fit with the maximum
+/// branch count.
+const MAX_REQUESTS: usize = 128;
+const MAX_GROUPS: usize = 16;
 
 #[derive(Debug)]
-pub(super) struct Load {
-    sessions: Vec<Session>,
-    /// By place.
-    transactions: Vec<Transaction>,
+pub(super) struct LoadGenerator {
+    sessions: Vec<BenchSession>,
+    /// Indexed by lane.
+    transactions: Vec<BenchTransaction>,
     branch_count: usize,
-    lineage: Lineage,
+    cluster_id: ClusterId,
     random: Random,
-    /// From one transaction of a place to its next.
-    pause: Duration,
-    /// The places whose next transaction is not due yet.
-    paused: BinaryHeap<Reverse<(Instant, usize)>>,
-    /// No transaction begins from then on.
-    ends: Instant,
+    /// Interval between the starts of consecutive transactions in a lane.
+    interval: Duration,
+    /// Lanes whose next transaction is not due yet.
+    scheduled: BinaryHeap<Reverse<(Instant, usize)>>,
+    /// Time after which no transaction starts.
+    ends_at: Instant,
     is_over: bool,
-    pub(super) tally: Tally,
+    pub(super) collector: StatsCollector,
     pub(super) aborted_count: u64,
-    /// How often a decision was asked for again on a new connection: after a refusal, or at a new leader.
+    /// Number of commit requests resent on a new connection, after a rejection or a leader change.
     pub(super) resent_count: u64,
-    /// Requests that a leader refused, for example since the register is full.
-    pub(super) refused_count: u64,
-    pub(super) last_refusal: String,
-    /// Why the last connection ended.
+    /// Number of requests that a leader rejected, for example because the outcome table was full.
+    pub(super) rejected_count: u64,
+    pub(super) last_rejection: String,
+    /// Reason why the last connection closed.
     pub(super) end_reason: String,
 }
 
 #[derive(Debug)]
-struct Session {
+struct BenchSession {
     database: ResourceId,
-    /// The number of the session's connection, so that an old connection takes no message of the next.
+    /// Connection sequence number. It prevents a stale connection from taking its successor's messages.
     connection: u64,
     is_attached: bool,
-    /// The session's next message. All that gathers while the transport is busy leaves as one message, since each one
-    /// costs the leader time.
+    /// The session's next message. Requests queued while the transport is busy are batched, since each
+    /// message costs the leader CPU.
     message: v1::SessionRequests,
     waker: Option<Waker>,
 }
 
 #[derive(Clone, Debug)]
-struct Transaction {
+struct BenchTransaction {
     number: u64,
-    /// When it began; with a pause, when it was due.
-    begun: Instant,
+    /// Start time. With a rate limit, this is the scheduled start time.
+    started_at: Instant,
     command: Bytes,
     waits_for: u64,
 }
 
-impl Load {
-    pub(super) fn new(seed: u64, session_count: usize, place_count: usize, branch_count: usize) -> Self {
+impl LoadGenerator {
+    pub(super) fn new(seed: u64, session_count: usize, lane_count: usize, branch_count: usize) -> Self {
         let now = Instant::now();
         let mut random = Random::new(seed);
-        let session = |_| Session {
+        let session = |_| BenchSession {
             database: ResourceId(random.bytes16()),
             connection: 0,
             is_attached: false,
             message: v1::SessionRequests::default(),
             waker: None,
         };
-        let transaction = |number| Transaction {
+        let transaction = |number| BenchTransaction {
             number,
-            begun: now,
+            started_at: now,
             command: Bytes::new(),
             waits_for: 0,
         };
         Self {
             sessions: (0..session_count).map(session).collect(),
-            transactions: (0..place_count as u64).map(transaction).collect(),
+            transactions: (0..lane_count as u64).map(transaction).collect(),
             branch_count,
-            lineage: Lineage([0; 16]),
+            cluster_id: ClusterId([0; 16]),
             random,
-            pause: Duration::ZERO,
-            paused: BinaryHeap::new(),
-            ends: now,
+            interval: Duration::ZERO,
+            scheduled: BinaryHeap::new(),
+            ends_at: now,
             is_over: false,
-            tally: Tally::new(now),
+            collector: StatsCollector::new(now),
             aborted_count: 0,
             resent_count: 0,
-            refused_count: 0,
-            last_refusal: String::new(),
-            end_reason: "no replica answered".to_owned(),
+            rejected_count: 0,
+            last_rejection: String::new(),
+            end_reason: "no replica responded".to_owned(),
         }
     }
 
@@ -116,43 +118,45 @@ impl Load {
         self.sessions.iter().all(|session| session.is_attached)
     }
 
-    /// Begins a transaction in each place: at once, or spread over the first `pause`. Counts those from `since` on.
+    /// Starts a transaction in each lane, immediately or spread over the first `pause`. Statistics are
+    /// collected from `since` on.
     pub(super) fn begin(&mut self, now: Instant, since: Instant, ends: Instant, pause: Duration) {
-        self.tally = Tally::new(since);
-        (self.ends, self.pause) = (ends, pause);
-        let count = u32::try_from(self.transactions.len()).expect("the command line allows 16,384");
-        let due = |place| now + pause * place / count;
-        self.paused = (0..count).map(due).zip(0..).map(Reverse).collect();
+        self.collector = StatsCollector::new(since);
+        (self.ends_at, self.interval) = (ends, pause);
+        let count = u32::try_from(self.transactions.len()).expect("the CLI allows at most 16,384");
+        let due = |lane| now + pause * lane / count;
+        self.scheduled = (0..count).map(due).zip(0..).map(Reverse).collect();
         self.begin_due(now);
     }
 
-    /// Begins what is due by now.
+    /// Starts the transactions that are due.
     pub(super) fn begin_due(&mut self, now: Instant) {
-        while let Some(Reverse((due, place))) = self.paused.peek().copied()
+        while let Some(Reverse((due, lane))) = self.scheduled.peek().copied()
             && due <= now
         {
-            self.paused.pop();
-            self.begin_transaction(place, due);
+            self.scheduled.pop();
+            self.begin_transaction(lane, due);
         }
     }
 
-    pub(super) fn begin_no_more(&mut self, now: Instant) {
-        self.ends = self.ends.min(now);
+    pub(super) fn stop_starting(&mut self, now: Instant) {
+        self.ends_at = self.ends_at.min(now);
     }
 
-    pub(super) fn under_way_count(&self) -> usize {
-        let under_way = self.transactions.iter().filter(|one| one.waits_for != 0);
-        under_way.count()
+    pub(super) fn in_flight_count(&self) -> usize {
+        let in_flight = self.transactions.iter().filter(|one| one.waits_for != 0);
+        in_flight.count()
     }
 
-    // ---- a session's connections ----
+    // ---- session connections ----
 
-    /// The session has a new connection, and attaches its database first of all. Returns the connection's number.
+    /// Registers a new connection for the session and queues its attach request. Returns the connection's
+    /// number.
     pub(super) fn connect(&mut self, session: usize) -> u64 {
         let one = &mut self.sessions[session];
-        let attach = Request::Attach {
+        let attach = SessionRequest::Attach {
             request: RequestId(u64::MAX),
-            lineage: None,
+            cluster_id: None,
             resources: vec![Database {
                 id: one.database,
                 name: DatabaseName::new("bench"),
@@ -167,7 +171,7 @@ impl Load {
         one.connection
     }
 
-    /// The next message of a connection, once there is something to say. `None` ends the connection.
+    /// Polls for a connection's next message. `None` closes the connection.
     pub(super) fn poll_message(
         &mut self,
         session: usize,
@@ -186,12 +190,13 @@ impl Load {
             return Poll::Pending;
         }
         Poll::Ready(Some(v1::SessionRequests {
-            requests: take(&mut one.message.requests, REQUEST_COUNT_MAX),
-            acknowledged: take(&mut one.message.acknowledged, GROUP_COUNT_MAX),
+            requests: take(&mut one.message.requests, MAX_REQUESTS),
+            acknowledged: take(&mut one.message.acknowledged, MAX_GROUPS),
         }))
     }
 
-    /// Takes a message of the leader. An error ends the connection, and the next one asks again for all open decisions.
+    /// Handles a message from the leader. An error closes the connection; the next one resends all pending
+    /// commit requests.
     pub(super) fn on_message(
         &mut self,
         session: usize,
@@ -199,55 +204,56 @@ impl Load {
         now: Instant,
     ) -> Result<(), String> {
         for response in message.responses {
-            match Response::try_from(response).map_err(|malformed| malformed.to_string())? {
-                Response::Attached { lineage, .. } => self.on_attached(session, lineage),
-                Response::Recorded {
+            match SessionResponse::try_from(response).map_err(|malformed| malformed.to_string())? {
+                SessionResponse::Attached { cluster_id, .. } => self.on_attached(session, cluster_id),
+                SessionResponse::Recorded {
                     request,
                     decision: Decision::Aborted(_),
                 } => self.aborted_count += u64::from(self.settle(request.0, u64::MAX, now)),
-                Response::Recorded { decision, .. } => {
-                    return Err(format!("a commit was answered with {decision:?}"));
+                SessionResponse::Recorded { decision, .. } => {
+                    return Err(format!("unexpected response to a commit request: {decision:?}"));
                 }
-                Response::Refused { refusal, .. } => {
-                    let text = refusal.to_string();
-                    if !matches!(refusal, Refusal::NotLeader { .. }) {
-                        self.refused_count += 1;
-                        self.last_refusal.clone_from(&text);
+                SessionResponse::Rejected { rejection, .. } => {
+                    let text = rejection.to_string();
+                    if !matches!(rejection, Rejection::NotLeader { .. }) {
+                        self.rejected_count += 1;
+                        self.last_rejection.clone_from(&text);
                     }
                     return Err(text);
                 }
-                // Watermarks are for databases that keep something.
+                // Watermarks are irrelevant to a no-op database.
                 _ => {}
             }
         }
         for number in message.committed {
             self.settle(number, DECISION, now);
         }
-        for told in message.delivered {
-            let (_, branches) = wire::unpack_branches(&told).map_err(|malformed| malformed.to_string())?;
+        for delivered in message.delivered {
+            let (_, branches) =
+                wire::unpack_branches(&delivered).map_err(|malformed| malformed.to_string())?;
             for branch in branches {
                 self.settle(branch.execution.0, 1 << (branch.call.0 % 64), now);
             }
-            self.message(session).acknowledged.push(told);
+            self.message(session).acknowledged.push(delivered);
         }
         Ok(())
     }
 
-    fn on_attached(&mut self, session: usize, lineage: Lineage) {
-        self.lineage = lineage;
+    fn on_attached(&mut self, session: usize, cluster_id: ClusterId) {
+        self.cluster_id = cluster_id;
         self.sessions[session].is_attached = true;
-        for place in (session..self.transactions.len()).step_by(self.sessions.len()) {
-            if self.transactions[place].waits_for & DECISION != 0 {
+        for lane in (session..self.transactions.len()).step_by(self.sessions.len()) {
+            if self.transactions[lane].waits_for & DECISION != 0 {
                 self.resent_count += 1;
-                self.ask(place);
+                self.request_commit(lane);
             }
         }
     }
 
-    /// Ends each connection as soon as its session has nothing more to say.
+    /// Closes each connection as soon as its queued messages are sent.
     pub(super) fn end(&mut self) {
         self.is_over = true;
-        self.sessions.iter_mut().for_each(Session::wake);
+        self.sessions.iter_mut().for_each(BenchSession::wake);
     }
 
     pub(super) fn is_over(&self) -> bool {
@@ -256,55 +262,55 @@ impl Load {
 
     // ---- transactions ----
 
-    fn begin_transaction(&mut self, place: usize, begun: Instant) {
-        let number = self.transactions[place].number + self.transactions.len() as u64;
-        let branch = |index: usize| NamedBranch {
+    fn begin_transaction(&mut self, lane: usize, started_at: Instant) {
+        let number = self.transactions[lane].number + self.transactions.len() as u64;
+        let branch = |index: usize| BranchRef {
             call: CallId(index as u64),
             execution: ExecutionId(number),
-            resource: self.sessions[(place + index) % self.sessions.len()].database,
+            resource: self.sessions[(lane + index) % self.sessions.len()].database,
             proof: 0,
         };
         let branches: Vec<_> = (0..self.branch_count).map(branch).collect();
         let unix_now = UnixMillis(now_unix_ms());
         let [random @ .., _, _, _, _, _, _] = self.random.bytes16();
         let decide = Decide {
-            lineage: self.lineage,
+            cluster_id: self.cluster_id,
             gtid: Gtid::new(unix_now, random),
-            deadline: unix_now.plus(DEADLINE_MS_DEFAULT),
+            deadline: unix_now.plus(DEFAULT_DEADLINE_MS),
             proposal: Proposal::Commit {
                 read_only_count: u32::from(branches.is_empty()),
                 branches,
             },
             guards: Vec::new(),
         };
-        self.transactions[place] = Transaction {
+        self.transactions[lane] = BenchTransaction {
             number,
-            begun,
+            started_at,
             command: decide.encode(),
             waits_for: DECISION | ((1 << self.branch_count) - 1),
         };
-        self.ask(place);
+        self.request_commit(lane);
     }
 
-    /// Asks for the decision. A session that is not attached asks once it is.
-    fn ask(&mut self, place: usize) {
-        let transaction = &self.transactions[place];
-        let decide = Request::Decide {
+    /// Sends the commit request. If the session is not attached, the request is sent once it is.
+    fn request_commit(&mut self, lane: usize) {
+        let transaction = &self.transactions[lane];
+        let decide = SessionRequest::Decide {
             request: RequestId(transaction.number),
             command: transaction.command.clone(),
         };
-        let session = place % self.sessions.len();
+        let session = lane % self.sessions.len();
         if self.sessions[session].is_attached {
             self.message(session).requests.push(decide.into());
         }
     }
 
-    /// A transaction has got something that it waited for. Returns whether that ended the transaction. Ignores what a
-    /// new leader tells a second time.
+    /// Marks an event that a transaction awaits as received. Returns whether that completed the transaction.
+    /// Ignores duplicates from a new leader.
     fn settle(&mut self, number: u64, what: u64, now: Instant) -> bool {
-        let place_count = self.transactions.len() as u64;
-        let place = usize::try_from(number % place_count).expect("places are counted in usize");
-        let transaction = &mut self.transactions[place];
+        let lane_count = self.transactions.len() as u64;
+        let lane = usize::try_from(number % lane_count).expect("the lane count is a usize");
+        let transaction = &mut self.transactions[lane];
         if transaction.number != number || transaction.waits_for & what == 0 {
             return false;
         }
@@ -312,20 +318,20 @@ impl Load {
         if transaction.waits_for != 0 {
             return false;
         }
-        let begun = transaction.begun;
-        self.tally.end(begun, now);
-        if now < self.ends {
-            let due = match self.pause {
+        let begun = transaction.started_at;
+        self.collector.end(begun, now);
+        if now < self.ends_at {
+            let due = match self.interval {
                 Duration::ZERO => now,
                 pause => begun + pause,
             };
-            self.paused.push(Reverse((due, place)));
+            self.scheduled.push(Reverse((due, lane)));
             self.begin_due(now);
         }
         true
     }
 
-    /// The session's next message. Wakes the connection, which then sends it.
+    /// Returns the session's next message and wakes the connection, which then sends it.
     fn message(&mut self, session: usize) -> &mut v1::SessionRequests {
         let one = &mut self.sessions[session];
         one.wake();
@@ -333,7 +339,7 @@ impl Load {
     }
 }
 
-impl Session {
+impl BenchSession {
     fn wake(&mut self) {
         if let Some(waker) = self.waker.take() {
             waker.wake();
@@ -341,8 +347,8 @@ impl Session {
     }
 }
 
-/// Removes the first elements, at most `count_max`.
-fn take<T>(all: &mut Vec<T>, count_max: usize) -> Vec<T> {
-    let rest = all.split_off(all.len().min(count_max));
+/// Removes and returns up to `max_count` elements from the front.
+fn take<T>(all: &mut Vec<T>, max_count: usize) -> Vec<T> {
+    let rest = all.split_off(all.len().min(max_count));
     std::mem::replace(all, rest)
 }

@@ -1,12 +1,12 @@
-//! What a configuration may say, and how it is refused.
+//! Tests of configuration parsing and validation.
 
 use super::*;
 
 const GOOD: &str = "cluster = \"orders\"\nreplica = 2\ndata = \"/var/lib/synod\"\nheartbeat_ms = 20\n\n[peers]\n1 = \"a:7401\"\n2 = \"b:7401\"\n3 = \"c:7401\"\n";
 
-fn finish(text: &str) -> Result<Settings, String> {
-    Draft::parse(Path::new("synod.toml"), text.to_owned())
-        .and_then(Draft::finish)
+fn finish(text: &str) -> Result<ReplicaSettings, String> {
+    RawConfig::parse(Path::new("synod.toml"), text.to_owned())
+        .and_then(RawConfig::finish)
         .map_err(|error| error.to_string())
 }
 
@@ -17,11 +17,11 @@ fn addresses() -> BTreeMap<ReplicaId, String> {
 }
 
 #[test]
-fn a_file_is_read_and_the_rest_is_default() {
-    let cluster = "orders".parse().expect("a cluster id");
-    let expected = Settings {
+fn omitted_keys_take_their_defaults() {
+    let cluster = "orders".parse().expect("a valid cluster name");
+    let expected = ReplicaSettings {
         heartbeat_ms: 20,
-        ..Settings::new(
+        ..ReplicaSettings::new(
             cluster,
             ReplicaId(2),
             addresses(),
@@ -34,7 +34,7 @@ fn a_file_is_read_and_the_rest_is_default() {
 
 #[test]
 fn flags_override_the_file() {
-    let mut draft = Draft::parse(Path::new("synod.toml"), GOOD.to_owned()).expect("parses");
+    let mut draft = RawConfig::parse(Path::new("synod.toml"), GOOD.to_owned()).expect("parses");
     draft.replica = Some(flag(3));
     draft.listen = Some(flag("0.0.0.0:7401".to_owned()));
     let settings = draft.finish().expect("valid");
@@ -44,14 +44,14 @@ fn flags_override_the_file() {
     );
 }
 
-/// J4: what cannot be read is refused with its line, and never replaced by a default.
+/// J4: an invalid value is rejected with its line number and never replaced by a default.
 #[test]
-fn every_broken_rule_names_its_line() {
+fn j4_validation_errors_include_the_line_number() {
     let cases = [
         ("heartbeat_ms", "hartbeat_ms", "4: unknown field `hartbeat_ms`"),
         ("= 2", "= \"2\"", "2: invalid type: string \"2\", expected u64"),
         ("= 2\n", "= 4\n", "2: replica 4 is not among the peers (1, 2, 3)"),
-        ("\"orders\"", "\"Orders\"", "1: `Orders` is not a cluster id"),
+        ("\"orders\"", "\"Orders\"", "1: `Orders` is not a cluster name"),
         ("b:7401", "b", "8: `b` is not HOST:PORT"),
         ("b:7401", "b:0", "8: `b:0` is not HOST:PORT"),
         (
@@ -59,11 +59,11 @@ fn every_broken_rule_names_its_line() {
             "a:7401",
             "8: replicas 1 and 2 have the same address a:7401",
         ),
-        ("3 = ", "300 = ", "9: `300` is not a replica's number"),
+        ("3 = ", "300 = ", "9: `300` is not a replica id"),
         ("= 20", "= 0", "4: 0 is out of range: 1 to 60000"),
         (
             "heartbeat_ms = 20",
-            "election_timeout_ms_min = 60",
+            "min_election_timeout_ms = 60",
             "4: 60 is out of range: 150 to 600000 (three heartbeats: two may be lost)",
         ),
         (
@@ -73,13 +73,13 @@ fn every_broken_rule_names_its_line() {
         ),
         (
             "heartbeat_ms = 20",
-            "outcome_count_max = 0",
+            "max_outcomes = 0",
             "4: 0 is out of range: 10000 to 250000000",
         ),
         (
             "heartbeat_ms = 20",
-            "trace = \"x=y=z\"",
-            "4: the trace's filter `x=y=z`: ",
+            "log = \"x=y=z\"",
+            "4: invalid log filter `x=y=z`",
         ),
         ("= 2\n", "= \n", "2: "),
         ("[peers]", "[peers", "6: "),
@@ -92,7 +92,7 @@ fn every_broken_rule_names_its_line() {
 }
 
 #[test]
-fn what_every_replica_needs_has_no_default() {
+fn required_keys_have_no_default() {
     let without_data = GOOD.replace("data = \"/var/lib/synod\"\n", "");
     let error = finish(&without_data).expect_err("no data directory");
     assert!(error.starts_with("`data` is missing"), "{error}");
@@ -104,7 +104,7 @@ fn what_every_replica_needs_has_no_default() {
 fn peers_on_the_command_line() {
     let peers = |list: &[&str]| {
         let list: Vec<_> = list.iter().map(ToString::to_string).collect();
-        Draft::default()
+        RawConfig::default()
             .set_peers(&list)
             .map_err(|error| error.to_string())
     };
@@ -112,6 +112,6 @@ fn peers_on_the_command_line() {
     assert_eq!(peers(&["1"]), Err("--peer: `1` is not ID=HOST:PORT".to_owned()));
     assert_eq!(
         peers(&["1=a:1", "1=b:1"]),
-        Err("--peer: replica 1 is named twice".to_owned())
+        Err("--peer: replica 1 is specified twice".to_owned())
     );
 }

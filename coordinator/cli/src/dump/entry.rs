@@ -1,29 +1,34 @@
-//! What one slot holds: the commands of its entry, field by field.
+//! Prints the commands of one slot's log entry, field by field.
 
-use crate::exit::{Exit, Failure};
+use crate::exit::{CliError, ExitKind};
 use crate::output::{self, printable};
 use crate::service::hex;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use synod_coordinator::log::FileDisk;
-use synod_coordinator::log::inspect::Inspection;
+use synod_coordinator::log::inspect::LogInspection;
 use synod_coordinator_core::entry;
-use synod_coordinator_core::paxos::{Accepted, Slot};
-use synod_proto::command::{Command, Decide, NamedBranch, Proposal};
-use synod_proto::locks::Change;
+use synod_coordinator_core::paxos::{AcceptedValue, Slot};
+use synod_proto::command::{BranchRef, Command, Decide, Proposal};
+use synod_proto::locks::LockCommand;
 
-/// Ends with 1 if the slot holds nothing, or nothing that can be read.
-pub(super) fn show(log: &mut Inspection<FileDisk>, slot: Slot, is_json: bool) -> Result<Exit, Failure> {
-    let failed = |text: String| Failure::new(Exit::Failed, text);
+/// Prints one slot. Exits with 1 if the slot is missing or unreadable.
+pub(super) fn show(
+    log: &mut LogInspection<FileDisk>,
+    slot: Slot,
+    is_json: bool,
+) -> Result<ExitKind, CliError> {
+    let failed = |text: String| CliError::new(ExitKind::Failed, text);
     if log.unreadable.contains(&slot) {
         return Err(failed(format!(
-            "slot {slot} cannot be read: its record is lost; another replica may have it"
+            "slot {slot} cannot be read: its record is lost; another replica may have a copy"
         )));
     }
-    let Some(Accepted { ballot, value, .. }) = log.read(slot).map_err(|error| failed(error.to_string()))?
+    let Some(AcceptedValue { ballot, value, .. }) =
+        log.read(slot).map_err(|error| failed(error.to_string()))?
     else {
         return Err(failed(format!(
-            "there is no record of slot {slot} here; the log goes up to slot {}",
+            "this replica has no record of slot {slot}; its log ends at slot {}",
             log.meta.accepted_up_to
         )));
     };
@@ -41,8 +46,8 @@ pub(super) fn show(log: &mut Inspection<FileDisk>, slot: Slot, is_json: bool) ->
         "decided": is_decided,
         "bytes": value.len(),
         "hash": hash,
-        // Null if the value is empty, which fills a gap in the log, or cannot be read.
-        "stamp_unix_ms": entry.as_ref().map(|entry| entry.stamp),
+        // Null if the value is unreadable or empty (a no-op that fills a gap in the log).
+        "timestamp_unix_ms": entry.as_ref().map(|entry| entry.timestamp),
         "watermark_unix_ms": entry.as_ref().map(|entry| entry.watermark),
         "commands": commands,
         "problem": problem,
@@ -56,25 +61,25 @@ pub(super) fn show(log: &mut Inspection<FileDisk>, slot: Slot, is_json: bool) ->
     ];
     match (&entry, &problem) {
         (Some(entry), _) => lines.extend([
-            format!("stamp     {} ms since 1970", entry.stamp.0),
+            format!("timestamp {} ms since 1970", entry.timestamp.0),
             format!("watermark {} ms since 1970", entry.watermark.0),
         ]),
         (None, Some(problem)) => lines.push(format!("problem   {problem}")),
-        (None, None) => lines.push("empty     it fills a gap".to_owned()),
+        (None, None) => lines.push("empty     a no-op that fills a gap".to_owned()),
     }
-    lines.extend(commands.iter().flat_map(people));
+    lines.extend(commands.iter().flat_map(render_text));
     output::show(is_json, &found, &format!("{}\n", lines.join("\n")))?;
     Ok(if problem.is_some() {
-        Exit::Failed
+        ExitKind::Failed
     } else {
-        Exit::Success
+        ExitKind::Success
     })
 }
 
 fn command(command: &Command) -> Value {
     let mut value = match command {
         Command::Noop => json!({ "kind": "noop" }),
-        Command::Establish(lineage) => json!({ "kind": "establish", "lineage": lineage }),
+        Command::Establish(cluster_id) => json!({ "kind": "establish", "cluster_id": cluster_id }),
         Command::Decide(decide) => self::decide(decide),
         Command::Delivered(gtids) => json!({ "kind": "delivered", "gtids": gtids }),
         Command::Settle(branch, _) => json!({
@@ -107,27 +112,27 @@ fn command(command: &Command) -> Value {
         Command::Lead(replica, _) => json!({ "kind": "lead", "replica": replica }),
         Command::EndRestore(_) => json!({ "kind": "end_restore" }),
     };
-    if let Some(signature) = command.signature() {
-        value["author"] = json!(signature.author);
-        value["reason"] = json!(signature.reason);
+    if let Some(audit_info) = command.audit_info() {
+        value["author"] = json!(audit_info.author);
+        value["reason"] = json!(audit_info.reason);
     }
     value
 }
 
-fn locks(change: &Change) -> Value {
+fn locks(change: &LockCommand) -> Value {
     match change {
-        Change::Grant(grant) => json!({
+        LockCommand::Grant(grant) => json!({
             "kind": "grant_lease",
             "lease": grant.lease,
             "ttl_ms": grant.ttl_ms,
             "lock_delay_ms": grant.lock_delay_ms,
             "holder": grant.holder,
         }),
-        Change::End(lease) => json!({ "kind": "end_lease", "lease": lease }),
-        Change::Expire(lease, version) => {
+        LockCommand::Revoke(lease) => json!({ "kind": "revoke_lease", "lease": lease }),
+        LockCommand::Expire(lease, version) => {
             json!({ "kind": "expire_lease", "lease": lease, "version": version })
         }
-        Change::Claim(claim) => json!({
+        LockCommand::Claim(claim) => json!({
             "kind": "claim_locks",
             "lease": claim.lease,
             "claim": claim.id,
@@ -135,12 +140,14 @@ fn locks(change: &Change) -> Value {
             "mode": claim.mode.to_string(),
             "waits": claim.waits,
         }),
-        Change::Release(lease, claim) => json!({ "kind": "release_locks", "lease": lease, "claim": claim }),
-        Change::ForceRelease(take) => json!({
-            "kind": "take_lock",
+        LockCommand::Release(lease, claim) => {
+            json!({ "kind": "release_locks", "lease": lease, "claim": claim })
+        }
+        LockCommand::ForceRelease(take) => json!({
+            "kind": "force_release",
             "name": take.name.to_string(),
         }),
-        Change::Put(put) => json!({
+        LockCommand::Put(put) => json!({
             "kind": "put_value",
             "name": put.name.to_string(),
             "bytes": put.value.as_ref().map(|value| value.len()),
@@ -156,7 +163,7 @@ fn decide(decide: &Decide) -> Value {
     let mut fields = json!({
         "kind": "decide",
         "gtid": decide.gtid,
-        "lineage": decide.lineage,
+        "cluster_id": decide.cluster_id,
         "deadline_unix_ms": decide.deadline,
     });
     let (proposal, branches) = match &decide.proposal {
@@ -175,13 +182,13 @@ fn decide(decide: &Decide) -> Value {
     fields["proposal"] = json!(proposal);
     if !decide.guards.is_empty() {
         let guards = decide.guards.iter();
-        fields["locks"] = texts(guards.map(|guard| format!("{} under {}", guard.name, guard.token)));
+        fields["locks"] = texts(guards.map(|guard| format!("{} with token {}", guard.name, guard.token)));
     }
     fields["branches"] = branches.iter().map(branch).collect();
     fields
 }
 
-fn branch(branch: &NamedBranch) -> Value {
+fn branch(branch: &BranchRef) -> Value {
     json!({
         "call": number(branch.call.0),
         "execution": number(branch.execution.0),
@@ -194,8 +201,8 @@ fn number(number: u64) -> String {
     format!("{number:016x}")
 }
 
-/// The lines of a command.
-fn people(command: &Value) -> Vec<String> {
+/// Renders a command as lines of text.
+fn render_text(command: &Value) -> Vec<String> {
     let mut lines = vec![format!("command   {}", plain(&command["kind"]))];
     let fields = command.as_object().into_iter().flatten();
     for (name, value) in fields.filter(|(name, _)| *name != "kind") {
@@ -208,7 +215,7 @@ fn people(command: &Value) -> Vec<String> {
     lines
 }
 
-/// A value for people: texts without quotes, objects as `name value` pairs.
+/// Renders a JSON value as text: strings without quotes, objects as `name value` pairs.
 fn plain(value: &Value) -> String {
     match value {
         Value::String(text) => printable(text),

@@ -1,20 +1,20 @@
-//! `synod outbox status`: what a service's outbox holds, and how its consumers stand, side by side.
+//! `synod outbox status`: prints the size of a service's outbox and the progress of each consumer.
 
-use super::super::exit::{Exit, Failure};
+use super::super::exit::{CliError, ExitKind};
 use super::super::output::{present, show, table};
-use super::super::service::{Service, uuid};
-use super::ask;
+use super::super::service::{ServiceEndpointArgs, uuid};
+use super::call_admin;
 use serde_json::{Value, json};
 use synod_proto::v1;
 
-pub(super) fn run(service: &Service) -> Result<Exit, Failure> {
-    let status = ask(service, async |client| {
+pub(super) fn run(service: &ServiceEndpointArgs) -> Result<ExitKind, CliError> {
+    let status = call_admin(service, async |client| {
         client.status(v1::OutboxStatusRequest {}).await
     })?;
     let consumer = |one: &v1::ConsumerStatus| {
         json!({
             "consumer": one.consumer,
-            // Null if the consumer is no longer named where the outbox is opened.
+            // Null if the service no longer configures this consumer.
             "endpoint": present(&one.endpoint),
             "topics": one.topics,
             "watermark": one.watermark,
@@ -31,20 +31,20 @@ pub(super) fn run(service: &Service) -> Result<Exit, Failure> {
         "scheduled_count": status.scheduled_count,
         "consumers": status.consumers.iter().map(consumer).collect::<Value>(),
     });
-    show(service.json, &found, &people(&status))
+    show(service.json, &found, &render_text(&status))
 }
 
-fn people(status: &v1::OutboxStatusReply) -> String {
-    let told = |text: &str| present(text).unwrap_or("-").to_owned();
+fn render_text(status: &v1::OutboxStatusResponse) -> String {
+    let or_dash = |text: &str| present(text).unwrap_or("-").to_owned();
     let row = |one: &v1::ConsumerStatus| {
         vec![
             one.consumer.clone(),
-            told(&one.endpoint),
-            told(&one.topics.join(", ")),
+            or_dash(&one.endpoint),
+            or_dash(&one.topics.join(", ")),
             one.watermark.to_string(),
             one.undelivered_count.to_string(),
             one.dead_count.to_string(),
-            told(&one.last_error),
+            or_dash(&one.last_error),
         ]
     };
     let header = [

@@ -1,34 +1,34 @@
-//! `synod outbox unsubscribe`: drops the messages that a consumer has not got. Without `--yes`, only counts them.
+//! `synod outbox unsubscribe`: drops a consumer's undelivered messages. Without `--yes`, it only counts them.
 
-use super::super::exit::{Exit, Failure};
+use super::super::exit::{CliError, ExitKind};
 use super::super::output::{present, show};
-use super::super::service::Service;
-use super::ask;
+use super::super::service::ServiceEndpointArgs;
+use super::call_admin;
 use serde_json::json;
 use synod_proto::v1;
 
 #[derive(Debug, clap::Args)]
-pub(in super::super) struct Unsubscribe {
+pub(in super::super) struct UnsubscribeArgs {
     /// The consumer's name.
     consumer: String,
-    /// Drop only messages of this topic, which the consumer no longer takes.
+    /// Drop only the messages of this topic, which the consumer no longer subscribes to.
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     topic: String,
-    /// Drop the messages. Without this, they are only counted.
+    /// Drop the messages. Without this flag, they are only counted.
     #[arg(long)]
     yes: bool,
-    /// Your name, for the records; with `--yes`.
+    /// Your name, for the audit log. Required with `--yes`.
     #[arg(long, required_if_eq("yes", "true"))]
     author: Option<String>,
-    /// Why; with `--yes`.
+    /// The reason, for the audit log. Required with `--yes`.
     #[arg(long, required_if_eq("yes", "true"))]
     reason: Option<String>,
     #[command(flatten)]
-    service: Service,
+    service: ServiceEndpointArgs,
 }
 
-pub(super) fn run(unsubscribe: Unsubscribe) -> Result<Exit, Failure> {
-    let Unsubscribe {
+pub(super) fn run(unsubscribe: UnsubscribeArgs) -> Result<ExitKind, CliError> {
+    let UnsubscribeArgs {
         consumer,
         topic,
         yes,
@@ -43,26 +43,25 @@ pub(super) fn run(unsubscribe: Unsubscribe) -> Result<Exit, Failure> {
             author: author.unwrap_or_default(),
             reason: reason.unwrap_or_default(),
         };
-        ask(&service, async |client| client.unsubscribe(request).await)?.count
+        call_admin(&service, async |client| client.unsubscribe(request).await)?.count
     } else {
         let request = v1::OutboxUndeliveredCountRequest {
             consumer: consumer.clone(),
             topic: topic.clone(),
         };
-        ask(&service, async |client| client.undelivered_count(request).await)?.count
+        call_admin(&service, async |client| client.count_undelivered(request).await)?.count
     };
     let topic = present(&topic);
     let of = topic.map_or_else(String::new, |topic| format!(" of the topic `{topic}`"));
     if !yes && !service.json {
         let text = format!(
-            "nothing was done: {count} messages{of} that `{consumer}` has not got would be dropped for good, and so would messages \
-             that still wait for their time or their transaction's outcome, if no other consumer takes their topic; add --yes to \
-             drop them"
+            "nothing was done: {count} messages{of} not yet delivered to `{consumer}` would be dropped \
+             permanently, as would scheduled messages and those awaiting their transaction's outcome, \
+             unless their topic has another consumer; add --yes to drop them"
         );
-        return Err(Failure::new(Exit::Failed, text));
+        return Err(CliError::new(ExitKind::Failed, text));
     }
-    let text =
-        format!("{consumer}: unsubscribed, and {count} messages{of} that it had not got were dropped\n");
+    let text = format!("{consumer}: unsubscribed; {count} undelivered messages{of} were dropped\n");
     let found = json!({
         "action": yes.then_some("unsubscribed"),
         "consumer": consumer,
@@ -70,7 +69,7 @@ pub(super) fn run(unsubscribe: Unsubscribe) -> Result<Exit, Failure> {
         "count": count,
     });
     let done = show(service.json, &found, &text)?;
-    Ok(if yes { done } else { Exit::Failed })
+    Ok(if yes { done } else { ExitKind::Failed })
 }
 
 #[cfg(test)]
@@ -79,15 +78,15 @@ mod tests {
     use clap::Parser;
 
     #[derive(Debug, Parser)]
-    struct Line {
+    struct TestCli {
         #[command(flatten)]
-        unsubscribe: Unsubscribe,
+        unsubscribe: UnsubscribeArgs,
     }
 
     #[test]
-    fn author_and_reason_are_wanted_only_where_something_is_dropped() {
+    fn author_and_reason_are_required_only_with_yes() {
         let parsed = |more: &[&str]| {
-            Line::try_parse_from([&["unsubscribe", "billing", "--service", "h:1"], more].concat())
+            TestCli::try_parse_from([&["unsubscribe", "billing", "--service", "h:1"], more].concat())
         };
         assert!(parsed(&[]).is_ok());
         let by = ["--author", "ada", "--reason", "gone"];
@@ -98,8 +97,8 @@ mod tests {
             &["--yes", "--author", "ada"],
             &["--yes", "--reason", "gone"],
         ] {
-            let refused = parsed(missing).expect_err("who decides, and why?");
-            assert_eq!(refused.kind(), clap::error::ErrorKind::MissingRequiredArgument);
+            let rejected = parsed(missing).expect_err("author and reason are required");
+            assert_eq!(rejected.kind(), clap::error::ErrorKind::MissingRequiredArgument);
         }
     }
 }

@@ -1,38 +1,39 @@
-//! `synod restore check` and `synod restore release`: lost outcomes, and what databases know of them.
+//! `synod restore check` and `synod restore release`: recover outcomes lost in a restore from the databases'
+//! proofs of commit.
 
-use crate::client::{self, Asked, Endpoints, How};
-use crate::databases::{Named, Names};
-use crate::exit::{Exit, Failure};
+use crate::client::{self, ClientArgs, Endpoints, OperatorArgs};
+use crate::databases::{DatabaseLabel, DatabaseNames};
+use crate::exit::{CliError, ExitKind};
 use crate::output::{age, join, now_unix_ms, table};
 use crate::txn::{collect_in_doubt, decide};
 use serde::Serialize;
 use serde_json::json;
 use synod_coordinator::stderr;
-use synod_coordinator_core::machine::outcomes;
+use synod_coordinator_core::state_machine::outcomes;
 use synod_proto::ids::Gtid;
-use synod_proto::session::{Decision, InDoubt, InDoubtState, InquiringBranch, OpenRestore};
+use synod_proto::session::{Decision, InDoubtState, InDoubtTransaction, InquiringBranch, PendingRestore};
 use synod_proto::v1;
 use synod_proto::v1::resolve_request::Action;
 
-/// A transaction that a database waits for, and whose outcome is lost.
+/// An in-doubt transaction whose outcome was lost in the restore.
 #[derive(Serialize)]
-struct Lost {
+struct LostTransaction {
     gtid: Gtid,
     began_at_unix_ms: u64,
-    /// Where its branches wait.
-    prepared: Vec<Named>,
-    /// Where they have committed.
-    committed: Vec<Named>,
-    /// A branch waits whose call has not committed.
+    /// Databases with a prepared branch.
+    prepared: Vec<DatabaseLabel>,
+    /// Databases with a committed branch.
+    committed: Vec<DatabaseLabel>,
+    /// Whether a branch is prepared for a call that has no committed branch.
     #[serde(skip)]
     is_unfinished: bool,
 }
 
-impl Lost {
-    /// `None` where the restore has lost nothing of the transaction.
-    fn of(one: InDoubt, restore: &OpenRestore) -> Option<Self> {
+impl LostTransaction {
+    /// Returns `None` if the restore cannot have lost the transaction's outcome.
+    fn of(one: InDoubtTransaction, restore: &PendingRestore) -> Option<Self> {
         let (from, up_to) = (restore.from, restore.up_to);
-        let may_be_lost = outcomes::Lost { from, up_to }.may_hold(one.gtid);
+        let may_be_lost = outcomes::LostRange { from, up_to }.contains(one.gtid);
         let InDoubtState::Undecided {
             branches, committed, ..
         } = one.state
@@ -42,7 +43,7 @@ impl Lost {
         let is_open = |branch: &InquiringBranch| !committed.iter().any(|done| done.call == branch.call);
         let is_unfinished = branches.iter().any(is_open);
         let databases = |branches: Vec<InquiringBranch>| {
-            let mut databases: Vec<Named> = branches
+            let mut databases: Vec<DatabaseLabel> = branches
                 .into_iter()
                 .map(|branch| branch.resource.into())
                 .collect();
@@ -59,72 +60,74 @@ impl Lost {
         })
     }
 
-    /// It has committed in one database, and waits in another.
+    /// Returns whether the transaction has committed in one database and is still prepared in another.
     fn is_proven(&self) -> bool {
         self.is_unfinished && !self.committed.is_empty()
     }
 }
 
 #[derive(Serialize)]
-struct Unheard {
+struct UnreportedDatabaseRow {
     #[serde(flatten)]
-    database: Named,
+    database: DatabaseLabel,
     connected: bool,
 }
 
-/// What can be known of a restore's lost outcomes now.
-struct Found {
-    lost: Vec<Lost>,
-    unheard: Vec<Unheard>,
-    /// How many inquiries of branches the leader had no room to remember.
+/// The currently available information about a restore's lost outcomes.
+struct RestoreReport {
+    lost: Vec<LostTransaction>,
+    unreported: Vec<UnreportedDatabaseRow>,
+    /// Number of branch inquiries that the leader dropped for lack of capacity.
     dropped_count: u64,
 }
 
-async fn find(endpoints: &Endpoints) -> Result<Found, Failure> {
+async fn find(endpoints: &Endpoints) -> Result<RestoreReport, CliError> {
     let (listed, last_page) = collect_in_doubt(None, usize::MAX, endpoints).await?;
     let Some(restore) = last_page.restore else {
-        let text = "no restore is under way, so no transaction is held back";
-        return Err(Failure::new(Exit::Failed, text));
+        let text = "no restore is in progress, so no transaction is held back";
+        return Err(CliError::new(ExitKind::Failed, text));
     };
     let transactions = listed.rows.into_iter();
-    let lost = transactions.filter_map(|one| Lost::of(one, &restore)).collect();
-    let unheard = restore.unheard.into_iter().map(|one| Unheard {
+    let lost = transactions
+        .filter_map(|one| LostTransaction::of(one, &restore))
+        .collect();
+    let unreported = restore.unreported.into_iter().map(|one| UnreportedDatabaseRow {
         database: one.database.into(),
         connected: one.is_connected,
     });
-    Ok(Found {
+    Ok(RestoreReport {
         lost,
-        unheard: unheard.collect(),
+        unreported: unreported.collect(),
         dropped_count: last_page.inquiries_dropped_count,
     })
 }
 
-pub(super) fn run(asked: &Asked) -> Result<Exit, Failure> {
-    let found = client::block_on(find(&asked.endpoints))?;
+pub(super) fn run(client_args: &ClientArgs) -> Result<ExitKind, CliError> {
+    let found = client::block_on(find(&client_args.endpoints))?;
     let json = json!({
         "transactions": found.lost,
-        "unheard": found.unheard,
+        "unreported": found.unreported,
         "inquiries_dropped_count": found.dropped_count,
     });
-    asked.show(&json, &people(&found.lost, now_unix_ms()))?;
-    if !asked.json {
+    client_args.show(&json, &render_text(&found.lost, now_unix_ms()))?;
+    if !client_args.json {
         for line in advice(&found.lost).into_iter().chain(missing(&found)) {
-            stderr::say(&format!("synod: {line}"));
+            stderr::write_line(&format!("synod: {line}"));
         }
     }
-    Ok(Exit::Success)
+    Ok(ExitKind::Success)
 }
 
-fn people(lost: &[Lost], now_unix_ms: u64) -> String {
+fn render_text(lost: &[LostTransaction], now_unix_ms: u64) -> String {
     let all = lost
         .iter()
         .flat_map(|one| one.prepared.iter().chain(&one.committed));
-    let names = Names::of(all);
-    let list = |databases: &[Named]| match databases {
+    let names = DatabaseNames::of(all);
+    let list = |databases: &[DatabaseLabel]| match databases {
         [] => "-".to_owned(),
-        _ => join(databases.iter().map(|one| names.of_one(one))),
+        _ => join(databases.iter().map(|one| names.label(one))),
     };
-    let row = |one: &Lost| {
+    let row = |one: &LostTransaction| {
         vec![
             one.gtid.to_string(),
             age(now_unix_ms, one.began_at_unix_ms),
@@ -136,86 +139,92 @@ fn people(lost: &[Lost], now_unix_ms: u64) -> String {
     table(&header, lost.iter().map(row))
 }
 
-/// What is not known, and may be proof of a commit.
-fn missing(found: &Found) -> Vec<String> {
-    let names = Names::of(found.unheard.iter().map(|one| &one.database));
-    let unheard = |connected: bool| {
-        let unheard = found.unheard.iter().filter(|one| one.connected == connected);
-        let names = join(unheard.map(|one| names.of_one(&one.database)));
+/// Describes the missing information that could contain a proof of commit.
+fn missing(found: &RestoreReport) -> Vec<String> {
+    let names = DatabaseNames::of(found.unreported.iter().map(|one| &one.database));
+    let unreported = |connected: bool| {
+        let unreported = found.unreported.iter().filter(|one| one.connected == connected);
+        let names = join(unreported.map(|one| names.label(&one.database)));
         Some(names).filter(|names| !names.is_empty())
     };
     let mut lines = Vec::new();
-    if let Some(names) = unheard(false) {
+    if let Some(names) = unreported(false) {
         lines.push(format!(
-            "no service serves these databases now, so what they wait for and what they know is missing: {names}"
+            "no service is connected for these databases, so their prepared branches and proofs of \
+             commit are missing: {names}"
         ));
     }
-    if let Some(names) = unheard(true) {
+    if let Some(names) = unreported(true) {
         lines.push(format!(
-            "not heard yet, or served with an older library that does not answer: {names}"
+            "these databases have not responded yet, or use an older library that does not respond: \
+             {names}"
         ));
     }
     if found.dropped_count > 0 {
         lines.push(
-            "since this leader began, transactions have waited that it had no room to remember: settle these, and have another replica lead (`synod \
-             member lead`), which then hears of the others"
+            "this leader has dropped inquiries for lack of capacity: resolve the listed transactions, \
+             then transfer leadership (`synod member lead`) so that the new leader learns of the rest"
                 .to_owned(),
         );
     }
     lines
 }
 
-/// What to do about it.
-fn advice(lost: &[Lost]) -> Vec<String> {
+/// Returns the suggested next steps for the operator.
+fn advice(lost: &[LostTransaction]) -> Vec<String> {
     let proven_count = lost.iter().filter(|one| one.is_proven()).count();
     let open_count = lost.iter().filter(|one| one.committed.is_empty()).count();
     let mut lines = Vec::new();
     if proven_count > 0 {
         lines.push(format!(
-            "{proven_count} have committed in one database and wait in another: `synod restore release` commits them, or now `synod txn \
-             resolve GTID --commit`"
+            "{proven_count} have committed in one database and are prepared in another: `synod restore \
+             release` commits them, or run `synod txn resolve GTID --commit` now"
         ));
     }
     if open_count > 0 {
         lines.push(format!(
-            "of {open_count} no database has proof that they have committed, which a PostgreSQL without `write_proofs` never has: look whether \
-             their other changes are there, then `synod txn resolve GTID --commit` or `--abort`; `synod restore release` aborts what is left"
+            "{open_count} have no proof of commit in any database (PostgreSQL has none without \
+             `commit_markers`): check whether their other changes were committed, then run `synod txn \
+             resolve GTID --commit` or `--abort`; `synod restore release` aborts the rest"
         ));
     }
     lines
 }
 
-/// First commits what one database has committed: the end of a restore aborts all that has no outcome.
-pub(super) fn release(how: &How, yes: bool) -> Result<Exit, Failure> {
+/// Finishes the restore. Proven commits are decided first, since finishing a restore aborts every undecided
+/// transaction.
+pub(super) fn release(operator: &OperatorArgs, yes: bool) -> Result<ExitKind, CliError> {
     let count = client::block_on(async {
-        let found = find(&how.asked.endpoints).await?;
+        let found = find(&operator.client.endpoints).await?;
         let missing = missing(&found);
         if !yes && !missing.is_empty() {
             let text = format!(
-                "what one database has committed may be aborted in another ({}). `--yes` does it all the same",
+                "a transaction committed in one database may be aborted in another ({}); pass `--yes` \
+                 to proceed anyway",
                 missing.join("; ")
             );
-            return Err(Failure::new(Exit::Failed, text));
+            return Err(CliError::new(ExitKind::Failed, text));
         }
         let mut count = 0;
         for one in found.lost.iter().filter(|one| one.is_proven()) {
-            let decision = decide(one.gtid, Action::Commit(v1::Empty {}), how).await?;
+            let decision = decide(one.gtid, Action::Commit(v1::Empty {}), operator).await?;
             count += usize::from(decision == Decision::Committed);
         }
         let request = v1::EndRestoreRequest {
-            author: how.signed.author.clone(),
-            reason: how.signed.reason.clone(),
+            author: operator.audit.author.clone(),
+            reason: operator.audit.reason.clone(),
         };
-        client::at_leader(&how.asked.endpoints, async |client| {
+        client::call_leader(&operator.client.endpoints, async |client| {
             client.coordinator.end_restore(request.clone()).await
         })
         .await?;
         Ok(count)
     })?;
     let text = format!(
-        "nothing is held back any more; {count} transactions were committed, since one of their databases had\n"
+        "the restore is finished; {count} transactions were committed because one of their databases \
+         had committed\n"
     );
-    how.asked.show(&json!({ "committed_count": count }), &text)
+    operator.client.show(&json!({ "committed_count": count }), &text)
 }
 
 #[cfg(test)]
@@ -239,13 +248,17 @@ mod tests {
         }
     }
 
-    fn lost(began_at: u64, branches: &[InquiringBranch], committed: &[InquiringBranch]) -> Option<Lost> {
-        let restore = OpenRestore {
+    fn lost(
+        began_at: u64,
+        branches: &[InquiringBranch],
+        committed: &[InquiringBranch],
+    ) -> Option<LostTransaction> {
+        let restore = PendingRestore {
             from: UnixMillis(1_000),
             up_to: Some(UnixMillis(2_000)),
-            unheard: Vec::new(),
+            unreported: Vec::new(),
         };
-        let one = InDoubt {
+        let one = InDoubtTransaction {
             gtid: Gtid::new(UnixMillis(began_at), [1; 10]),
             state: InDoubtState::Undecided {
                 inquired_since: UnixMillis(5_000),
@@ -254,19 +267,19 @@ mod tests {
                 committed: committed.to_vec(),
             },
         };
-        Lost::of(one, &restore)
+        LostTransaction::of(one, &restore)
     }
 
     #[test]
-    fn what_a_database_has_committed_is_told_from_what_none_knows() {
+    fn proven_commits_are_distinguished_from_unknown_outcomes() {
         let waits = [branch(1, 1, 1)];
         let proven = lost(1_000, &waits, &[branch(2, 2, 2)]).expect("lost");
         let repeated = lost(1_000, &waits, &[branch(1, 2, 1)]).expect("lost");
         let unknown = lost(1_999, &waits, &[]).expect("lost");
         assert!(proven.is_proven() && !repeated.is_proven() && !unknown.is_proven());
-        assert!(lost(2_000, &waits, &[]).is_none(), "it began behind the restore");
+        assert!(lost(2_000, &waits, &[]).is_none(), "it began after the restore");
         let all = [proven, unknown];
-        let text = people(&all, 61_000);
+        let text = render_text(&all, 61_000);
         let rows: Vec<_> = text
             .lines()
             .map(|line| line.split_whitespace().collect::<Vec<_>>())
@@ -278,9 +291,9 @@ mod tests {
             lines.len() == 2 && lines[0].starts_with("1 have committed"),
             "{lines:?}"
         );
-        let found = Found {
+        let found = RestoreReport {
             lost: all.into(),
-            unheard: vec![Unheard {
+            unreported: vec![UnreportedDatabaseRow {
                 database: database(2).into(),
                 connected: false,
             }],

@@ -1,41 +1,45 @@
-//! `synod txn list --in-doubt`: what keeps databases waiting, and since when.
+//! `synod txn list --in-doubt`: lists the in-doubt transactions and their age.
 
-use super::{BranchName, unreadable};
-use crate::client::{self, Asked, Endpoints};
-use crate::databases::{Named, Names};
-use crate::exit::{Exit, Failure};
-use crate::output::{Listed, age, now_unix_ms, table};
+use super::{BranchArg, unreadable};
+use crate::client::{self, ClientArgs, Endpoints};
+use crate::databases::{DatabaseLabel, DatabaseNames};
+use crate::exit::{CliError, ExitKind};
+use crate::output::{Listing, age, now_unix_ms, table};
 use serde::Serialize;
 use serde_json::json;
 use synod_coordinator::stderr;
 use synod_proto::ids::Gtid;
 use synod_proto::session::{
-    BranchStatus, DeliveryStatus, InDoubt, InDoubtPage, InDoubtState, InquiringBranch,
+    BranchStatus, DeliveryStatus, InDoubtPage, InDoubtState, InDoubtTransaction, InquiringBranch,
 };
 use synod_proto::v1;
 
 #[derive(Serialize)]
-struct Transaction {
+struct InDoubtRow {
     gtid: Gtid,
     began_at_unix_ms: u64,
     state: &'static str,
     since_unix_ms: u64,
     deadline_unix_ms: Option<u64>,
-    branches: Vec<Branch>,
+    branches: Vec<InDoubtBranchRow>,
 }
 
 #[derive(Serialize)]
-struct Branch {
+struct InDoubtBranchRow {
     #[serde(flatten)]
-    id: BranchName,
+    id: BranchArg,
     #[serde(flatten)]
-    database: Named,
+    database: DatabaseLabel,
     waits_for: &'static str,
     hazard: Option<String>,
 }
 
-pub(super) fn list(after: Option<Gtid>, count: usize, asked: &Asked) -> Result<Exit, Failure> {
-    let (listed, last_page) = client::block_on(collect(after, count, &asked.endpoints))?;
+pub(super) fn list(
+    after: Option<Gtid>,
+    count: usize,
+    client_args: &ClientArgs,
+) -> Result<ExitKind, CliError> {
+    let (listed, last_page) = client::block_on(collect(after, count, &client_args.endpoints))?;
     let transactions: Vec<_> = listed.rows.iter().map(transaction).collect();
     let found = json!({
         "transactions": transactions,
@@ -43,43 +47,45 @@ pub(super) fn list(after: Option<Gtid>, count: usize, asked: &Asked) -> Result<E
         "inquiries_dropped_count": last_page.inquiries_dropped_count,
     });
     let now = now_unix_ms();
-    let text = people(&transactions, now);
-    listed.show(asked.json, found, &text, |last| Some(last.gtid.to_string()))?;
-    if asked.json {
-        return Ok(Exit::Success);
+    let text = render_text(&transactions, now);
+    listed.show(client_args.json, found, &text, |last| Some(last.gtid.to_string()))?;
+    if client_args.json {
+        return Ok(ExitKind::Success);
     }
-    // How to read the list is no part of the data, so it goes to stderr.
-    stderr::say(&format!(
-        "synod: unfinished commits come from the log; undecided ones were inquired for at the present leader, which remembers \
-         inquiries since {} and tells nothing of branches that have not asked it",
+    // The explanation is not data, so it goes to stderr.
+    stderr::write_line(&format!(
+        "synod: unfinished commits come from the log; undecided transactions come from the current \
+         leader, which has tracked inquiries since {} and does not know of branches that have not \
+         inquired",
         age(now, last_page.inquiries_since.0)
     ));
     if last_page.inquiries_dropped_count > 0 {
-        stderr::say(&format!(
-            "synod: the leader had no room to remember {} more inquiries",
+        stderr::write_line(&format!(
+            "synod: the leader dropped {} more inquiries for lack of capacity",
             last_page.inquiries_dropped_count
         ));
     }
-    Ok(Exit::Success)
+    Ok(ExitKind::Success)
 }
 
-/// Returns the transactions, and the other fields of the last page.
+/// Returns the transactions and the last page's metadata.
 pub(crate) async fn collect(
     after: Option<Gtid>,
     count: usize,
     endpoints: &Endpoints,
-) -> Result<(Listed<InDoubt>, InDoubtPage), Failure> {
+) -> Result<(Listing<InDoubtTransaction>, InDoubtPage), CliError> {
     let mut last_page: Option<InDoubtPage> = None;
-    let page = async |after: Option<Gtid>, count_max| {
+    let page = async |after: Option<Gtid>, max_count| {
         let request = v1::ListInDoubtRequest {
             after: after.map(Into::into),
-            count_max,
+            max_count,
         };
-        let reply = client::at_leader(endpoints, async |client| {
+        let reply = client::call_leader(endpoints, async |client| {
             client.coordinator.list_in_doubt(request.clone()).await
         });
         let mut page: InDoubtPage = reply.await?.try_into().map_err(unreadable)?;
-        // The leader may have changed between two pages. The list is complete only for the time that both remember.
+        // The leader may have changed between pages. The list is complete only for the period that both
+        // leaders tracked.
         if let Some(before) = &last_page {
             page.inquiries_since = page.inquiries_since.max(before.inquiries_since);
             page.inquiries_dropped_count = page.inquiries_dropped_count.max(before.inquiries_dropped_count);
@@ -89,18 +95,18 @@ pub(crate) async fn collect(
         let next = transactions.last().map(|last| Some(last.gtid));
         Ok((transactions, next))
     };
-    let listed = Listed::collect(count, after, page).await?;
+    let listed = Listing::collect(count, after, page).await?;
     Ok((listed, last_page.expect("a list has at least one page")))
 }
 
-fn transaction(in_doubt: &InDoubt) -> Transaction {
+fn transaction(in_doubt: &InDoubtTransaction) -> InDoubtRow {
     let gtid = in_doubt.gtid;
     let (state, since, deadline, branches) = match &in_doubt.state {
         InDoubtState::Unfinished {
             recorded_at,
             branches,
         } => {
-            let owed = |branch: &BranchStatus| Branch {
+            let unacknowledged = |branch: &BranchStatus| InDoubtBranchRow {
                 id: branch.id.into(),
                 database: branch.resource.clone().into(),
                 waits_for: "acknowledgement",
@@ -109,7 +115,7 @@ fn transaction(in_doubt: &InDoubt) -> Transaction {
                     _ => None,
                 },
             };
-            let branches = branches.iter().map(owed).collect();
+            let branches = branches.iter().map(unacknowledged).collect();
             ("unfinished", recorded_at, None, branches)
         }
         InDoubtState::Undecided {
@@ -118,17 +124,17 @@ fn transaction(in_doubt: &InDoubt) -> Transaction {
             branches,
             ..
         } => {
-            let asking = |branch: &InquiringBranch| Branch {
+            let inquiring = |branch: &InquiringBranch| InDoubtBranchRow {
                 id: Some((branch.call, branch.execution)).into(),
                 database: branch.resource.clone().into(),
                 waits_for: "outcome",
                 hazard: None,
             };
-            let branches = branches.iter().map(asking).collect();
+            let branches = branches.iter().map(inquiring).collect();
             ("undecided", inquired_since, Some(deadline.0), branches)
         }
     };
-    Transaction {
+    InDoubtRow {
         gtid,
         began_at_unix_ms: gtid.began_at().0,
         state,
@@ -138,10 +144,10 @@ fn transaction(in_doubt: &InDoubt) -> Transaction {
     }
 }
 
-/// Each branch has a row, since databases are what waits.
-fn people(transactions: &[Transaction], now_unix_ms: u64) -> String {
+/// Renders one row per waiting branch.
+fn render_text(transactions: &[InDoubtRow], now_unix_ms: u64) -> String {
     let branches = transactions.iter().flat_map(|transaction| &transaction.branches);
-    let names = Names::of(branches.map(|branch| &branch.database));
+    let names = DatabaseNames::of(branches.map(|branch| &branch.database));
     let mut rows = Vec::new();
     for transaction in transactions {
         for branch in &transaction.branches {
@@ -154,7 +160,7 @@ fn people(transactions: &[Transaction], now_unix_ms: u64) -> String {
                 transaction.state.to_owned(),
                 age(now_unix_ms, transaction.since_unix_ms),
                 branch.id.to_string(),
-                names.of_one(&branch.database),
+                names.label(&branch.database),
                 waits_for,
             ]);
         }
@@ -170,7 +176,7 @@ mod tests {
     use synod_proto::ids::{CallId, ExecutionId, ResourceId, UnixMillis};
 
     #[test]
-    fn a_row_a_waiting_branch() {
+    fn each_waiting_branch_has_a_row() {
         let resource = Database {
             id: ResourceId([7; 16]),
             name: DatabaseName::new("wallets"),
@@ -195,13 +201,13 @@ mod tests {
             committed: Vec::new(),
         };
         let one = |state| {
-            transaction(&InDoubt {
+            transaction(&InDoubtTransaction {
                 gtid: Gtid::new(UnixMillis(500), [0; 10]),
                 state,
             })
         };
         let transactions = [one(unfinished), one(undecided)];
-        let text = people(&transactions, 126_000);
+        let text = render_text(&transactions, 126_000);
         let cells: Vec<Vec<&str>> = text
             .lines()
             .map(|line| {

@@ -1,12 +1,12 @@
-//! Elections: when a replica may try to lead.
+//! Leader election: timeouts and pre-vote.
 //!
-//! A replica that has heard no leader for its (random) timeout asks whether a quorum would promise. Replicas deny while
-//! they hear a leader that itself hears a quorum. A denial changes nothing anywhere, so a replica on the wrong side of
-//! a partition does not raise ballots. The candidate's log need not be up to date: a winner fetches the decided slots
-//! that it lacks before it proposes. So the cluster makes progress even if only a lagging replica reaches a quorum
-//! (Omni-Paxos, section 3).
+//! A replica that has not heard from a leader within its randomized timeout asks whether a quorum would
+//! promise. Replicas deny the pre-vote while they are in contact with a leader that has a quorum. A denial
+//! changes no state, so a partitioned replica does not raise ballots. The candidate's log need not be up to
+//! date: the winner fetches missing decided slots before it proposes. The cluster thus makes progress even if
+//! only a lagging replica can reach a quorum (Omni-Paxos, section 3).
 
-use super::members::Members;
+use super::members::Membership;
 use crate::random::Random;
 use crate::time::Timestamp;
 use alloc::collections::BTreeSet;
@@ -14,80 +14,82 @@ use synod_proto::ids::ReplicaId;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// Between a leader's heartbeats.
+    /// Interval between the leader's heartbeats, in microseconds.
     pub heartbeat_us: u64,
-    /// The shortest silence after which a follower tries to lead.
-    pub election_timeout_us_min: u64,
-    /// The longest such silence. A leader that hears no quorum for so long steps down.
-    pub election_timeout_us_max: u64,
+    /// Minimum time without a leader before a follower starts an election, in microseconds.
+    pub min_election_timeout_us: u64,
+    /// Maximum election timeout, in microseconds. A leader that cannot reach a quorum for this long steps
+    /// down.
+    pub max_election_timeout_us: u64,
 }
 
 impl Default for Timing {
-    /// Heartbeats every 50 ms; an election after 250 to 500 ms of silence.
+    /// A heartbeat every 50 ms, and an election timeout of 250 to 500 ms.
     fn default() -> Self {
         Self {
             heartbeat_us: 50_000,
-            election_timeout_us_min: 250_000,
-            election_timeout_us_max: 500_000,
+            min_election_timeout_us: 250_000,
+            max_election_timeout_us: 500_000,
         }
     }
 }
 
-/// The election's state at one replica.
+/// A replica's election state.
 #[derive(Clone, Debug, Hash)]
-pub(crate) struct Election {
-    /// When to try, unless a leader is heard before.
+pub(crate) struct ElectionState {
+    /// When to start an election, unless a leader makes contact first.
     pub(crate) deadline: Timestamp,
-    /// When a leader that hears a quorum was last heard.
-    heard_leader_at: Option<Timestamp>,
-    /// Counts pre-votes; starts at a random number, so that answers to a former process do not count.
+    /// Time of the last message from a leader that has a quorum.
+    leader_contact_at: Option<Timestamp>,
+    /// Pre-vote counter. It starts at a random value, so that responses to a previous process do not count.
     attempt: u64,
     granted: BTreeSet<ReplicaId>,
-    /// The highest round seen anywhere: the next ballot goes above it.
-    pub(crate) round_max: u64,
+    /// Highest round seen. The next ballot exceeds it.
+    pub(crate) max_round: u64,
 }
 
-impl Election {
-    pub(crate) fn new(random: &mut Random, round_max: u64) -> Self {
+impl ElectionState {
+    pub(crate) fn new(random: &mut Random, max_round: u64) -> Self {
         Self {
             deadline: Timestamp(u64::MAX),
-            heard_leader_at: None,
+            leader_contact_at: None,
             attempt: random.next_u64() >> 1,
             granted: BTreeSet::new(),
-            round_max,
+            max_round,
         }
     }
 
-    /// Waits a fresh random timeout. Also at start: silence is counted from now, not from before the process lived.
-    pub(crate) fn rest(&mut self, now: Timestamp, timing: &Timing, random: &mut Random) {
+    /// Restarts the timer with a new random timeout. Also called at startup, so that downtime does not count.
+    pub(crate) fn reset_timer(&mut self, now: Timestamp, timing: &Timing, random: &mut Random) {
         self.granted.clear();
         self.deadline =
-            now.plus(random.between(timing.election_timeout_us_min, timing.election_timeout_us_max));
+            now.plus(random.between(timing.min_election_timeout_us, timing.max_election_timeout_us));
     }
 
-    /// The leader resigned: try soon, at a random moment, so that two replicas do not collide.
-    pub(crate) fn hurry(&mut self, now: Timestamp, timing: &Timing, random: &mut Random) {
-        self.heard_leader_at = None;
+    /// Schedules an early election after the leader stepped down, with jitter so that replicas do not
+    /// collide.
+    pub(crate) fn expedite_election(&mut self, now: Timestamp, timing: &Timing, random: &mut Random) {
+        self.leader_contact_at = None;
         let soon = now.plus(random.between(0, timing.heartbeat_us));
         self.deadline = self.deadline.min(soon);
     }
 
-    pub(crate) fn hear_leader(&mut self, now: Timestamp, timing: &Timing, random: &mut Random) {
-        self.heard_leader_at = Some(now);
-        self.rest(now, timing, random);
+    pub(crate) fn on_leader_contact(&mut self, now: Timestamp, timing: &Timing, random: &mut Random) {
+        self.leader_contact_at = Some(now);
+        self.reset_timer(now, timing, random);
     }
 
-    /// Whether a pre-vote is to be granted.
+    /// Returns whether to grant a pre-vote.
     pub(crate) fn would_promise(&self, now: Timestamp, timing: &Timing) -> bool {
-        self.heard_leader_at
-            .is_none_or(|at| now.since(at) >= timing.election_timeout_us_min)
+        self.leader_contact_at
+            .is_none_or(|at| now.since(at) >= timing.min_election_timeout_us)
     }
 
-    pub(crate) fn see_round(&mut self, round: u64) {
-        self.round_max = self.round_max.max(round);
+    pub(crate) fn observe_round(&mut self, round: u64) {
+        self.max_round = self.max_round.max(round);
     }
 
-    /// Starts a pre-vote and returns its number. The replica grants itself.
+    /// Starts a pre-vote, granted by this replica itself, and returns its number.
     pub(crate) fn begin_attempt(
         &mut self,
         own: ReplicaId,
@@ -95,14 +97,14 @@ impl Election {
         timing: &Timing,
         random: &mut Random,
     ) -> u64 {
-        self.rest(now, timing, random);
+        self.reset_timer(now, timing, random);
         self.attempt += 1;
         self.granted = BTreeSet::from([own]);
         self.attempt
     }
 
-    /// Counts an answer; returns whether it completes a quorum.
-    pub(crate) fn on_granted(&mut self, attempt: u64, from: ReplicaId, members: &Members) -> bool {
+    /// Counts a granted pre-vote. Returns whether it completes a quorum.
+    pub(crate) fn on_granted(&mut self, attempt: u64, from: ReplicaId, members: &Membership) -> bool {
         if attempt != self.attempt || self.granted.is_empty() || self.has_quorum(members) {
             return false;
         }
@@ -110,8 +112,8 @@ impl Election {
         self.has_quorum(members)
     }
 
-    /// Whether a quorum would promise. The replica's own grant may be one already.
-    pub(crate) fn has_quorum(&self, members: &Members) -> bool {
+    /// Returns whether a quorum would promise. This replica's own grant may suffice.
+    pub(crate) fn has_quorum(&self, members: &Membership) -> bool {
         members.is_quorum(&self.granted)
     }
 }

@@ -1,34 +1,34 @@
-//! The learner of every replica, with or without a vote: it extends a gap-free prefix of decided values, as far as a
-//! leader says that slots are decided.
+//! The Paxos learner, which runs on every replica, voting or not. It extends a gap-free prefix of decided
+//! values up to the point that the leader announces.
 //!
-//! A replica takes its own record as decided only if it accepted it in the ballot of the leader that says so. A
-//! record of any other ballot may hold a value that lost; that slot is fetched. Missing slots are asked for one
-//! question at a time, and asked again when no answer comes.
+//! A leader's announcement confirms a local record only if that record has the leader's own ballot. A
+//! record from any other ballot may hold a losing value, so that slot is fetched. One catch-up request is
+//! outstanding at a time, and it is retried after a timeout.
 
 use super::acceptor::Acceptor;
 use super::{Ballot, Slot};
 use crate::time::Timestamp;
 use synod_proto::ids::ReplicaId;
 
-/// How long a question for missing slots may go unanswered before it is asked again, in microseconds.
-pub(crate) const CATCH_UP_PATIENCE_US: u64 = 200_000;
+/// Initial timeout of a catch-up request, in microseconds.
+pub(crate) const CATCH_UP_TIMEOUT_US: u64 = 200_000;
 
-/// How often this time doubles while no answer comes: up to 3.2 s. On a slow link, a question that is repeated too
-/// early brings a second answer, which delays the next one.
-const DOUBLED_COUNT_MAX: usize = 4;
+/// Maximum number of times the timeout doubles (to 3.2 s). On a slow connection, a premature retry causes a
+/// duplicate response, which delays the next one.
+const MAX_BACKOFF_DOUBLINGS: usize = 4;
 
-/// The most bytes of values in one answer. Well under a link's message limit, and small enough that a lagging replica
-/// does not hold up heartbeats.
-pub const CATCH_UP_BYTES_MAX: usize = 512 << 10;
+/// Maximum bytes of values in one catch-up response. Well below the peer message limit, and small enough that
+/// a lagging replica does not delay heartbeats.
+pub const MAX_CATCH_UP_BYTES: usize = 512 << 10;
 
-/// What the learner waits for.
+/// The learner's catch-up state.
 #[derive(Clone, Debug, Default, Hash)]
 pub(crate) struct Learner {
-    asked_at: Option<Timestamp>,
-    /// Questions in a row without an answer.
-    unanswered_count: usize,
-    /// Slots up to here were decided, with the values on record, before this process started. They wait only for the
-    /// unreadable ones among them.
+    requested_at: Option<Timestamp>,
+    /// Number of consecutive requests without a response.
+    timeout_count: usize,
+    /// Slots up to here were decided, with their recorded values, before this process started. Only
+    /// unreadable ones among them hold up the prefix.
     known_from_disk_up_to: Slot,
 }
 
@@ -40,13 +40,14 @@ impl Learner {
         }
     }
 
-    /// Whether slots are missing that this directory knew as decided in a former start: one of them cannot be read.
-    pub(crate) fn is_behind_its_disk(&self, decided_up_to: Slot) -> bool {
+    /// Returns whether the decided prefix is below what a previous run recorded, because a slot is
+    /// unreadable.
+    pub(crate) fn is_behind_disk(&self, decided_up_to: Slot) -> bool {
         decided_up_to < self.known_from_disk_up_to
     }
 
-    /// The next slot to be taken as decided on the word of a leader in `ballot` whose prefix is `up_to`, if the record
-    /// here allows it.
+    /// Returns the next slot to mark as decided, given that the leader of `ballot` announced the prefix
+    /// `up_to`, if the local record allows it.
     pub(crate) fn next_decided(
         &self,
         acceptor: &Acceptor,
@@ -56,13 +57,14 @@ impl Learner {
         let next = acceptor.meta().decided_up_to.next();
         let (held, _) = acceptor.value(next)?;
         let is_known = next <= self.known_from_disk_up_to || held == Ballot::DECIDED;
-        let is_said = next <= up_to && Some(held) == ballot;
-        (is_known || is_said).then_some(next)
+        let is_announced = next <= up_to && Some(held) == ballot;
+        (is_known || is_announced).then_some(next)
     }
 
-    /// `peer` has a decided prefix up to `up_to`. Returns whom to ask for what is missing, if now is the time: first
-    /// the peer itself, and when it does not answer (it may be unable to read the slot) the others in turn.
-    pub(crate) fn whom_to_ask(
+    /// Returns the replica to ask for missing slots, if a request is due. `peer` announced the decided prefix
+    /// `up_to` and is asked first. If it does not respond (it may be unable to read the slot), the others are
+    /// asked in turn.
+    pub(crate) fn next_peer(
         &mut self,
         peer: ReplicaId,
         up_to: Slot,
@@ -73,45 +75,45 @@ impl Learner {
         if up_to <= decided_up_to {
             return None;
         }
-        match self.asked_at {
-            Some(_) if self.waits(now) => return None,
-            Some(_) => self.unanswered_count += 1,
+        match self.requested_at {
+            Some(_) if self.is_request_pending(now) => return None,
+            Some(_) => self.timeout_count += 1,
             None => {}
         }
-        self.asked_at = Some(now);
-        match self.unanswered_count {
+        self.requested_at = Some(now);
+        match self.timeout_count {
             0 => Some(peer),
             count => others.get(count % others.len().max(1)).copied(),
         }
     }
 
-    /// Whether an answer about missing slots may still come.
-    pub(crate) fn waits(&self, now: Timestamp) -> bool {
-        let patience_us = CATCH_UP_PATIENCE_US << self.unanswered_count.min(DOUBLED_COUNT_MAX);
-        self.asked_at.is_some_and(|at| now.since(at) < patience_us)
+    /// Returns whether a catch-up request is outstanding and has not timed out.
+    pub(crate) fn is_request_pending(&self, now: Timestamp) -> bool {
+        let timeout_us = CATCH_UP_TIMEOUT_US << self.timeout_count.min(MAX_BACKOFF_DOUBLINGS);
+        self.requested_at.is_some_and(|at| now.since(at) < timeout_us)
     }
 
-    /// The answer was of no use: another replica must be asked.
-    pub(crate) fn answered_in_vain(&mut self) {
-        self.asked_at = None;
-        self.unanswered_count += 1;
+    /// Records an unusable response, so that another replica is asked.
+    pub(crate) fn on_unusable_response(&mut self) {
+        self.requested_at = None;
+        self.timeout_count += 1;
     }
 
-    /// A piece of a checkpoint came. The questions without an answer still count: only the whole checkpoint shows
-    /// whether its sender is of use, and the next piece takes as long to arrive.
-    pub(crate) fn piece_came(&mut self) {
-        self.asked_at = None;
+    /// Records the arrival of a snapshot chunk. The timeout count is kept: only the complete snapshot shows
+    /// whether its sender is useful, and the next chunk will take as long.
+    pub(crate) fn on_chunk(&mut self) {
+        self.requested_at = None;
     }
 
-    /// The next question has been sent.
-    pub(crate) fn asked(&mut self, now: Timestamp) {
-        self.asked_at = Some(now);
+    /// Records that a request was sent.
+    pub(crate) fn on_request_sent(&mut self, now: Timestamp) {
+        self.requested_at = Some(now);
     }
 
-    /// An answer came: the next question may be asked at once.
-    pub(crate) fn answered(&mut self) {
-        self.asked_at = None;
-        self.unanswered_count = 0;
+    /// Records a response, so that the next request may be sent immediately.
+    pub(crate) fn on_response(&mut self) {
+        self.requested_at = None;
+        self.timeout_count = 0;
     }
 }
 
@@ -119,14 +121,14 @@ impl Learner {
 mod tests {
     use super::Learner;
     use crate::paxos::acceptor::Acceptor;
-    use crate::paxos::durable::Recovered;
+    use crate::paxos::durable::RecoveredState;
     use crate::paxos::{Slot, ballot};
     use bytes::Bytes;
 
-    /// L4: "decided up to here" speaks of the sender's ballot; a value accepted in an older one may have lost.
+    /// L4: `decided_up_to` refers to the sender's ballot; a value accepted in an older ballot may have lost.
     #[test]
     fn l4_a_value_accepted_in_another_ballot_is_not_taken_as_decided() {
-        let mut acceptor = Acceptor::new(Recovered::default());
+        let mut acceptor = Acceptor::new(RecoveredState::default());
         acceptor.on_accept(ballot(1, 1), Slot(1), &Bytes::from_static(b"stale"));
         let learner = Learner::new(Slot::ZERO);
         assert_eq!(learner.next_decided(&acceptor, Some(ballot(2, 1)), Slot(1)), None);
@@ -136,10 +138,10 @@ mod tests {
         );
     }
 
-    /// Traps A13: a gap is never stepped over, whatever lies above it.
+    /// A13: the decided prefix never skips a gap.
     #[test]
-    fn a13_nothing_above_a_hole_is_decided() {
-        let mut acceptor = Acceptor::new(Recovered::default());
+    fn a13_nothing_above_a_gap_is_decided() {
+        let mut acceptor = Acceptor::new(RecoveredState::default());
         acceptor.on_accept(ballot(1, 1), Slot(2), &Bytes::from_static(b"above"));
         let learner = Learner::new(Slot::ZERO);
         assert_eq!(learner.next_decided(&acceptor, Some(ballot(1, 1)), Slot(2)), None);

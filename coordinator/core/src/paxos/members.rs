@@ -1,69 +1,71 @@
-//! The members: which replicas vote, each on which directory, and which of them together are a quorum.
+//! Cluster membership: which replicas vote, on which data directories, and what constitutes a quorum.
 //!
-//! Only the log changes this value. The members that a replica knows once it has applied a slot hold for every slot
-//! above it, in both phases, because a change is a barrier in the log:
+//! Only the log changes the membership. The membership after a slot is applied holds for all later slots, in
+//! both Paxos phases, because a change is a barrier in the log:
 //!
-//! - The entry holds nothing else. A replica that is put on a new directory has no vote on that entry. So those who
-//!   have accepted the entry remember it, and every later candidate hears of it from one of them.
-//! - Nothing is proposed above the entry before it is applied. A candidate that finds a change in phase 1 completes and
-//!   applies it, and begins phase 1 anew, because its promises came from the former members.
+//! - The entry contains nothing else. A replica that is moved to a new data directory does not vote on that
+//!   entry. The replicas that accepted the entry therefore remember it, and every later candidate learns of
+//!   it from one of them.
+//! - Nothing is proposed above the entry until it is applied. A candidate that finds a change in phase 1
+//!   completes and applies it, then repeats phase 1, because its promises came from the previous membership.
 //!
-//! A replica votes on one directory. The founders of the cluster vote on that of their first start, which their peers
-//! know from the handshake. An entry admits every other directory: that of a new replica, and that of a replica which
-//! lost its own, or was refused with it, and so has forgotten votes. The entry names an incarnation that has never
-//! voted. Votes of the old incarnation count up to the slot of the entry, votes of the new one above it, so no quorum
-//! mixes the two. The replica takes part once it has applied the entry, and has promised what a quorum of the others
-//! had promised.
+//! A replica votes on exactly one data directory. The initial members vote on that of their first start,
+//! which their peers know from the handshake. Every other data directory must be admitted by an entry: that
+//! of a new replica, and that of a replica whose directory was lost or rejected and which has therefore lost
+//! votes. The entry names an incarnation that has never voted. Votes of the old incarnation count up to the
+//! entry's slot and votes of the new one above it, so no quorum mixes the two. The replica participates once
+//! it has applied the entry and has promised what a quorum of the others had promised.
 //!
-//! A new replica learns first. It is sent the log and accepts like any other, but has no vote before an entry promotes
-//! it.
+//! A new replica starts as a learner. It receives and accepts the log like any other, but does not vote until
+//! an entry promotes it.
 //!
-//! This is the reconfiguration of Lamport, *Paxos Made Simple*, section 3, with a window of one.
+//! This is the reconfiguration scheme of Lamport, *Paxos Made Simple*, section 3, with a window of one.
 
 use super::Slot;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
-use synod_proto::command::ChangeMembers;
+use synod_proto::command::MembershipChange;
 use synod_proto::ids::{Incarnation, ReplicaId};
 
-/// A directory that the log has admitted.
+/// A data directory that the log has admitted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Member {
+pub struct AdmittedMember {
     pub incarnation: Incarnation,
-    /// The slot of the entry that admitted it.
+    /// Slot of the entry that admitted it.
     pub since: Slot,
 }
 
-/// The members for the slots above the last applied one.
+/// The membership for the slots above the last applied one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Members {
-    /// Empty as long as the log names no voters. Then the founders vote, see [`or_founders`](Self::or_founders).
+pub struct Membership {
+    /// Empty until the log names the voters; meanwhile the initial members vote. See
+    /// [`or_initial_members`](Self::or_initial_members).
     voters: BTreeSet<ReplicaId>,
     learners: BTreeSet<ReplicaId>,
-    admitted: BTreeMap<ReplicaId, Member>,
+    admitted: BTreeMap<ReplicaId, AdmittedMember>,
     removed: BTreeMap<ReplicaId, Slot>,
     changed_at: Slot,
 }
 
-impl Members {
-    /// Before the log says anything: these replicas, each on its first directory.
+impl Membership {
+    /// Creates the initial membership: these replicas, each on its first data directory.
     #[must_use]
-    pub fn new(founders: BTreeSet<ReplicaId>) -> Self {
+    pub fn new(initial_members: BTreeSet<ReplicaId>) -> Self {
         Self {
-            voters: founders,
+            voters: initial_members,
             ..Self::default()
         }
     }
 
-    /// The members that the log names. Until it names any, the founders vote. They are not part of the replicated
-    /// state: a replica that joined later was made with others, and must reach the same state.
+    /// Returns the membership in the log, or the initial members if it names none. These are not replicated
+    /// state: a replica that joined later was created with a different set and must reach the same state.
     #[must_use]
-    pub fn or_founders(&self, founders: &BTreeSet<ReplicaId>) -> Self {
+    pub fn or_initial_members(&self, initial_members: &BTreeSet<ReplicaId>) -> Self {
         let mut members = self.clone();
         if members.voters.is_empty() {
-            members.voters.clone_from(founders);
+            members.voters.clone_from(initial_members);
         }
         members
     }
@@ -73,13 +75,13 @@ impl Members {
         &self.voters
     }
 
-    /// Replicas that are sent the log and have no vote.
+    /// Returns the non-voting replicas.
     #[must_use]
     pub fn learners(&self) -> &BTreeSet<ReplicaId> {
         &self.learners
     }
 
-    /// Whether it votes or learns.
+    /// Returns whether the replica is a voter or a learner.
     #[must_use]
     pub fn contains(&self, replica: ReplicaId) -> bool {
         self.voters.contains(&replica) || self.learners.contains(&replica)
@@ -90,18 +92,21 @@ impl Members {
         all.copied().filter(move |one| *one != own)
     }
 
-    /// How many voters are a quorum, in both phases.
+    /// Returns the quorum size, which is the same in both phases.
     pub(crate) fn quorum_count(&self) -> usize {
         self.voters.len() / 2 + 1
     }
 
-    /// Whether the voters among these replicas, each named once, are a quorum.
+    /// Returns whether the voters among these distinct replicas form a quorum.
     pub(crate) fn is_quorum<'a>(&self, replicas: impl IntoIterator<Item = &'a ReplicaId>) -> bool {
         self.count_of(replicas) >= self.quorum_count()
     }
 
-    /// Whether every quorum has a member among these replicas.
-    pub(crate) fn meet_every_quorum<'a>(&self, replicas: impl IntoIterator<Item = &'a ReplicaId>) -> bool {
+    /// Returns whether these replicas intersect every quorum.
+    pub(crate) fn intersects_every_quorum<'a>(
+        &self,
+        replicas: impl IntoIterator<Item = &'a ReplicaId>,
+    ) -> bool {
         self.count_of(replicas) + self.quorum_count() > self.voters.len()
     }
 
@@ -110,25 +115,25 @@ impl Members {
         counted.count()
     }
 
-    /// Where the log has admitted a member; `None`: it counts on its first directory.
+    /// Returns a member's admission, or `None` if it is on its first data directory.
     #[must_use]
-    pub fn admitted(&self, replica: ReplicaId) -> Option<Member> {
+    pub fn admitted(&self, replica: ReplicaId) -> Option<AdmittedMember> {
         self.admitted.get(&replica).copied()
     }
 
-    /// Where the log has removed a replica that is no member now.
+    /// Returns the slot that removed a replica that is not currently a member.
     #[must_use]
     pub fn removed(&self, replica: ReplicaId) -> Option<Slot> {
         self.removed.get(&replica).copied()
     }
 
-    /// The last slot that changed anything here.
+    /// Returns the slot of the last membership change.
     #[must_use]
     pub fn changed_at(&self) -> Slot {
         self.changed_at
     }
 
-    /// The replicas that a slot above this one has admitted or removed. What was known of them before is out of date.
+    /// Returns the replicas admitted or removed above this slot. Earlier knowledge of them is stale.
     pub(crate) fn renewed_above(&self, slot: Slot) -> impl Iterator<Item = ReplicaId> {
         let admitted = self
             .admitted
@@ -139,14 +144,15 @@ impl Members {
             .map(|(replica, _)| replica)
     }
 
-    /// Applies a change, which holds for the slots above this one.
-    pub(crate) fn apply_change(&mut self, slot: Slot, change: ChangeMembers) {
+    /// Applies a change, which takes effect for the slots above this one.
+    pub(crate) fn apply_change(&mut self, slot: Slot, change: MembershipChange) {
         let replica = change.replica;
         (self.voters, self.learners) = (change.voters, change.learners);
         self.changed_at = slot;
         if let Some(incarnation) = change.incarnation {
             let since = slot;
-            self.admitted.insert(replica, Member { incarnation, since });
+            self.admitted
+                .insert(replica, AdmittedMember { incarnation, since });
             self.removed.remove(&replica);
         } else if !self.contains(replica) {
             self.admitted.remove(&replica);
@@ -155,7 +161,7 @@ impl Members {
     }
 }
 
-/// Joined as in `1, 2, 3`.
+/// Formats replica ids as `1, 2, 3`.
 pub(crate) fn list(replicas: &BTreeSet<ReplicaId>) -> String {
     let replicas: Vec<String> = replicas.iter().map(ToString::to_string).collect();
     replicas.join(", ")

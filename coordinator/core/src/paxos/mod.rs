@@ -1,14 +1,16 @@
-//! The replicated log: Multi-Paxos with a stable leader.
+//! Multi-Paxos: consensus on a sequence of opaque values.
 //!
-//! Phase 1 runs once per ballot over every slot above the decided prefix, phase 2 is pipelined (Lamport, *Paxos Made
-//! Simple*, section 3; van Renesse and Altinbuken, *Paxos Made Moderately Complex*). An election begins with a
-//! pre-vote, so that a replica that cannot win disturbs no other (Ongaro, *Consensus: Bridging Theory and Practice*,
-//! section 9.6). The winner need not have an up-to-date log: it catches up. So the cluster does not livelock if only a
-//! lagging replica reaches a quorum (Ng et al., *Omni-Paxos*, section 3).
+//! A new leader runs a single phase 1 for all undecided slots, and then pipelines phase 2 (Lamport,
+//! *Paxos Made Simple*, section 3; van Renesse and Altinbuken, *Paxos Made Moderately Complex*). An election
+//! starts with a pre-vote, so that a replica that cannot win does not disrupt the others (Ongaro, *Consensus:
+//! Bridging Theory and Practice*, section 9.6). The winner need not have an up-to-date log; it catches up.
+//! The cluster therefore does not livelock if only a lagging replica can reach a quorum (Ng et al.,
+//! *Omni-Paxos*, section 3).
 //!
-//! [`members`] says which replicas vote. [`acceptor`] owns the [`durable`] state. `election` decides when a replica may
-//! try to lead. `proposer` runs both phases of a ballot. [`learner`] turns accepted values into a gap-free decided
-//! prefix. `recall` finds the value of a decided slot whose record has rotted. To all of them, values are opaque bytes.
+//! [`members`] defines voters and quorums. [`acceptor`] owns the [`durable`] state. `election` handles
+//! timeouts and pre-vote. `proposer` runs both phases of a ballot. [`learner`] turns accepted values into a
+//! gap-free decided prefix. `repair` recovers the value of a decided slot whose record is corrupt. All of
+//! them treat values as opaque bytes.
 
 pub mod acceptor;
 pub mod durable;
@@ -16,7 +18,7 @@ pub(crate) mod election;
 pub mod learner;
 pub mod members;
 pub(crate) mod proposer;
-pub(crate) mod recall;
+pub(crate) mod repair;
 
 use alloc::collections::BTreeSet;
 use alloc::string::String;
@@ -24,18 +26,19 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 use core::fmt;
 use serde::{Deserialize, Serialize};
-use synod_proto::ids::{Incarnation, Lineage, ProcessNonce, ReplicaId, UnixMillis};
+use synod_proto::ids::{ClusterId, Incarnation, ProcessNonce, ReplicaId, UnixMillis};
 use synod_proto::version::ProtocolVersion;
 
-/// A position of the log, from 1. Slot 0 is "before the first".
+/// A position in the replicated log, starting at 1.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Slot(pub u64);
 
 impl Slot {
-    /// Before the first slot.
+    /// The position before the first slot.
     pub const ZERO: Self = Self(0);
 
-    /// The slot after this one. No log reaches the highest number, but a peer's message may name it.
+    /// Returns the next slot. Saturates, because a peer's message may name the maximum, although no log
+    /// reaches it.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0.saturating_add(1))
@@ -48,33 +51,34 @@ impl fmt::Display for Slot {
     }
 }
 
-/// A ballot number. `start` counts the starts of the proposing process, so a restarted replica never proposes in a
-/// ballot of its former life. Ordered by round, then replica, then start.
+/// A ballot number, ordered by round, replica and start. Because `start` counts process starts, a restarted
+/// replica never reuses a ballot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Ballot {
     pub round: u64,
     pub replica: ReplicaId,
-    /// Which start of its replica the proposing process is.
+    /// Start counter of the proposing process.
     pub start: u64,
 }
 
 impl Ballot {
-    /// Below every ballot that is ever proposed.
+    /// Lower than every ballot that can be proposed.
     pub const ZERO: Self = Self {
         round: 0,
         replica: ReplicaId(0),
         start: 0,
     };
 
-    /// The ballot under which a replica records a value that it did not accept but learned as decided. Above every
-    /// ballot that is ever proposed, so that a candidate to which it is reported can choose nothing else.
+    /// The ballot under which a replica records a value that it learned as decided rather than accepted. It
+    /// is higher than every ballot that can be proposed, so a candidate that sees it must choose that value.
     pub const DECIDED: Self = Self {
         round: u64::MAX,
         replica: ReplicaId(u8::MAX),
         start: u64::MAX,
     };
 
-    /// Whether a replica may propose in this ballot: it is neither [`ZERO`](Self::ZERO) nor [`DECIDED`](Self::DECIDED).
+    /// Returns whether a replica may propose in this ballot, that is, it is neither [`ZERO`](Self::ZERO) nor
+    /// [`DECIDED`](Self::DECIDED).
     #[must_use]
     pub const fn is_proposable(self) -> bool {
         0 < self.round && self.round < Self::DECIDED.round
@@ -96,141 +100,144 @@ pub(crate) fn ballot(round: u64, replica: u8) -> Ballot {
     }
 }
 
-/// The value for a slot in which a new leader finds nothing accepted. It holds no commands.
+/// Returns the no-op value, which a new leader proposes for slots in which nothing was accepted.
 #[must_use]
 pub fn noop() -> Bytes {
     Bytes::new()
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Accepted {
+pub struct AcceptedValue {
     pub slot: Slot,
     pub ballot: Ballot,
     /// The encoded entry.
     pub value: Bytes,
 }
 
-/// A place in the bytes of a checkpoint.
+/// A byte position in a checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Place {
-    /// The checkpoint holds the state after this slot.
+pub struct CheckpointPosition {
+    /// Last slot that the checkpoint covers.
     pub slot: Slot,
-    /// In bytes, from its beginning.
+    /// Byte offset from the start of the checkpoint.
     pub offset: u64,
 }
 
-/// Some bytes of a checkpoint.
+/// A chunk of a checkpoint in a snapshot transfer.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Piece {
-    /// Where they begin.
-    pub at: Place,
-    /// How long the whole checkpoint is, in bytes.
+pub struct CheckpointChunk {
+    /// Position of the chunk's first byte.
+    pub at: CheckpointPosition,
+    /// Total length of the checkpoint, in bytes.
     pub length: u64,
     pub bytes: Bytes,
 }
 
-impl Piece {
-    /// Where the next piece begins; `None` after the last one.
+impl CheckpointChunk {
+    /// Returns the position of the next chunk, or `None` after the last.
     #[must_use]
-    pub fn next(&self) -> Option<Place> {
+    pub fn next(&self) -> Option<CheckpointPosition> {
         let offset = self.at.offset.saturating_add(self.bytes.len() as u64);
-        (offset < self.length).then_some(Place { offset, ..self.at })
+        (offset < self.length).then_some(CheckpointPosition { offset, ..self.at })
     }
 }
 
-/// A message on its way between replicas.
+/// A message between replicas, with its sender and recipient.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Envelope {
     pub from: ReplicaId,
-    /// The sender's process. If a directory was copied, two processes claim to be the same replica.
+    /// The sending process. If a data directory was copied, two processes claim to be the same replica.
     pub process: ProcessNonce,
     pub to: ReplicaId,
-    pub message: Message,
+    pub message: PeerMessage,
 }
 
-/// Which coordinator a replica belongs to, as far as its directory knows.
+/// The cluster that a replica belongs to, according to its data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Descent {
-    /// The replicas that its directory was made for.
-    pub founders: BTreeSet<ReplicaId>,
-    /// The coordinator's lineage, once the replica has learned it.
-    pub lineage: Option<Lineage>,
-    /// Whether the directory was ever admitted.
+pub struct ClusterIdentity {
+    /// The initial members that the data directory was created for.
+    pub initial_members: BTreeSet<ReplicaId>,
+    /// The cluster id, once the replica has learned it.
+    pub cluster_id: Option<ClusterId>,
+    /// Whether the data directory was ever admitted.
     pub was_admitted: bool,
 }
 
-/// On what grounds a process claims to be its replica.
+/// The basis on which a process claims its replica id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Claim {
-    /// Its directory is the replica's first.
+pub enum AdmissionClaim {
+    /// This is the replica's first data directory.
     First,
-    /// This slot of the log has admitted the replica on its directory.
+    /// This slot admitted the replica on this data directory.
     Admitted(Slot),
-    /// None: the replica is new, was removed or was refused. Its incarnation has never voted, and the log may admit it.
-    Refused,
+    /// No claim: the replica is new, removed or rejected. Its incarnation has never voted, so the log may
+    /// admit it.
+    Rejected,
 }
 
-/// The result when a replica compares a peer's `Hello` with what it knows of that peer's directory.
+/// The result of checking a peer's `Hello` against what is known about its data directory.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Finding {
-    /// No contradiction. The answering replica has this start and its process on disk.
+pub enum HandshakeResult {
+    /// No contradiction. The responder has persisted this start and its process.
     Consistent,
-    /// An earlier process of the peer still has a link. Ask again when it has ended. Nothing was written to disk.
-    KeptOut,
-    /// The log has admitted the replica on this new directory, but on the old one the replica was started this often.
-    /// The new directory continues that count, so that no ballot is used twice.
-    Outlives(u64),
-    /// The peer is a member, and its directory was refused, as it says itself. The sender remembers that it waits for
-    /// the log.
-    Applies,
-    /// As `Applies`, from a replica that is no member.
-    AppliesAnew,
-    /// The directory contradicts what the answering replica knows of it, and must not vote.
+    /// An earlier process of the peer is still connected; retry after it exits. Nothing was persisted.
+    DuplicateProcess,
+    /// The log admitted this new data directory, but the replica was started this many times on the old one.
+    /// The new directory continues the count, so that no ballot is reused.
+    StartCounterBehind(u64),
+    /// The peer is a member and reports that its data directory was rejected. The responder records that it
+    /// awaits admission.
+    AwaitsReadmission,
+    /// Like `AwaitsReadmission`, but the peer is not a member.
+    AwaitsAdmission,
+    /// The data directory contradicts what the responder knows about it, and must not vote.
     Contradiction(String),
 }
 
-/// What replicas say to each other. The order of variants and fields is the byte form: it never changes, and a new
-/// variant comes last.
+/// A message between replicas. The order of variants and fields defines the encoding: never change it, and
+/// add new variants last.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Message {
-    /// "I have (re)started on this directory: does it contradict what you know of me?"
+pub enum PeerMessage {
+    /// Handshake after a start: asks the peer whether the sender's data directory contradicts what it knows.
     Hello {
-        /// The directory's incarnation, or the new one that it took when it was refused.
+        /// The data directory's incarnation, or the new one that it took after being rejected.
         incarnation: Incarnation,
-        claim: Claim,
-        descent: Descent,
-        /// The replica's count of starts, which names the process.
+        claim: AdmissionClaim,
+        cluster_identity: ClusterIdentity,
+        /// The replica's start counter, which identifies the process.
         start: u64,
-        /// The random number of the process: a process on a copy of the directory has the same count of starts.
+        /// Random nonce of the process, since a process on a copied data directory has the same start
+        /// counter.
         process: ProcessNonce,
-        /// The highest ballot it had promised when it started.
+        /// Highest ballot promised at startup.
         promised: Ballot,
-        /// The highest slot it had accepted when it started.
+        /// Highest slot accepted at startup.
         accepted_up_to: Slot,
     },
-    HelloAnswer {
-        /// The `start` of the question: answers to a former process do not count.
+    HelloResponse {
+        /// The request's `start`, so that responses to a previous process are ignored.
         start: u64,
-        /// The `process` of the question: nor do answers to a process on a copy of the directory.
+        /// The request's `process`, so that responses to a process on a copied data directory are ignored.
         process: ProcessNonce,
-        finding: Finding,
-        /// The highest ballot that the addressee ever acknowledged to the sender's process.
+        result: HandshakeResult,
+        /// Highest ballot that the recipient has acknowledged to the sender's process.
         ballot: Ballot,
-        /// The highest slot that the addressee ever acknowledged to that process.
+        /// Highest slot that the recipient has acknowledged to the sender's process.
         slot: Slot,
-        /// The highest ballot that the sender has promised. On a new directory, a replica has forgotten its promises.
+        /// Highest ballot that the sender has promised. A replica on a new data directory has lost its own
+        /// promises.
         promised: Ballot,
     },
-    /// "Would you promise, if I asked?" Changes nothing anywhere.
+    /// Asks whether the recipient would promise a new ballot. Changes no state.
     PreVote {
-        /// Counts the sender's attempts, so that late answers do not count.
+        /// The sender's attempt counter, so that late responses are ignored.
         attempt: u64,
     },
-    PreVoteAnswer {
+    PreVoteResponse {
         attempt: u64,
         /// Whether the sender would promise.
         granted: bool,
-        /// The highest round that the sender knows.
+        /// Highest round known to the sender.
         round: u64,
         /// The sender's decided prefix.
         decided_up_to: Slot,
@@ -238,7 +245,7 @@ pub enum Message {
     /// Paxos phase 1a, over all slots above `above`.
     Prepare {
         ballot: Ballot,
-        /// The candidate's decided prefix: it needs no reports of slots up to it.
+        /// The candidate's decided prefix, up to which it needs no reports.
         above: Slot,
     },
     /// Paxos phase 1b.
@@ -246,10 +253,10 @@ pub enum Message {
         ballot: Ballot,
         /// The sender's decided prefix.
         decided_up_to: Slot,
-        /// The first slot whose value the sender still has.
+        /// First slot whose value the sender has not compacted.
         first_retained: Slot,
-        /// What it accepted above the candidate's prefix.
-        accepted: Vec<Accepted>,
+        /// The values accepted above the candidate's prefix.
+        accepted: Vec<AcceptedValue>,
         /// Slots whose records the sender cannot read.
         unreadable: Vec<Slot>,
     },
@@ -264,26 +271,26 @@ pub enum Message {
     },
     /// Paxos phase 2b.
     Accepted { ballot: Ballot, slot: Slot },
-    /// "I have promised a higher ballot."
+    /// Rejects a ballot because the sender has promised a higher one.
     Nack { ballot: Ballot, promised: Ballot },
     Heartbeat {
         ballot: Ballot,
         /// The leader's decided prefix, in this ballot.
         decided_up_to: Slot,
-        /// Counts the leader's rounds of heartbeats.
+        /// Sequence number of the heartbeat round.
         sequence: u64,
-        /// Whether the leader hears a quorum. If not, its followers may promise to another candidate.
+        /// Whether the leader can reach a quorum. If not, its followers may promise to another candidate.
         has_quorum: bool,
     },
-    HeartbeatAnswer {
+    HeartbeatResponse {
         ballot: Ballot,
         sequence: u64,
-        /// The sender's wall clock, for the stamp.
+        /// The sender's wall clock, used to derive log time.
         wall: UnixMillis,
         /// The sender's decided prefix.
         decided_up_to: Slot,
     },
-    /// "Send me decided values above this slot."
+    /// Requests the decided values above a slot.
     CatchUp {
         /// The sender's decided prefix.
         above: Slot,
@@ -293,50 +300,54 @@ pub enum Message {
         first: Slot,
         /// The encoded entries.
         values: Vec<Bytes>,
-        /// The sender's decided prefix: more can be had up to it.
+        /// The sender's decided prefix, up to which more values can be requested.
         decided_up_to: Slot,
     },
-    /// "This slot is decided, and I can no longer read its value: what did you accept there?"
-    Recall { slot: Slot },
-    /// The answer to `Recall` of a replica that does not know the slot as decided. Others answer with `Decided`.
-    Recalled {
+    /// Asks what the recipient accepted in a decided slot that the sender can no longer read.
+    Repair { slot: Slot },
+    /// Response to `Repair` from a replica that does not know the slot to be decided. Others respond with
+    /// `Decided`.
+    RepairResponse {
         slot: Slot,
-        /// What the sender accepted there last; `None`: nothing.
+        /// The sender's last accepted ballot and value in that slot, if any.
         accepted: Option<(Ballot, Bytes)>,
     },
-    /// "After this slot my state has this digest."
-    State { slot: Slot, digest: u64 },
-    /// An answer to `CatchUp`, if the sender's log no longer holds the missing slots, and to `NextPiece`.
-    Piece(Piece),
-    /// "I have the checkpoint up to here: send what follows." If it is gone, another one is sent from its beginning.
-    NextPiece(Place),
-    /// An answer to `CatchUp` and `NextPiece`: "my state has this version, which your program cannot read."
+    /// The digest of the sender's state after a slot, for divergence detection.
+    StateDigest { slot: Slot, digest: u64 },
+    /// A snapshot chunk: the response to `NextChunk`, and to `CatchUp` if the sender has compacted the
+    /// missing slots.
+    Chunk(CheckpointChunk),
+    /// Requests the snapshot chunk at this position. If that checkpoint is gone, another one is sent from its
+    /// start.
+    NextChunk(CheckpointPosition),
+    /// Response to `CatchUp` and `NextChunk` if the sender's state has a version that the recipient's binary
+    /// cannot read.
     TooOld(ProtocolVersion),
 }
 
-impl Message {
-    /// The version of the protocol that introduced this kind of message. Peers with an older one are not sent it.
+impl PeerMessage {
+    /// Returns the protocol version that introduced this message. It is not sent to peers with an older one.
     #[must_use]
     pub const fn since(&self) -> ProtocolVersion {
         match self {
             Self::Hello { .. }
-            | Self::HelloAnswer { .. }
+            | Self::HelloResponse { .. }
             | Self::PreVote { .. }
-            | Self::PreVoteAnswer { .. }
+            | Self::PreVoteResponse { .. }
             | Self::Prepare { .. }
             | Self::Promise { .. }
             | Self::Accept { .. }
             | Self::Accepted { .. }
             | Self::Nack { .. }
             | Self::Heartbeat { .. }
-            | Self::HeartbeatAnswer { .. }
+            | Self::HeartbeatResponse { .. }
             | Self::CatchUp { .. }
             | Self::Decided { .. }
-            | Self::Recall { .. }
-            | Self::Recalled { .. }
-            | Self::State { .. }
-            | Self::Piece(_)
-            | Self::NextPiece(_)
+            | Self::Repair { .. }
+            | Self::RepairResponse { .. }
+            | Self::StateDigest { .. }
+            | Self::Chunk(_)
+            | Self::NextChunk(_)
             | Self::TooOld(_) => ProtocolVersion::FIRST,
         }
     }

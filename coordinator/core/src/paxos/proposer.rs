@@ -1,46 +1,48 @@
-//! The proposer: phase 1 as [`Candidate`], phase 2 as [`Leader`]. It proposes again what may have been decided before.
+//! The Paxos proposer: phase 1 as [`Candidate`] and phase 2 as [`Leader`]. It re-proposes every value that
+//! may have been decided in an earlier ballot.
 
 use super::acceptor::ACCEPT_WINDOW_SLOTS;
-use super::members::Members;
-use super::{Accepted, Ballot, Message, Slot, noop};
-use crate::ignored::Ignored;
+use super::members::Membership;
+use super::{AcceptedValue, Ballot, PeerMessage, Slot, noop};
+use crate::ignored::IgnoreReason;
 use crate::time::Timestamp;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use bytes::Bytes;
 use core::hash::{Hash, Hasher};
-use synod_proto::command::ChangeMembers;
+use synod_proto::command::MembershipChange;
 use synod_proto::ids::{ReplicaId, UnixMillis};
 
-/// One acceptor's answer to phase 1.
+/// The contents of one acceptor's promise.
 #[derive(Clone, Debug, Hash)]
-pub(crate) struct Report {
+pub(crate) struct PromiseReport {
     pub(crate) decided_up_to: Slot,
     pub(crate) first_retained: Slot,
     pub(crate) accepted: BTreeMap<Slot, (Ballot, Bytes)>,
     pub(crate) unreadable: BTreeSet<Slot>,
 }
 
-/// A replica in phase 1.
+/// Proposer state during phase 1.
 #[derive(Clone, Debug, Hash)]
 pub(crate) struct Candidate {
     pub(crate) ballot: Ballot,
     pub(crate) deadline: Timestamp,
-    /// The last change of members that was applied when this candidate began. Promises are counted among these members.
+    /// Slot of the last membership change applied when phase 1 began. Promises are counted against that
+    /// membership.
     pub(crate) members_at: Slot,
-    reports: BTreeMap<ReplicaId, Report>,
+    reports: BTreeMap<ReplicaId, PromiseReport>,
 }
 
-/// What phase 1 has come to.
+/// Progress of phase 1.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum PhaseOne {
-    /// Fewer promises than a quorum.
+pub(crate) enum PhaseOneStatus {
+    /// A quorum has not promised yet.
     NeedsPromises,
     /// This replica has decided slots that the candidate lacks.
     NeedsSlots(ReplicaId, Slot),
-    /// Fewer than a quorum can read their record of this slot: another replica must answer.
+    /// Fewer than a quorum can read their record of this slot, so another promise is needed.
     NeedsReadable(Slot),
-    /// The values to propose, for every slot above the candidate's decided prefix that anybody reported.
+    /// The values to propose, for every slot from the candidate's decided prefix to the highest reported one.
     Done(Vec<Bytes>),
 }
 
@@ -54,30 +56,30 @@ impl Candidate {
         }
     }
 
-    pub(crate) fn on_promise(&mut self, from: ReplicaId, report: Report) {
+    pub(crate) fn on_promise(&mut self, from: ReplicaId, report: PromiseReport) {
         self.reports.insert(from, report);
     }
 
-    /// Looks at the promises so far. `decided_up_to` is the candidate's own decided prefix now.
-    pub(crate) fn phase_one(&self, decided_up_to: Slot, members: &Members) -> PhaseOne {
+    /// Evaluates the promises so far. `decided_up_to` is the candidate's current decided prefix.
+    pub(crate) fn phase_one(&self, decided_up_to: Slot, members: &Membership) -> PhaseOneStatus {
         if !members.is_quorum(self.reports.keys()) {
-            return PhaseOne::NeedsPromises;
+            return PhaseOneStatus::NeedsPromises;
         }
         let ahead = self.reports.iter().max_by_key(|(_, report)| report.decided_up_to);
         if let Some((replica, report)) = ahead
             && report.decided_up_to > decided_up_to
         {
-            return PhaseOne::NeedsSlots(*replica, report.decided_up_to);
+            return PhaseOneStatus::NeedsSlots(*replica, report.decided_up_to);
         }
-        // A replica that has lost its checkpoint knows nothing of the slots that the checkpoint covered.
+        // A replica that lost its checkpoint knows nothing about the slots that it covered.
         let mut reports = self.reports.clone();
         reports.retain(|_, report| report.first_retained <= decided_up_to.next());
         if !members.is_quorum(reports.keys()) {
-            return PhaseOne::NeedsReadable(decided_up_to.next());
+            return PhaseOneStatus::NeedsReadable(decided_up_to.next());
         }
         let last = reports
             .values()
-            .filter_map(Report::last_slot)
+            .filter_map(PromiseReport::last_slot)
             .max()
             .unwrap_or(Slot::ZERO);
         let mut values = Vec::new();
@@ -85,17 +87,17 @@ impl Candidate {
         while slot <= last {
             match choose(&reports, slot, members) {
                 Some(value) => values.push(value),
-                None => return PhaseOne::NeedsReadable(slot),
+                None => return PhaseOneStatus::NeedsReadable(slot),
             }
             slot = slot.next();
         }
-        PhaseOne::Done(values)
+        PhaseOneStatus::Done(values)
     }
 }
 
-/// "The value of the highest-numbered proposal among the responses" (Paxos Made Simple, P2c), or a no-op where a
-/// quorum has accepted nothing. `None`: fewer readable reports than a quorum.
-fn choose(reports: &BTreeMap<ReplicaId, Report>, slot: Slot, members: &Members) -> Option<Bytes> {
+/// Chooses "the value of the highest-numbered proposal among the responses" (*Paxos Made Simple*, P2c), or a
+/// no-op if a quorum accepted nothing. Returns `None` without a quorum of readable reports.
+fn choose(reports: &BTreeMap<ReplicaId, PromiseReport>, slot: Slot, members: &Membership) -> Option<Bytes> {
     let readable = reports.iter();
     let readable = readable.filter(|(_, report)| !report.unreadable.contains(&slot));
     let accepted = readable
@@ -112,11 +114,11 @@ fn choose(reports: &BTreeMap<ReplicaId, Report>, slot: Slot, members: &Members) 
     Some(highest.map_or_else(noop, |(_, value)| value.clone()))
 }
 
-impl Report {
+impl PromiseReport {
     pub(crate) fn new(
         decided_up_to: Slot,
         first_retained: Slot,
-        accepted: Vec<Accepted>,
+        accepted: Vec<AcceptedValue>,
         unreadable: Vec<Slot>,
     ) -> Self {
         Self {
@@ -130,12 +132,12 @@ impl Report {
         }
     }
 
-    /// Whether an acceptor can have made this report: an acceptor has a record of every slot up to its decided prefix,
-    /// and accepts nothing that lies further above than its window. Only slots above the candidate's own prefix are
-    /// checked. A single slot far away would make the candidate fill all slots below it with no-ops.
+    /// Returns whether a correct acceptor could have sent this report: it has a record of every slot up to
+    /// its decided prefix and accepts nothing beyond its window. Only slots above the candidate's prefix are
+    /// checked. A single distant slot would make the candidate fill all slots below it with no-ops.
     pub(crate) fn is_plausible(&self, decided_up_to: Slot) -> bool {
-        let forgotten_up_to = Slot(self.first_retained.0.saturating_sub(1));
-        let mut last = self.decided_up_to.max(decided_up_to).max(forgotten_up_to);
+        let compacted_up_to = Slot(self.first_retained.0.saturating_sub(1));
+        let mut last = self.decided_up_to.max(decided_up_to).max(compacted_up_to);
         let slots: BTreeSet<Slot> = self.accepted.keys().chain(&self.unreadable).copied().collect();
         slots.range(last.next()..).all(|slot| {
             let is_near = slot.0 - last.0 <= ACCEPT_WINDOW_SLOTS;
@@ -153,52 +155,53 @@ impl Report {
     }
 }
 
-/// A value in phase 2.
+/// A proposed value that is not decided yet.
 #[derive(Clone, Debug, Hash)]
-struct InFlight {
+struct InFlightProposal {
     value: Bytes,
     accepted_by: BTreeSet<ReplicaId>,
     sent_at: Timestamp,
 }
 
-/// What a leader heard from a follower.
+/// The leader's view of a follower, from its last heartbeat response.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Heard {
+pub(crate) struct FollowerProgress {
     pub(crate) at: Timestamp,
     pub(crate) sequence: u64,
     pub(crate) wall: UnixMillis,
-    /// Its decided prefix.
+    /// The follower's decided prefix.
     pub(crate) decided_up_to: Slot,
 }
 
-/// An entry that changes members, or the log's version. Nothing is proposed above it before it is applied.
+/// Marks an entry that changes the membership or the log's version. Nothing is proposed above it until it is
+/// applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Barrier {
-    /// The replica that this entry admits on a new directory. That directory does not know what the old one has
-    /// accepted, so the replica's vote for this entry does not count.
+pub(crate) struct LogBarrier {
+    /// The replica that this entry admits on a new data directory. That directory does not know what the old
+    /// one accepted, so the replica does not count toward this entry's quorum.
     admits: Option<ReplicaId>,
 }
 
-impl Barrier {
-    pub(crate) fn of(change: &ChangeMembers) -> Self {
+impl LogBarrier {
+    pub(crate) fn of(change: &MembershipChange) -> Self {
         Self {
             admits: change.incarnation.map(|_| change.replica),
         }
     }
 }
 
-/// A replica in phase 2.
+/// Proposer state during phase 2.
 #[derive(Clone, Debug)]
 pub(crate) struct Leader {
     pub(crate) ballot: Ballot,
     next_slot: Slot,
-    in_flight: BTreeMap<Slot, InFlight>,
-    barrier: Option<(Slot, Barrier)>,
+    in_flight: BTreeMap<Slot, InFlightProposal>,
+    barrier: Option<(Slot, LogBarrier)>,
     since: Timestamp,
-    /// When the next round of heartbeats is due.
+    /// When the next heartbeat round is due.
     pub(crate) heartbeat_at: Timestamp,
     sequence: u64,
-    pub(crate) heard: BTreeMap<ReplicaId, Heard>,
+    pub(crate) followers: BTreeMap<ReplicaId, FollowerProgress>,
 }
 
 impl Leader {
@@ -211,7 +214,7 @@ impl Leader {
             since: now,
             heartbeat_at: now,
             sequence: 0,
-            heard: BTreeMap::new(),
+            followers: BTreeMap::new(),
         }
     }
 
@@ -221,8 +224,8 @@ impl Leader {
         self.next_slot
     }
 
-    /// Whether one more value may be put in flight.
-    pub(crate) fn has_room(&self, pipeline_depth: usize) -> bool {
+    /// Returns whether another value may be proposed.
+    pub(crate) fn can_propose(&self, pipeline_depth: usize) -> bool {
         self.in_flight.len() < pipeline_depth && self.barrier.is_none()
     }
 
@@ -231,10 +234,10 @@ impl Leader {
     }
 
     /// Starts phase 2 for the next slot.
-    pub(crate) fn propose(&mut self, now: Timestamp, value: &Bytes, barrier: Option<Barrier>) -> Slot {
+    pub(crate) fn propose(&mut self, now: Timestamp, value: &Bytes, barrier: Option<LogBarrier>) -> Slot {
         let slot = self.next_slot;
         self.next_slot = slot.next();
-        let in_flight = InFlight {
+        let in_flight = InFlightProposal {
             value: value.clone(),
             accepted_by: BTreeSet::new(),
             sent_at: now,
@@ -246,23 +249,28 @@ impl Leader {
         slot
     }
 
-    pub(crate) fn on_accepted(&mut self, from: ReplicaId, ballot: Ballot, slot: Slot) -> Result<(), Ignored> {
+    pub(crate) fn on_accepted(
+        &mut self,
+        from: ReplicaId,
+        ballot: Ballot,
+        slot: Slot,
+    ) -> Result<(), IgnoreReason> {
         if self.ballot != ballot {
-            return Err(Ignored::StaleBallot);
+            return Err(IgnoreReason::StaleBallot);
         }
-        let in_flight = self.in_flight.get_mut(&slot).ok_or(Ignored::StaleSlot)?;
+        let in_flight = self.in_flight.get_mut(&slot).ok_or(IgnoreReason::StaleSlot)?;
         if self
             .barrier
             .is_some_and(|(at, barrier)| at == slot && barrier.admits == Some(from))
         {
-            return Err(Ignored::OwnPlace);
+            return Err(IgnoreReason::OwnAdmission);
         }
         in_flight.accepted_by.insert(from);
         Ok(())
     }
 
     /// Takes the value of a slot that a quorum has accepted in this ballot.
-    pub(crate) fn take_decided(&mut self, slot: Slot, members: &Members) -> Option<Bytes> {
+    pub(crate) fn take_decided(&mut self, slot: Slot, members: &Membership) -> Option<Bytes> {
         let accepted_by = &self.in_flight.get(&slot)?.accepted_by;
         if !members.is_quorum(accepted_by) {
             return None;
@@ -270,7 +278,7 @@ impl Leader {
         self.in_flight.remove(&slot).map(|one| one.value)
     }
 
-    /// Whether this slot was the barrier, which is applied now.
+    /// Clears the barrier if it is in this slot, which was just applied. Returns whether it was.
     pub(crate) fn end_barrier(&mut self, slot: Slot) -> bool {
         let ended = self.barrier.take_if(|(at, _)| *at == slot);
         ended.is_some()
@@ -284,8 +292,8 @@ impl Leader {
         self.in_flight.keys().copied()
     }
 
-    /// The slots whose values were last sent at least `late_us` ago. They count as sent now.
-    pub(crate) fn take_late(&mut self, now: Timestamp, late_us: u64) -> Vec<Slot> {
+    /// Returns the slots last sent at least `late_us` ago, and marks them as sent now.
+    pub(crate) fn take_overdue(&mut self, now: Timestamp, late_us: u64) -> Vec<Slot> {
         let late = self.in_flight.iter_mut();
         let late = late.filter(|(_, one)| now.since(one.sent_at) >= late_us);
         let sent_again = late.map(|(slot, one)| {
@@ -295,10 +303,10 @@ impl Leader {
         sent_again.collect()
     }
 
-    /// What a peer is sent of a slot in flight, unless it has accepted the value.
-    pub(crate) fn accept_for(&self, peer: ReplicaId, slot: Slot, decided_up_to: Slot) -> Option<Message> {
+    /// Returns the `Accept` for a slot in flight, unless the peer has already accepted it.
+    pub(crate) fn accept_for(&self, peer: ReplicaId, slot: Slot, decided_up_to: Slot) -> Option<PeerMessage> {
         let in_flight = self.in_flight.get(&slot)?;
-        (!in_flight.accepted_by.contains(&peer)).then(|| Message::Accept {
+        (!in_flight.accepted_by.contains(&peer)).then(|| PeerMessage::Accept {
             ballot: self.ballot,
             slot,
             value: in_flight.value.clone(),
@@ -312,8 +320,8 @@ impl Leader {
         self.sequence += 1;
     }
 
-    pub(crate) fn heartbeat(&self, decided_up_to: Slot, has_quorum: bool) -> Message {
-        Message::Heartbeat {
+    pub(crate) fn heartbeat(&self, decided_up_to: Slot, has_quorum: bool) -> PeerMessage {
+        PeerMessage::Heartbeat {
             ballot: self.ballot,
             decided_up_to,
             sequence: self.sequence,
@@ -321,66 +329,73 @@ impl Leader {
         }
     }
 
-    pub(crate) fn on_heartbeat_answer(
+    pub(crate) fn on_heartbeat_response(
         &mut self,
         from: ReplicaId,
         ballot: Ballot,
-        answer: Heard,
-    ) -> Result<(), Ignored> {
+        response: FollowerProgress,
+    ) -> Result<(), IgnoreReason> {
         if self.ballot != ballot {
-            return Err(Ignored::StaleBallot);
+            return Err(IgnoreReason::StaleBallot);
         }
-        // An answer to a round that was never sent would confirm reads that nobody has asked yet.
-        if answer.sequence > self.sequence {
-            return Err(Ignored::Malformed);
+        // A response to a round that was never sent would confirm reads that have not arrived yet.
+        if response.sequence > self.sequence {
+            return Err(IgnoreReason::Malformed);
         }
-        let heard = self.heard.entry(from).or_insert(answer);
-        if answer.sequence < heard.sequence {
-            return Err(Ignored::StaleAnswer);
+        let progress = self.followers.entry(from).or_insert(response);
+        if response.sequence < progress.sequence {
+            return Err(IgnoreReason::StaleResponse);
         }
-        *heard = answer;
+        *progress = response;
         Ok(())
     }
 
-    /// Another process now runs this replica: what the former one said does not count.
-    pub(crate) fn forget_heard(&mut self, replica: ReplicaId) {
-        self.heard.remove(&replica);
+    /// Discards a follower's progress because another process now runs that replica.
+    pub(crate) fn forget_follower(&mut self, replica: ReplicaId) {
+        self.followers.remove(&replica);
     }
 
-    /// Whether followers that make a quorum with the leader were heard within `patience_us`. The leader's first
-    /// moments count as heard: its promises are fresh.
-    pub(crate) fn has_quorum(&self, now: Timestamp, patience_us: u64, members: &Members) -> bool {
-        let heard = self.heard_within(now, patience_us);
-        members.is_quorum(heard.chain([&self.ballot.replica])) || now.since(self.since) <= patience_us
+    /// Returns whether a quorum, including the leader, responded within `timeout_us`. A newly elected leader
+    /// counts as having one, since its promises are fresh.
+    pub(crate) fn has_quorum(&self, now: Timestamp, timeout_us: u64, members: &Membership) -> bool {
+        let responsive = self.responsive_within(now, timeout_us);
+        members.is_quorum(responsive.chain([&self.ballot.replica])) || now.since(self.since) <= timeout_us
     }
 
-    pub(crate) fn heard_within(&self, now: Timestamp, patience_us: u64) -> impl Iterator<Item = &ReplicaId> {
-        let heard = self.heard.iter();
-        let heard = heard.filter(move |(_, heard)| now.since(heard.at) <= patience_us);
-        heard.map(|(replica, _)| replica)
+    pub(crate) fn responsive_within(
+        &self,
+        now: Timestamp,
+        timeout_us: u64,
+    ) -> impl Iterator<Item = &ReplicaId> {
+        let followers = self.followers.iter();
+        let followers = followers.filter(move |(_, progress)| now.since(progress.at) <= timeout_us);
+        followers.map(|(replica, _)| replica)
     }
 
-    pub(crate) fn heard_voters(&self, members: &Members) -> impl Iterator<Item = &Heard> {
+    pub(crate) fn voter_progress(&self, members: &Membership) -> impl Iterator<Item = &FollowerProgress> {
         let voters = self
-            .heard
+            .followers
             .iter()
             .filter(|(replica, _)| members.voters().contains(replica));
-        voters.map(|(_, heard)| heard)
+        voters.map(|(_, progress)| progress)
     }
 
-    /// The round of heartbeats that confirms reads which arrive from now on.
+    /// Returns the heartbeat round that will confirm reads arriving now.
     pub(crate) fn next_round(&self) -> u64 {
         self.sequence + 1
     }
 
-    /// Whether a quorum has answered the last round that was begun.
-    pub(crate) fn is_round_confirmed(&self, members: &Members) -> bool {
+    /// Returns whether a quorum has responded to the latest round.
+    pub(crate) fn is_round_confirmed(&self, members: &Membership) -> bool {
         self.confirmed_round(members) == self.sequence
     }
 
-    /// The last round that a quorum, with the leader, has answered.
-    pub(crate) fn confirmed_round(&self, members: &Members) -> u64 {
-        let mut sequences: Vec<u64> = self.heard_voters(members).map(|heard| heard.sequence).collect();
+    /// Returns the latest round to which a quorum, including the leader, has responded.
+    pub(crate) fn confirmed_round(&self, members: &Membership) -> u64 {
+        let mut sequences: Vec<u64> = self
+            .voter_progress(members)
+            .map(|progress| progress.sequence)
+            .collect();
         sequences.sort_unstable_by(|left, right| right.cmp(left));
         match members.quorum_count() {
             1 => self.sequence,
@@ -389,7 +404,7 @@ impl Leader {
     }
 }
 
-/// For checkers: rounds of heartbeats are only compared with each other.
+/// For the model checker: only differences between heartbeat rounds matter.
 impl Hash for Leader {
     fn hash<H: Hasher>(&self, state: &mut H) {
         let Self {
@@ -400,53 +415,53 @@ impl Hash for Leader {
             since: _,
             heartbeat_at: _,
             sequence,
-            heard,
+            followers,
         } = self;
-        for (replica, heard) in heard {
-            (replica, sequence - heard.sequence, heard.wall).hash(state);
+        for (replica, progress) in followers {
+            (replica, sequence - progress.sequence, progress.wall).hash(state);
         }
-        (ballot, next_slot, in_flight, barrier, heard.len()).hash(state);
+        (ballot, next_slot, in_flight, barrier, followers.len()).hash(state);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Candidate, PhaseOne, Report};
-    use crate::paxos::members::Members;
-    use crate::paxos::{Accepted, Slot, ballot};
+    use super::{Candidate, PhaseOneStatus, PromiseReport};
+    use crate::paxos::members::Membership;
+    use crate::paxos::{AcceptedValue, Slot, ballot};
     use crate::time::Timestamp;
     use alloc::vec;
     use alloc::vec::Vec;
     use bytes::Bytes;
     use synod_proto::ids::ReplicaId;
 
-    fn members() -> Members {
-        Members::new([1, 2, 3].map(ReplicaId).into())
+    fn members() -> Membership {
+        Membership::new([1, 2, 3].map(ReplicaId).into())
     }
 
-    fn accepted(slot: u64, round: u64, value: &'static [u8]) -> Accepted {
-        Accepted {
+    fn accepted(slot: u64, round: u64, value: &'static [u8]) -> AcceptedValue {
+        AcceptedValue {
             slot: Slot(slot),
             ballot: ballot(round, 1),
             value: Bytes::from_static(value),
         }
     }
 
-    fn candidate(reports: Vec<(u8, u64, Vec<Accepted>, Vec<Slot>)>) -> Candidate {
+    fn candidate(reports: Vec<(u8, u64, Vec<AcceptedValue>, Vec<Slot>)>) -> Candidate {
         let mut candidate = Candidate::new(ballot(9, 1), Timestamp(0), Slot::ZERO);
         for (replica, decided, accepted, unreadable) in reports {
             candidate.on_promise(
                 ReplicaId(replica),
-                Report::new(Slot(decided), Slot(1), accepted, unreadable),
+                PromiseReport::new(Slot(decided), Slot(1), accepted, unreadable),
             );
         }
         candidate
     }
 
-    /// P2c: "v is the value of the highest-numbered proposal among all proposals numbered less than n accepted by the
-    /// acceptors in S"; a slot below a reported one that nobody accepted is filled with a no-op.
+    /// P2c: "v is the value of the highest-numbered proposal among all proposals numbered less than n
+    /// accepted by the acceptors in S". Gaps below a reported slot are filled with no-ops.
     #[test]
-    fn p2c_the_highest_accepted_value_is_proposed_again_and_holes_become_noops() {
+    fn p2c_highest_accepted_value_is_reproposed_and_gaps_become_noops() {
         let candidate = candidate(vec![
             (
                 1,
@@ -463,7 +478,7 @@ mod tests {
         ];
         assert_eq!(
             candidate.phase_one(Slot::ZERO, &members()),
-            PhaseOne::Done(values)
+            PhaseOneStatus::Done(values)
         );
     }
 
@@ -472,11 +487,11 @@ mod tests {
         let candidate = candidate(vec![(1, 0, vec![accepted(1, 2, b"x")], vec![])]);
         assert_eq!(
             candidate.phase_one(Slot::ZERO, &members()),
-            PhaseOne::NeedsPromises
+            PhaseOneStatus::NeedsPromises
         );
     }
 
-    /// L3: neither a no-op nor a lower value goes over a slot of which too few reports can be read.
+    /// L3: without a quorum of readable reports for a slot, neither a no-op nor a lower value is proposed.
     #[test]
     fn l3_an_unreadable_report_does_not_count() {
         let two = vec![
@@ -485,13 +500,13 @@ mod tests {
         ];
         assert_eq!(
             candidate(two.clone()).phase_one(Slot::ZERO, &members()),
-            PhaseOne::NeedsReadable(Slot(1))
+            PhaseOneStatus::NeedsReadable(Slot(1))
         );
         let mut three = two;
         three.push((3, 0, vec![accepted(1, 5, b"higher")], vec![]));
         assert_eq!(
             candidate(three).phase_one(Slot::ZERO, &members()),
-            PhaseOne::Done(vec![Bytes::from_static(b"higher")])
+            PhaseOneStatus::Done(vec![Bytes::from_static(b"higher")])
         );
     }
 
@@ -502,11 +517,11 @@ mod tests {
         let candidate = candidate(reports);
         assert_eq!(
             candidate.phase_one(Slot(3), &members()),
-            PhaseOne::NeedsSlots(ReplicaId(2), Slot(7))
+            PhaseOneStatus::NeedsSlots(ReplicaId(2), Slot(7))
         );
         assert_eq!(
             candidate.phase_one(Slot(7), &members()),
-            PhaseOne::Done(vec![Bytes::from_static(b"x")])
+            PhaseOneStatus::Done(vec![Bytes::from_static(b"x")])
         );
     }
 }

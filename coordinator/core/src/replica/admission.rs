@@ -1,12 +1,12 @@
-//! Admission: this replica's own data directory may promise, accept and lead only once enough peers have compared it
-//! with what they know of it. `handshake` says what they compare.
+//! Admission of this replica's data directory. The replica may promise, accept and lead only after enough
+//! peers have checked the directory against what they know about it. `handshake` describes the checks.
 
-use super::{Ignored, Replica, Role};
+use super::{IgnoreReason, PaxosRole, Replica};
 use crate::effects::{Effects, Notice, Unsynced};
-use crate::paxos::durable::PeerSeen;
-use crate::paxos::members::Member;
-use crate::paxos::{Ballot, Claim, Descent, Finding, Message, Slot};
-use crate::peers::Acknowledged;
+use crate::paxos::durable::PeerIdentity;
+use crate::paxos::members::AdmittedMember;
+use crate::paxos::{AdmissionClaim, Ballot, ClusterIdentity, HandshakeResult, PeerMessage, Slot};
+use crate::peers::PeerAck;
 use crate::time::Now;
 use alloc::collections::BTreeSet;
 use alloc::format;
@@ -14,126 +14,130 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use synod_proto::ids::{Incarnation, ProcessNonce, ReplicaId};
 
-/// Whether this replica's directory may promise and accept.
+/// Whether this replica's data directory may take part in consensus.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Admission {
-    /// Too few replicas have confirmed the directory: a majority must, or all if the directory was never admitted.
+pub enum AdmissionState {
+    /// Too few replicas have confirmed the data directory. A majority must, or all if it was never admitted.
     Pending {
-        /// Replicas that find nothing wrong with the directory, this one included.
+        /// Replicas that found no contradiction, including this one.
         consistent: BTreeSet<ReplicaId>,
-        /// Peers that still hear another process of this replica. As long as there is such a peer, this process must wait.
-        kept_out_by: BTreeSet<ReplicaId>,
+        /// Peers that are still connected to another process of this replica. This process must wait until
+        /// there are none.
+        blocked_by: BTreeSet<ReplicaId>,
     },
-    /// The directory takes part.
+    /// The data directory takes part in consensus.
     Admitted,
-    /// The directory contradicts what a peer knows: it learns, but neither promises nor accepts.
-    Refused { contradiction: String },
+    /// The data directory contradicts what a peer knows. The replica learns, but neither promises nor
+    /// accepts.
+    Rejected { contradiction: String },
 }
 
-impl Admission {
-    /// The admission of a replica that has no answer yet.
+impl AdmissionState {
+    /// Returns the initial state, before any peer has responded.
     pub(super) fn pending(own: ReplicaId) -> Self {
         Self::Pending {
             consistent: BTreeSet::from([own]),
-            kept_out_by: BTreeSet::new(),
+            blocked_by: BTreeSet::new(),
         }
     }
 
-    /// Whether to greet a peer with a new link. Not while other peers keep this process out: this peer may have
-    /// restarted, and no longer know the process that they know.
-    pub(super) fn may_greet(&self, peer: ReplicaId) -> bool {
+    /// Returns whether to send `Hello` to a newly connected peer. Not while other peers report a duplicate
+    /// process: this peer may have restarted and forgotten that process.
+    pub(super) fn may_send_hello(&self, peer: ReplicaId) -> bool {
         match self {
-            Self::Pending { kept_out_by, .. } => kept_out_by.is_empty() || kept_out_by.contains(&peer),
-            Self::Admitted | Self::Refused { .. } => true,
+            Self::Pending { blocked_by, .. } => blocked_by.is_empty() || blocked_by.contains(&peer),
+            Self::Admitted | Self::Rejected { .. } => true,
         }
     }
 
-    /// No process of this peer has a link any more, or the log has renewed or removed the peer: it keeps nobody out.
+    /// Stops waiting for a peer that has disconnected, or that the log has readmitted or removed.
     pub(super) fn on_peer_gone(&mut self, peer: ReplicaId) {
-        if let Self::Pending { kept_out_by, .. } = self {
-            kept_out_by.remove(&peer);
+        if let Self::Pending { blocked_by, .. } = self {
+            blocked_by.remove(&peer);
         }
     }
 }
 
-/// Why a directory takes no part if it cannot read an old slot, and the members have changed after that slot.
-const RELEARNS: &str = "the log has to be learned again up to the slot that admitted this directory";
+/// Rejection reason for a data directory with an unreadable slot that precedes a membership change.
+const RELEARNING_REASON: &str = "the log must be relearned up to the slot that admitted this data directory";
 
 impl Replica {
-    // ---- at the start ----
+    // ---- startup ----
 
-    /// Judges the admission when a process starts, by its directory and the log as far as it is applied.
+    /// Determines the initial admission state from the data directory and the applied log.
     pub(super) fn begin_admission(&mut self) {
         let own = self.config.replica;
-        self.members = self.machine.members().or_founders(&self.config.founders);
+        self.members = self
+            .machine
+            .members()
+            .or_initial_members(&self.config.initial_members);
         let meta = self.acceptor.meta();
-        // Whether the log up to here is older than what this directory knew: then it may not hold this directory's
+        // If the applied log is behind what this data directory knew, it may not contain the directory's
         // admission yet.
-        let is_old = self.is_behind_its_disk() && !meta.was_refused(own);
+        let is_old = self.is_behind_disk() && !meta.was_rejected(own);
         let member = self.members.admitted(own);
         let contradiction = match member {
             _ if !self.members.contains(own) && !is_old => {
                 self.renew();
-                Some(self.no_member())
+                Some(self.non_member_reason())
             }
             Some(member) if member.incarnation == self.incarnation() => None,
-            _ if meta.was_refused(own) => Some("this directory was refused in a former start".into()),
+            _ if meta.was_rejected(own) => Some("this data directory was rejected in a previous run".into()),
             _ if is_old && (member.is_some() || meta.renewed.is_some() || !self.members.contains(own)) => {
                 self.is_relearning = true;
-                Some(RELEARNS.into())
+                Some(RELEARNING_REASON.into())
             }
             Some(member) => {
                 self.renew();
-                Some(replaced(member))
+                Some(replaced_reason(member))
             }
-            // Some record before the slot that admitted this directory cannot be read any more.
-            None if meta.renewed.is_some() => Some(RELEARNS.into()),
+            // A record before the slot that admitted this data directory is unreadable.
+            None if meta.renewed.is_some() => Some(RELEARNING_REASON.into()),
             None => None,
         };
         if let Some(contradiction) = contradiction {
-            self.admission = Admission::Refused { contradiction };
+            self.admission = AdmissionState::Rejected { contradiction };
         }
     }
 
-    fn is_behind_its_disk(&self) -> bool {
-        self.learner
-            .is_behind_its_disk(self.acceptor.meta().decided_up_to)
+    fn is_behind_disk(&self) -> bool {
+        self.learner.is_behind_disk(self.acceptor.meta().decided_up_to)
     }
 
-    /// The incarnation of this replica's directory. It changes when the directory is refused.
+    /// Returns the data directory's incarnation, which changes when the directory is rejected.
     fn incarnation(&self) -> Incarnation {
-        self.acceptor.meta().goes_by(self.config.incarnation)
+        self.acceptor.meta().current_incarnation(self.config.incarnation)
     }
 
-    /// Whether this replica was refused, and waits for the log to admit it.
+    /// Returns whether this replica was rejected and awaits admission through the log.
     pub(super) fn is_applicant(&self) -> bool {
-        let is_refused = matches!(self.admission, Admission::Refused { .. });
-        is_refused && self.acceptor.meta().was_refused(self.config.replica)
+        let is_rejected = matches!(self.admission, AdmissionState::Rejected { .. });
+        is_rejected && self.acceptor.meta().was_rejected(self.config.replica)
     }
 
-    // ---- questions ----
+    // ---- handshake requests ----
 
-    /// Greets every peer that is to hear of this replica.
-    pub(super) fn say_hello(&mut self, now: Now, effects: &mut Effects<Unsynced>) {
+    /// Sends `Hello` to every peer that needs one.
+    pub(super) fn send_hello(&mut self, now: Now, effects: &mut Effects<Unsynced>) {
         self.hello_at = now.monotonic.plus(4 * self.config.timing.heartbeat_us);
-        for peer in self.greeted().filter(|peer| self.is_to_be_greeted(*peer)) {
+        for peer in self.handshake_targets().filter(|peer| self.needs_hello(*peer)) {
             effects.send_gated(peer, self.hello());
         }
     }
 
-    pub(super) fn hello(&self) -> Message {
+    pub(super) fn hello(&self) -> PeerMessage {
         let meta = self.acceptor.meta();
         let (member, was_admitted) = (self.members.admitted(self.config.replica), self.was_admitted());
-        Message::Hello {
+        PeerMessage::Hello {
             incarnation: self.incarnation(),
             claim: match member {
-                _ if self.is_applicant() => Claim::Refused,
-                Some(member) => Claim::Admitted(member.since),
-                None => Claim::First,
+                _ if self.is_applicant() => AdmissionClaim::Rejected,
+                Some(member) => AdmissionClaim::Admitted(member.since),
+                None => AdmissionClaim::First,
             },
-            descent: Descent {
-                founders: self.config.founders.clone(),
-                lineage: self.machine.lineage(),
+            cluster_identity: ClusterIdentity {
+                initial_members: self.config.initial_members.clone(),
+                cluster_id: self.machine.cluster_id(),
                 was_admitted,
             },
             start: meta.start,
@@ -143,132 +147,148 @@ impl Replica {
         }
     }
 
-    /// Whether some peer has yet to answer, and is greeted again and again until then.
-    pub(super) fn has_to_greet(&self) -> bool {
-        self.greeted().any(|peer| self.is_to_be_greeted(peer))
+    /// Returns whether a peer has yet to respond, so that `Hello` must be retried.
+    pub(super) fn has_pending_handshake(&self) -> bool {
+        self.handshake_targets().any(|peer| self.needs_hello(peer))
     }
 
-    /// The members. If this replica takes no part, also every connected replica that it knows as no member: that one
-    /// may lead, or keep it out, or know that the log has removed this replica.
-    fn greeted(&self) -> impl Iterator<Item = ReplicaId> {
-        let is_pending = matches!(&self.admission, Admission::Pending { .. });
-        let strangers = (is_pending || self.is_applicant()).then(|| self.peers.connected());
-        let strangers = strangers.into_iter().flatten();
+    /// Returns the handshake targets: the members and, while this replica is not admitted, all connected
+    /// non-members. One of those may be the leader, report a duplicate process, or know that this replica was
+    /// removed.
+    fn handshake_targets(&self) -> impl Iterator<Item = ReplicaId> {
+        let is_pending = matches!(&self.admission, AdmissionState::Pending { .. });
+        let non_members = (is_pending || self.is_applicant()).then(|| self.peers.connected());
+        let non_members = non_members.into_iter().flatten();
         self.others()
-            .chain(strangers.filter(|peer| !self.members.contains(*peer)))
+            .chain(non_members.filter(|peer| !self.members.contains(*peer)))
     }
 
-    fn is_to_be_greeted(&self, peer: ReplicaId) -> bool {
+    fn needs_hello(&self, peer: ReplicaId) -> bool {
         match &self.admission {
-            Admission::Pending { kept_out_by, .. } if !kept_out_by.is_empty() => kept_out_by.contains(&peer),
-            Admission::Pending { consistent, .. } => !consistent.contains(&peer),
-            // A peer that has not heard of this process takes no vote of it.
-            Admission::Admitted => !self.answered.contains(&peer) && self.peers.has_link(peer),
-            // Even if the peer has answered: a late hello of an earlier process may have taken this one's place there.
-            Admission::Refused { .. } => self.is_applicant() && self.peers.has_link(peer),
+            AdmissionState::Pending { blocked_by, .. } if !blocked_by.is_empty() => {
+                blocked_by.contains(&peer)
+            }
+            AdmissionState::Pending { consistent, .. } => !consistent.contains(&peer),
+            // A peer ignores the votes of a process that it does not know.
+            AdmissionState::Admitted => !self.confirmed_by.contains(&peer) && self.peers.has_connection(peer),
+            // Resend even after a response: a late `Hello` from an earlier process may have replaced this one
+            // at the peer.
+            AdmissionState::Rejected { .. } => self.is_applicant() && self.peers.has_connection(peer),
         }
     }
 
-    // ---- answers ----
+    // ---- handshake responses ----
 
-    /// A contradiction counts even after the admission: perhaps the lost directory had acknowledged nothing to the
-    /// majority that admitted this one. Acknowledgements are compared here, with the state of now and not of when the
-    /// hello left, so that reordered envelopes cause no false contradiction.
-    pub(super) fn on_hello_answer(
+    /// Handles a handshake response. A contradiction counts even after admission, since the lost data may
+    /// never have been acknowledged to the admitting majority. Acknowledgements are compared here with the
+    /// current state, not with the state when `Hello` was sent, so that reordering causes no false
+    /// contradiction.
+    pub(super) fn on_hello_response(
         &mut self,
         now: Now,
         from: ReplicaId,
-        asked_by: (u64, ProcessNonce),
-        (finding, promised): (Finding, Ballot),
-        acknowledged: Acknowledged,
+        requester: (u64, ProcessNonce),
+        (result, promised): (HandshakeResult, Ballot),
+        acknowledged: PeerAck,
         effects: &mut Effects<Unsynced>,
     ) {
         let meta = self.acceptor.meta();
-        if asked_by != (meta.start, self.process) {
-            return self.ignore(Ignored::StaleAnswer);
+        if requester != (meta.start, self.process) {
+            return self.ignore(IgnoreReason::StaleResponse);
         }
-        if matches!(self.admission, Admission::Refused { .. }) {
-            if let Finding::Applies | Finding::AppliesAnew = finding {
-                self.is_newcomer = finding == Finding::AppliesAnew;
+        if matches!(self.admission, AdmissionState::Rejected { .. }) {
+            if let HandshakeResult::AwaitsReadmission | HandshakeResult::AwaitsAdmission = result {
+                self.is_newcomer = result == HandshakeResult::AwaitsAdmission;
             }
-            // Other answers are late: to what this process said before it was refused.
-            return self.ignore(Ignored::StaleAnswer);
+            // Any other response is to a `Hello` sent before the rejection.
+            return self.ignore(IgnoreReason::StaleResponse);
         }
-        let Acknowledged { ballot, slot } = acknowledged;
+        let PeerAck { ballot, slot } = acknowledged;
         let has_lost = meta.promised < ballot || meta.accepted_up_to < slot;
-        let contradiction = match finding {
-            Finding::KeptOut => return self.on_kept_out(now, from, effects),
-            // Late, too: the log has admitted it since.
-            Finding::Applies | Finding::AppliesAnew => return self.ignore(Ignored::StaleAnswer),
-            Finding::Outlives(start) => return self.on_outlived(now, start, effects),
-            Finding::Contradiction(text) => Some(text),
-            Finding::Consistent => has_lost.then(|| {
+        let contradiction = match result {
+            HandshakeResult::DuplicateProcess => return self.on_duplicate_process(now, from, effects),
+            // Also stale: the log has admitted this replica since.
+            HandshakeResult::AwaitsReadmission | HandshakeResult::AwaitsAdmission => {
+                return self.ignore(IgnoreReason::StaleResponse);
+            }
+            HandshakeResult::StartCounterBehind(start) => {
+                return self.on_start_counter_behind(now, start, effects);
+            }
+            HandshakeResult::Contradiction(text) => Some(text),
+            HandshakeResult::Consistent => has_lost.then(|| {
                 format!(
-                    "replica {} stands at ballot {} and slot {}, but it acknowledged ballot {ballot} and slot {slot} to replica {from}: its directory has lost what was synced",
+                    "replica {} is at ballot {} and slot {}, but acknowledged ballot {ballot} and slot \
+                     {slot} to replica {from}: its data directory lost synced writes",
                     self.config.replica, meta.promised, meta.accepted_up_to
                 )
             }),
         };
         match contradiction {
-            Some(contradiction) => self.refuse(now, contradiction, has_lost, effects),
+            Some(contradiction) => self.reject(now, contradiction, has_lost, effects),
             None => self.on_consistent(from, promised, effects),
         }
     }
 
-    /// A peer still hears another process of this replica. If that process has ended, the peer will find out soon. If
-    /// not, two processes run on copies of one directory, and this one must neither promise nor accept.
-    fn on_kept_out(&mut self, now: Now, from: ReplicaId, effects: &mut Effects<Unsynced>) {
-        // A peer that has stored this process does not prefer an earlier one.
-        if self.answered.contains(&from) {
-            return self.ignore(Ignored::StaleAnswer);
+    /// Handles a peer that is still connected to another process of this replica. If that process has exited,
+    /// the peer will notice soon. Otherwise two processes run on copies of one data directory, and this one
+    /// must neither promise nor accept.
+    fn on_duplicate_process(&mut self, now: Now, from: ReplicaId, effects: &mut Effects<Unsynced>) {
+        // A peer that has persisted this process does not prefer an earlier one.
+        if self.confirmed_by.contains(&from) {
+            return self.ignore(IgnoreReason::StaleResponse);
         }
         if self.own_ballot().is_some() {
-            self.step_down(now, "an earlier process of this replica is still heard", effects);
+            self.step_down(
+                now,
+                "an earlier process of this replica is still connected",
+                effects,
+            );
         }
-        if self.admission == Admission::Admitted {
-            self.admission = Admission::pending(self.config.replica);
+        if self.admission == AdmissionState::Admitted {
+            self.admission = AdmissionState::pending(self.config.replica);
         }
-        let Admission::Pending {
+        let AdmissionState::Pending {
             consistent,
-            kept_out_by,
+            blocked_by,
         } = &mut self.admission
         else {
             return;
         };
         consistent.remove(&from);
-        if kept_out_by.is_empty() {
-            effects.notice(Notice::KeptOut { by: from });
+        if blocked_by.is_empty() {
+            effects.notice(Notice::DuplicateProcess { by: from });
         }
-        kept_out_by.insert(from);
+        blocked_by.insert(from);
     }
 
-    /// This replica was started more often than its new directory knows. It counts on from there, and asks again.
-    fn on_outlived(&mut self, now: Now, start: u64, effects: &mut Effects<Unsynced>) {
-        self.acceptor.outlive(start);
-        if self.admission != Admission::Admitted {
-            self.admission = Admission::pending(self.config.replica);
+    /// Raises the start counter above that of the old data directory and repeats the handshake.
+    fn on_start_counter_behind(&mut self, now: Now, start: u64, effects: &mut Effects<Unsynced>) {
+        self.acceptor.advance_start_past(start);
+        if self.admission != AdmissionState::Admitted {
+            self.admission = AdmissionState::pending(self.config.replica);
         }
-        self.say_hello(now, effects);
+        self.send_hello(now, effects);
     }
 
-    /// A peer finds nothing wrong with this directory. When enough of them do, it is admitted.
+    /// Counts a peer's confirmation of this data directory, and admits it if there are enough.
     fn on_consistent(&mut self, from: ReplicaId, promised: Ballot, effects: &mut Effects<Unsynced>) {
-        self.answered.insert(from);
+        self.confirmed_by.insert(from);
         if !self.was_admitted() && self.members.admitted(self.config.replica).is_some() {
-            // The new directory does not know what the old one promised, so it takes over the peers' promises. Every
-            // quorum of a leader from before the admission includes a peer that has promised more.
-            self.election.see_round(promised.round);
+            // The new data directory does not know the old one's promises, so it adopts those of its peers.
+            // Every quorum of a leader from before the admission includes a peer that has promised a higher
+            // ballot.
+            self.election.observe_round(promised.round);
             self.acceptor.promise(promised);
         }
-        let Admission::Pending {
+        let AdmissionState::Pending {
             consistent,
-            kept_out_by,
+            blocked_by,
         } = &mut self.admission
         else {
-            return self.ignore(Ignored::StaleAnswer);
+            return self.ignore(IgnoreReason::StaleResponse);
         };
         consistent.insert(from);
-        kept_out_by.remove(&from);
+        blocked_by.remove(&from);
         self.admit_if_known(effects);
     }
 
@@ -277,11 +297,12 @@ impl Replica {
         meta.was_admitted(self.config.replica, self.incarnation())
     }
 
-    /// Admits this directory once enough replicas find nothing wrong with it, and none keeps this process out.
+    /// Admits this data directory once enough replicas have confirmed it and none reports a duplicate
+    /// process.
     pub(super) fn admit_if_known(&mut self, effects: &mut Effects<Unsynced>) {
-        let Admission::Pending {
+        let AdmissionState::Pending {
             consistent,
-            kept_out_by,
+            blocked_by,
         } = &self.admission
         else {
             return;
@@ -289,25 +310,27 @@ impl Replica {
         let (own, members) = (self.config.replica, &self.members);
         let is_known = match members.admitted(own) {
             _ if self.was_admitted() => members.is_quorum(consistent),
-            // A quorum without this replica, so that of two processes on copies of such a directory only one is let in.
+            // Require a quorum without this replica, so that only one of two processes on copies of the
+            // directory is admitted.
             Some(_) => members.is_quorum(consistent.iter().filter(|one| **one != own)),
-            // A directory that was never admitted may be a wiped one, whose votes *some* quorum counted: it is known to
-            // be new only if every founder says so. Once the members have changed, founders may be gone, and the log
-            // must admit it: also while this replica applies old entries, of a time when it was the only member.
+            // A directory that was never admitted may be a wiped one whose votes *some* quorum counted, so
+            // all initial members must confirm that it is new. After a membership change they may be gone,
+            // and the log must admit it. This also holds while this replica applies old entries from a time
+            // when it was the only member.
             None => members.changed_at() == Slot::ZERO && members.voters().is_subset(consistent),
         };
-        if is_known && kept_out_by.is_empty() {
+        if is_known && blocked_by.is_empty() {
             self.admit(effects);
         }
     }
 
-    // ---- verdicts ----
+    // ---- admission and rejection ----
 
     pub(super) fn admit(&mut self, effects: &mut Effects<Unsynced>) {
-        self.admission = Admission::Admitted;
+        self.admission = AdmissionState::Admitted;
         effects.notice(Notice::Admitted);
         if !self.has_broken_log() {
-            let seen = PeerSeen {
+            let seen = PeerIdentity {
                 incarnation: self.incarnation(),
                 start: self.acceptor.meta().start,
                 process: self.process,
@@ -316,116 +339,123 @@ impl Replica {
         }
     }
 
-    /// A peer or the log contradicts this directory. It takes no part any more, unless the log readmits it.
-    fn refuse(&mut self, now: Now, contradiction: String, has_lost: bool, effects: &mut Effects<Unsynced>) {
-        // The directory gets a new incarnation, since the evidence against the old one may vanish: a peer forgets it at
-        // a restart, or the copy is started more often than the peer has noted. A directory that belongs to another
-        // replica keeps its own: it is valid there, and here the peers know another one, for ever.
+    /// Rejects this data directory because a peer or the log contradicts it. It no longer participates unless
+    /// the log readmits it.
+    fn reject(&mut self, now: Now, contradiction: String, has_lost: bool, effects: &mut Effects<Unsynced>) {
+        // Take a new incarnation, because the evidence against the old one may disappear: a peer forgets it
+        // on restart, or the copy's start counter overtakes the peer's record. A directory that belongs to
+        // another replica keeps its incarnation: it is valid there, and the peers will always expect a
+        // different one here.
         let meta = self.acceptor.meta();
-        let is_of_another = meta.is_of_another(self.config.replica, self.incarnation());
+        let is_of_another = meta.belongs_to_other_replica(self.config.replica, self.incarnation());
         if self.own_ballot().is_some() {
-            self.step_down(now, "the directory is not admitted", effects);
+            self.step_down(now, "the data directory is not admitted", effects);
         }
         effects.notice(Notice::NotAdmitted {
             contradiction: contradiction.clone(),
         });
-        self.admission = Admission::Refused { contradiction };
+        self.admission = AdmissionState::Rejected { contradiction };
         if has_lost || !is_of_another {
             self.renew();
-            self.answered.clear();
+            self.confirmed_by.clear();
         }
     }
 
-    /// Gives the directory a new incarnation, under which it has never voted, and which the log may admit.
+    /// Gives the data directory a new incarnation, which has never voted and which the log may admit.
     fn renew(&mut self) {
         let member = self.members.admitted(self.config.replica);
         let is_used = member.is_some_and(|member| member.incarnation == self.incarnation());
-        if !self.has_broken_log() && (is_used || !self.acceptor.meta().was_refused(self.config.replica)) {
+        if !self.has_broken_log() && (is_used || !self.acceptor.meta().was_rejected(self.config.replica)) {
             self.acceptor.renew(Incarnation(self.random.bytes16()));
         }
     }
 
-    // ---- the log's word ----
+    // ---- membership changes in the log ----
 
-    /// Takes over the members from the applied log, which outranks what this replica knew of any directory.
+    /// Adopts the membership from the applied log, which overrides what this replica knew about any data
+    /// directory.
     pub(super) fn follow_members(&mut self, now: Now, effects: &mut Effects<Unsynced>) {
-        if self.is_relearning && !self.is_behind_its_disk() {
+        if self.is_relearning && !self.is_behind_disk() {
             self.is_relearning = false;
-            if matches!(self.admission, Admission::Refused { .. }) {
-                self.admission = Admission::pending(self.config.replica);
+            if matches!(self.admission, AdmissionState::Rejected { .. }) {
+                self.admission = AdmissionState::pending(self.config.replica);
                 self.begin_admission();
-                self.answered.clear();
-                return self.say_hello(now, effects);
+                self.confirmed_by.clear();
+                return self.send_hello(now, effects);
             }
         }
         let followed = self.members.changed_at();
         if followed == self.machine.members().changed_at() {
             return;
         }
-        self.members = self.machine.members().or_founders(&self.config.founders);
+        self.members = self
+            .machine
+            .members()
+            .or_initial_members(&self.config.initial_members);
         let own = self.config.replica;
         let renewed: Vec<ReplicaId> = self.members.renewed_above(followed).collect();
         for replica in renewed.iter().copied().filter(|one| *one != own) {
-            // The peer's old directory acknowledged this. The new one does not know of it.
+            // These acknowledgements came from the peer's old data directory; the new one does not have them.
             self.peers.forget_acknowledged(replica);
             if !self.members.contains(replica) {
                 self.peers.forget_applicant(replica);
             }
-            self.answered.remove(&replica);
+            self.confirmed_by.remove(&replica);
             self.admission.on_peer_gone(replica);
-            if let Role::Leader(leadership) = &mut self.role {
-                leadership.paxos.forget_heard(replica);
+            if let PaxosRole::Leader(leadership) = &mut self.role {
+                leadership.paxos.forget_follower(replica);
             }
         }
-        let is_refused = matches!(self.admission, Admission::Refused { .. });
+        let is_rejected = matches!(self.admission, AdmissionState::Rejected { .. });
         match self.members.admitted(own) {
             _ if !self.members.contains(own) => {
-                if renewed.contains(&own) || !is_refused {
-                    self.refuse_by_log(now, self.no_member(), effects);
+                if renewed.contains(&own) || !is_rejected {
+                    self.reject_by_log(now, self.non_member_reason(), effects);
                 }
             }
-            Some(member) if member.since > followed => self.follow_own_place(now, member, effects),
+            Some(member) if member.since > followed => self.follow_own_admission(now, member, effects),
             _ => self.admit_if_known(effects),
         }
     }
 
-    fn follow_own_place(&mut self, now: Now, member: Member, effects: &mut Effects<Unsynced>) {
+    fn follow_own_admission(&mut self, now: Now, member: AdmittedMember, effects: &mut Effects<Unsynced>) {
         if member.incarnation != self.incarnation() {
-            return self.refuse_by_log(now, replaced(member), effects);
+            return self.reject_by_log(now, replaced_reason(member), effects);
         }
-        self.admission = Admission::pending(self.config.replica);
-        self.answered.clear();
-        self.say_hello(now, effects);
+        self.admission = AdmissionState::pending(self.config.replica);
+        self.confirmed_by.clear();
+        self.send_hello(now, effects);
     }
 
-    /// The log has this replica on another directory, or not at all. If the replica has yet to learn again what it knew
-    /// before this start, that may be outdated: it takes no part meanwhile, but keeps its incarnation.
-    fn refuse_by_log(&mut self, now: Now, contradiction: String, effects: &mut Effects<Unsynced>) {
-        if !self.is_behind_its_disk() || self.acceptor.meta().was_refused(self.config.replica) {
+    /// Rejects this data directory because the log names another one or has removed the replica. While the
+    /// replica is relearning slots that it knew before this start, that may be outdated: it does not
+    /// participate, but keeps its incarnation.
+    fn reject_by_log(&mut self, now: Now, contradiction: String, effects: &mut Effects<Unsynced>) {
+        if !self.is_behind_disk() || self.acceptor.meta().was_rejected(self.config.replica) {
             let has_lost = false;
-            return self.refuse(now, contradiction, has_lost, effects);
+            return self.reject(now, contradiction, has_lost, effects);
         }
         if self.own_ballot().is_some() {
-            self.step_down(now, RELEARNS, effects);
+            self.step_down(now, RELEARNING_REASON, effects);
         }
-        let contradiction = RELEARNS.into();
-        self.admission = Admission::Refused { contradiction };
+        let contradiction = RELEARNING_REASON.into();
+        self.admission = AdmissionState::Rejected { contradiction };
         self.is_relearning = true;
     }
 
-    /// Why the directory is refused if this replica is no member.
-    fn no_member(&self) -> String {
+    /// Returns the rejection reason for a replica that is not a member.
+    fn non_member_reason(&self) -> String {
         match self.members.removed(self.config.replica) {
-            Some(slot) => format!("slot {slot} of the log has removed this replica from the cluster"),
-            None => "this replica is no member of the cluster".into(),
+            Some(slot) => format!("this replica was removed from the cluster in slot {slot}"),
+            None => "this replica is not a member of the cluster".into(),
         }
     }
 }
 
-/// Why a directory is refused if the log has admitted another one in its place.
-fn replaced(member: Member) -> String {
+/// Returns the rejection reason for a data directory that the log has replaced.
+fn replaced_reason(member: AdmittedMember) -> String {
     format!(
-        "slot {} of the log has admitted this replica on another directory",
+        "this replica was admitted on another data directory in slot {}",
         member.since
     )
 }

@@ -1,52 +1,57 @@
-//! The handshake at the peer that is asked: which process on which directory speaks for a replica. `admission` asks.
+//! The responder's side of the peer handshake, which determines the process and data directory that represent
+//! a replica. `admission` is the requesting side.
 //!
-//! # What the handshake remembers
+//! # Handshake state
 //!
-//! An incarnation identifies a directory. Each process that starts on the directory increments its count of starts, and
-//! draws a random number for itself. Who remembers what, and for how long:
+//! An incarnation identifies a data directory. Each process that starts on the directory increments its start
+//! counter and draws a random nonce.
 //!
-//! | who | what | until |
+//! | holder | state | kept until |
 //! |---|---|---|
-//! | the directory | its count of starts, on disk before the process sends anything | for ever |
-//! | the process | its number; in memory only | it ends |
-//! | each peer, on disk before its answer leaves | the directory's incarnation, its highest start, the process of that start | a process comes with a higher start |
-//! | each peer, in memory | the highest ballot and slot that the replica acknowledged to it | the peer's process ends |
+//! | the data directory | its start counter, synced before the process sends anything | forever |
+//! | the process | its nonce, in memory only | it exits |
+//! | each peer, synced before it responds | the directory's incarnation, its highest start counter, and that start's nonce | a process presents a higher start counter |
+//! | each peer, in memory | the highest ballot and slot that the replica acknowledged to it | the peer's process exits |
 //!
-//! The process need not store its number. It syncs the new count of starts before it sends anything, so the next
-//! process on the same directory has a higher start. Hence two numbers with one start can only mean that the directory
-//! exists twice, or that an older copy of it was put back. Peers contradict such a process, and an answer counts only
-//! if it quotes start *and* number of the process that asked. The peer must store both: else, after a restart, it would
-//! believe any process that comes with this start.
+//! The process need not persist its nonce. It syncs the new start counter before it sends anything, so the
+//! next process on the same directory has a higher one. Two nonces with the same counter therefore mean that
+//! the directory exists twice or was rolled back to an older copy. Peers reject such a process, and a
+//! response counts only if it echoes both the counter *and* the nonce of the requester. The peer must persist
+//! both; otherwise, after a restart, it would trust any process with that counter.
 //!
-//! # Two processes at a time
+//! # Concurrent processes
 //!
-//! If somebody copies the directory of a running replica and starts the copy, the copy has a higher start than the
-//! original, like a successor. So a peer first looks whether the process that it knows still has a link. If so, the new
-//! process must wait: the peer stores nothing about it, and takes nothing but questions from it. The new process goes
-//! on asking only the peers that keep it out, since others might take it for the successor. After a crash, a peer lets
-//! the successor in as soon as it finds the old link broken.
+//! If the data directory of a running replica is copied and started, the copy has a higher start counter than
+//! the original, just like a successor. A peer therefore first checks whether the process that it knows is
+//! still connected. If so, the new process must wait: the peer persists nothing about it and serves only its
+//! queries. The new process retries only with the peers that block it, since others might mistake it for the
+//! successor. After a crash, a peer admits the successor as soon as it detects that the old connection is
+//! broken.
 //!
-//! # Strangers
+//! # Non-members
 //!
-//! A sender that is no member here may be new to the cluster, or removed, or added by an entry that this replica has
-//! yet to learn. It may ask, and if it knows the cluster's lineage, it may tell what is decided. Nothing else from it
-//! counts. If it is new or removed, it is told so, and applies to join, as does a member whose directory was refused.
+//! A sender that is not a known member may be new, removed, or added by an entry that this replica has not
+//! learned yet. It may send queries and, if it presents the cluster id, decided values. All its other
+//! messages are ignored. If it is new or removed, it is notified and applies for admission, as does a member
+//! whose data directory was rejected.
 //!
-//! Replicas that were started with different founders never admit each other: the quorums of two sets may not overlap.
+//! Replicas that were started with different initial members never admit each other, because the quorums of
+//! the two sets may not intersect.
 //!
-//! Two cases can go unnoticed. First, no process has started on the directory since the copy was made. When the copy is
-//! put back, its next start has a number that no peer has seen, as after any crash. Only what the replica acknowledged
-//! after the copy was made can show it, and peers hold that in memory alone. Second, two processes run on two copies,
-//! and the network is cut so that each reaches another peer. Each is refused by the peer that hears the other process,
-//! but with three replicas both may take part until that answer comes.
+//! Two cases can go undetected. First, no process has started on the directory since the copy was made. When
+//! the copy is restored, its next start has a counter that no peer has seen, as after any crash. Only what
+//! the replica acknowledged after the copy was made can reveal the rollback, and peers hold that only in
+//! memory. Second, two processes run on two copies, and a partition connects each to a different peer. Each
+//! is rejected by the peer that knows the other process, but with three replicas both may participate until
+//! that response arrives.
 
-use super::{Admission, Ignored, Replica, Role};
+use super::{AdmissionState, IgnoreReason, PaxosRole, Replica};
 use crate::effects::{Effects, Notice, Unsynced};
-use crate::machine::restore_count_at;
-use crate::paxos::durable::PeerSeen;
+use crate::paxos::durable::PeerIdentity;
 use crate::paxos::members::list;
-use crate::paxos::{Claim, Descent, Finding, Message, Slot};
-use crate::peers::Acknowledged;
+use crate::paxos::{AdmissionClaim, ClusterIdentity, HandshakeResult, PeerMessage, Slot};
+use crate::peers::PeerAck;
+use crate::state_machine::restore_count_at;
 use crate::time::Now;
 use alloc::format;
 use alloc::string::String;
@@ -54,50 +59,53 @@ use core::cmp::Ordering;
 use synod_proto::ids::{ProcessNonce, ReplicaId};
 use synod_proto::version::ProtocolVersion;
 
-/// How this replica regards a process that claims to be a peer.
+/// The level of trust in a process that claims to be a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Standing {
-    /// The process that came through the handshake last, or the first that is heard at all.
+pub(super) enum PeerTrust {
+    /// The process that last completed the handshake, or the first one ever seen.
     Known,
-    /// Another process came through the handshake, and is gone. This one's hello tells whether it is the successor.
+    /// Another process completed the handshake and has disconnected. This one's `Hello` shows whether it is
+    /// the successor.
     Unknown,
-    /// Another process came through the handshake, and still has a link.
-    KeptOut,
-    /// The peer is no member, but belongs to this coordinator.
-    Kin,
-    /// The peer is no member, and nothing shows that it belongs to this coordinator.
-    Stranger,
+    /// Another process completed the handshake and is still connected.
+    Duplicate,
+    /// The peer is not a member, but belongs to this cluster.
+    NonMember,
+    /// The peer is not a member, and has not shown that it belongs to this cluster.
+    Unverified,
     /// The process belongs to another cluster.
     Foreign,
 }
 
-impl Standing {
-    /// Whether this replica accepts such a message from such a process.
-    pub(super) fn may_say(self, message: &Message) -> bool {
+impl PeerTrust {
+    /// Returns whether a process at this trust level may send the message.
+    pub(super) fn may_send(self, message: &PeerMessage) -> bool {
         match message {
-            Message::Hello { .. } => true,
-            // Questions, which any copy may ask.
-            Message::CatchUp { .. } | Message::NextPiece(_) | Message::Recall { .. } => self != Self::Foreign,
-            // Decided values are the same for everybody, but a process that is kept out may run on a diverged copy.
-            Message::HelloAnswer { .. }
-            | Message::Decided { .. }
-            | Message::Piece(_)
-            | Message::TooOld(_) => {
-                matches!(self, Self::Known | Self::Unknown | Self::Kin)
+            PeerMessage::Hello { .. } => true,
+            // Read-only queries, which any copy may send.
+            PeerMessage::CatchUp { .. } | PeerMessage::NextChunk(_) | PeerMessage::Repair { .. } => {
+                self != Self::Foreign
             }
-            // A removed replica that has not heard of its removal learns from the answer how far the log goes.
-            Message::PreVote { .. } => matches!(self, Self::Known | Self::Kin | Self::Stranger),
-            // Messages that count for a quorum, or make this replica follow a leader.
-            Message::PreVoteAnswer { .. }
-            | Message::Prepare { .. }
-            | Message::Promise { .. }
-            | Message::Accept { .. }
-            | Message::Accepted { .. }
-            | Message::Nack { .. }
-            | Message::Heartbeat { .. }
-            | Message::HeartbeatAnswer { .. }
-            | Message::Recalled { .. }
-            | Message::State { .. } => self == Self::Known,
+            // Decided values are the same everywhere, but a duplicate process may run on a diverged copy.
+            PeerMessage::HelloResponse { .. }
+            | PeerMessage::Decided { .. }
+            | PeerMessage::Chunk(_)
+            | PeerMessage::TooOld(_) => {
+                matches!(self, Self::Known | Self::Unknown | Self::NonMember)
+            }
+            // A removed replica that is unaware of its removal learns the decided prefix from the response.
+            PeerMessage::PreVote { .. } => matches!(self, Self::Known | Self::NonMember | Self::Unverified),
+            // Messages that count toward a quorum or make this replica follow a leader.
+            PeerMessage::PreVoteResponse { .. }
+            | PeerMessage::Prepare { .. }
+            | PeerMessage::Promise { .. }
+            | PeerMessage::Accept { .. }
+            | PeerMessage::Accepted { .. }
+            | PeerMessage::Nack { .. }
+            | PeerMessage::Heartbeat { .. }
+            | PeerMessage::HeartbeatResponse { .. }
+            | PeerMessage::RepairResponse { .. }
+            | PeerMessage::StateDigest { .. } => self == Self::Known,
         }
     }
 }
@@ -111,21 +119,21 @@ impl Replica {
         effects: &mut Effects<Unsynced>,
     ) {
         if peer == self.config.replica {
-            return self.ignore(Ignored::UnknownReplica);
+            return self.ignore(IgnoreReason::UnknownReplica);
         }
         self.peers.connect(peer, process, version);
-        self.answered.remove(&peer);
+        self.confirmed_by.remove(&peer);
         if !self.members.contains(peer) {
-            // The peer must send its hello first.
-            return self.ignore(Ignored::UnknownReplica);
+            // The peer must send its `Hello` first.
+            return self.ignore(IgnoreReason::UnknownReplica);
         }
-        self.recall_from(peer, effects);
-        if self.admission.may_greet(peer) {
+        self.resend_repairs(peer, effects);
+        if self.admission.may_send_hello(peer) {
             let hello = self.hello();
             effects.send_gated(peer, hello);
         }
         if let Some((leadership, mut cx)) = self.leading(now, effects) {
-            leadership.greet(&mut cx, peer);
+            leadership.on_peer_connected(&mut cx, peer);
         }
     }
 
@@ -136,134 +144,146 @@ impl Replica {
         effects: &mut Effects<Unsynced>,
     ) {
         self.peers.disconnect(peer, process);
-        if !self.peers.has_link(peer) {
+        if !self.peers.has_connection(peer) {
             self.admission.on_peer_gone(peer);
             self.checkpoints.on_peer_gone(peer);
-            // Perhaps only this peer kept this process out. The others have answered, and are not asked again.
+            // This peer may have been the only one blocking this process. The others have responded and are
+            // not asked again.
             self.admit_if_known(effects);
         }
     }
 
-    /// What this replica knows of a peer's directory, unless the log has put another directory in its place.
-    fn known(&self, peer: ReplicaId) -> Option<&PeerSeen> {
+    /// Returns the known identity of a peer's data directory, unless the log has replaced that directory.
+    fn known(&self, peer: ReplicaId) -> Option<&PeerIdentity> {
         let seen = self.acceptor.meta().peers.get(&peer)?;
         let member = self.members.admitted(peer);
         let is_replaced = member.is_some_and(|member| member.incarnation != seen.incarnation);
         (!is_replaced).then_some(seen)
     }
 
-    /// What this replica knows of the sender of a message.
-    pub(super) fn standing(&self, from: ReplicaId, process: ProcessNonce) -> Standing {
+    /// Returns the trust level of a message's sender.
+    pub(super) fn trust_of(&self, from: ReplicaId, process: ProcessNonce) -> PeerTrust {
         match self.known(from) {
-            _ if self.peers.is_foreign(from, process) => Standing::Foreign,
-            _ if !self.members.contains(from) => match self.peers.is_kin(from, process) {
-                true => Standing::Kin,
-                false => Standing::Stranger,
+            _ if self.peers.is_foreign(from, process) => PeerTrust::Foreign,
+            _ if !self.members.contains(from) => match self.peers.is_same_cluster(from, process) {
+                true => PeerTrust::NonMember,
+                false => PeerTrust::Unverified,
             },
-            Some(known) if known.process == process => Standing::Known,
-            Some(known) if self.peers.is_connected(from, known.process) => Standing::KeptOut,
-            Some(_) => Standing::Unknown,
-            None if self.members.admitted(from).is_some() => Standing::Unknown,
-            None => Standing::Known,
+            Some(known) if known.process == process => PeerTrust::Known,
+            Some(known) if self.peers.is_connected(from, known.process) => PeerTrust::Duplicate,
+            Some(_) => PeerTrust::Unknown,
+            None if self.members.admitted(from).is_some() => PeerTrust::Unknown,
+            None => PeerTrust::Known,
         }
     }
 
-    /// Compares what a peer says of its directory with what this replica has on disk about it. The answer also names
+    /// Checks a peer's `Hello` against the persisted identity of its data directory. The response includes
     /// the highest ballot and slot that the peer has acknowledged to this process.
     pub(super) fn on_hello(
         &mut self,
         now: Now,
         from: ReplicaId,
-        came: PeerSeen,
-        (claim, descent, accepted_up_to): (Claim, &Descent, Slot),
+        identity: PeerIdentity,
+        (claim, cluster, accepted_up_to): (AdmissionClaim, &ClusterIdentity, Slot),
         effects: &mut Effects<Unsynced>,
     ) {
-        let process = came.process;
-        let of_other_state = self.of_other_state(from, descent, accepted_up_to);
-        self.peers.set_foreign(from, process, of_other_state.is_some());
-        if let Some(text) = of_other_state.or_else(|| self.of_other_founders(from, came, claim, descent)) {
-            let is_news = self
+        let process = identity.process;
+        let cluster_mismatch = self.cluster_mismatch(from, cluster, accepted_up_to);
+        self.peers.set_foreign(from, process, cluster_mismatch.is_some());
+        if let Some(text) =
+            cluster_mismatch.or_else(|| self.initial_members_mismatch(from, identity, claim, cluster))
+        {
+            let is_new = self
                 .peers
-                .turn_away(from, process, Finding::Contradiction(text.clone()));
-            if is_news {
+                .reject(from, process, HandshakeResult::Contradiction(text.clone()));
+            if is_new {
                 effects.notice(Notice::PeerContradicted { contradiction: text });
             }
-            return self.ignore(Ignored::OtherCluster);
+            return self.ignore(IgnoreReason::OtherCluster);
         }
-        if descent.lineage.is_some() && descent.lineage == self.machine.lineage() {
-            self.peers.note_kin(from, process);
+        if cluster.cluster_id.is_some() && cluster.cluster_id == self.machine.cluster_id() {
+            self.peers.note_same_cluster(from, process);
         }
-        if let Claim::Admitted(slot) = claim
+        if let AdmissionClaim::Admitted(slot) = claim
             && slot > self.machine.applied_up_to()
         {
-            self.hear_decided(now, from, slot, effects);
-            return self.ignore(Ignored::NotApplied);
+            self.on_peer_decided_prefix(now, from, slot, effects);
+            return self.ignore(IgnoreReason::NotApplied);
         }
-        // This replica's answer makes a non-member stop taking part, so only an admitted replica may give it.
-        if !self.members.contains(from) && self.admission != Admission::Admitted {
-            return self.ignore(Ignored::NotAdmitted);
+        // The response makes a non-member stop participating, so only an admitted replica may send it.
+        if !self.members.contains(from) && self.admission != AdmissionState::Admitted {
+            return self.ignore(IgnoreReason::NotAdmitted);
         }
-        let finding = match self.standing(from, came.process) {
-            Standing::KeptOut => Finding::KeptOut,
-            _ => self.compare(from, came, claim, descent),
+        let result = match self.trust_of(from, identity.process) {
+            PeerTrust::Duplicate => HandshakeResult::DuplicateProcess,
+            _ => self.compare(from, identity, claim, cluster),
         };
-        if claim == Claim::Refused {
-            self.peers.note_applicant(from, came);
-            if finding != Finding::KeptOut
-                && let Role::Leader(leadership) = &mut self.role
+        if claim == AdmissionClaim::Rejected {
+            self.peers.note_applicant(from, identity);
+            if result != HandshakeResult::DuplicateProcess
+                && let PaxosRole::Leader(leadership) = &mut self.role
             {
-                leadership.paxos.forget_heard(from);
+                leadership.paxos.forget_follower(from);
             }
         }
-        let notice = match &finding {
-            Finding::Consistent if self.is_writable() => {
-                self.acceptor.note_peer(from, came);
+        let notice = match &result {
+            HandshakeResult::Consistent if self.is_writable() => {
+                self.acceptor.note_peer(from, identity);
                 None
             }
-            // A confirmation that is not stored would let an older copy pass after a restart. The peer asks again.
-            Finding::Consistent => return self.ignore(Ignored::NotWritable),
-            Finding::Outlives(_) | Finding::Applies | Finding::AppliesAnew => None,
-            Finding::KeptOut => Some(Notice::PeerKeptOut { peer: from }),
-            Finding::Contradiction(_) if !self.members.contains(from) => {
-                Some(Notice::NoMember { peer: from })
+            // An unpersisted confirmation would let an older copy pass after a restart. The peer retries.
+            HandshakeResult::Consistent => return self.ignore(IgnoreReason::NotWritable),
+            HandshakeResult::StartCounterBehind(_)
+            | HandshakeResult::AwaitsReadmission
+            | HandshakeResult::AwaitsAdmission => None,
+            HandshakeResult::DuplicateProcess => Some(Notice::DuplicatePeerProcess { peer: from }),
+            HandshakeResult::Contradiction(_) if !self.members.contains(from) => {
+                Some(Notice::NonMemberConnected { peer: from })
             }
-            Finding::Contradiction(text) => Some(Notice::PeerContradicted {
+            HandshakeResult::Contradiction(text) => Some(Notice::PeerContradicted {
                 contradiction: text.clone(),
             }),
         };
-        if let Some(notice) = notice.filter(|_| claim != Claim::Refused)
-            && self.peers.turn_away(from, came.process, finding.clone())
+        if let Some(notice) = notice.filter(|_| claim != AdmissionClaim::Rejected)
+            && self.peers.reject(from, identity.process, result.clone())
         {
             effects.notice(notice);
         }
-        let is_known = finding == Finding::Consistent;
-        // While an earlier process is still there, what it acknowledges says nothing about a later one.
-        let Acknowledged { ballot, slot } = match finding {
-            Finding::KeptOut => Acknowledged::default(),
+        let is_known = result == HandshakeResult::Consistent;
+        // While an earlier process is still running, its acknowledgements say nothing about a later one.
+        let PeerAck { ballot, slot } = match result {
+            HandshakeResult::DuplicateProcess => PeerAck::default(),
             _ => self.peers.acknowledged(from),
         };
-        let answer = Message::HelloAnswer {
-            start: came.start,
-            process: came.process,
-            finding,
+        let response = PeerMessage::HelloResponse {
+            start: identity.start,
+            process: identity.process,
+            result,
             ballot,
             slot,
             promised: self.acceptor.promised(),
         };
-        effects.send_gated(from, answer);
+        effects.send_gated(from, response);
         if is_known {
-            self.tell_last_state(from, effects);
+            self.send_last_digest(from, effects);
         }
     }
 
-    /// Why a process is ignored: it has the state of another coordinator of the same name, or of this one before or
-    /// after a restore. It gets no answer, or each cluster would refuse the other's directories as replaced.
-    fn of_other_state(&self, from: ReplicaId, descent: &Descent, accepted_up_to: Slot) -> Option<String> {
-        let (theirs, ours) = (descent.lineage?, self.machine.lineage()?);
+    /// Returns the reason to ignore a process that has the state of another cluster with the same name, or of
+    /// this cluster on the other side of a restore. It gets no response; otherwise each cluster would reject
+    /// the other's data directories as replaced.
+    fn cluster_mismatch(
+        &self,
+        from: ReplicaId,
+        cluster: &ClusterIdentity,
+        accepted_up_to: Slot,
+    ) -> Option<String> {
+        let (theirs, ours) = (cluster.cluster_id?, self.machine.cluster_id()?);
         if theirs != ours {
             return Some(format!(
-                "replica {from} has the state of another cluster with the same name ({theirs}, not {ours}): check the addresses under \
-                 `peers`, or start it on an empty directory"
+                "replica {from} has the state of another cluster with the same name (cluster id \
+                 {theirs}, expected {ours}); check the addresses in `peers`, or start it on an empty \
+                 data directory"
             ));
         }
         let stale = match restore_count_at(accepted_up_to).cmp(&self.machine.restore_count()) {
@@ -272,50 +292,60 @@ impl Replica {
             Ordering::Greater => self.config.replica,
         };
         Some(format!(
-            "replica {stale} has the state from before the cluster was restored, and replica {from} is not of the same cluster any more: stop \
-             replica {stale}, and start it on a directory that `synod restore directory` has made"
+            "replica {stale} has state from before the cluster was restored, so replica {from} is no \
+             longer in the same cluster; stop replica {stale} and start it on a data directory created \
+             by `synod restore directory`"
         ))
     }
 
-    /// The same if the founders differ. Without an answer, the process does not refuse its directory, and can use it
-    /// once its configuration is corrected.
-    fn of_other_founders(
+    /// Returns the reason to ignore a process with different initial members. Without a response, it does not
+    /// reject its data directory, and can use it once its configuration is fixed.
+    fn initial_members_mismatch(
         &self,
         from: ReplicaId,
-        came: PeerSeen,
-        claim: Claim,
-        descent: &Descent,
+        identity: PeerIdentity,
+        claim: AdmissionClaim,
+        cluster: &ClusterIdentity,
     ) -> Option<String> {
         let own = self.config.replica;
-        // Founders compare the members that they were started with. Later replicas learn the members from the log.
-        let is_founding = claim == Claim::First && self.members.changed_at() == Slot::ZERO;
-        let is_of_concern = self.members.contains(from) || !self.was_admitted();
+        // Only initial members compare their configured sets. Later replicas learn the membership from the
+        // log.
+        let is_founding = claim == AdmissionClaim::First && self.members.changed_at() == Slot::ZERO;
+        let is_relevant = self.members.contains(from) || !self.was_admitted();
         let is_wiped = self
             .known(from)
-            .is_some_and(|seen| seen.incarnation != came.incarnation);
-        let is_refused = matches!(self.admission, Admission::Refused { .. });
-        let is_misfit = is_founding && is_of_concern && !is_wiped && !is_refused;
-        (is_misfit && descent.founders != self.config.founders).then(|| {
+            .is_some_and(|seen| seen.incarnation != identity.incarnation);
+        let is_rejected = matches!(self.admission, AdmissionState::Rejected { .. });
+        let must_match = is_founding && is_relevant && !is_wiped && !is_rejected;
+        (must_match && cluster.initial_members != self.config.initial_members).then(|| {
             format!(
-                "other members: replica {from} was started with the replicas {}, replica {own} with {}: give every replica the same `peers`",
-                list(&descent.founders),
-                list(&self.config.founders)
+                "initial members differ: replica {from} was started with replicas {}, but replica \
+                 {own} with {}; configure the same `peers` on every replica",
+                list(&cluster.initial_members),
+                list(&self.config.initial_members)
             )
         })
     }
 
-    fn compare(&self, from: ReplicaId, came: PeerSeen, claim: Claim, descent: &Descent) -> Finding {
-        let PeerSeen {
+    fn compare(
+        &self,
+        from: ReplicaId,
+        identity: PeerIdentity,
+        claim: AdmissionClaim,
+        cluster: &ClusterIdentity,
+    ) -> HandshakeResult {
+        let PeerIdentity {
             incarnation,
             start,
             process,
-        } = came;
+        } = identity;
         let own = self.config.replica;
         let member = self.members.admitted(from);
-        if claim == Claim::Refused && member.is_none_or(|member| member.incarnation != incarnation) {
+        if claim == AdmissionClaim::Rejected && member.is_none_or(|member| member.incarnation != incarnation)
+        {
             return match self.members.contains(from) {
-                true => Finding::Applies,
-                false => Finding::AppliesAnew,
+                true => HandshakeResult::AwaitsReadmission,
+                false => HandshakeResult::AwaitsAdmission,
             };
         }
         let before = self.acceptor.meta().peers.get(&from);
@@ -323,39 +353,45 @@ impl Replica {
             before.filter(|before| before.incarnation != incarnation && before.start >= start)
             && member.is_some_and(|member| member.incarnation == incarnation)
         {
-            return Finding::Outlives(before.start);
+            return HandshakeResult::StartCounterBehind(before.start);
         }
         let contradiction = match self.known(from) {
             _ if !self.members.contains(from) => match self.members.removed(from) {
-                Some(slot) => format!("slot {slot} of the log has removed replica {from} from the cluster"),
+                Some(slot) => format!("replica {from} was removed from the cluster in slot {slot}"),
                 None => format!(
-                    "replica {from} is new to this cluster, which consists of the replicas {}",
+                    "replica {from} is new to this cluster, whose members are replicas {}",
                     list(self.members.voters())
                 ),
             },
-            // The replicas that knew its directory may have been removed.
-            None if member.is_none() && !descent.was_admitted && self.members.changed_at() != Slot::ZERO => {
+            // The replicas that knew its data directory may have been removed.
+            None if member.is_none() && !cluster.was_admitted && self.members.changed_at() != Slot::ZERO => {
                 format!(
-                    "replica {from} came with a directory that never took part, and the cluster has gone on without it: perhaps it was wiped"
+                    "replica {from} has a data directory that was never admitted, and the membership \
+                     has changed since the cluster was created; it may have been wiped"
                 )
             }
             _ if member.is_some_and(|member| member.incarnation != incarnation) => format!(
-                "replica {from} came with directory {incarnation}, but the log has admitted it on another one"
+                "replica {from} has data directory {incarnation}, but the log admitted it on another \
+                 one"
             ),
             Some(seen) if seen.incarnation != incarnation => format!(
-                "replica {from} came with directory {incarnation}, but replica {own} knows it with directory {}: the directory was wiped or replaced",
+                "replica {from} has data directory {incarnation}, but replica {own} knows it with data \
+                 directory {}: the directory was wiped or replaced",
                 seen.incarnation
             ),
             Some(seen) if seen.start > start => format!(
-                "replica {from} came in its start {start}, but replica {own} has seen start {}: an older copy of the directory was put back",
+                "replica {from} has start counter {start}, but replica {own} has seen {}: the data \
+                 directory was rolled back to an older copy",
                 seen.start
             ),
             Some(seen) if seen.start == start && seen.process != process => format!(
-                "replica {from} came in its start {start} as process {process}, but replica {own} has seen process {} in that start: two processes run on copies of one directory, or an older copy was put back",
+                "replica {from} has start counter {start} as process {process}, but replica {own} has \
+                 seen process {} with that counter: two processes are running on copies of one data \
+                 directory, or it was rolled back to an older copy",
                 seen.process
             ),
-            _ => return Finding::Consistent,
+            _ => return HandshakeResult::Consistent,
         };
-        Finding::Contradiction(contradiction)
+        HandshakeResult::Contradiction(contradiction)
     }
 }

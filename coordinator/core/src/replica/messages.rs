@@ -1,14 +1,14 @@
-//! Handles the envelopes of other replicas, in protocol order: pre-vote, phase 1, phase 2 at the acceptor, heartbeats
-//! at the follower. The handshake that comes first is in `handshake` and `admission`.
+//! Handlers for peer messages, in protocol order: pre-vote, phase 1, phase 2 on the acceptor, and heartbeats
+//! on the follower. The preceding handshake is in `handshake` and `admission`.
 
-use super::handshake::Standing;
-use super::{Ignored, Replica, Role};
+use super::handshake::PeerTrust;
+use super::{IgnoreReason, PaxosRole, Replica};
 use crate::effects::{Effects, Notice, Unsynced};
-use crate::paxos::acceptor::AcceptVerdict;
-use crate::paxos::durable::PeerSeen;
-use crate::paxos::proposer::{Candidate, Heard, PhaseOne, Report};
-use crate::paxos::{Ballot, Envelope, Message, Slot};
-use crate::peers::Acknowledged;
+use crate::paxos::acceptor::AcceptResult;
+use crate::paxos::durable::PeerIdentity;
+use crate::paxos::proposer::{Candidate, FollowerProgress, PhaseOneStatus, PromiseReport};
+use crate::paxos::{Ballot, Envelope, PeerMessage, Slot};
+use crate::peers::PeerAck;
 use crate::time::Now;
 use bytes::Bytes;
 use synod_proto::ids::ReplicaId;
@@ -22,134 +22,142 @@ impl Replica {
             message,
         } = envelope;
         if to != self.config.replica {
-            return self.ignore(Ignored::UnknownReplica);
+            return self.ignore(IgnoreReason::UnknownReplica);
         }
         if !is_plausible(from, &message)
             || !names_real_slots(&message)
-            || (from == to && !is_own_acceptors(&message))
+            || (from == to && !is_acceptor_response(&message))
         {
-            return self.ignore(Ignored::Malformed);
+            return self.ignore(IgnoreReason::Malformed);
         }
-        let standing = match from == to {
-            true => Standing::Known,
-            false => self.standing(from, process),
+        let trust = match from == to {
+            true => PeerTrust::Known,
+            false => self.trust_of(from, process),
         };
-        // A refused replica that waits for its admission takes the answer to its hello as a receipt, from anybody.
-        let is_receipt = matches!(message, Message::HelloAnswer { .. }) && self.is_applicant();
-        if !standing.may_say(&message) && !is_receipt {
-            if matches!(standing, Standing::Unknown | Standing::Kin) {
-                self.hear_decided(now, from, decided_according_to(&message), effects);
+        // A rejected replica that awaits admission accepts a handshake response from any sender as a receipt.
+        let is_receipt = matches!(message, PeerMessage::HelloResponse { .. }) && self.is_applicant();
+        if !trust.may_send(&message) && !is_receipt {
+            if matches!(trust, PeerTrust::Unknown | PeerTrust::NonMember) {
+                self.on_peer_decided_prefix(now, from, decided_according_to(&message), effects);
             }
-            return self.ignore(match standing {
-                Standing::Stranger | Standing::Kin => Ignored::UnknownReplica,
-                Standing::Foreign => Ignored::OtherCluster,
-                _ => Ignored::UnknownProcess,
+            return self.ignore(match trust {
+                PeerTrust::Unverified | PeerTrust::NonMember => IgnoreReason::UnknownReplica,
+                PeerTrust::Foreign => IgnoreReason::OtherCluster,
+                _ => IgnoreReason::UnknownProcess,
             });
         }
         match message {
-            Message::Hello {
+            PeerMessage::Hello {
                 incarnation,
                 claim,
-                descent,
+                cluster_identity,
                 start,
                 process,
                 accepted_up_to,
                 ..
             } => {
-                let seen = PeerSeen {
+                let seen = PeerIdentity {
                     incarnation,
                     start,
                     process,
                 };
-                self.on_hello(now, from, seen, (claim, &descent, accepted_up_to), effects);
+                self.on_hello(
+                    now,
+                    from,
+                    seen,
+                    (claim, &cluster_identity, accepted_up_to),
+                    effects,
+                );
             }
-            Message::HelloAnswer {
+            PeerMessage::HelloResponse {
                 start,
                 process,
-                finding,
+                result,
                 ballot,
                 slot,
                 promised,
             } => {
-                self.on_hello_answer(
+                self.on_hello_response(
                     now,
                     from,
                     (start, process),
-                    (finding, promised),
-                    Acknowledged { ballot, slot },
+                    (result, promised),
+                    PeerAck { ballot, slot },
                     effects,
                 );
             }
-            Message::PreVote { attempt } => self.on_pre_vote(now, from, attempt, effects),
-            Message::PreVoteAnswer {
+            PeerMessage::PreVote { attempt } => self.on_pre_vote(now, from, attempt, effects),
+            PeerMessage::PreVoteResponse {
                 attempt,
                 granted,
                 round,
                 decided_up_to,
             } => {
-                self.election.see_round(round);
-                self.hear_decided(now, from, decided_up_to, effects);
-                self.on_pre_vote_answer(now, from, attempt, granted, effects);
+                self.election.observe_round(round);
+                self.on_peer_decided_prefix(now, from, decided_up_to, effects);
+                self.on_pre_vote_response(now, from, attempt, granted, effects);
             }
-            Message::Prepare { ballot, above } => self.on_prepare(now, from, ballot, above, effects),
-            Message::Promise {
+            PeerMessage::Prepare { ballot, above } => self.on_prepare(now, from, ballot, above, effects),
+            PeerMessage::Promise {
                 ballot,
                 decided_up_to,
                 first_retained,
                 accepted,
                 unreadable,
             } => {
-                let report = Report::new(decided_up_to, first_retained, accepted, unreadable);
+                let report = PromiseReport::new(decided_up_to, first_retained, accepted, unreadable);
                 self.on_promise(now, from, ballot, report, effects);
             }
-            Message::Accept {
+            PeerMessage::Accept {
                 ballot,
                 slot,
                 value,
                 decided_up_to,
             } => {
                 self.on_accept(now, from, ballot, (slot, &value), decided_up_to, effects);
-                self.postpone_decided(ballot, decided_up_to);
+                self.defer_decided(ballot, decided_up_to);
             }
-            Message::Accepted { ballot, slot } => self.on_accepted(now, from, ballot, slot, effects),
-            Message::Nack { ballot, promised } => self.on_nack(now, ballot, promised, effects),
-            Message::Heartbeat {
+            PeerMessage::Accepted { ballot, slot } => self.on_accepted(now, from, ballot, slot, effects),
+            PeerMessage::Nack { ballot, promised } => self.on_nack(now, ballot, promised, effects),
+            PeerMessage::Heartbeat {
                 ballot,
                 decided_up_to,
                 sequence,
                 has_quorum,
             } => {
                 self.on_heartbeat(now, from, ballot, (sequence, has_quorum), decided_up_to, effects);
-                self.hear_decided_by_leader(now, ballot, decided_up_to, effects);
+                self.on_leader_decided_prefix(now, ballot, decided_up_to, effects);
             }
-            Message::HeartbeatAnswer {
+            PeerMessage::HeartbeatResponse {
                 ballot,
                 sequence,
                 wall,
                 decided_up_to,
             } => {
-                let heard = Heard {
+                let progress = FollowerProgress {
                     at: now.monotonic,
                     sequence,
                     wall,
                     decided_up_to,
                 };
-                self.on_heartbeat_answer(now, from, ballot, heard, effects);
+                self.on_heartbeat_response(now, from, ballot, progress, effects);
             }
-            Message::CatchUp { above } => self.on_catch_up(from, above, effects),
-            Message::Decided {
+            PeerMessage::CatchUp { above } => self.on_catch_up(from, above, effects),
+            PeerMessage::Decided {
                 first,
                 values,
                 decided_up_to,
             } => {
                 self.on_decided(now, from, first, values, decided_up_to, effects);
             }
-            Message::Recall { slot } => self.on_recall(from, slot, effects),
-            Message::Recalled { slot, accepted } => self.on_recalled(from, slot, accepted, effects),
-            Message::State { slot, digest } => self.on_state(from, slot, digest, effects),
-            Message::Piece(piece) => self.on_piece(from, piece, effects),
-            Message::NextPiece(place) => self.on_next_piece(from, place, effects),
-            Message::TooOld(needed) => self.on_too_old(needed, effects),
+            PeerMessage::Repair { slot } => self.on_repair_request(from, slot, effects),
+            PeerMessage::RepairResponse { slot, accepted } => {
+                self.on_repair_response(from, slot, accepted, effects);
+            }
+            PeerMessage::StateDigest { slot, digest } => self.on_digest(from, slot, digest, effects),
+            PeerMessage::Chunk(chunk) => self.on_chunk(from, chunk, effects),
+            PeerMessage::NextChunk(position) => self.on_next_chunk(from, position, effects),
+            PeerMessage::TooOld(needed) => self.on_too_old(needed, effects),
         }
     }
 
@@ -160,45 +168,45 @@ impl Replica {
         let attempt = self
             .election
             .begin_attempt(own, now.monotonic, &self.config.timing, &mut self.random);
-        self.role = Role::Follower { leader: None };
+        self.role = PaxosRole::Follower { leader: None };
         if self.election.has_quorum(&self.members) {
             return self.begin_phase_one(now, effects);
         }
         for peer in self.others() {
-            effects.send_early(peer, Message::PreVote { attempt });
+            effects.send_early(peer, PeerMessage::PreVote { attempt });
         }
     }
 
     fn on_pre_vote(&mut self, now: Now, from: ReplicaId, attempt: u64, effects: &mut Effects<Unsynced>) {
-        // If one of the two was removed, perhaps only the other knows. The answer says how far the log is decided, so
-        // that the removed one asks for the entries, and finds its removal.
+        // If either replica was removed, only the other may know. The response carries the decided prefix, so
+        // that the removed one catches up and learns of its removal.
         let is_of_members = [self.config.replica, from]
             .iter()
             .all(|one| self.members.contains(*one));
-        if is_of_members && !self.may_take_part() {
+        if is_of_members && !self.may_participate() {
             return;
         }
         let timing = self.config.timing;
         let granted = match &self.role {
-            Role::Leader(leadership) => {
+            PaxosRole::Leader(leadership) => {
                 !leadership
                     .paxos
-                    .has_quorum(now.monotonic, timing.election_timeout_us_min, &self.members)
+                    .has_quorum(now.monotonic, timing.min_election_timeout_us, &self.members)
             }
             _ => self.election.would_promise(now.monotonic, &timing),
         };
-        let round = self.election.round_max.max(self.acceptor.promised().round);
+        let round = self.election.max_round.max(self.acceptor.promised().round);
         let decided_up_to = self.acceptor.meta().decided_up_to;
-        let answer = Message::PreVoteAnswer {
+        let response = PeerMessage::PreVoteResponse {
             attempt,
             granted: granted && is_of_members,
             round,
             decided_up_to,
         };
-        effects.send_early(from, answer);
+        effects.send_early(from, response);
     }
 
-    fn on_pre_vote_answer(
+    fn on_pre_vote_response(
         &mut self,
         now: Now,
         from: ReplicaId,
@@ -206,11 +214,11 @@ impl Replica {
         granted: bool,
         effects: &mut Effects<Unsynced>,
     ) {
-        let is_waiting = matches!(self.role, Role::Follower { leader: None });
+        let is_waiting = matches!(self.role, PaxosRole::Follower { leader: None });
         if !granted || !is_waiting || !self.election.on_granted(attempt, from, &self.members) {
-            return self.ignore(Ignored::StaleAnswer);
+            return self.ignore(IgnoreReason::StaleResponse);
         }
-        if self.may_take_part() {
+        if self.may_participate() {
             self.begin_phase_one(now, effects);
         }
     }
@@ -220,24 +228,24 @@ impl Replica {
     pub(super) fn begin_phase_one(&mut self, now: Now, effects: &mut Effects<Unsynced>) {
         let round = self
             .election
-            .round_max
+            .max_round
             .max(self.acceptor.promised().round)
             .saturating_add(1);
-        self.election.see_round(round);
+        self.election.observe_round(round);
         let ballot = Ballot {
             round,
             replica: self.config.replica,
             start: self.acceptor.meta().start,
         };
         let above = self.acceptor.meta().decided_up_to;
-        let deadline = now.monotonic.plus(self.config.timing.election_timeout_us_max);
-        self.role = Role::Candidate(Candidate::new(ballot, deadline, self.members.changed_at()));
-        // Not before the count of starts is on disk. It may have risen a moment ago, and a process that did not find it there would use this
-        // ballot again.
+        let deadline = now.monotonic.plus(self.config.timing.max_election_timeout_us);
+        self.role = PaxosRole::Candidate(Candidate::new(ballot, deadline, self.members.changed_at()));
+        // Wait until the start counter is synced. It may just have been raised, and a later process that did
+        // not find it on disk would reuse this ballot.
         for peer in self.others() {
-            effects.send_gated(peer, Message::Prepare { ballot, above });
+            effects.send_gated(peer, PeerMessage::Prepare { ballot, above });
         }
-        // This replica's own promise counts like any other: once it is on disk.
+        // Like any other, this replica's own promise counts only once it is synced.
         let promise = self.acceptor.on_prepare(ballot, above);
         effects.send_gated(self.config.replica, promise);
     }
@@ -250,20 +258,24 @@ impl Replica {
         above: Slot,
         effects: &mut Effects<Unsynced>,
     ) {
-        if !self.may_take_part() {
+        if !self.may_participate() {
             return;
         }
-        self.election.see_round(ballot.round);
-        let answer = self.acceptor.on_prepare(ballot, above);
-        if matches!(answer, Message::Promise { .. }) {
+        self.election.observe_round(ballot.round);
+        let response = self.acceptor.on_prepare(ballot, above);
+        if matches!(response, PeerMessage::Promise { .. }) {
             if self.own_ballot().is_some_and(|own| own < ballot) {
-                self.step_down(now, "another replica stands with a higher ballot", effects);
+                self.step_down(
+                    now,
+                    "another replica is a candidate with a higher ballot",
+                    effects,
+                );
             }
-            // The candidate gets time to win before this replica stands for election itself.
+            // Give the candidate time to win before starting an election here.
             self.election
-                .rest(now.monotonic, &self.config.timing, &mut self.random);
+                .reset_timer(now.monotonic, &self.config.timing, &mut self.random);
         }
-        effects.send_gated(from, answer);
+        effects.send_gated(from, response);
     }
 
     fn on_promise(
@@ -271,50 +283,53 @@ impl Replica {
         now: Now,
         from: ReplicaId,
         ballot: Ballot,
-        report: Report,
+        report: PromiseReport,
         effects: &mut Effects<Unsynced>,
     ) {
         self.peers.acknowledge(from, ballot, Slot::ZERO);
         let decided_up_to = self.acceptor.meta().decided_up_to;
-        let Role::Candidate(candidate) = &mut self.role else {
-            return self.ignore(Ignored::StaleBallot);
+        let PaxosRole::Candidate(candidate) = &mut self.role else {
+            return self.ignore(IgnoreReason::StaleBallot);
         };
         if candidate.ballot != ballot {
-            return self.ignore(Ignored::StaleBallot);
+            return self.ignore(IgnoreReason::StaleBallot);
         }
         if !report.is_plausible(decided_up_to) {
-            return self.ignore(Ignored::Malformed);
+            return self.ignore(IgnoreReason::Malformed);
         }
         candidate.on_promise(from, report);
-        self.look_at_phase_one(now, effects);
+        self.check_phase_one(now, effects);
     }
 
-    /// Checks whether phase 1 is done: after each promise, and when the candidate's decided prefix has grown.
-    pub(super) fn look_at_phase_one(&mut self, now: Now, effects: &mut Effects<Unsynced>) {
-        let Role::Candidate(candidate) = &self.role else {
+    /// Checks whether phase 1 is complete. Called after each promise and when the candidate's decided prefix
+    /// grows.
+    pub(super) fn check_phase_one(&mut self, now: Now, effects: &mut Effects<Unsynced>) {
+        let PaxosRole::Candidate(candidate) = &self.role else {
             return;
         };
         let ballot = candidate.ballot;
         if candidate.members_at != self.members.changed_at() {
-            // The former members gave the promises so far, which say nothing of the slots above the change.
+            // The promises so far came from the previous members and do not cover the slots above the change.
             return self.begin_phase_one(now, effects);
         }
         match candidate.phase_one(self.acceptor.meta().decided_up_to, &self.members) {
-            PhaseOne::NeedsPromises | PhaseOne::NeedsReadable(_) => {}
-            PhaseOne::NeedsSlots(replica, up_to) => self.hear_decided(now, replica, up_to, effects),
-            PhaseOne::Done(values) => self.begin_leading(now, ballot, values, effects),
+            PhaseOneStatus::NeedsPromises | PhaseOneStatus::NeedsReadable(_) => {}
+            PhaseOneStatus::NeedsSlots(replica, up_to) => {
+                self.on_peer_decided_prefix(now, replica, up_to, effects);
+            }
+            PhaseOneStatus::Done(values) => self.begin_leading(now, ballot, values, effects),
         }
     }
 
     fn on_nack(&mut self, now: Now, ballot: Ballot, promised: Ballot, effects: &mut Effects<Unsynced>) {
-        self.election.see_round(promised.round);
+        self.election.observe_round(promised.round);
         if self.own_ballot() != Some(ballot) {
-            return self.ignore(Ignored::StaleBallot);
+            return self.ignore(IgnoreReason::StaleBallot);
         }
         self.step_down(now, "another replica has promised a higher ballot", effects);
     }
 
-    // ---- phase 2, at the acceptor ----
+    // ---- phase 2, on the acceptor ----
 
     fn on_accept(
         &mut self,
@@ -325,30 +340,30 @@ impl Replica {
         decided_up_to: Slot,
         effects: &mut Effects<Unsynced>,
     ) {
-        if !self.may_take_part() {
+        if !self.may_participate() {
             return;
         }
         match self.acceptor.on_accept(ballot, slot, value) {
-            AcceptVerdict::Accepted => {
+            AcceptResult::Accepted => {
                 if !self.withholds_vote_above(decided_up_to) {
                     self.follow(now, ballot, effects);
                 }
-                effects.send_gated(from, Message::Accepted { ballot, slot });
+                effects.send_gated(from, PeerMessage::Accepted { ballot, slot });
             }
-            AcceptVerdict::Nack(promised) => {
-                effects.send_gated(from, Message::Nack { ballot, promised });
+            AcceptResult::Nack(promised) => {
+                effects.send_gated(from, PeerMessage::Nack { ballot, promised });
             }
-            AcceptVerdict::TooFarAhead => self.ignore(Ignored::TooFarAhead),
-            AcceptVerdict::Lost => self.ignore(Ignored::LostSlot),
-            AcceptVerdict::Superseded => self.ignore(Ignored::StaleSlot),
-            AcceptVerdict::Conflict => {
+            AcceptResult::TooFarAhead => self.ignore(IgnoreReason::TooFarAhead),
+            AcceptResult::Lost => self.ignore(IgnoreReason::LostSlot),
+            AcceptResult::Superseded => self.ignore(IgnoreReason::StaleSlot),
+            AcceptResult::Conflict => {
                 effects.notice(Notice::Conflict { from, slot, ballot });
-                self.ignore(Ignored::Conflict);
+                self.ignore(IgnoreReason::Conflict);
             }
         }
     }
 
-    // ---- heartbeats, at the follower ----
+    // ---- heartbeats, on the follower ----
 
     fn on_heartbeat(
         &mut self,
@@ -359,42 +374,43 @@ impl Replica {
         decided_up_to: Slot,
         effects: &mut Effects<Unsynced>,
     ) {
-        self.election.see_round(ballot.round);
+        self.election.observe_round(ballot.round);
         if ballot < self.acceptor.promised() {
-            if self.may_take_part() {
+            if self.may_participate() {
                 let promised = self.acceptor.promised();
-                effects.send_gated(from, Message::Nack { ballot, promised });
+                effects.send_gated(from, PeerMessage::Nack { ballot, promised });
             }
-            return self.ignore(Ignored::StaleBallot);
+            return self.ignore(IgnoreReason::StaleBallot);
         }
         if self.withholds_vote_above(decided_up_to) {
-            return self.ignore(Ignored::LostSlot);
+            return self.ignore(IgnoreReason::LostSlot);
         }
         if !has_quorum {
-            if matches!(self.role, Role::Follower { leader: Some(known) } if known == ballot) {
-                self.role = Role::Follower { leader: None };
+            if matches!(self.role, PaxosRole::Follower { leader: Some(known) } if known == ballot) {
+                self.role = PaxosRole::Follower { leader: None };
                 self.election
-                    .hurry(now.monotonic, &self.config.timing, &mut self.random);
+                    .expedite_election(now.monotonic, &self.config.timing, &mut self.random);
             }
-            // A leader that looks for its quorum is answered, so that it can find one.
+            // Still respond to a leader without a quorum, so that it can regain one.
         } else {
             self.follow(now, ballot, effects);
         }
-        // A replica that is not admitted may have forgotten promises, so it must not confirm a leader.
-        if self.may_take_part() {
-            let answer = Message::HeartbeatAnswer {
+        // A replica that is not admitted may have lost promises, so it must not confirm a leader.
+        if self.may_participate() {
+            let response = PeerMessage::HeartbeatResponse {
                 ballot,
                 sequence,
                 wall: now.wall,
                 decided_up_to: self.acceptor.meta().decided_up_to,
             };
-            effects.send_early(from, answer);
+            effects.send_early(from, response);
         }
     }
 
-    /// Whether this replica has lost the record of a decided slot above `decided_up_to`, and so does not vote on that
-    /// slot. A leader that has decided no more may wait for this vote. If no other replica votes either, this one's
-    /// answers must not keep the leader in office: another leader may reach a quorum that can decide the slot.
+    /// Returns whether this replica lost the record of a decided slot above `decided_up_to`, and so does not
+    /// accept in that slot. A leader at that prefix may be waiting for it. If no other replica accepts
+    /// either, this one's responses must not keep that leader in power: another leader may reach a quorum
+    /// that can decide the slot.
     fn withholds_vote_above(&self, decided_up_to: Slot) -> bool {
         self.acceptor.lacks_decided_above(decided_up_to)
     }
@@ -404,50 +420,50 @@ impl Replica {
             return;
         }
         if self.own_ballot().is_some_and(|own| own < ballot) {
-            self.step_down(now, "another replica leads in a higher ballot", effects);
+            self.step_down(now, "another replica is the leader with a higher ballot", effects);
         }
         if self.own_ballot().is_some() {
             return;
         }
         self.election
-            .hear_leader(now.monotonic, &self.config.timing, &mut self.random);
-        if !matches!(self.role, Role::Follower { leader: Some(known) } if known == ballot) {
-            self.role = Role::Follower { leader: Some(ballot) };
+            .on_leader_contact(now.monotonic, &self.config.timing, &mut self.random);
+        if !matches!(self.role, PaxosRole::Follower { leader: Some(known) } if known == ballot) {
+            self.role = PaxosRole::Follower { leader: Some(ballot) };
             effects.notice(Notice::Following(ballot.replica));
         }
     }
 
     // ---- helpers ----
 
-    /// The ballot in which this replica leads or is a candidate.
+    /// Returns the ballot in which this replica is the leader or a candidate.
     pub(super) fn own_ballot(&self) -> Option<Ballot> {
         match &self.role {
-            Role::Follower { .. } => None,
-            Role::Candidate(candidate) => Some(candidate.ballot),
-            Role::Leader(leadership) => Some(leadership.paxos.ballot),
+            PaxosRole::Follower { .. } => None,
+            PaxosRole::Candidate(candidate) => Some(candidate.ballot),
+            PaxosRole::Leader(leadership) => Some(leadership.paxos.ballot),
         }
     }
 
     pub(super) fn on_time(&mut self, now: Now, effects: &mut Effects<Unsynced>) {
-        if now.monotonic >= self.hello_at && self.has_to_greet() {
-            self.say_hello(now, effects);
+        if now.monotonic >= self.hello_at && self.has_pending_handshake() {
+            self.send_hello(now, effects);
         }
         self.scrub(now, effects);
         match &self.role {
-            Role::Follower { .. } if now.monotonic >= self.election.deadline => {
-                if self.why_not_stand().is_none() {
+            PaxosRole::Follower { .. } if now.monotonic >= self.election.deadline => {
+                if self.candidacy_blocker().is_none() {
                     self.begin_pre_vote(now, effects);
                 } else {
-                    self.ask_as_learner(effects);
-                    self.role = Role::Follower { leader: None };
+                    self.poll_for_decided(effects);
+                    self.role = PaxosRole::Follower { leader: None };
                     self.election
-                        .rest(now.monotonic, &self.config.timing, &mut self.random);
+                        .reset_timer(now.monotonic, &self.config.timing, &mut self.random);
                 }
             }
-            Role::Candidate(candidate) if now.monotonic >= candidate.deadline => {
-                self.become_follower(Some(now), "no quorum promised in time", effects);
+            PaxosRole::Candidate(candidate) if now.monotonic >= candidate.deadline => {
+                self.become_follower(Some(now), "phase 1 timed out without a quorum", effects);
             }
-            Role::Leader(leadership) if now.monotonic >= leadership.paxos.heartbeat_at => {
+            PaxosRole::Leader(leadership) if now.monotonic >= leadership.paxos.heartbeat_at => {
                 self.on_heartbeat_time(now, effects);
             }
             _ => {}
@@ -455,70 +471,71 @@ impl Replica {
     }
 }
 
-/// Up to where the sender of this message knows the log as decided.
-fn decided_according_to(message: &Message) -> Slot {
+/// Returns the sender's decided prefix, if the message carries it.
+fn decided_according_to(message: &PeerMessage) -> Slot {
     match message {
-        Message::Prepare { above: up_to, .. }
-        | Message::PreVoteAnswer {
+        PeerMessage::Prepare { above: up_to, .. }
+        | PeerMessage::PreVoteResponse {
             decided_up_to: up_to, ..
         }
-        | Message::Promise {
+        | PeerMessage::Promise {
             decided_up_to: up_to, ..
         }
-        | Message::Accept {
+        | PeerMessage::Accept {
             decided_up_to: up_to, ..
         }
-        | Message::Heartbeat {
+        | PeerMessage::Heartbeat {
             decided_up_to: up_to, ..
         } => *up_to,
         _ => Slot::ZERO,
     }
 }
 
-/// Whether a replica may send this to itself: only its own acceptor's answers. With anything else it would count itself
-/// as its own peer: an answer to its own heartbeat would make a quorum, and its own hello an admission.
-fn is_own_acceptors(message: &Message) -> bool {
+/// Returns whether a replica may send this message to itself, which holds only for its acceptor's responses.
+/// With any other it would count itself as a peer: a response to its own heartbeat would form a quorum, and
+/// its own `Hello` would admit it.
+fn is_acceptor_response(message: &PeerMessage) -> bool {
     matches!(
         message,
-        Message::Promise { .. } | Message::Nack { .. } | Message::Accepted { .. }
+        PeerMessage::Promise { .. } | PeerMessage::Nack { .. } | PeerMessage::Accepted { .. }
     )
 }
 
-/// Whether a replica that follows the protocol could have sent this. Only the owner of a ballot may propose in it, and
-/// every round must leave room for a higher one.
-fn is_plausible(from: ReplicaId, message: &Message) -> bool {
+/// Returns whether a correct replica could have sent this message. Only a ballot's owner may propose in it,
+/// and every round must allow a higher one.
+fn is_plausible(from: ReplicaId, message: &PeerMessage) -> bool {
     match message {
-        Message::Prepare { ballot, .. }
-        | Message::Accept { ballot, .. }
-        | Message::Heartbeat { ballot, .. } => ballot.replica == from && ballot.is_proposable(),
-        Message::Promise { ballot, .. }
-        | Message::Accepted { ballot, .. }
-        | Message::HeartbeatAnswer { ballot, .. } => ballot.is_proposable(),
-        Message::Nack { promised, .. } => promised.is_proposable(),
-        Message::PreVoteAnswer { round, .. } => *round < Ballot::DECIDED.round,
-        Message::Recall { .. }
-        | Message::Recalled { .. }
-        | Message::Hello { .. }
-        | Message::HelloAnswer { .. }
-        | Message::PreVote { .. }
-        | Message::CatchUp { .. }
-        | Message::State { .. }
-        | Message::Piece(_)
-        | Message::NextPiece(_)
-        | Message::TooOld(_)
-        | Message::Decided { .. } => true,
+        PeerMessage::Prepare { ballot, .. }
+        | PeerMessage::Accept { ballot, .. }
+        | PeerMessage::Heartbeat { ballot, .. } => ballot.replica == from && ballot.is_proposable(),
+        PeerMessage::Promise { ballot, .. }
+        | PeerMessage::Accepted { ballot, .. }
+        | PeerMessage::HeartbeatResponse { ballot, .. } => ballot.is_proposable(),
+        PeerMessage::Nack { promised, .. } => promised.is_proposable(),
+        PeerMessage::PreVoteResponse { round, .. } => *round < Ballot::DECIDED.round,
+        PeerMessage::Repair { .. }
+        | PeerMessage::RepairResponse { .. }
+        | PeerMessage::Hello { .. }
+        | PeerMessage::HelloResponse { .. }
+        | PeerMessage::PreVote { .. }
+        | PeerMessage::CatchUp { .. }
+        | PeerMessage::StateDigest { .. }
+        | PeerMessage::Chunk(_)
+        | PeerMessage::NextChunk(_)
+        | PeerMessage::TooOld(_)
+        | PeerMessage::Decided { .. } => true,
     }
 }
 
-/// Slot 0 is before the first, and holds no value.
-fn names_real_slots(message: &Message) -> bool {
+/// Returns whether the message avoids slot 0, which holds no value.
+fn names_real_slots(message: &PeerMessage) -> bool {
     match message {
-        Message::Accept { slot, .. }
-        | Message::Accepted { slot, .. }
-        | Message::Decided { first: slot, .. }
-        | Message::Recall { slot }
-        | Message::Recalled { slot, .. } => *slot != Slot::ZERO,
-        Message::Promise {
+        PeerMessage::Accept { slot, .. }
+        | PeerMessage::Accepted { slot, .. }
+        | PeerMessage::Decided { first: slot, .. }
+        | PeerMessage::Repair { slot }
+        | PeerMessage::RepairResponse { slot, .. } => *slot != Slot::ZERO,
+        PeerMessage::Promise {
             accepted, unreadable, ..
         } => {
             let accepted = accepted.iter().map(|one| one.slot);

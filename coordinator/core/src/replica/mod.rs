@@ -1,48 +1,48 @@
-//! One replica: a member of the Paxos group, and the coordinator while it leads.
+//! A replica: a member of the Paxos group, and the transaction coordinator while it is the leader.
 //!
-//! [`Replica::step`] is the entrance. A replica's part in the log is in `messages` (elections, phase 1, the acceptor),
-//! `leading` (phase 2, and applying decided slots), `handover`, `catching_up` and `checkpoints`. `admission` and
-//! `handshake` say which data directories may take part. `scrub` and `states` find damage. Everything that only a
-//! leader does is in `leadership`.
+//! [`Replica::step`] is the entry point. The Paxos roles are in `messages` (elections, phase 1, the
+//! acceptor), `replication` (phase 2 and applying decided slots), `leader_transfer`, `catch_up` and
+//! `checkpoints`. `admission` and `handshake` determine which data directories may participate. `scrub` and
+//! `divergence` detect corruption. Leader-only work is in `leader`.
 
 mod admission;
-mod catching_up;
+mod catch_up;
 mod checkpoints;
-mod handover;
+mod divergence;
 mod handshake;
-mod leading;
+mod leader_transfer;
 mod messages;
+mod replication;
 mod scrub;
-mod states;
 mod status;
 #[cfg(test)]
 mod tests;
 
 pub use crate::config::{Config, Limits};
-pub use crate::ignored::Ignored;
-pub use crate::leadership::{DatabaseStatus, PARKED_COUNT_MAX, Queues, TOLD_COUNT_MAX};
+pub use crate::ignored::IgnoreReason;
+pub use crate::leader::{DatabaseStatus, LeaderQueueLengths, MAX_DELIVERY_BURST, MAX_PARKED};
 pub use crate::paxos::election::Timing;
-pub use admission::Admission;
-pub use status::{MemberPlace, MemberStatus, RoleName, Status};
+pub use admission::AdmissionState;
+pub use status::{CoreStatus, MemberRole, MemberStatus, RoleName};
 
-use checkpoints::Checkpoints;
-use scrub::Scrub;
-use states::States;
+use checkpoints::CheckpointState;
+use divergence::DivergenceDetector;
+use scrub::Scrubber;
 
 use crate::clocks::SteadyClock;
-use crate::effects::{Effects, Fetch, Notice, StepId, Told, Unsynced};
-use crate::leadership::{Context, Leadership, Remains};
-use crate::machine::Machine;
+use crate::effects::{Effects, Fetch, Notice, OutgoingResponse, StepId, Unsynced};
+use crate::leader::{DeferredDrop, LeaderContext, LeaderState};
 use crate::paxos::acceptor::Acceptor;
-use crate::paxos::durable::Recovered;
-use crate::paxos::election::Election;
+use crate::paxos::durable::RecoveredState;
+use crate::paxos::election::ElectionState;
 use crate::paxos::learner::Learner;
-use crate::paxos::members::Members;
+use crate::paxos::members::Membership;
 use crate::paxos::proposer::Candidate;
-use crate::paxos::recall::Recall;
-use crate::paxos::{Accepted, Ballot, Envelope, Message, Piece, Slot};
-use crate::peers::Peers;
+use crate::paxos::repair::SlotRepair;
+use crate::paxos::{AcceptedValue, Ballot, CheckpointChunk, Envelope, PeerMessage, Slot};
+use crate::peers::PeerTable;
 use crate::random::Random;
+use crate::state_machine::StateMachine;
 use crate::time::{Now, Timestamp};
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -51,102 +51,103 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 use synod_proto::command::Command;
 use synod_proto::ids::{ProcessNonce, ReplicaId, SessionId};
-use synod_proto::session::{DeliveryStatus, Intervention, MemberVerb, Refusal, Request};
+use synod_proto::session::{DeliveryStatus, MemberAction, OperatorAction, Rejection, SessionRequest};
 use synod_proto::version::ProtocolVersion;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Input {
+pub enum ReplicaInput {
     Tick,
-    /// An envelope from another replica; or from this replica to itself, after a sync.
+    /// A message from another replica, or from this replica to itself after a sync.
     Envelope(Envelope),
     PeerConnected {
         peer: ReplicaId,
-        /// The peer's process. Another process may run on a copy of the peer's directory, with its own link.
+        /// The peer's process. Another process may run on a copy of the peer's data directory, with its own
+        /// connection.
         process: ProcessNonce,
-        /// The newest version of the protocol that both know.
+        /// Newest protocol version that both sides support.
         version: ProtocolVersion,
     },
-    /// The link to this process of a peer is down, or was silent for so long that it counts as down. So a new process
-    /// of the peer may take its place. Elections do not look at links, except for a handover.
+    /// The connection to this peer process closed or timed out, so a new process of the peer may replace it.
+    /// Elections ignore connection state, except in a leader transfer.
     PeerDisconnected {
         peer: ReplicaId,
         process: ProcessNonce,
     },
     Request {
         session: SessionId,
-        request: Request,
+        request: SessionRequest,
     },
     SessionClosed(SessionId),
-    /// A fetch is done: the values of its slots from the first on, in order, and as many as were read; `None` if the
-    /// first could not be read.
+    /// A fetch completed with the values that were read, in order from its first slot, or `None` if that slot
+    /// was unreadable.
     Fetched {
         fetch: Fetch,
         values: Option<Vec<Bytes>>,
     },
-    /// The checkpoint that was asked for is on disk, or why it could not be written.
-    Checkpointed(Result<Checkpointed, String>),
-    /// Whether all checkpoints on disk can be read.
+    /// The requested checkpoint is on disk, or failed with this error.
+    Checkpointed(Result<WrittenCheckpoint, String>),
+    /// Whether all checkpoints on disk are readable.
     Verified(bool),
-    PieceRead {
+    ChunkRead {
         to: ReplicaId,
-        piece: Piece,
+        chunk: CheckpointChunk,
     },
-    /// What became of a piece of a peer's checkpoint.
-    Kept(Kept),
-    /// The log could not be written.
+    /// The result of storing a chunk of a peer's checkpoint.
+    ChunkStored(StoreChunkResult),
+    /// A log write failed.
     WriteFailed {
         text: String,
         kind: WriteFailure,
     },
-    /// The write that found no room in the log, or took very long, is on disk now, and later writes follow it.
-    RoomAgain,
-    /// The process is about to end: resign, so that another replica leads soon.
+    /// The write that stalled or ran out of disk space has completed, and later writes continue.
+    WritesResumed,
+    /// The process is shutting down. The replica steps down so that another one takes over quickly.
     Drain,
 }
 
-/// A checkpoint that is on disk.
+/// A checkpoint that was written to disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Checkpointed {
-    /// The length of its file, in bytes.
+pub struct WrittenCheckpoint {
+    /// File size, in bytes.
     pub bytes: u64,
-    /// The log may drop the slots up to this one.
-    pub forgotten_up_to: Slot,
+    /// The log may be compacted up to this slot.
+    pub compacted_up_to: Slot,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Kept {
-    /// The piece is on disk, and others follow.
-    Piece,
-    /// It was the last piece. The state is now a checkpoint of this replica.
-    Whole(Box<Machine>),
-    /// The piece could not be written, or the pieces together are no valid state.
-    Nothing,
+pub enum StoreChunkResult {
+    /// The chunk is on disk, and more follow.
+    Partial,
+    /// The last chunk is on disk, and the state is now a local checkpoint.
+    Complete(Box<StateMachine>),
+    /// The chunk could not be written, or the chunks do not form a valid state.
+    Failed,
 }
 
-/// Why the log could not be written.
+/// The kind of a log write failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum WriteFailure {
-    /// The disk has no room for the batch, or the write takes very long. Everything that rests on the batch waits until
-    /// it is on disk. Meanwhile the replica stays up, read-only.
+    /// The disk is full or the write is stalled. Everything that depends on the batch waits until it is
+    /// synced; meanwhile the replica stays up, read-only.
     Full,
-    /// Any other failure. What is on disk is unknown, so no write is repeated, and the process ends.
+    /// Any other failure. The disk's contents are unknown, so the write is not retried and the process exits.
     Broken,
 }
 
-/// The vector of responses to sessions keeps room for at most this many from one step to the next.
-const KEPT_TOLD_COUNT_MAX: usize = 8_192;
+/// Maximum capacity retained between steps by the reused response buffer.
+const MAX_RESPONSE_BUFFER_CAPACITY: usize = 8_192;
 
-/// A replica's part in the log.
+/// A replica's Paxos role.
 #[derive(Clone, Debug, Hash)]
-enum Role {
+enum PaxosRole {
     Follower { leader: Option<Ballot> },
     Candidate(Candidate),
-    Leader(Box<Leadership>),
+    Leader(Box<LeaderState>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-enum Storage {
+enum StorageState {
     Writable,
     Failed { text: String, kind: WriteFailure },
 }
@@ -158,143 +159,146 @@ pub struct Replica {
     clock: SteadyClock,
     acceptor: Acceptor,
     learner: Learner,
-    election: Election,
-    role: Role,
-    machine: Machine,
-    admission: Admission,
-    /// When to send another hello to the peers that have not answered.
+    election: ElectionState,
+    role: PaxosRole,
+    machine: StateMachine,
+    admission: AdmissionState,
+    /// When to resend `Hello` to the peers that have not responded.
     hello_at: Timestamp,
-    /// Peers that have compared this process's directory with what they know of it.
-    answered: BTreeSet<ReplicaId>,
-    peers: Peers,
-    /// A random number of this process.
+    /// Peers that have confirmed this process's data directory.
+    confirmed_by: BTreeSet<ReplicaId>,
+    peers: PeerTable,
+    /// Random nonce of this process.
     process: ProcessNonce,
-    /// Counts the steps of this process, its start included: see [`GroupCommit`](crate::effects::GroupCommit).
+    /// Number of steps taken by this process, including its start. See
+    /// [`GroupCommit`](crate::effects::GroupCommit).
     step_count: u64,
-    /// Decided slots that became unreadable while this process runs, and that replicas wait for: one each at most.
-    recalls: BTreeMap<Slot, Recall>,
-    /// The members, as far as this replica has applied the log.
-    members: Members,
-    /// Peers say that this replica is no member: it is new to the cluster, or was removed.
+    /// Repairs of decided slots that became unreadable at runtime. Each replica waits for at most one.
+    repairs: BTreeMap<Slot, SlotRepair>,
+    /// The membership as of the applied log.
+    members: Membership,
+    /// Whether peers report that this replica is not a member, because it is new or was removed.
     is_newcomer: bool,
-    /// The replica learns slots again that it knew before this start. After that, its admission is judged again.
+    /// Whether the replica is relearning slots that it knew before this start. Its admission is reevaluated
+    /// afterward.
     is_relearning: bool,
-    /// The next step applies the log up to this slot, which the leader of this ballot has called decided.
-    postponed: Option<(Ballot, Slot)>,
+    /// A leader's ballot and announced decided prefix, which the next step applies.
+    deferred: Option<(Ballot, Slot)>,
     cannot_apply: Option<String>,
-    checkpoints: Checkpoints,
-    scrub: Scrub,
-    states: States,
-    /// The state differs from that of most replicas: nothing is answered from it.
-    state_differs: bool,
-    storage: Storage,
+    checkpoints: CheckpointState,
+    scrub: Scrubber,
+    divergence: DivergenceDetector,
+    /// Whether the state has diverged from the majority's. If so, no queries are served from it.
+    has_diverged: bool,
+    storage: StorageState,
     is_draining: bool,
-    /// An operator has asked this replica to lead, and is answered when it does.
-    asked_to_lead: Option<(SessionId, Request)>,
-    ignored: Vec<Ignored>,
-    remains: Remains,
-    /// Empty between entries. Only its capacity is kept, for the commands of the next one.
+    /// A pending leader transfer request, which gets its response once this replica leads.
+    transfer_request: Option<(SessionId, SessionRequest)>,
+    ignored: Vec<IgnoreReason>,
+    deferred_drop: DeferredDrop,
+    /// Reused buffer for an entry's commands. Empty between entries.
     commands: Vec<Command>,
-    /// Empty between steps. Only its capacity is kept, for what the next one tells.
-    told: Vec<Told>,
-    /// Values from disk are still being loaded. No step may be taken yet.
+    /// Reused buffer for a step's responses. Empty between steps.
+    responses: Vec<OutgoingResponse>,
+    /// Whether values are still being loaded from disk, during which no step is allowed.
     loading: bool,
 }
 
 impl Replica {
-    /// A replica that found `recovered` on its disk. [`load`](Self::load) and [`start`](Self::start) follow. Every
-    /// process must draw a new `process` number from the operating system, by which peers tell two processes on copies
-    /// of one directory apart. `seed` is for choices that only need to differ between replicas.
+    /// Creates a replica from the state recovered from disk. Call [`load`](Self::load) and
+    /// [`start`](Self::start) next. Each process must draw a fresh `process` nonce from the operating system,
+    /// by which peers distinguish processes on copies of one data directory. `seed` is for choices that only
+    /// need to differ between replicas.
     ///
     /// # Panics
-    /// The configuration contradicts itself.
+    /// Panics if the configuration is inconsistent.
     #[must_use]
-    pub fn new(config: Config, recovered: Recovered, process: ProcessNonce, seed: u64) -> Self {
+    pub fn new(config: Config, recovered: RecoveredState, process: ProcessNonce, seed: u64) -> Self {
         config.check();
         let mut random = Random::new(seed);
-        let election = Election::new(&mut random, recovered.meta.promised.round);
+        let election = ElectionState::new(&mut random, recovered.meta.promised.round);
         let known_from_disk_up_to = recovered.meta.decided_up_to;
         let mut acceptor = Acceptor::new(recovered);
         acceptor.set_decided_at_start(Slot::ZERO);
         Self {
-            admission: Admission::pending(config.replica),
-            members: Members::new(config.founders.clone()),
+            admission: AdmissionState::pending(config.replica),
+            members: Membership::new(config.initial_members.clone()),
             is_newcomer: false,
             is_relearning: false,
-            machine: Machine::default(),
+            machine: StateMachine::default(),
             config,
             random,
             clock: SteadyClock::default(),
             acceptor,
             learner: Learner::new(known_from_disk_up_to),
             election,
-            role: Role::Follower { leader: None },
+            role: PaxosRole::Follower { leader: None },
             hello_at: Timestamp(0),
             process,
             step_count: 0,
-            answered: BTreeSet::new(),
-            peers: Peers::default(),
-            recalls: BTreeMap::new(),
-            postponed: None,
+            confirmed_by: BTreeSet::new(),
+            peers: PeerTable::default(),
+            repairs: BTreeMap::new(),
+            deferred: None,
             cannot_apply: None,
-            checkpoints: Checkpoints::default(),
-            scrub: Scrub::default(),
-            states: States::default(),
-            state_differs: false,
-            storage: Storage::Writable,
+            checkpoints: CheckpointState::default(),
+            scrub: Scrubber::default(),
+            divergence: DivergenceDetector::default(),
+            has_diverged: false,
+            storage: StorageState::Writable,
             is_draining: false,
-            asked_to_lead: None,
+            transfer_request: None,
             ignored: Vec::new(),
-            remains: Remains::default(),
+            deferred_drop: DeferredDrop::default(),
             commands: Vec::new(),
-            told: Vec::new(),
+            responses: Vec::new(),
             loading: true,
         }
     }
 
-    /// Begins with the state of the newest readable checkpoint, before any value is loaded.
+    /// Initializes the state from the newest readable checkpoint.
     ///
     /// # Panics
-    /// Something was loaded.
-    pub fn resume(&mut self, machine: Machine) {
+    /// Panics if anything was already loaded.
+    pub fn resume(&mut self, machine: StateMachine) {
         assert!(
             self.loading && self.machine.applied_up_to() == Slot::ZERO,
-            "a checkpoint comes first"
+            "the checkpoint must be loaded first"
         );
         self.acceptor.set_decided_at_start(machine.applied_up_to());
         self.checkpoints.up_to = machine.applied_up_to();
         self.machine = machine;
     }
 
-    /// Takes a value found on disk. To be called once for each readable slot after the checkpoint, in ascending order.
-    /// Values known as decided are applied, and need not stay in memory.
+    /// Loads a value from disk. Call it once for each readable slot after the checkpoint, in ascending order.
+    /// Values known to be decided are applied and may be evicted from memory.
     ///
     /// # Panics
-    /// The replica has started.
-    pub fn load(&mut self, accepted: Accepted) {
-        assert!(self.loading, "values are loaded before the start");
+    /// Panics if the replica has started.
+    pub fn load(&mut self, accepted: AcceptedValue) {
+        assert!(self.loading, "values must be loaded before `start`");
         self.acceptor.load(accepted);
         let mut effects = Effects::default();
         self.advance_known(&mut effects);
-        self.acceptor.trim(self.config.limits.retained_bytes_max);
+        self.acceptor.trim(self.config.limits.max_retained_bytes);
     }
 
-    /// Starts the replica. It sends nothing before the new count of starts is on disk.
+    /// Starts the replica. It sends nothing until the new start counter is synced.
     pub fn start(&mut self, now: Now) -> Effects<Unsynced> {
-        assert!(self.loading, "a replica starts once");
+        assert!(self.loading, "a replica starts only once");
         self.loading = false;
         self.clock = SteadyClock::new(now);
         let mut effects = self.begin_step();
         self.acceptor.begin_start();
         self.begin_admission();
-        self.note_first_state();
+        self.record_initial_digest();
         self.election
-            .rest(now.monotonic, &self.config.timing, &mut self.random);
-        let is_pending = matches!(self.admission, Admission::Pending { .. });
+            .reset_timer(now.monotonic, &self.config.timing, &mut self.random);
+        let is_pending = matches!(self.admission, AdmissionState::Pending { .. });
         if is_pending && self.members.is_quorum([&self.config.replica]) {
             self.admit(&mut effects);
         }
-        self.say_hello(now, &mut effects);
+        self.send_hello(now, &mut effects);
         if let Some(text) = &self.cannot_apply {
             let slot = self.machine.applied_up_to().next();
             effects.notice(Notice::CannotApply {
@@ -306,49 +310,53 @@ impl Replica {
         effects
     }
 
-    /// Takes one input, and postpones nothing.
-    pub fn step(&mut self, now: Now, input: Input) -> Effects<Unsynced> {
-        let postpones = false;
-        self.take(now, [input], postpones)
+    /// Processes one input, without deferring any work.
+    pub fn step(&mut self, now: Now, input: ReplicaInput) -> Effects<Unsynced> {
+        let defers = false;
+        self.run_step(now, [input], defers)
     }
 
-    /// Takes the inputs that have arrived, in order, and then forms entries of all waiting commands, so that commands
-    /// that arrive together share an entry.
+    /// Processes the inputs in order and then batches all queued commands into entries, so that commands that
+    /// arrive together share one.
     ///
-    /// With each new entry, a leader says how far the log is decided. The next step applies the decided entries, so
-    /// that the new one can be written and acknowledged first: see [`has_postponed`](Self::has_postponed).
-    pub fn step_many(&mut self, now: Now, inputs: impl IntoIterator<Item = Input>) -> Effects<Unsynced> {
-        let postpones = true;
-        self.take(now, inputs, postpones)
-    }
-
-    /// Whether the last step left work for the next one. If so, take a step once the last step's effects are carried
-    /// out, even without an input.
-    #[must_use]
-    pub fn has_postponed(&self) -> bool {
-        self.postponed.is_some()
-    }
-
-    fn take(
+    /// Each new entry carries the leader's decided prefix. Applying it is deferred to the next step, so that
+    /// the new entry is written and acknowledged first. See [`has_deferred_work`](Self::has_deferred_work).
+    pub fn step_many(
         &mut self,
         now: Now,
-        inputs: impl IntoIterator<Item = Input>,
-        postpones: bool,
+        inputs: impl IntoIterator<Item = ReplicaInput>,
     ) -> Effects<Unsynced> {
-        assert!(!self.loading, "a replica starts before it steps");
+        let defers = true;
+        self.run_step(now, inputs, defers)
+    }
+
+    /// Returns whether the last step deferred work. If so, step again after executing its effects, even
+    /// without an input.
+    #[must_use]
+    pub fn has_deferred_work(&self) -> bool {
+        self.deferred.is_some()
+    }
+
+    fn run_step(
+        &mut self,
+        now: Now,
+        inputs: impl IntoIterator<Item = ReplicaInput>,
+        defers: bool,
+    ) -> Effects<Unsynced> {
+        assert!(!self.loading, "`start` must be called before `step`");
         self.ignored.clear();
-        self.remains.free_some();
+        self.deferred_drop.free_some();
         let now = self.clock.read(now, self.machine.latest());
         let mut effects = self.begin_step();
-        if let Some(ahead_ms) = self.clock.take_news() {
-            effects.notice(Notice::ClockLeapt { ahead_ms });
+        if let Some(ahead_ms) = self.clock.take_jump_report() {
+            effects.notice(Notice::ClockJumped { ahead_ms });
         }
-        self.take_postponed(now, &mut effects);
+        self.apply_deferred(now, &mut effects);
         for input in inputs {
             self.on_input(now, input, &mut effects);
         }
-        if !postpones {
-            self.take_postponed(now, &mut effects);
+        if !defers {
+            self.apply_deferred(now, &mut effects);
         }
         self.on_time(now, &mut effects);
         self.propose_waiting(now, &mut effects);
@@ -356,80 +364,82 @@ impl Replica {
         effects
     }
 
-    fn on_input(&mut self, now: Now, input: Input, effects: &mut Effects<Unsynced>) {
+    fn on_input(&mut self, now: Now, input: ReplicaInput, effects: &mut Effects<Unsynced>) {
         match input {
-            Input::Tick => {}
-            Input::Envelope(envelope) => self.on_envelope(now, envelope, effects),
-            Input::PeerConnected {
+            ReplicaInput::Tick => {}
+            ReplicaInput::Envelope(envelope) => self.on_envelope(now, envelope, effects),
+            ReplicaInput::PeerConnected {
                 peer,
                 process,
                 version,
             } => self.on_peer_connected(now, peer, (process, version), effects),
-            Input::PeerDisconnected { peer, process } => self.on_peer_disconnected(peer, process, effects),
-            Input::Request { session, request } => self.on_request(now, session, request, effects),
-            Input::SessionClosed(session) => {
-                if let Role::Leader(leadership) = &mut self.role {
+            ReplicaInput::PeerDisconnected { peer, process } => {
+                self.on_peer_disconnected(peer, process, effects);
+            }
+            ReplicaInput::Request { session, request } => self.on_request(now, session, request, effects),
+            ReplicaInput::SessionClosed(session) => {
+                if let PaxosRole::Leader(leadership) = &mut self.role {
                     leadership.close_session(session);
                 }
             }
-            Input::Fetched { fetch, values } => self.on_fetched(fetch, values, effects),
-            Input::Checkpointed(checkpointed) => self.on_checkpointed(checkpointed, effects),
-            Input::Verified(is_sound) => self.on_verified(is_sound, effects),
-            Input::PieceRead { to, piece } => effects.send_early(to, Message::Piece(piece)),
-            Input::Kept(kept) => self.on_kept(now, kept, effects),
-            Input::WriteFailed { text, kind } => self.on_write_failed(now, text, kind, effects),
-            Input::RoomAgain => {
-                self.storage = Storage::Writable;
+            ReplicaInput::Fetched { fetch, values } => self.on_fetched(fetch, values, effects),
+            ReplicaInput::Checkpointed(checkpointed) => self.on_checkpointed(checkpointed, effects),
+            ReplicaInput::Verified(is_intact) => self.on_verified(is_intact, effects),
+            ReplicaInput::ChunkRead { to, chunk } => effects.send_early(to, PeerMessage::Chunk(chunk)),
+            ReplicaInput::ChunkStored(result) => self.on_chunk_stored(now, result, effects),
+            ReplicaInput::WriteFailed { text, kind } => self.on_write_failed(now, text, kind, effects),
+            ReplicaInput::WritesResumed => {
+                self.storage = StorageState::Writable;
                 self.election
-                    .rest(now.monotonic, &self.config.timing, &mut self.random);
+                    .reset_timer(now.monotonic, &self.config.timing, &mut self.random);
             }
-            Input::Drain => {
+            ReplicaInput::Drain => {
                 self.is_draining = true;
-                self.step_down(now, "the process is about to end", effects);
+                self.step_down(now, "the process is shutting down", effects);
             }
         }
     }
 
-    /// When to call [`step`](Self::step) with [`Input::Tick`], if nothing else happens before.
+    /// Returns when to call [`step`](Self::step) with [`ReplicaInput::Tick`] if no other input arrives first.
     #[must_use]
     pub fn next_timeout(&self) -> Option<Timestamp> {
         let own = match &self.role {
-            Role::Follower { .. } => self.election.deadline,
-            Role::Candidate(candidate) => candidate.deadline,
-            Role::Leader(leadership) => leadership.paxos.heartbeat_at,
+            PaxosRole::Follower { .. } => self.election.deadline,
+            PaxosRole::Candidate(candidate) => candidate.deadline,
+            PaxosRole::Leader(leadership) => leadership.paxos.heartbeat_at,
         };
-        match self.has_to_greet() {
+        match self.has_pending_handshake() {
             true => Some(own.min(self.hello_at)),
             false => Some(own),
         }
     }
 
-    /// Takes back the vector of what a step told, once all of it is delivered, so that a later step need not grow a new
-    /// one. This only saves time.
-    pub fn reuse_told(&mut self, mut told: Vec<Told>) {
-        told.clear();
-        told.shrink_to(KEPT_TOLD_COUNT_MAX);
-        self.told = told;
+    /// Recycles a step's response buffer after its contents were sent, so that a later step need not
+    /// allocate. This is only an optimization.
+    pub fn recycle_responses(&mut self, mut responses: Vec<OutgoingResponse>) {
+        responses.clear();
+        responses.shrink_to(MAX_RESPONSE_BUFFER_CAPACITY);
+        self.responses = responses;
     }
 
-    /// Why inputs of the last step changed nothing.
+    /// Returns the reasons why inputs of the last step were ignored.
     #[must_use]
-    pub fn ignored(&self) -> &[Ignored] {
+    pub fn ignored(&self) -> &[IgnoreReason] {
         &self.ignored
     }
 
-    /// The applied state. For checkers: its value is equal at equal slots on all replicas.
+    /// Returns the applied state, which is equal on all replicas at the same slot. For checkers.
     #[must_use]
-    pub fn machine(&self) -> &Machine {
+    pub fn machine(&self) -> &StateMachine {
         &self.machine
     }
 
     #[must_use]
     pub fn leader(&self) -> Option<ReplicaId> {
         match &self.role {
-            Role::Follower { leader } => leader.map(|ballot| ballot.replica),
-            Role::Candidate(_) => None,
-            Role::Leader(_) => Some(self.config.replica),
+            PaxosRole::Follower { leader } => leader.map(|ballot| ballot.replica),
+            PaxosRole::Candidate(_) => None,
+            PaxosRole::Leader(_) => Some(self.config.replica),
         }
     }
 
@@ -437,16 +447,16 @@ impl Replica {
         self.members.others(self.config.replica)
     }
 
-    /// The leadership, and the context for its methods, if this replica leads.
+    /// Returns the leader state and its context, if this replica is the leader.
     fn leading<'a>(
         &'a mut self,
         now: Now,
         effects: &'a mut Effects<Unsynced>,
-    ) -> Option<(&'a mut Leadership, Context<'a>)> {
-        let Role::Leader(leadership) = &mut self.role else {
+    ) -> Option<(&'a mut LeaderState, LeaderContext<'a>)> {
+        let PaxosRole::Leader(leadership) = &mut self.role else {
             return None;
         };
-        let cx = Context {
+        let cx = LeaderContext {
             now,
             config: &self.config,
             machine: &self.machine,
@@ -460,73 +470,77 @@ impl Replica {
         Some((leadership, cx))
     }
 
-    /// A leader takes requests. Any other replica answers what follows from its own applied state.
+    /// Handles a session request. A replica that is not the leader serves only what its applied state
+    /// determines.
     fn on_request(
         &mut self,
         now: Now,
         session: SessionId,
-        request: Request,
+        request: SessionRequest,
         effects: &mut Effects<Unsynced>,
     ) {
         if let Some((leadership, mut cx)) = self.leading(now, effects) {
             return leadership.on_request(&mut cx, session, request);
         }
-        if let Request::Intervene {
-            intervention: Intervention::ChangeMember(MemberVerb::Lead, replica),
-            signature,
+        if let SessionRequest::Intervene {
+            action: OperatorAction::ChangeMember(MemberAction::Lead, replica),
+            audit_info,
             ..
         } = &request
             && *replica == self.config.replica
         {
-            let signature = signature.clone();
-            return self.on_asked_to_lead(now, session, (request, signature), effects);
+            let audit_info = audit_info.clone();
+            return self.on_transfer_request(now, session, (request, audit_info), effects);
         }
-        if !self.state_differs
-            && let Some(response) = self.machine.answer(&request, &|_| DeliveryStatus::Pending)
+        if !self.has_diverged
+            && let Some(response) = self.machine.query(&request, &|_| DeliveryStatus::Pending)
         {
-            return effects.tell(session, response);
+            return effects.respond(session, response);
         }
         let leader = self.leader();
-        let refusal = match &self.storage {
-            Storage::Failed { text, .. } if leader.is_none() => Refusal::ReadOnly { text: text.clone() },
-            _ => Refusal::NotLeader { leader },
+        let rejection = match &self.storage {
+            StorageState::Failed { text, .. } if leader.is_none() => {
+                Rejection::ReadOnly { text: text.clone() }
+            }
+            _ => Rejection::NotLeader { leader },
         };
-        handover::refuse(session, &request, refusal, effects);
+        leader_transfer::reject(session, &request, rejection, effects);
     }
 
-    fn ignore(&mut self, reason: Ignored) {
+    fn ignore(&mut self, reason: IgnoreReason) {
         self.ignored.push(reason);
     }
 
     fn is_writable(&self) -> bool {
-        self.storage == Storage::Writable
+        self.storage == StorageState::Writable
     }
 
-    /// The process is about to end, and writes nothing more.
+    /// Returns whether a write failed permanently, so that the process is about to exit and writes nothing
+    /// more.
     fn has_broken_log(&self) -> bool {
         matches!(
             self.storage,
-            Storage::Failed {
+            StorageState::Failed {
                 kind: WriteFailure::Broken,
                 ..
             }
         )
     }
 
-    fn may_take_part(&mut self) -> bool {
-        if self.admission != Admission::Admitted {
-            self.ignore(Ignored::NotAdmitted);
+    fn may_participate(&mut self) -> bool {
+        if self.admission != AdmissionState::Admitted {
+            self.ignore(IgnoreReason::NotAdmitted);
             return false;
         }
         if !self.is_writable() {
-            self.ignore(Ignored::NotWritable);
+            self.ignore(IgnoreReason::NotWritable);
             return false;
         }
         true
     }
 
-    /// If the disk is full, nothing is lost: what earlier inputs of the same step changed is written after the batch
-    /// that waits. So memory and disk agree again once there is room.
+    /// Handles a failed write. A full disk loses nothing: changes from earlier inputs in this step are
+    /// written after the stalled batch, so memory and disk agree again once space is available.
     fn on_write_failed(
         &mut self,
         now: Now,
@@ -534,16 +548,16 @@ impl Replica {
         kind: WriteFailure,
         effects: &mut Effects<Unsynced>,
     ) {
-        self.storage = Storage::Failed { text, kind };
-        self.checkpoints.let_go();
+        self.storage = StorageState::Failed { text, kind };
+        self.checkpoints.cancel_download();
         let batch = self.acceptor.take_batch();
         if kind == WriteFailure::Full {
             batch.into_iter().for_each(|batch| effects.write(batch));
-            return self.step_down(now, "the log takes nothing for now", effects);
+            return self.step_down(now, "log writes are stalled", effects);
         }
         effects.drop_gated();
-        // Nothing that this step sends may rest on the lost write, so the replica resigns without telling its peers.
-        self.become_follower(None, "the log cannot be written", effects);
+        // Nothing that this step sends may depend on the lost write, so step down without notifying peers.
+        self.become_follower(None, "the log is not writable", effects);
     }
 
     fn begin_step(&mut self) -> Effects<Unsynced> {
@@ -553,21 +567,23 @@ impl Replica {
             process: self.process,
             number: self.step_count,
         };
-        Effects::of_step(step, core::mem::take(&mut self.told))
+        Effects::of_step(step, core::mem::take(&mut self.responses))
     }
 
-    /// Every step ends here: what the acceptor changed goes into the step's batch.
+    /// Completes every step by moving the acceptor's changes into the step's batch.
     fn finish_step(&mut self, effects: &mut Effects<Unsynced>) {
-        self.acceptor.trim(self.config.limits.retained_bytes_max);
+        self.acceptor.trim(self.config.limits.max_retained_bytes);
         if !self.is_writable() {
-            // While a write waits for room, envelopes would pile up behind it. The protocol allows for their loss.
+            // Messages would accumulate behind a write that waits for disk space. The protocol tolerates
+            // their loss.
             effects.drop_gated();
             self.checkpoints.is_verifying = false;
         }
         if let Some(batch) = self.acceptor.take_batch() {
             assert!(
                 self.is_writable() || (!self.has_broken_log() && batch.accepted.is_empty()),
-                "nothing durable changes once the log cannot be written, and nothing that takes room while it is full"
+                "durable state must not change after a failed write, and no values may be accepted \
+                 while the disk is full"
             );
             effects.write(batch);
         }

@@ -1,144 +1,149 @@
-//! What a replica reports about itself: to operators, and to the simulator's checkers.
+//! Replica status, for operators and for the simulator's checkers.
 
-use super::{Admission, DatabaseStatus, Queues, Replica, Role, Storage};
-use crate::machine::outcomes::Lost;
-use crate::paxos::proposer::PhaseOne;
+use super::{AdmissionState, DatabaseStatus, LeaderQueueLengths, PaxosRole, Replica, StorageState};
+use crate::paxos::proposer::PhaseOneStatus;
 use crate::paxos::{Ballot, Slot};
-use crate::peers::Acknowledged;
+use crate::peers::PeerAck;
+use crate::state_machine::outcomes::LostRange;
 use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
 use bytes::Bytes;
 use core::hash::{Hash, Hasher};
-use synod_proto::ids::{Lineage, ProcessNonce, ReplicaId, UnixMillis};
+use synod_proto::ids::{ClusterId, ProcessNonce, ReplicaId, UnixMillis};
 use synod_proto::version::ProtocolVersion;
 
-/// What a replica says of itself.
+/// A snapshot of a replica's status.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Status {
+pub struct CoreStatus {
     pub role: RoleName,
     pub leader: Option<ReplicaId>,
     pub ballot: Ballot,
     pub decided_up_to: Slot,
-    /// Its applied prefix; behind the decided one only if it cannot apply.
+    /// The applied prefix. It trails the decided prefix only if the replica cannot apply an entry.
     pub applied_up_to: Slot,
-    pub lineage: Option<Lineage>,
-    /// The version of the protocol that the log has reached: an older program cannot follow it.
+    pub cluster_id: Option<ClusterId>,
+    /// The log's protocol version, which older binaries cannot follow.
     pub version: ProtocolVersion,
-    /// The newest one that this program knows.
+    /// Newest protocol version that this binary supports.
     pub newest_version: ProtocolVersion,
-    /// The highest stamp applied.
-    pub stamp: UnixMillis,
+    /// Timestamp of the last applied entry.
+    pub timestamp: UnixMillis,
     pub watermark: UnixMillis,
-    /// By how many milliseconds this machine's clock is ahead of the log, if so far that an operator has to confirm it.
+    /// Lead of this machine's clock over log time, in milliseconds, if it requires operator confirmation.
     pub clock_unconfirmed_ms: Option<u64>,
-    /// By how many milliseconds this clock has leapt ahead while the process ran, and is not believed yet.
-    pub clock_leap_ms: u64,
-    /// By how many milliseconds the watermark is ahead of this clock: what begins now is refused as expired for so long.
+    /// Size of a forward clock jump that is not trusted yet, in milliseconds.
+    pub clock_jump_ms: u64,
+    /// Lead of the watermark over this clock, in milliseconds. New transactions are rejected as expired for
+    /// this long.
     pub watermark_ahead_ms: u64,
-    /// What an operator has still to settle, after a restore.
-    pub lost: Option<Lost>,
+    /// The range of outcomes that an operator still has to resolve after a restore.
+    pub lost: Option<LostRange>,
     pub outcome_count: usize,
-    /// How much room they take in the register: an unfinished one takes that of [`WHOLE_ROOM`](crate::machine::outcomes::WHOLE_ROOM).
-    pub room_taken: usize,
-    /// How much room the register has.
-    pub outcome_count_max: usize,
-    /// In how many milliseconds the watermark makes room in the register; `None` if it will not.
-    pub room_in_ms: Option<u64>,
+    /// Used capacity of the outcome table. An unfinished commit counts as
+    /// [`UNCOMPRESSED_WEIGHT`](crate::state_machine::outcomes::UNCOMPRESSED_WEIGHT) outcomes.
+    pub used_capacity: usize,
+    /// Capacity of the outcome table.
+    pub max_outcomes: usize,
+    /// Time until the watermark frees capacity in the outcome table, in milliseconds, or `None` if it will
+    /// not.
+    pub next_expiry_in_ms: Option<u64>,
     pub unfinished_count: usize,
-    /// Branches under a reported hazard; known to the leader only.
+    /// Number of branches with a reported heuristic hazard. Known only to the leader.
     pub hazard_count: usize,
-    /// Attached sessions; at the leader only.
+    /// Number of attached sessions. Nonzero only on the leader.
     pub session_count: usize,
-    /// Whether it may promise and accept.
-    pub admission: Admission,
-    /// Whether it was refused, and the log may admit it on the directory that it has.
+    /// Whether the replica may promise and accept.
+    pub admission: AdmissionState,
+    /// Whether the replica was rejected and the log may admit it on its current data directory.
     pub is_applicant: bool,
-    /// Whether it is no member: new, or removed.
+    /// Whether the replica is not a member, because it is new or was removed.
     pub is_newcomer: bool,
-    /// The members as far as this replica has learned them, itself included, and replicas that ask to join.
+    /// The members known to this replica, including itself, and the replicas that await admission.
     pub members: Vec<MemberStatus>,
-    /// Why it cannot write, or cannot apply.
+    /// The reason why the replica cannot write or apply.
     pub failure: Option<String>,
-    /// Slots of its log that it cannot read.
+    /// Number of unreadable slots in the log.
     pub unreadable_count: usize,
-    /// The newest checkpoint holds the state after this slot.
+    /// Last slot covered by the newest checkpoint.
     pub checkpoint_up_to: Slot,
-    /// Why the last one could not be written.
+    /// Error of the last checkpoint attempt.
     pub checkpoint_failure: Option<String>,
-    /// Members whose state differs from this replica's, while no majority says which one is right.
+    /// Members whose state differs from this replica's, while no majority determines which is correct.
     pub differing: BTreeSet<ReplicaId>,
-    /// Peers with a link.
+    /// Connected peers.
     pub connected: BTreeSet<ReplicaId>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemberStatus {
     pub replica: ReplicaId,
-    pub place: MemberPlace,
-    /// Up to where it knows the log as decided: of this replica itself, or at a leader that has heard it lately.
+    pub role: MemberRole,
+    /// The member's decided prefix. Known for this replica itself, and on a leader for followers that have
+    /// responded.
     pub decided_up_to: Option<Slot>,
-    /// The newest version of the protocol that it and this replica know, if it has a link.
+    /// Newest protocol version shared with the member, if it is connected.
     pub version: Option<ProtocolVersion>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MemberPlace {
+pub enum MemberRole {
     Voter,
     Learner,
-    /// A member whose directory was refused. It waits for the log to admit another one.
-    Refused,
-    /// No member yet. It waits for the log to make it one.
+    /// A member whose data directory was rejected and that awaits readmission.
+    Rejected,
+    /// A non-member that waits to be added.
     Applicant,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RoleName {
-    /// Follows, or waits for a leader.
+    /// Following a leader, or waiting for one.
     Follower,
-    /// In phase 1.
+    /// In Paxos phase 1.
     Candidate,
-    /// In phase 2, but still applying what was decided before.
+    /// In Paxos phase 2, but still applying earlier decisions.
     Leading,
     Serving,
 }
 
 impl Replica {
     #[must_use]
-    pub fn queues(&self) -> Queues {
+    pub fn queues(&self) -> LeaderQueueLengths {
         match &self.role {
-            Role::Leader(leadership) => leadership.queues(),
-            Role::Follower { .. } | Role::Candidate(_) => Queues::default(),
+            PaxosRole::Leader(leadership) => leadership.queues(),
+            PaxosRole::Follower { .. } | PaxosRole::Candidate(_) => LeaderQueueLengths::default(),
         }
     }
 
-    /// The slot that a candidate with a quorum of promises still lacks: it waits for another replica that can read it.
+    /// Returns the slot for which a candidate with a quorum of promises still needs a readable report.
     #[must_use]
     pub fn lacks_readable(&self) -> Option<Slot> {
-        let Role::Candidate(candidate) = &self.role else {
+        let PaxosRole::Candidate(candidate) = &self.role else {
             return None;
         };
         match candidate.phase_one(self.acceptor.meta().decided_up_to, &self.members) {
-            PhaseOne::NeedsReadable(slot) => Some(slot),
+            PhaseOneStatus::NeedsReadable(slot) => Some(slot),
             _ => None,
         }
     }
 
-    /// The databases that have a session with this replica or wait for a delivery of it: none if it does not lead.
+    /// Returns the databases that have a session or a pending delivery. Empty unless this replica is the
+    /// leader.
     #[must_use]
     pub fn databases(&self) -> Vec<DatabaseStatus> {
         match &self.role {
-            Role::Leader(leadership) => leadership.databases(&self.machine),
-            Role::Follower { .. } | Role::Candidate(_) => Vec::new(),
+            PaxosRole::Leader(leadership) => leadership.databases(&self.machine),
+            PaxosRole::Follower { .. } | PaxosRole::Candidate(_) => Vec::new(),
         }
     }
 
     #[must_use]
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> CoreStatus {
         let (role, hazard_count, session_count) = match &self.role {
-            Role::Follower { .. } => (RoleName::Follower, 0, 0),
-            Role::Candidate(_) => (RoleName::Candidate, 0, 0),
-            Role::Leader(leadership) => {
+            PaxosRole::Follower { .. } => (RoleName::Follower, 0, 0),
+            PaxosRole::Candidate(_) => (RoleName::Candidate, 0, 0),
+            PaxosRole::Leader(leadership) => {
                 let role = match leadership.is_serving() {
                     true => RoleName::Serving,
                     false => RoleName::Leading,
@@ -147,33 +152,33 @@ impl Replica {
             }
         };
         let (machine, outcomes) = (&self.machine, self.machine.outcomes());
-        // A new log's watermark starts from zero, and follows the stamps only once the log is as old as the lag.
+        // A new log's watermark starts at zero, and follows log time only once the log is as old as the lag.
         let watermark = machine
             .watermark()
-            .max(machine.stamp().minus(self.config.watermark_lag_ms));
+            .max(machine.timestamp().minus(self.config.watermark_lag_ms));
         let failure = match &self.storage {
-            Storage::Failed { text, .. } => Some(text.clone()),
-            Storage::Writable => self.cannot_apply.clone(),
+            StorageState::Failed { text, .. } => Some(text.clone()),
+            StorageState::Writable => self.cannot_apply.clone(),
         };
-        Status {
+        CoreStatus {
             role,
             leader: self.leader(),
             ballot: self.acceptor.promised(),
             decided_up_to: self.acceptor.meta().decided_up_to,
             applied_up_to: machine.applied_up_to(),
-            lineage: machine.lineage(),
+            cluster_id: machine.cluster_id(),
             version: machine.version(),
             newest_version: self.config.newest_version,
-            stamp: machine.stamp(),
+            timestamp: machine.timestamp(),
             watermark: machine.watermark(),
             clock_unconfirmed_ms: self.clock.unconfirmed_ms(machine.latest()),
-            clock_leap_ms: self.clock.leap_ms(),
-            watermark_ahead_ms: machine.watermark().0.saturating_sub(self.clock.shown().0),
+            clock_jump_ms: self.clock.jump_ms(),
+            watermark_ahead_ms: machine.watermark().0.saturating_sub(self.clock.raw().0),
             lost: outcomes.lost(),
             outcome_count: outcomes.count(),
-            room_taken: outcomes.room_taken(),
-            outcome_count_max: self.config.limits.register_count_max,
-            room_in_ms: outcomes.first_forgotten_in(watermark),
+            used_capacity: outcomes.used_capacity(),
+            max_outcomes: self.config.limits.max_outcomes,
+            next_expiry_in_ms: outcomes.next_expiry_in(watermark),
             unfinished_count: outcomes.unfinished_count(),
             hazard_count,
             session_count,
@@ -186,7 +191,7 @@ impl Replica {
             checkpoint_up_to: self.checkpoints.up_to,
             checkpoint_failure: self.checkpoints.failure.clone(),
             differing: self
-                .states
+                .divergence
                 .differing
                 .iter()
                 .copied()
@@ -200,11 +205,11 @@ impl Replica {
         let own = self.config.replica;
         let decided_up_to = |replica| match &self.role {
             _ if replica == own => Some(self.acceptor.meta().decided_up_to),
-            Role::Leader(leadership) => leadership
+            PaxosRole::Leader(leadership) => leadership
                 .paxos
-                .heard
+                .followers
                 .get(&replica)
-                .map(|heard| heard.decided_up_to),
+                .map(|progress| progress.decided_up_to),
             _ => None,
         };
         let applicants: BTreeSet<ReplicaId> = self.peers.applicants(&self.members).collect();
@@ -212,11 +217,11 @@ impl Replica {
         let all: BTreeSet<ReplicaId> = members.chain(&applicants).copied().collect();
         let status = |replica| MemberStatus {
             replica,
-            place: match () {
-                () if !self.members.contains(replica) => MemberPlace::Applicant,
-                () if applicants.contains(&replica) => MemberPlace::Refused,
-                () if self.members.voters().contains(&replica) => MemberPlace::Voter,
-                () => MemberPlace::Learner,
+            role: match () {
+                () if !self.members.contains(replica) => MemberRole::Applicant,
+                () if applicants.contains(&replica) => MemberRole::Rejected,
+                () if self.members.voters().contains(&replica) => MemberRole::Voter,
+                () => MemberRole::Learner,
             },
             decided_up_to: decided_up_to(replica),
             version: match replica == own {
@@ -229,7 +234,7 @@ impl Replica {
 
     // ---- for checkers ----
 
-    /// The value decided in a slot, while it lies in memory. For checkers.
+    /// Returns a slot's decided value while it is in memory. For checkers.
     #[must_use]
     pub fn decided_value(&self, slot: Slot) -> Option<&Bytes> {
         if slot > self.acceptor.meta().decided_up_to {
@@ -238,8 +243,9 @@ impl Replica {
         self.acceptor.value(slot).map(|(_, value)| value)
     }
 
-    /// Hashes all that determines what the replica does next, for checkers that look whether they have met a state
-    /// before. Instants and the random stream are left out: to such a checker, any timer may fire at any moment.
+    /// Hashes everything that determines the replica's next actions, so that a model checker can deduplicate
+    /// states. Instants and the random stream are excluded, since any timer may fire at any time in the
+    /// model.
     pub fn hash_state<H: Hasher>(&self, state: &mut H) {
         let Self {
             acceptor,
@@ -249,47 +255,69 @@ impl Replica {
             admission,
             process,
             peers,
-            answered,
+            confirmed_by,
             members,
             is_newcomer,
-            recalls,
-            postponed,
+            repairs,
+            deferred,
             machine,
             ..
         } = self;
-        (acceptor, learner, election, role, admission, recalls).hash(state);
-        (process, peers, answered, members, is_newcomer, postponed, machine).hash(state);
-        (&self.cannot_apply, &self.states, &self.storage, self.is_draining).hash(state);
-        (&self.asked_to_lead, self.is_relearning).hash(state);
+        (acceptor, learner, election, role, admission, repairs).hash(state);
+        (
+            process,
+            peers,
+            confirmed_by,
+            members,
+            is_newcomer,
+            deferred,
+            machine,
+        )
+            .hash(state);
+        (
+            &self.cannot_apply,
+            &self.divergence,
+            &self.storage,
+            self.is_draining,
+        )
+            .hash(state);
+        (&self.transfer_request, self.is_relearning).hash(state);
     }
 
-    /// Like [`hash_state`](Self::hash_state), but only what agreement on the log rests on. Also left out are what
-    /// triggers an election, which leader clients are sent to, and what peers acknowledged to this process. The last is
-    /// compared with what they say after a restart, and can contradict it only if a directory has lost something.
+    /// Like [`hash_state`](Self::hash_state), but covers only what consensus depends on. It also excludes
+    /// election triggers, the leader that clients are redirected to, and peers' acknowledgements. Those are
+    /// only compared with a peer's state after its restart, and can contradict it only if a data directory
+    /// lost data.
     pub fn hash_log_state<H: Hasher>(&self, state: &mut H) {
         let Self {
             acceptor,
             learner,
             role,
             admission,
-            recalls,
-            postponed,
+            repairs,
+            deferred,
             machine,
             ..
         } = self;
-        (acceptor, learner, admission, recalls, postponed, machine).hash(state);
+        (acceptor, learner, admission, repairs, deferred, machine).hash(state);
         match role {
-            Role::Follower { leader: _ } => 0u8.hash(state),
-            Role::Candidate(candidate) => (1u8, candidate).hash(state),
-            Role::Leader(leadership) => (2u8, leadership).hash(state),
+            PaxosRole::Follower { leader: _ } => 0u8.hash(state),
+            PaxosRole::Candidate(candidate) => (1u8, candidate).hash(state),
+            PaxosRole::Leader(leadership) => (2u8, leadership).hash(state),
         }
-        (&self.cannot_apply, &self.states, &self.storage, self.is_draining).hash(state);
+        (
+            &self.cannot_apply,
+            &self.divergence,
+            &self.storage,
+            self.is_draining,
+        )
+            .hash(state);
     }
 
-    /// The highest ballot and slot that `peer` acknowledged to this process. For checkers.
+    /// Returns the highest ballot and slot that `peer` acknowledged to this process. For checkers.
     #[must_use]
     pub fn acknowledged_by(&self, peer: ReplicaId) -> (Ballot, Slot) {
-        let Acknowledged { ballot, slot } = self.peers.acknowledged(peer);
+        let PeerAck { ballot, slot } = self.peers.acknowledged(peer);
         (ballot, slot)
     }
 
@@ -298,7 +326,7 @@ impl Replica {
         self.config.newest_version
     }
 
-    /// The number that this process goes by among its peers.
+    /// Returns the nonce that identifies this process to its peers.
     #[must_use]
     pub fn process(&self) -> ProcessNonce {
         self.process

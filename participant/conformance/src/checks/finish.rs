@@ -1,151 +1,171 @@
-//! MUST 8 to 10 and 14: commit and abort, however often and from wherever they come.
+//! Checks of MUST 8 to 10 and 14: commit and abort under repetition, concurrency and cancellation.
 
 use std::future::Future;
 use std::time::Duration;
 
-use crate::trial::{
-    Abort, AlreadyApplied, Applied, Checked, Commit, Done, Finish, Must, Trial, Unknown, broken, within,
+use crate::fixture::{
+    Abort, AlreadyApplied, Applied, CheckFixture, CheckResult, Commit, Done, FinishAction, Must, Unknown,
+    violation, within,
 };
-use crate::{Harness, Rule};
-use synod::resource::{BranchState, Effect, Remedy, ResourceManager};
+use crate::{ContractRule, Harness};
+use synod::resource::{BranchState, FinishResult, ResourceManager, RetryAdvice};
 
-pub(super) async fn outcomes_are_idempotent<H: Harness>(trial: Trial<'_, H>) -> Checked {
-    const RULE: Rule = Must(9);
+pub(super) async fn outcomes_are_idempotent<H: Harness>(fixture: CheckFixture<'_, H>) -> CheckResult {
+    const RULE: ContractRule = Must(9);
     let mut effect = 0;
-    for (round, finish) in Finish::BOTH.into_iter().enumerate() {
+    for (round, finish) in FinishAction::BOTH.into_iter().enumerate() {
         let number = round as u64 * 10;
-        // One after the other.
-        let context = trial.prepared(number + 1, "item").await?;
+        // Sequential duplicates.
+        let context = fixture.prepared(number + 1, "item").await?;
         let branch = &context.branch;
         effect += finish.effect();
-        trial.end("the first time", branch, finish).await?;
-        for step in ["the second time", "the third time"] {
-            trial
+        fixture.expect_applied("first attempt", branch, finish).await?;
+        for step in ["second attempt", "third attempt"] {
+            fixture
                 .expect_finish(RULE, step, branch, finish, AlreadyApplied)
                 .await?;
-            trial.expect_effect(RULE, step, "item", effect).await?;
+            fixture.expect_effect(RULE, step, "item", effect).await?;
         }
-        let step = "the contrary of what was done";
-        trial
-            .expect_finish(RULE, step, branch, finish.contrary(), Unknown)
+        let step = "the opposite outcome";
+        fixture
+            .expect_finish(RULE, step, branch, finish.opposite(), Unknown)
             .await?;
-        trial.expect_state(RULE, step, branch, finish.state()).await?;
-        trial
-            .expect_finish(RULE, "and the same again", branch, finish, AlreadyApplied)
+        fixture.expect_state(RULE, step, branch, finish.state()).await?;
+        fixture
+            .expect_finish(RULE, "the original outcome again", branch, finish, AlreadyApplied)
             .await?;
-        trial.expect_effect(RULE, step, "item", effect).await?;
-        // Many at once.
-        let context = trial.prepared(number + 2, "item").await?;
+        fixture.expect_effect(RULE, step, "item", effect).await?;
+        // Concurrent duplicates.
+        let context = fixture.prepared(number + 2, "item").await?;
         effect += finish.effect();
-        let all = (0..8).map(|_| trial.finish(&context.branch, finish));
+        let all = (0..8).map(|_| fixture.finish(&context.branch, finish));
         let mut applied_count = 0;
-        for answer in futures::future::join_all(all).await {
-            match answer {
-                Ok(Effect::Applied) => applied_count += 1,
-                Ok(Effect::AlreadyApplied) => {}
-                answer => return Err(broken(RULE, "eight at once", "Applied", format!("{answer:?}"))),
+        for result in futures::future::join_all(all).await {
+            match result {
+                Ok(FinishResult::Applied) => applied_count += 1,
+                Ok(FinishResult::AlreadyApplied) => {}
+                result => {
+                    return Err(violation(
+                        RULE,
+                        "eight concurrent calls",
+                        "Applied",
+                        format!("{result:?}"),
+                    ));
+                }
             }
         }
-        let is_told_once = finish == Commit || trial.harness.claims().remembers_outcomes;
-        if applied_count != 1 && is_told_once {
-            let found = format!("{applied_count} times Applied");
-            return Err(broken(
+        let must_apply_once = finish == Commit || fixture.harness.claims().remembers_outcomes;
+        if applied_count != 1 && must_apply_once {
+            let found = format!("Applied {applied_count} times");
+            return Err(violation(
                 RULE,
-                "eight at once",
-                "once Applied, else AlreadyApplied",
+                "eight concurrent calls",
+                "one Applied, the rest AlreadyApplied",
                 found,
             ));
         }
-        trial.expect_effect(RULE, "eight at once", "item", effect).await?;
+        fixture
+            .expect_effect(RULE, "eight concurrent calls", "item", effect)
+            .await?;
     }
     Ok(())
 }
 
-pub(super) async fn unknown_is_no_acknowledgement<H: Harness>(trial: Trial<'_, H>) -> Checked {
-    const RULE: Rule = Must(9);
-    let never = trial.branch(1);
-    let step = "a branch that never was here";
-    trial
+pub(super) async fn commit_without_proof_is_unknown<H: Harness>(fixture: CheckFixture<'_, H>) -> CheckResult {
+    const RULE: ContractRule = Must(9);
+    let never = fixture.branch(1);
+    let step = "a branch that never existed";
+    fixture
         .expect_state(RULE, step, &never, BranchState::Unknown)
         .await?;
-    trial.expect_finish(RULE, step, &never, Commit, Unknown).await?;
-    trial
-        .expect_finish(RULE, "the same again", &never, Commit, Unknown)
+    fixture.expect_finish(RULE, step, &never, Commit, Unknown).await?;
+    fixture
+        .expect_finish(RULE, "the same commit again", &never, Commit, Unknown)
         .await?;
-    // Another execution of a call that committed is another branch.
-    let context = trial.prepared(2, "item").await?;
-    trial.commit("a branch", &context.branch).await?;
+    // A different execution of a committed call is a different branch.
+    let context = fixture.prepared(2, "item").await?;
+    fixture.commit("a branch", &context.branch).await?;
     let mut other = context.branch;
     other.execution.0 += 1;
-    let step = "another execution of a call that committed";
-    trial.expect_finish(RULE, step, &other, Commit, Unknown).await?;
-    trial.expect_effect(RULE, step, "item", 1).await
+    let step = "a different execution of a committed call";
+    fixture.expect_finish(RULE, step, &other, Commit, Unknown).await?;
+    fixture.expect_effect(RULE, step, "item", 1).await
 }
 
-pub(super) async fn commit_waits_for_its_prepare<H: Harness>(trial: Trial<'_, H>) -> Checked {
-    const RULE: Rule = Must(10);
+pub(super) async fn commit_waits_for_its_prepare<H: Harness>(fixture: CheckFixture<'_, H>) -> CheckResult {
+    const RULE: ContractRule = Must(10);
     for number in 1..=20 {
-        let context = trial.context(number);
-        let tx = trial.work(&context, "item").await?;
+        let context = fixture.context(number);
+        let tx = fixture.work(&context, "item").await?;
         let commit = async {
-            let step = "commit while prepare runs";
+            let step = "commit during prepare";
             loop {
-                match trial
+                match fixture
                     .store()
-                    .commit(&context.branch, trial.proof(&context.branch))
+                    .commit(&context.branch, fixture.proof(&context.branch))
                     .await
                 {
-                    Ok(Effect::Applied) => return Ok(()),
-                    Err(error) if error.remedy() == Remedy::CallAgain => {
+                    Ok(FinishResult::Applied) => return Ok(()),
+                    Err(error) if error.retry_advice() == RetryAdvice::RetryCall => {
                         tokio::time::sleep(Duration::from_millis(1)).await;
                     }
-                    answer => return Err(broken(RULE, step, "Applied, or Busy", format!("{answer:?}"))),
+                    result => return Err(violation(RULE, step, "Applied or Busy", format!("{result:?}"))),
                 }
             }
         };
-        // Polled in this order: the prepare is on its way when the commit comes.
-        let (voted, committed) = tokio::join!(biased; trial.prepare(&context, tx), commit);
+        // `biased` polls in order, so the prepare is in flight when the commit starts.
+        let (voted, committed) = tokio::join!(biased; fixture.prepare(&context, tx), commit);
         committed?;
         voted?;
-        trial.expect_effect(Must(8), "after both", "item", number).await?;
+        fixture
+            .expect_effect(Must(8), "after prepare and commit", "item", number)
+            .await?;
     }
     Ok(())
 }
 
-/// Working branches may hold all connections while they wait for the lock of a prepared branch. The outcome of that
+/// Active branches may hold every connection while they wait for a prepared branch's lock. Finishing that
 /// branch must not wait for a connection.
-pub(super) async fn outcomes_wait_for_no_work<H: Harness>(trial: Trial<'_, H>) -> Checked {
-    /// More than any store's connections.
-    const RIVAL_COUNT: u64 = 120;
-    const RULE: Rule = Must(10);
-    let holder = trial.prepared(1, "item").await?;
-    let rivals: Vec<_> = (0..RIVAL_COUNT)
-        .map(|number| trial.context_of(trial.branch(100 + number), 4_000))
+pub(super) async fn outcomes_are_not_blocked_by_work<H: Harness>(
+    fixture: CheckFixture<'_, H>,
+) -> CheckResult {
+    /// Larger than any resource manager's connection pool.
+    const CONTENDER_COUNT: u64 = 120;
+    const RULE: ContractRule = Must(10);
+    let holder = fixture.prepared(1, "item").await?;
+    let contenders: Vec<_> = (0..CONTENDER_COUNT)
+        .map(|number| fixture.context_of(fixture.branch(100 + number), 4_000))
         .collect();
-    let votes = futures::future::join_all(rivals.iter().map(|rival| trial.attempt(rival, "item")));
+    let votes = futures::future::join_all(
+        contenders
+            .iter()
+            .map(|contender| fixture.attempt(contender, "item")),
+    );
     let outcome = async {
         tokio::time::sleep(Duration::from_millis(200)).await;
-        within(Duration::from_secs(2), trial.finish(&holder.branch, Commit)).await
+        within(Duration::from_secs(2), fixture.finish(&holder.branch, Commit)).await
     };
     let (votes, outcome) = tokio::join!(votes, outcome);
     let step = "commit while 120 branches wait for its lock";
     match outcome {
-        Some(Ok(Effect::Applied)) => {}
-        Some(answer) => return Err(broken(RULE, step, "Applied", format!("{answer:?}"))),
-        None => return Err(broken(RULE, step, "Applied within 2 s", "it still waits")),
+        Some(Ok(FinishResult::Applied)) => {}
+        Some(result) => return Err(violation(RULE, step, "Applied", format!("{result:?}"))),
+        None => return Err(violation(RULE, step, "Applied within 2 s", "still blocked")),
     }
-    for (rival, vote) in rivals.iter().zip(votes) {
+    for (contender, vote) in contenders.iter().zip(votes) {
         if vote.is_ok() {
-            let (branch, finish) = (&rival.branch, Abort);
-            trial
-                .expect_finish(RULE, "a rival", branch, finish, Applied)
+            let (branch, finish) = (&contender.branch, Abort);
+            fixture
+                .expect_finish(RULE, "a conflicting branch", branch, finish, Applied)
                 .await?;
         }
     }
-    trial.expect_effect(Must(8), "after all of them", "item", 1).await
+    fixture
+        .expect_effect(Must(8), "after all branches", "item", 1)
+        .await
 }
 
-/// Polls the future at most this often, and then drops it.
+/// Polls the future at most `poll_count` times, then drops it.
 async fn poll_and_drop<T>(work: impl Future<Output = T>, poll_count: u32) {
     let mut work = Box::pin(work);
     for _ in 0..poll_count {
@@ -156,72 +176,74 @@ async fn poll_and_drop<T>(work: impl Future<Output = T>, poll_count: u32) {
     }
 }
 
-pub(super) async fn dropped_calls_run_to_their_end<H: Harness>(trial: Trial<'_, H>) -> Checked {
-    const RULE: Rule = Must(14);
+pub(super) async fn calls_are_cancel_safe<H: Harness>(fixture: CheckFixture<'_, H>) -> CheckResult {
+    const RULE: ContractRule = Must(14);
     let (mut number, mut effect) = (0, 0);
     for poll_count in 0..6 {
         number += 1;
-        let context = trial.context_of(trial.branch(number), 20_000);
-        let tx = trial.work(&context, "item").await?;
-        poll_and_drop(trial.vote(&context, tx), poll_count).await;
-        // Nobody got the vote, so the coordinator aborts the branch, whether or not it is prepared.
+        let context = fixture.context_of(fixture.branch(number), 20_000);
+        let tx = fixture.work(&context, "item").await?;
+        poll_and_drop(fixture.vote(&context, tx), poll_count).await;
+        // The vote was never received, so the coordinator aborts the branch whether or not it is prepared.
         let step = format!("a prepare that was dropped after {poll_count} poll(s)");
-        trial
+        fixture
             .expect_finish(RULE, &step, &context.branch, Abort, Done)
             .await?;
-        settled(&trial, &step, &context.branch, Abort).await?;
-        trial.expect_in_doubt(RULE, &step, []).await?;
-        trial.expect_effect(RULE, &step, "item", effect).await?;
+        expect_final_state(&fixture, &step, &context.branch, Abort).await?;
+        fixture.expect_in_doubt(RULE, &step, []).await?;
+        fixture.expect_effect(RULE, &step, "item", effect).await?;
 
-        for finish in Finish::BOTH {
+        for finish in FinishAction::BOTH {
             number += 1;
-            let context = trial.context_of(trial.branch(number), 20_000);
+            let context = fixture.context_of(fixture.branch(number), 20_000);
             let step = format!("a {finish:?} that was dropped after {poll_count} poll(s)");
-            let vote = trial.attempt(&context, "item").await;
-            vote.map_err(|error| broken(RULE, format!("work before {step}"), "the item is free", error))?;
+            let vote = fixture.attempt(&context, "item").await;
+            vote.map_err(|error| {
+                violation(RULE, format!("work before {step}"), "the item is unlocked", error)
+            })?;
             match finish {
                 Commit => {
-                    let proof = trial.proof(&context.branch);
-                    poll_and_drop(trial.store().commit(&context.branch, proof), poll_count).await;
+                    let proof = fixture.proof(&context.branch);
+                    poll_and_drop(fixture.store().commit(&context.branch, proof), poll_count).await;
                 }
-                Abort => poll_and_drop(trial.store().abort(&context.branch), poll_count).await,
+                Abort => poll_and_drop(fixture.store().abort(&context.branch), poll_count).await,
             }
             effect += finish.effect();
-            trial
+            fixture
                 .expect_finish(RULE, &step, &context.branch, finish, Done)
                 .await?;
-            settled(&trial, &step, &context.branch, finish).await?;
-            trial.expect_in_doubt(RULE, &step, []).await?;
-            trial.expect_effect(RULE, &step, "item", effect).await?;
+            expect_final_state(&fixture, &step, &context.branch, finish).await?;
+            fixture.expect_in_doubt(RULE, &step, []).await?;
+            fixture.expect_effect(RULE, &step, "item", effect).await?;
         }
     }
     Ok(())
 }
 
-/// What still runs in the background must come to the same end.
-async fn settled<H: Harness>(
-    trial: &Trial<'_, H>,
+/// Checks that any operation still running in the background reaches the same final state.
+async fn expect_final_state<H: Harness>(
+    fixture: &CheckFixture<'_, H>,
     step: &str,
     branch: &synod::BranchId,
-    finish: Finish,
-) -> Checked {
+    finish: FinishAction,
+) -> CheckResult {
     let expected = finish.state();
-    let mut found = trial.store().status(branch).await;
+    let mut found = fixture.store().status(branch).await;
     for _ in 0..200 {
         if !matches!(found, Ok(BranchState::Working)) {
             break;
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
-        found = trial.store().status(branch).await;
+        found = fixture.store().status(branch).await;
     }
     match found {
-        Ok(found) if trial.may_say(found, expected) => Ok(()),
-        // The abort came before the end of the prepare.
-        Ok(BranchState::Prepared) if finish == Abort && !trial.harness.claims().remembers_outcomes => {
+        Ok(found) if fixture.is_valid_status(found, expected) => Ok(()),
+        // The abort arrived before the prepare completed.
+        Ok(BranchState::Prepared) if finish == Abort && !fixture.harness.claims().remembers_outcomes => {
             let rule = Must(7);
-            trial.expect_finish(rule, step, branch, finish, Applied).await
+            fixture.expect_finish(rule, step, branch, finish, Applied).await
         }
-        found => Err(broken(
+        found => Err(violation(
             Must(14),
             step,
             format!("{expected:?}"),

@@ -1,64 +1,68 @@
-//! MUST 13: identity and binding.
+//! Checks of MUST 13: the database's identity and its binding to a coordinator.
 
-use crate::trial::{Checked, LINEAGE, Must, Trial, broken, expect_equal};
-use crate::{Harness, Rule};
-use synod::resource::{Identity, ResourceError, ResourceManager};
-use synod::{Lineage, ResourceId};
+use crate::fixture::{CLUSTER_ID, CheckFixture, CheckResult, Must, expect_equal, violation};
+use crate::{ContractRule, Harness};
+use synod::resource::{ResourceError, ResourceIdentity, ResourceManager};
+use synod::{ClusterId, ResourceId};
 
-const RULE: Rule = Must(13);
-const FOREIGN: Lineage = Lineage([8; 16]);
+const RULE: ContractRule = Must(13);
+const FOREIGN: ClusterId = ClusterId([8; 16]);
 
-async fn identity<H: Harness>(trial: &Trial<'_, H>, step: &str) -> Result<Identity, super::Stop> {
-    let identity = trial.store().identity(None).await;
-    identity.map_err(|error| broken(RULE, step, "an identity", error))
+async fn identity<H: Harness>(
+    fixture: &CheckFixture<'_, H>,
+    step: &str,
+) -> Result<ResourceIdentity, super::EarlyExit> {
+    let identity = fixture.store().identity(None).await;
+    identity.map_err(|error| violation(RULE, step, "an identity", error))
 }
 
-pub(super) async fn is_kept<H: Harness>(harness: &H) -> Checked {
-    let mut one = Trial::unbound(harness, "identity_is_kept").await?;
-    let other = Trial::unbound(harness, "identity_is_kept").await?;
+pub(super) async fn is_durable<H: Harness>(harness: &H) -> CheckResult {
+    let mut one = CheckFixture::unbound(harness, "identity_is_durable").await?;
+    let other = CheckFixture::unbound(harness, "identity_is_durable").await?;
     let first = identity(&one, "a new database").await?.resource;
     if first == ResourceId([0; 16]) {
-        return Err(broken(RULE, "a new database", "a random id", "zero"));
+        return Err(violation(RULE, "a new database", "a random id", "zero"));
     }
     if first == identity(&other, "another database").await?.resource {
-        return Err(broken(
+        return Err(violation(
             RULE,
             "two databases",
-            "two ids",
+            "distinct ids",
             format!("{first:?} twice"),
         ));
     }
-    for step in ["asked again", "after a crash", "after another crash"] {
+    for step in ["second query", "after a crash", "after another crash"] {
         expect_equal(RULE, step, &first, &identity(&one, step).await?.resource)?;
         one.crash(()).await?;
     }
     Ok(())
 }
 
-pub(super) async fn one_lineage_for_ever<H: Harness>(harness: &H) -> Checked {
-    let mut trial = Trial::unbound(harness, "one_lineage_for_ever").await?;
-    let unbound = identity(&trial, "a new database").await?;
-    expect_equal(RULE, "a new database: lineage", &None, &unbound.lineage)?;
-    let step = "begin in a database that is bound to nobody, who could finish it?";
-    if trial.store().begin(&trial.context(1)).await.is_ok() {
-        return Err(broken(Must(2), step, "an error", "a local transaction"));
+pub(super) async fn binding_is_permanent<H: Harness>(harness: &H) -> CheckResult {
+    let mut fixture = CheckFixture::unbound(harness, "binding_is_permanent").await?;
+    let unbound = identity(&fixture, "a new database").await?;
+    expect_equal(RULE, "cluster id of a new database", &None, &unbound.cluster_id)?;
+    let step = "begin in a database that is not bound to a coordinator";
+    if fixture.store().begin(&fixture.context(1)).await.is_ok() {
+        return Err(violation(Must(2), step, "an error", "a local transaction"));
     }
-    let bound = trial.store().identity(Some(LINEAGE)).await;
-    let bound = bound.map_err(|error| broken(RULE, "bind", "it is bound", error))?;
-    let expected = Identity {
-        lineage: Some(LINEAGE),
+    let bound = fixture.store().identity(Some(CLUSTER_ID)).await;
+    let bound = bound.map_err(|error| violation(RULE, "bind", "success", error))?;
+    let expected = ResourceIdentity {
+        cluster_id: Some(CLUSTER_ID),
         ..unbound
     };
     expect_equal(RULE, "bind", &expected, &bound)?;
-    trial.crash(()).await?;
-    let step = "after the binding and a crash";
-    expect_equal(RULE, step, &expected, &identity(&trial, step).await?)?;
+    fixture.crash(()).await?;
+    let step = "after binding and a crash";
+    expect_equal(RULE, step, &expected, &identity(&fixture, step).await?)?;
     let step = "bind to another coordinator";
-    match trial.store().identity(Some(FOREIGN)).await {
-        Err(ResourceError::ForeignLineage { .. }) => {}
-        answer => return Err(broken(RULE, step, "ForeignLineage", format!("{answer:?}"))),
+    match fixture.store().identity(Some(FOREIGN)).await {
+        Err(ResourceError::ForeignClusterId { .. }) => {}
+        other => return Err(violation(RULE, step, "ForeignClusterId", format!("{other:?}"))),
     }
-    let again = trial.store().identity(Some(LINEAGE)).await;
-    let again = again.map_err(|error| broken(RULE, "bind to the same again", "it is bound", error))?;
-    expect_equal(RULE, "after a refused binding", &expected, &again)
+    let again = fixture.store().identity(Some(CLUSTER_ID)).await;
+    let again =
+        again.map_err(|error| violation(RULE, "bind to the same coordinator again", "success", error))?;
+    expect_equal(RULE, "after a rejected binding", &expected, &again)
 }

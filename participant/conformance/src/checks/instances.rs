@@ -1,148 +1,158 @@
-//! MUST 2, 4, 7 and 9 between processes that have one database open: none may rely on its own memory alone.
+//! Checks of MUST 2, 4, 7 and 9 across processes that share a database. No process may rely on its in-memory
+//! state alone.
 
 use std::time::Duration;
 
-use super::forget::refused_below_the_watermark;
-use super::prepare::refused;
-use crate::trial::{
-    Abort, AlreadyApplied, Applied, Checked, Commit, Done, Must, Stop, Trial, Unknown, broken,
-    expect_durable, within,
+use super::forget::expect_below_watermark;
+use super::prepare::expect_rejected;
+use crate::fixture::{
+    Abort, AlreadyApplied, Applied, CheckFixture, CheckResult, Commit, Done, EarlyExit, Must, Unknown,
+    expect_durable, violation, within,
 };
-use crate::{Harness, Instances, Rule};
-use synod::resource::{BranchContext, Effect, Prepared, Remedy, ResourceError, ResourceManager};
+use crate::{ContractRule, Harness, InstanceSupport};
+use synod::resource::{
+    BranchContext, FinishResult, PrepareResult, ResourceError, ResourceManager, RetryAdvice,
+};
 
-/// How long one process may take to be served while another one is in its way.
-const GLIMPSE: Duration = Duration::from_millis(200);
+/// Time after which an operation is considered blocked by another process.
+const BLOCKED_AFTER: Duration = Duration::from_millis(200);
 
-pub(super) async fn another_finishes<H: Harness>(mut trial: Trial<'_, H>) -> Checked {
-    const RULE: Rule = Must(9);
-    let instances = trial.harness.claims().instances;
-    if instances == Instances::NotTested {
-        return Err(Stop::Skipped("the harness cannot open a database twice"));
+pub(super) async fn another_finishes<H: Harness>(mut fixture: CheckFixture<'_, H>) -> CheckResult {
+    const RULE: ContractRule = Must(9);
+    let instances = fixture.harness.claims().instances;
+    if instances == InstanceSupport::NotTested {
+        return Err(EarlyExit::Skipped("the harness cannot open a database twice"));
     }
-    let committed = trial.prepared(1, "item").await?;
-    let opened = trial.harness.open(&trial.database).await;
-    if instances == Instances::One {
-        let rule = Rule::Claim("nobody may open a database that is open");
+    let prepared = fixture.prepared(1, "item").await?;
+    let opened = fixture.harness.open(&fixture.database).await;
+    if instances == InstanceSupport::One {
+        let rule = ContractRule::Claim("a database cannot be opened twice");
         match opened {
             Err(ResourceError::AlreadyOpen { .. }) => {}
-            Err(error) => return Err(broken(rule, "open it twice", "AlreadyOpen", error)),
-            Ok(_) => return Err(broken(rule, "open it twice", "AlreadyOpen", "a second handle")),
+            Err(error) => return Err(violation(rule, "open the database twice", "AlreadyOpen", error)),
+            Ok(_) => {
+                return Err(violation(
+                    rule,
+                    "open the database twice",
+                    "AlreadyOpen",
+                    "a second handle",
+                ));
+            }
         }
-        // Another process, after this one.
-        trial.reopen().await?;
+        // A second process starts after the first has exited.
+        fixture.reopen().await?;
         let step = "the next process";
-        trial
-            .expect_finish(RULE, step, &committed.branch, Commit, Applied)
+        fixture
+            .expect_finish(RULE, step, &prepared.branch, Commit, Applied)
             .await?;
-        return trial.expect_effect(RULE, step, "item", 1).await;
+        return fixture.expect_effect(RULE, step, "item", 1).await;
     }
-    let step = "an instance beside the one that prepared";
-    let other = opened.map_err(|error| broken(RULE, step, "it opens", error))?;
+    let step = "a second instance while the preparing instance is running";
+    let other = opened.map_err(|error| violation(RULE, step, "the database opens", error))?;
     let listed = other.in_doubt().await;
-    let listed = listed.map_err(|error| broken(RULE, step, "a list", error))?;
-    if !listed.iter().any(|branch| branch.context == committed) {
-        return Err(broken(
+    let listed = listed.map_err(|error| violation(RULE, step, "a list", error))?;
+    if !listed.iter().any(|branch| branch.context == prepared) {
+        return Err(violation(
             Must(12),
             step,
-            format!("{committed:?} listed"),
+            format!("{prepared:?} listed"),
             format!("{listed:?}"),
         ));
     }
-    // While the connection that prepared the branch lives, the commit succeeds or is busy, but is never Unknown.
+    // While the preparing connection is open, the commit succeeds or returns `Busy`, but never `Unknown`.
     let mut is_applied = false;
     for _ in 0..20 {
         match other
-            .commit(&committed.branch, trial.proof(&committed.branch))
+            .commit(&prepared.branch, fixture.proof(&prepared.branch))
             .await
         {
-            Ok(Effect::Applied | Effect::AlreadyApplied) => {
+            Ok(FinishResult::Applied | FinishResult::AlreadyApplied) => {
                 is_applied = true;
                 break;
             }
-            Err(error) if error.remedy() == Remedy::CallAgain => {
+            Err(error) if error.retry_advice() == RetryAdvice::RetryCall => {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
-            answer => return Err(broken(RULE, step, "Applied, or Busy", format!("{answer:?}"))),
+            result => return Err(violation(RULE, step, "Applied or Busy", format!("{result:?}"))),
         }
     }
-    trial
+    fixture
         .expect_effect(RULE, step, "item", u64::from(is_applied))
         .await?;
-    // The instance that prepared the branch ends, and the other one goes on.
-    trial.replace(other);
-    let step = "an instance after the one that prepared";
-    trial
-        .expect_finish(RULE, step, &committed.branch, Commit, Done)
+    // The preparing instance exits and the other one takes over.
+    fixture.replace(other);
+    let step = "a second instance after the preparing instance has exited";
+    fixture
+        .expect_finish(RULE, step, &prepared.branch, Commit, Done)
         .await?;
-    trial
-        .expect_finish(RULE, step, &committed.branch, Commit, AlreadyApplied)
+    fixture
+        .expect_finish(RULE, step, &prepared.branch, Commit, AlreadyApplied)
         .await?;
-    trial.expect_effect(RULE, step, "item", 1).await?;
-    // And it aborts what another one prepares now.
-    let aborted = trial.prepared(2, "item").await?;
-    let other = trial.harness.open(&trial.database).await;
-    let other = other.map_err(|error| broken(RULE, step, "it opens", error))?;
-    trial.replace(other);
-    trial
+    fixture.expect_effect(RULE, step, "item", 1).await?;
+    // An instance can also abort a branch that another one prepared.
+    let aborted = fixture.prepared(2, "item").await?;
+    let other = fixture.harness.open(&fixture.database).await;
+    let other = other.map_err(|error| violation(RULE, step, "the database opens", error))?;
+    fixture.replace(other);
+    fixture
         .expect_finish(RULE, step, &aborted.branch, Abort, Applied)
         .await?;
-    trial.expect_effect(RULE, step, "item", 1).await
+    fixture.expect_effect(RULE, step, "item", 1).await
 }
 
-pub(super) async fn heed_each_other<H: Harness>(one: Trial<'_, H>) -> Checked {
-    if one.harness.claims().instances != Instances::Many {
-        return Err(Stop::Skipped("the harness cannot open a database twice"));
+pub(super) async fn are_consistent<H: Harness>(one: CheckFixture<'_, H>) -> CheckResult {
+    if one.harness.claims().instances != InstanceSupport::Many {
+        return Err(EarlyExit::Skipped("the harness cannot open a database twice"));
     }
-    let other = one.beside().await?;
+    let other = one.second_instance().await?;
     let mut effect = 0;
     for (round, has_voted) in [false, true].into_iter().enumerate() {
         let number = 10 * (round as u64 + 1);
         compete(&one, &other, number, has_voted, &mut effect).await?;
         compete(&other, &one, number + 5, has_voted, &mut effect).await?;
     }
-    an_abort_reaches_the_worker(&one, &other, 50, effect).await?;
+    abort_applies_across_instances(&one, &other, 50, effect).await?;
     if one.harness.claims().remembers_outcomes {
-        the_watermark_binds_both(&one, &other, 60, effect).await?;
+        watermark_applies_across_instances(&one, &other, 60, effect).await?;
     }
     Ok(())
 }
 
-/// Two instances work on one item, the second one before the first has committed. If both commit, the later one must
-/// have seen the work of the earlier one.
+/// Two instances update one item, the second before the first has committed. If both commit, the later one
+/// must have seen the earlier one's update.
 async fn compete<H: Harness>(
-    first: &Trial<'_, H>,
-    second: &Trial<'_, H>,
+    first: &CheckFixture<'_, H>,
+    second: &CheckFixture<'_, H>,
     number: u64,
     has_voted: bool,
     effect: &mut u64,
-) -> Checked {
+) -> CheckResult {
     let step = if has_voted {
-        "work on an item that another instance's prepared branch has changed"
+        "update an item changed by another instance's prepared branch"
     } else {
-        "work on an item that another instance works on"
+        "update an item that another instance is updating"
     };
     let context = first.context(number);
     let mut open = Some(first.work(&context, "item").await?);
     if has_voted && let Some(tx) = open.take() {
         first.prepare(&context, tx).await?;
     }
-    let rival = second.context_of(second.branch(number + 1), 10_000);
-    let mut waiting = Box::pin(second.attempt(&rival, "item"));
-    let early = within(GLIMPSE, &mut waiting).await;
+    let contender = second.context_of(second.branch(number + 1), 10_000);
+    let mut waiting = Box::pin(second.attempt(&contender, "item"));
+    let early = within(BLOCKED_AFTER, &mut waiting).await;
     let is_waiting = early.is_none();
-    if let Some(answer) = early {
-        *effect += committed(second, step, &rival, answer).await?;
+    if let Some(result) = early {
+        *effect += commit_if_prepared(second, step, &contender, result).await?;
     }
     let vote = match open {
         Some(tx) => first.vote(&context, tx).await,
-        None => Ok(Prepared::Durable {
+        None => Ok(PrepareResult::Durable {
             proof: first.proof(&context.branch),
         }),
     };
-    *effect += committed(first, step, &context, vote).await?;
+    *effect += commit_if_prepared(first, step, &context, vote).await?;
     if is_waiting {
-        *effect += committed(second, step, &rival, waiting.await).await?;
+        *effect += commit_if_prepared(second, step, &contender, waiting.await).await?;
     }
     for instance in [first, second] {
         instance.expect_effect(Must(4), step, "item", *effect).await?;
@@ -150,49 +160,49 @@ async fn compete<H: Harness>(
     Ok(())
 }
 
-/// Commits the branch if it voted to commit. Returns how many pieces of work were committed.
-async fn committed<H: Harness>(
-    trial: &Trial<'_, H>,
+/// Commits the branch if it voted to commit. Returns the number of updates committed.
+async fn commit_if_prepared<H: Harness>(
+    fixture: &CheckFixture<'_, H>,
     step: &str,
     context: &BranchContext,
-    vote: Result<Prepared, ResourceError>,
-) -> Result<u64, Stop> {
+    vote: Result<PrepareResult, ResourceError>,
+) -> Result<u64, EarlyExit> {
     match vote {
         Ok(vote) => {
             expect_durable(Must(6), step, vote)?;
-            trial.commit(step, &context.branch).await?;
+            fixture.commit(step, &context.branch).await?;
             Ok(1)
         }
-        Err(error) if error.remedy() == Remedy::NewTransaction => Ok(0),
+        Err(error) if error.retry_advice() == RetryAdvice::RetryTransaction => Ok(0),
         Err(error) => {
-            let expected = "a vote, or an error that says: a new transaction";
-            Err(broken(Must(4), step, expected, error))
+            let expected = "a vote, or an error that advises a new transaction";
+            Err(violation(Must(4), step, expected, error))
         }
     }
 }
 
-/// The outcome may come to any process, also before the vote of a branch that works in another one.
-async fn an_abort_reaches_the_worker<H: Harness>(
-    worker: &Trial<'_, H>,
-    other: &Trial<'_, H>,
+/// An outcome can be delivered to any process, even while the branch is still active in another one.
+async fn abort_applies_across_instances<H: Harness>(
+    worker: &CheckFixture<'_, H>,
+    other: &CheckFixture<'_, H>,
     number: u64,
     effect: u64,
-) -> Checked {
-    const RULE: Rule = Must(7);
+) -> CheckResult {
+    const RULE: ContractRule = Must(7);
     let context = worker.context(number);
     let branch = &context.branch;
     let tx = worker.work(&context, "item").await?;
-    let step = "the abort of a branch that another instance works on";
-    let is_acknowledged = match within(GLIMPSE, other.finish(branch, Abort)).await {
-        Some(Ok(Effect::Applied | Effect::AlreadyApplied)) => true,
-        // The store may refuse the abort while the branch works. Then the abort is repeated.
+    let step = "abort a branch that is active in another instance";
+    let is_acknowledged = match within(BLOCKED_AFTER, other.finish(branch, Abort)).await {
+        Some(Ok(FinishResult::Applied | FinishResult::AlreadyApplied)) => true,
+        // The resource manager may reject the abort while the branch is active. The abort is then retried.
         None => false,
-        Some(answer) => return Err(broken(Must(9), step, "Applied, or Busy", format!("{answer:?}"))),
+        Some(result) => return Err(violation(Must(9), step, "Applied or Busy", format!("{result:?}"))),
     };
     let vote = worker.vote(&context, tx).await;
     if is_acknowledged {
         let step = "prepare after another instance has aborted the branch";
-        refused(worker, step, &context, vote).await?;
+        expect_rejected(worker, step, &context, vote).await?;
     }
     worker.expect_finish(Must(9), step, branch, Abort, Done).await?;
     for instance in [worker, other] {
@@ -205,23 +215,26 @@ async fn an_abort_reaches_the_worker<H: Harness>(
     Ok(())
 }
 
-/// The coordinator tells the watermark to one process, and the proofs below it are gone for all.
-async fn the_watermark_binds_both<H: Harness>(
-    told: &Trial<'_, H>,
-    other: &Trial<'_, H>,
+/// The coordinator sends the watermark to one process, but the commit markers below it are deleted for all of
+/// them.
+async fn watermark_applies_across_instances<H: Harness>(
+    notified: &CheckFixture<'_, H>,
+    other: &CheckFixture<'_, H>,
     number: u64,
     effect: u64,
-) -> Checked {
+) -> CheckResult {
     let slow = other.context(number);
     let tx = other.work(&slow, "item").await?;
-    let watermark = told.watermark(told.began_at(number + 10), &[]);
-    told.forget("while another instance works", &watermark).await?;
-    let step = "prepare of what began below the watermark that another instance was told";
-    refused_below_the_watermark(step, other.vote(&slow, tx).await.err())?;
-    let step = "begin below the watermark that another instance was told";
-    refused_below_the_watermark(step, other.store().begin(&other.context(number + 1)).await.err())?;
+    let watermark = notified.watermark(notified.began_at(number + 10), &[]);
+    notified
+        .forget("while a branch is active in another instance", &watermark)
+        .await?;
+    let step = "prepare a branch that began below the watermark set by another instance";
+    expect_below_watermark(step, other.vote(&slow, tx).await.err())?;
+    let step = "begin below the watermark set by another instance";
+    expect_below_watermark(step, other.store().begin(&other.context(number + 1)).await.err())?;
     let next = other.prepared(number + 10, "item").await?;
     let step = "at the watermark";
     other.commit(step, &next.branch).await?;
-    told.expect_effect(Must(8), step, "item", effect + 1).await
+    notified.expect_effect(Must(8), step, "item", effect + 1).await
 }

@@ -1,217 +1,243 @@
-//! MUST 3 and 4: locks; and what a store claims of its isolation.
+//! Checks of MUST 3 and 4 (locking), and of the isolation that a resource manager claims.
 
 use std::time::{Duration, Instant};
 
-use crate::trial::{
-    Applied, Checked, Commit, Finish, GRACE, Must, Stop, Trial, broken, expect_durable, expect_equal, within,
+use crate::fixture::{
+    Applied, CheckFixture, CheckResult, Commit, EarlyExit, FinishAction, GRACE, Must, expect_durable,
+    expect_equal, violation, within,
 };
-use crate::{Harness, Rule};
-use synod::resource::{BranchContext, Remedy, ResourceError};
+use crate::{ContractRule, Harness};
+use synod::resource::{BranchContext, ResourceError, RetryAdvice};
 
-/// The deadline of branches whose wait must end.
+/// Timeout of branches whose lock wait is expected to expire.
 const SHORT_MS: u64 = 1_500;
 
-pub(super) async fn waiting_ends<H: Harness>(trial: Trial<'_, H>) -> Checked {
-    const RULE: Rule = Must(3);
-    let holder = trial.context(1);
-    let tx = trial.work(&holder, "item").await?;
-    let rival = trial.context_of(trial.branch(2), SHORT_MS);
-    refused_in_time(&trial, RULE, "an item that a working branch holds", &rival).await?;
-    trial.prepare(&holder, tx).await?;
-    let rival = trial.context_of(trial.branch(3), SHORT_MS);
-    refused_in_time(&trial, RULE, "an item that a prepared branch holds", &rival).await?;
-    // Another call of the same transaction would wait for an outcome that itself waits for this call.
-    let sibling = trial.context_of(trial.branch_of(1, 77), SHORT_MS);
-    refused_in_time(
-        &trial,
+pub(super) async fn lock_waits_time_out<H: Harness>(fixture: CheckFixture<'_, H>) -> CheckResult {
+    const RULE: ContractRule = Must(3);
+    let holder = fixture.context(1);
+    let tx = fixture.work(&holder, "item").await?;
+    let contender = fixture.context_of(fixture.branch(2), SHORT_MS);
+    rejected_in_time(&fixture, RULE, "an item locked by an active branch", &contender).await?;
+    fixture.prepare(&holder, tx).await?;
+    let contender = fixture.context_of(fixture.branch(3), SHORT_MS);
+    rejected_in_time(&fixture, RULE, "an item locked by a prepared branch", &contender).await?;
+    // A second call in the same transaction would deadlock: it waits for an outcome that depends on that
+    // call.
+    let sibling = fixture.context_of(fixture.branch_of(1, 77), SHORT_MS);
+    rejected_in_time(
+        &fixture,
         RULE,
-        "an item that a branch of the same transaction holds",
+        "an item locked by a branch of the same transaction",
         &sibling,
     )
     .await?;
-    let step = "after three refused rivals";
-    trial.expect_in_doubt(Must(7), step, [&holder]).await?;
-    trial.commit(step, &holder.branch).await?;
-    trial.expect_effect(Must(8), step, "item", 1).await
+    let step = "after three rejected conflicting branches";
+    fixture.expect_in_doubt(Must(7), step, [&holder]).await?;
+    fixture.commit(step, &holder.branch).await?;
+    fixture.expect_effect(Must(8), step, "item", 1).await
 }
 
-async fn refused_in_time<H: Harness>(
-    trial: &Trial<'_, H>,
-    rule: Rule,
+async fn rejected_in_time<H: Harness>(
+    fixture: &CheckFixture<'_, H>,
+    rule: ContractRule,
     step: &str,
-    rival: &BranchContext,
-) -> Checked {
+    contender: &BranchContext,
+) -> CheckResult {
     let limit = Duration::from_millis(SHORT_MS) + GRACE;
-    match within(limit, trial.attempt(rival, "item")).await {
-        None => Err(broken(
+    match within(limit, fixture.attempt(contender, "item")).await {
+        None => Err(violation(
             rule,
             step,
             format!("an error within {SHORT_MS} ms"),
-            "it still waits",
+            "still blocked",
         )),
-        Some(Ok(vote)) => Err(broken(
+        Some(Ok(vote)) => Err(violation(
             Must(4),
             step,
-            "an error: the lock is held",
+            "an error, because the lock is held",
             format!("{vote:?}"),
         )),
-        Some(Err(error)) => match error.remedy() {
-            Remedy::NewTransaction | Remedy::Fix => Ok(()),
-            // A caller that tried again would wait as long again, in a transaction that is over.
-            _ => Err(broken(rule, step, "an error that says: a new transaction", error)),
+        Some(Err(error)) => match error.retry_advice() {
+            RetryAdvice::RetryTransaction | RetryAdvice::Permanent => Ok(()),
+            // Retrying the call would block again, in a transaction that has already expired.
+            _ => Err(violation(
+                rule,
+                step,
+                "an error that advises a new transaction",
+                error,
+            )),
         },
     }
 }
 
-pub(super) async fn rivals_wait_or_are_refused<H: Harness>(trial: Trial<'_, H>) -> Checked {
-    const RULE: Rule = Must(4);
+pub(super) async fn conflicts_wait_or_are_rejected<H: Harness>(fixture: CheckFixture<'_, H>) -> CheckResult {
+    const RULE: ContractRule = Must(4);
     let mut effect = 0;
-    for (round, finish) in Finish::BOTH.into_iter().enumerate() {
+    for (round, finish) in FinishAction::BOTH.into_iter().enumerate() {
         let number = 10 * (round as u64 + 1);
-        let holder = trial.prepared(number, "item").await?;
+        let holder = fixture.prepared(number, "item").await?;
         effect += finish.effect();
-        let rival = trial.context(number + 1);
-        let mut waiting = Box::pin(trial.attempt(&rival, "item"));
+        let contender = fixture.context(number + 1);
+        let mut waiting = Box::pin(fixture.attempt(&contender, "item"));
         let early = within(Duration::from_millis(200), &mut waiting).await;
-        let step = format!("work on an item in doubt, which ends in {finish:?}");
+        let step = format!("update an in-doubt item whose outcome is {finish:?}");
         if let Some(Ok(vote)) = early {
-            return Err(broken(RULE, step, "it waits, or is refused", format!("{vote:?}")));
+            return Err(violation(
+                RULE,
+                step,
+                "the update blocks or is rejected",
+                format!("{vote:?}"),
+            ));
         }
-        trial.end(&step, &holder.branch, finish).await?;
-        let answer = match early {
-            Some(answer) => answer,
+        fixture.expect_applied(&step, &holder.branch, finish).await?;
+        let result = match early {
+            Some(result) => result,
             None => waiting.await,
         };
-        let (next, vote) = match answer {
-            Ok(vote) => (rival.branch, vote),
-            Err(error) if error.remedy() == Remedy::NewTransaction => {
-                // The error asked for a new transaction, and now the item is free.
-                let again = trial.context(number + 2);
-                let vote = trial.attempt(&again, "item").await;
-                let vote = vote.map_err(|error| broken(RULE, step.clone(), "the item is free now", error))?;
+        let (next, vote) = match result {
+            Ok(vote) => (contender.branch, vote),
+            Err(error) if error.retry_advice() == RetryAdvice::RetryTransaction => {
+                // The error advised a new transaction, and the item is now unlocked.
+                let again = fixture.context(number + 2);
+                let vote = fixture.attempt(&again, "item").await;
+                let vote =
+                    vote.map_err(|error| violation(RULE, step.clone(), "the item is now unlocked", error))?;
                 (again.branch, vote)
             }
             Err(error) => {
-                return Err(broken(RULE, step, "an error that says: a new transaction", error));
+                return Err(violation(
+                    RULE,
+                    step,
+                    "an error that advises a new transaction",
+                    error,
+                ));
             }
         };
         expect_durable(RULE, &step, vote)?;
-        trial.expect_effect(Must(1), &step, "item", effect).await?;
-        trial.commit(&step, &next).await?;
+        fixture.expect_effect(Must(1), &step, "item", effect).await?;
+        fixture.commit(&step, &next).await?;
         effect += 1;
-        trial
-            .expect_effect(Must(8), "both on one item", "item", effect)
+        fixture
+            .expect_effect(Must(8), "after both branches on one item", "item", effect)
             .await?;
     }
     Ok(())
 }
 
-pub(super) async fn different_items_do_not_wait<H: Harness>(trial: Trial<'_, H>) -> Checked {
-    const RULE: Rule = Rule::Claim("branches on different items do not wait for each other");
-    if !trial.harness.claims().items_are_independent {
-        return Err(Stop::Skipped("the harness claims one lock for all items"));
+pub(super) async fn different_items_do_not_wait<H: Harness>(fixture: CheckFixture<'_, H>) -> CheckResult {
+    const RULE: ContractRule = ContractRule::Claim("branches on different items do not block each other");
+    if !fixture.harness.claims().items_are_independent {
+        return Err(EarlyExit::Skipped("the harness claims one lock for all items"));
     }
-    let in_doubt = trial.prepared(1, "one").await?;
-    let working = trial.context(2);
-    let open = trial.work(&working, "two").await?;
+    let in_doubt = fixture.prepared(1, "one").await?;
+    let working = fixture.context(2);
+    let open = fixture.work(&working, "two").await?;
     for number in 3..=5 {
-        let context = trial.context_of(trial.branch(number), SHORT_MS);
+        let context = fixture.context_of(fixture.branch(number), SHORT_MS);
         let item = format!("item {number}");
-        let step = format!("{item}, while others are in doubt and open");
-        match within(Duration::from_millis(SHORT_MS), trial.attempt(&context, &item)).await {
+        let step = format!("{item}, while other branches are in doubt or active");
+        match within(Duration::from_millis(SHORT_MS), fixture.attempt(&context, &item)).await {
             Some(Ok(vote)) => expect_durable(RULE, &step, vote)?,
-            Some(Err(error)) => return Err(broken(RULE, step, "a vote to commit", error)),
-            None => return Err(broken(RULE, step, "a vote to commit", "it waits")),
+            Some(Err(error)) => return Err(violation(RULE, step, "a vote to commit", error)),
+            None => return Err(violation(RULE, step, "a vote to commit", "blocked")),
         }
-        trial
+        fixture
             .expect_finish(RULE, &step, &context.branch, Commit, Applied)
             .await?;
-        trial.expect_effect(RULE, &step, &item, 1).await?;
+        fixture.expect_effect(RULE, &step, &item, 1).await?;
     }
-    trial.prepare(&working, open).await?;
+    fixture.prepare(&working, open).await?;
     for branch in [in_doubt.branch, working.branch] {
-        trial.commit("at last", &branch).await?;
+        fixture.commit("at the end", &branch).await?;
     }
     Ok(())
 }
 
-pub(super) async fn no_update_is_lost<H: Harness>(trial: Trial<'_, H>) -> Checked {
+pub(super) async fn no_update_is_lost<H: Harness>(fixture: CheckFixture<'_, H>) -> CheckResult {
     const WORKERS: u64 = 6;
-    const PIECES: u64 = 5;
-    const RULE: Rule = Must(8);
+    const UPDATES_PER_WORKER: u64 = 5;
+    const RULE: ContractRule = Must(8);
     let begun = Instant::now();
-    let worker = async |worker: u64| -> Checked {
+    let worker = async |worker: u64| -> CheckResult {
         let (mut number, mut done) = (worker * 10_000, 0);
-        while done < PIECES {
+        while done < UPDATES_PER_WORKER {
             number += 1;
-            let context = trial.context_of(trial.branch(number), 10_000);
-            let step = "concurrent work on one item";
-            match trial.attempt(&context, "item").await {
+            let context = fixture.context_of(fixture.branch(number), 10_000);
+            let step = "concurrent updates of one item";
+            match fixture.attempt(&context, "item").await {
                 Ok(vote) => {
                     expect_durable(Must(6), step, vote)?;
-                    trial.commit(step, &context.branch).await?;
+                    fixture.commit(step, &context.branch).await?;
                     done += 1;
                 }
-                Err(error) if error.remedy() == Remedy::NewTransaction => {
+                Err(error) if error.retry_advice() == RetryAdvice::RetryTransaction => {
                     if begun.elapsed() > Duration::from_secs(60) {
-                        return Err(broken(RULE, step, "it succeeds in the end", error));
+                        return Err(violation(RULE, step, "eventual success", error));
                     }
                 }
                 Err(error) => {
-                    return Err(broken(RULE, step, "an error that says: a new transaction", error));
+                    return Err(violation(
+                        RULE,
+                        step,
+                        "an error that advises a new transaction",
+                        error,
+                    ));
                 }
             }
         }
         Ok(())
     };
     futures::future::try_join_all((0..WORKERS).map(worker)).await?;
-    trial
-        .expect_effect(RULE, "after all of it", "item", WORKERS * PIECES)
+    fixture
+        .expect_effect(RULE, "at the end", "item", WORKERS * UPDATES_PER_WORKER)
         .await
 }
 
-pub(super) async fn reads_repeat<H: Harness>(trial: Trial<'_, H>) -> Checked {
-    const RULE: Rule = Rule::Claim("a transaction's plain reads repeat");
-    let failed =
-        |step: &'static str| move |error: ResourceError| broken(Rule::Ordinary, step, "a count", error);
-    // Every transaction sees its own work.
-    let context = trial.context(1);
-    let mut tx = trial.work(&context, "item").await?;
-    let seen = trial
+pub(super) async fn reads_are_repeatable<H: Harness>(fixture: CheckFixture<'_, H>) -> CheckResult {
+    const RULE: ContractRule = ContractRule::Claim("non-locking reads are repeatable");
+    let failed = |step: &'static str| {
+        move |error: ResourceError| violation(ContractRule::Ordinary, step, "a count", error)
+    };
+    // Every transaction sees its own writes.
+    let context = fixture.context(1);
+    let mut tx = fixture.work(&context, "item").await?;
+    let seen = fixture
         .harness
-        .look(&mut tx, "item")
+        .read(&mut tx, "item")
         .await
-        .map_err(failed("look at one's own work"))?;
-    expect_equal(Must(1), "look at one's own work", &1, &seen)?;
-    trial.prepare(&context, tx).await?;
-    trial.commit("the work", &context.branch).await?;
+        .map_err(failed("read the transaction's own write"))?;
+    expect_equal(Must(1), "read the transaction's own write", &1, &seen)?;
+    fixture.prepare(&context, tx).await?;
+    fixture.commit("the update", &context.branch).await?;
 
-    let claims = trial.harness.claims();
-    if !claims.reads_repeat {
+    let claims = fixture.harness.claims();
+    if !claims.repeatable_reads {
         return Ok(());
     }
-    let reader = trial.context(2);
-    let mut tx = trial.begin(&reader).await?;
-    let first = trial
+    let reader = fixture.context(2);
+    let mut tx = fixture.begin(&reader).await?;
+    let first = fixture
         .harness
-        .look(&mut tx, "item")
+        .read(&mut tx, "item")
         .await
-        .map_err(failed("a first look"))?;
-    expect_equal(RULE, "a first look", &1, &first)?;
+        .map_err(failed("first read"))?;
+    expect_equal(RULE, "first read", &1, &first)?;
     if claims.items_are_independent {
-        // With one lock for all items, no writer gets in, and reads repeat anyway.
-        let writer = trial.context_of(trial.branch(3), SHORT_MS);
-        // Where reads lock, the writer is refused.
-        if trial.attempt(&writer, "item").await.is_ok() {
-            trial.commit("a writer beside a reader", &writer.branch).await?;
+        // With a single lock for all items, no writer can proceed, so reads are trivially repeatable.
+        let writer = fixture.context_of(fixture.branch(3), SHORT_MS);
+        // If reads take locks, the writer is rejected.
+        if fixture.attempt(&writer, "item").await.is_ok() {
+            fixture
+                .commit("a writer concurrent with a reader", &writer.branch)
+                .await?;
         }
     }
-    let second = trial
+    let second = fixture
         .harness
-        .look(&mut tx, "item")
+        .read(&mut tx, "item")
         .await
-        .map_err(failed("a second look"))?;
-    expect_equal(RULE, "a second look, after another one's commit", &first, &second)?;
+        .map_err(failed("second read"))?;
+    expect_equal(RULE, "second read, after a concurrent commit", &first, &second)?;
     drop(tx);
-    trial.expect_in_doubt(Must(12), "at the end", []).await
+    fixture.expect_in_doubt(Must(12), "at the end", []).await
 }

@@ -1,4 +1,4 @@
-//! PostgreSQL and MariaDB for tests, started from the binaries that are installed.
+//! PostgreSQL and MariaDB test servers, started from locally installed binaries.
 
 #[cfg(test)]
 mod tests;
@@ -17,14 +17,15 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-/// How long a server may take to start, on a busy machine and after a crash.
-const START_MAX: Duration = Duration::from_secs(60);
+/// Startup timeout, allowing for crash recovery on a loaded machine.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The shell that becomes the server: `$1` is the server's directory, the rest its command line.
+/// Shell script that execs the server. `$1` is the server's directory; the remaining arguments are its
+/// command line.
 ///
-/// A second shell stays beside the server and reads the name of a signal from a pipe. If the pipe closes instead, the program that
-/// started the server has ended, however it did: the server is killed, and its directory deleted.
-const RUN: &str = r#"
+/// A watchdog subshell reads a signal name from a pipe. If the pipe closes instead, the parent process has
+/// exited for whatever reason, so the watchdog kills the server and deletes its directory.
+const LAUNCH_SCRIPT: &str = r#"
 directory=$1
 shift
 
@@ -39,7 +40,7 @@ watch() {
         do
             kill -KILL $children
         done
-        # Killed, PostgreSQL leaves a segment of shared memory behind, and the kernel has room for 4096.
+        # Killed, PostgreSQL leaves a segment of shared memory behind, and the kernel allows only 4096.
         lock=$directory/data/postmaster.pid
         [ ! -f "$lock" ] || ipcrm -m "$(sed -n '7s/.* //p' "$lock")"
     fi
@@ -52,60 +53,62 @@ exec 3<&0
 exec "$@" 3<&- </dev/null
 "#;
 
-/// A PostgreSQL or a MariaDB of the test's own, with its data in a temporary directory.
+/// A PostgreSQL or MariaDB server owned by one test, with its data in a temporary directory.
 ///
 /// ```no_run
 /// use synod_conformance::PrivateServer;
 ///
 /// # fn main() -> std::io::Result<()> {
-/// let server = PrivateServer::postgres()?; // Or `mariadb()`; it takes a second.
+/// let server = PrivateServer::postgres()?; // Or `mariadb()`. Takes about a second.
 /// let url = server.create_database("orders")?;
-/// // … connect to `url`, and work …
+/// // … connect to `url` and run transactions …
 /// server.kill()?;
-/// server.start()?; // All that was committed or prepared is there.
+/// server.start()?; // Committed and prepared transactions survive.
 /// # Ok(())
 /// # }
 /// ```
 ///
-/// Debian's packages are `postgresql`, and `mariadb-server-core` with `mariadb-client-core`. To test with another version, put its
-/// binaries first in `PATH`; of PostgreSQL it must be 14 or later.
+/// The Debian packages are `postgresql`, and `mariadb-server-core` with `mariadb-client-core`. To test
+/// another version, put its binaries first in `PATH`. PostgreSQL must be version 14 or later.
 ///
-/// When the value is dropped, the server is killed and the directory deleted. The same happens if the test program ends without
-/// dropping it: because it is a `static`, or because the program is killed.
+/// Dropping the value kills the server and deletes the directory. The same happens if the test process exits
+/// without dropping it, for example because the value is a `static` or the process is killed.
 #[derive(Debug)]
 pub struct PrivateServer {
     url: String,
     /// The server's command line.
     server: Vec<String>,
-    /// The command line of its client, which lacks the SQL text and the database.
+    /// The client's command line, without the SQL text and the database name.
     client: Vec<String>,
-    /// Makes the server stop without waiting for its clients.
+    /// Signal that stops the server without waiting for its clients.
     stop_signal: &'static str,
-    /// Its standard input is the pipe of [`RUN`].
+    /// The server process. Its standard input is the pipe that [`LAUNCH_SCRIPT`] watches.
     process: Mutex<Option<Child>>,
-    place: Place,
+    environment: ServerEnvironment,
 }
 
 impl PrivateServer {
-    /// Starts a new PostgreSQL, whose superuser `postgres` needs no password. It takes 200 connections and 200 prepared transactions.
+    /// Starts a new PostgreSQL server that allows 200 connections and 200 prepared transactions. The
+    /// superuser `postgres` needs no password.
     ///
     /// # Errors
-    /// It is not installed, or does not start: the text says why.
+    ///
+    /// Returns an error if PostgreSQL is not installed or fails to start.
     pub fn postgres() -> io::Result<Self> {
-        // Debian installs versions side by side, and none of them in `PATH`.
+        // Debian installs versions side by side, outside `PATH`.
         let mut versions: Vec<_> = fs::read_dir("/usr/lib/postgresql")
             .map(|versions| versions.flatten().map(|version| version.path()).collect())
             .unwrap_or_default();
         versions.sort_by_key(|version| version.file_name()?.to_str()?.parse::<u32>().ok());
         let newest = versions.pop().unwrap_or_default().join("bin");
-        let postgres = installed("postgres", search_path().chain([newest.clone()]), "postgresql")?;
-        // Some packages of other versions have no client.
-        let psql = installed("psql", [postgres.with_file_name(""), newest], "postgresql")?;
+        let postgres = find_binary("postgres", search_path().chain([newest.clone()]), "postgresql")?;
+        // Some packages of other versions do not include the client.
+        let psql = find_binary("psql", [postgres.with_file_name(""), newest], "postgresql")?;
 
-        let place = Place::new("postgres")?;
-        let (data, address) = (place.data(), free_address()?);
+        let environment = ServerEnvironment::new("postgres")?;
+        let (data, address) = (environment.data(), free_address()?);
         let (ip, port) = (address.ip(), address.port());
-        let mut initdb = place.command(postgres.with_file_name("initdb"));
+        let mut initdb = environment.command(postgres.with_file_name("initdb"));
         initdb.args(["--no-sync", "--locale=C.UTF-8", "--encoding=UTF8"]);
         run(initdb.args(["--auth=trust", "--username=postgres", "--pgdata", &data]))?;
 
@@ -118,12 +121,13 @@ impl PrivateServer {
             "--unix_socket_directories=",
             "--max_connections=200",
             "--max_prepared_transactions=200",
-            // A statement that waits for a lock of a branch in doubt fails in the end, and does not hang a test.
+            // A statement blocked by an in-doubt branch eventually fails instead of hanging the test.
             "--lock_timeout=60s",
             "--shared_buffers=32MB",
-            // The default leaves memory behind when the server is killed.
+            // The default leaks shared memory when the server is killed.
             "--dynamic_shared_memory_type=mmap",
-            // After a kill the default syncs each file of each database by itself: seconds, where a test has made many.
+            // After a kill, the default fsyncs every file individually, which takes seconds with many
+            // databases.
             "--recovery_init_sync_method=syncfs",
         ];
         let client = [
@@ -139,29 +143,30 @@ impl PrivateServer {
             client: client.map(String::from).into(),
             stop_signal: "INT",
             process: Mutex::default(),
-            place,
+            environment,
         };
         server.start()?;
         Ok(server)
     }
 
-    /// Starts a new MariaDB, whose superuser `root` needs no password. It takes 200 connections.
+    /// Starts a new MariaDB server that allows 200 connections. The superuser `root` needs no password.
     ///
     /// # Errors
-    /// It is not installed, or does not start: the text says why.
+    ///
+    /// Returns an error if MariaDB is not installed or fails to start.
     pub fn mariadb() -> io::Result<Self> {
         const PACKAGES: &str = "mariadb-server-core mariadb-client-core";
-        let mariadbd = installed("mariadbd", search_path().chain(["/usr/sbin".into()]), PACKAGES)?;
-        let install = installed("mariadb-install-db", search_path(), PACKAGES)?;
-        let mariadb = installed("mariadb", search_path(), PACKAGES)?;
+        let mariadbd = find_binary("mariadbd", search_path().chain(["/usr/sbin".into()]), PACKAGES)?;
+        let install = find_binary("mariadb-install-db", search_path(), PACKAGES)?;
+        let mariadb = find_binary("mariadb", search_path(), PACKAGES)?;
 
-        let place = Place::new("mysql")?;
+        let environment = ServerEnvironment::new("mysql")?;
         let address = free_address()?;
         let (ip, port) = (address.ip(), address.port());
-        let data = format!("--datadir={}", place.data());
-        // The default would write 96 MB first.
+        let data = format!("--datadir={}", environment.data());
+        // The default writes 96 MB at startup.
         let log_size = "--innodb_log_file_size=16M";
-        let mut install = place.command(install);
+        let mut install = environment.command(install);
         install.args(["--no-defaults", &data, log_size, "--force", "--skip-test-db"]);
         run(install.arg("--auth-root-authentication-method=normal"))?;
 
@@ -171,8 +176,8 @@ impl PrivateServer {
             &data,
             &format!("--bind-address={ip}"),
             &format!("--port={port}"),
-            &format!("--socket={}.socket", place.data()),
-            &format!("--pid-file={}.pid", place.data()),
+            &format!("--socket={}.socket", environment.data()),
+            &format!("--pid-file={}.pid", environment.data()),
             "--skip-name-resolve",
             "--character-set-server=utf8mb4",
             "--max_connections=200",
@@ -193,64 +198,72 @@ impl PrivateServer {
             client: client.map(String::from).into(),
             stop_signal: "TERM",
             process: Mutex::default(),
-            place,
+            environment,
         };
         server.start()?;
         Ok(server)
     }
 
-    /// For the superuser, without a database: `postgres://…` or `mysql://…`.
+    /// Returns the superuser's URL, without a database: `postgres://…` or `mysql://…`.
     #[must_use]
     pub fn url(&self) -> &str {
         &self.url
     }
 
-    /// Makes an empty database, and returns its URL. The name consists of small letters, digits and `_`.
+    /// Creates an empty database and returns its URL. The name must consist of lowercase letters, digits and
+    /// `_`.
     ///
     /// # Errors
-    /// What the server says.
+    ///
+    /// Returns the server's error.
     pub fn create_database(&self, name: &str) -> io::Result<String> {
         self.sql(&format!("CREATE DATABASE {name}"), None)?;
         Ok(format!("{}/{name}", self.url))
     }
 
-    /// Kills all processes of the server at once, by SIGKILL.
+    /// Kills all of the server's processes with SIGKILL.
     ///
     /// # Errors
-    /// The process cannot be reached.
+    ///
+    /// Returns an error if the process cannot be signaled.
     pub fn kill(&self) -> io::Result<()> {
-        self.end("KILL")
+        self.signal_and_wait("KILL")
     }
 
-    /// Stops the server as its operator does, without waiting for its clients.
+    /// Shuts the server down cleanly, without waiting for its clients.
     ///
     /// # Errors
-    /// The process cannot be reached.
+    ///
+    /// Returns an error if the process cannot be signaled.
     pub fn stop(&self) -> io::Result<()> {
-        self.end(self.stop_signal)
+        self.signal_and_wait(self.stop_signal)
     }
 
-    /// Starts the server again, with its data and its URL. One that runs is killed first.
+    /// Restarts the server with the same data and URL. A running server is killed first.
     ///
     /// # Errors
-    /// It does not start: the text is its log.
+    ///
+    /// Returns an error containing the server's log if it fails to start.
     pub fn start(&self) -> io::Result<()> {
         self.start_with(&[])
     }
 
-    /// As [`start`](Self::start), with these settings, until the next start.
+    /// Like [`start`](Self::start), with additional settings that apply until the next start.
     ///
     /// # Errors
-    /// It does not start: the text is its log.
+    ///
+    /// Returns an error containing the server's log if it fails to start.
     pub fn start_with(&self, settings: &[(&str, &str)]) -> io::Result<()> {
         self.kill()?;
-        let log_path = self.place.directory.path().join("log");
+        let log_path = self.environment.directory.path().join("log");
         let log = File::create(&log_path)?;
-        let mut command = self.place.command("sh");
-        command.args(["-c", RUN, "sh"]).arg(self.place.directory.path());
+        let mut command = self.environment.command("sh");
+        command
+            .args(["-c", LAUNCH_SCRIPT, "sh"])
+            .arg(self.environment.directory.path());
         command.args(&self.server);
         command.args(settings.iter().map(|(name, value)| format!("--{name}={value}")));
-        // Not in the test program's group, which a terminal or a test runner ends as a whole.
+        // Use a separate process group, because terminals and test runners kill the test's whole group.
         command.process_group(0);
         let process = command
             .stdin(Stdio::piped())
@@ -260,13 +273,13 @@ impl PrivateServer {
         *self.process.lock().unwrap_or_else(PoisonError::into_inner) = Some(process);
 
         let since = Instant::now();
-        while let Err(refusal) = self.sql("SELECT 1", None) {
-            if self.has_ended()? || since.elapsed() > START_MAX {
+        while let Err(error) = self.sql("SELECT 1", None) {
+            if self.has_exited()? || since.elapsed() > START_TIMEOUT {
                 self.kill()?;
                 let log = fs::read_to_string(&log_path)?;
                 let program = &self.server[0];
                 return Err(io::Error::other(format!(
-                    "{program} does not start: {refusal}\n{log}"
+                    "{program} failed to start: {error}\n{log}"
                 )));
             }
             std::thread::sleep(Duration::from_millis(10));
@@ -274,14 +287,14 @@ impl PrivateServer {
         Ok(())
     }
 
-    fn has_ended(&self) -> io::Result<bool> {
+    fn has_exited(&self) -> io::Result<bool> {
         let mut process = self.process.lock().unwrap_or_else(PoisonError::into_inner);
         process
             .as_mut()
             .map_or(Ok(true), |process| Ok(process.try_wait()?.is_some()))
     }
 
-    fn end(&self, signal: &str) -> io::Result<()> {
+    fn signal_and_wait(&self, signal: &str) -> io::Result<()> {
         let mut process = self.process.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(mut process) = process.take() {
             if let Some(pipe) = &mut process.stdin {
@@ -292,10 +305,10 @@ impl PrivateServer {
         Ok(())
     }
 
-    /// What the server's own client answers.
+    /// Runs SQL through the server's command-line client and returns its output.
     fn sql(&self, sql: &str, database: Option<&str>) -> io::Result<String> {
         run(self
-            .place
+            .environment
             .command(&self.client[0])
             .args(&self.client[1..])
             .arg(sql)
@@ -309,16 +322,17 @@ impl Drop for PrivateServer {
     }
 }
 
-/// Where a server runs, and as which user.
+/// The directory and user account of a server.
 #[derive(Debug)]
-struct Place {
+struct ServerEnvironment {
     directory: TempDir,
-    /// The server's user and group, if they are not those of the test.
+    /// The server's uid and gid, if they differ from the test's.
     account: Option<(u32, u32)>,
 }
 
-impl Place {
-    /// Both servers refuse to run as root. Then they get the account that their package made, or else that of `nobody`.
+impl ServerEnvironment {
+    /// Neither server runs as root. Under root, uses the account created by the server's package, or else
+    /// `nobody`.
     fn new(account: &str) -> io::Result<Self> {
         let directory = tempfile::Builder::new().prefix("synod-").tempdir()?;
         let is_root = fs::metadata(&directory)?.uid() == 0;
@@ -347,7 +361,7 @@ impl Place {
 
     fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new(program);
-        // A MariaDB that starts deletes the temporary tables of all others in the same directory.
+        // At startup, MariaDB deletes the temporary tables of all other servers in the same directory.
         command
             .current_dir(&self.directory)
             .env("TMPDIR", self.directory.path());
@@ -363,26 +377,29 @@ fn search_path() -> impl Iterator<Item = PathBuf> {
     env::split_paths(&path).collect::<Vec<_>>().into_iter()
 }
 
-fn installed(
+fn find_binary(
     program: &str,
-    places: impl IntoIterator<Item = PathBuf>,
+    directories: impl IntoIterator<Item = PathBuf>,
     packages: &str,
 ) -> io::Result<PathBuf> {
-    let mut files = places.into_iter().map(|place| place.join(program));
+    let mut files = directories
+        .into_iter()
+        .map(|environment| environment.join(program));
     files.find(|file| file.is_file()).ok_or_else(|| {
         let missing = format!("{program} is not installed; on Debian: apt-get install {packages}");
         io::Error::new(io::ErrorKind::NotFound, missing)
     })
 }
 
-/// On an address of the loopback network that belongs to this process alone, so that nobody takes the port while the server is down.
+/// Returns a free port on a loopback address unique to this process, so that no other process takes the port
+/// while the server is down.
 fn free_address() -> io::Result<SocketAddr> {
-    // A process's id has 22 bits.
+    // A process id has at most 22 bits.
     let [_, high, middle, low] = std::process::id().to_be_bytes();
     TcpListener::bind((Ipv4Addr::new(127, 64 | high, middle, low), 0))?.local_addr()
 }
 
-/// Runs a command to its end, and returns what it printed.
+/// Runs a command to completion and returns its standard output.
 fn run(command: &mut Command) -> io::Result<String> {
     let output = command.stdin(Stdio::null()).output()?;
     let printed = String::from_utf8_lossy(&output.stdout).into_owned();

@@ -5,7 +5,7 @@ use std::{env, fs, thread};
 
 use super::PrivateServer;
 
-/// The processes that work in a directory, as the servers do.
+/// Returns the processes whose working directory is under `directory`.
 fn processes_in(directory: &Path) -> Vec<PathBuf> {
     let processes = fs::read_dir("/proc")
         .expect("Linux")
@@ -16,10 +16,10 @@ fn processes_in(directory: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Whether this is so within 20 seconds: the shell that kills a server ends a moment after it.
-fn soon(is_so: impl Fn() -> bool) -> bool {
+/// Returns whether the condition holds within 20 s. The watchdog shell exits shortly after the server.
+fn eventually(condition: impl Fn() -> bool) -> bool {
     let since = Instant::now();
-    while !is_so() {
+    while !condition() {
         if since.elapsed() > Duration::from_secs(20) {
             return false;
         }
@@ -28,7 +28,7 @@ fn soon(is_so: impl Fn() -> bool) -> bool {
     true
 }
 
-fn a_crash_keeps_what_was_committed(server: &PrivateServer, name: &str) {
+fn assert_commits_survive_crash(server: &PrivateServer, name: &str) {
     let url = server.create_database("shop").expect("made");
     assert_eq!(url, format!("{}/shop", server.url()));
     let sql = |sql: &str| server.sql(sql, Some("shop"));
@@ -36,19 +36,24 @@ fn a_crash_keeps_what_was_committed(server: &PrivateServer, name: &str) {
     sql("INSERT INTO items VALUES ('bolt', 3)").expect("inserted");
 
     server.kill().expect("killed");
-    assert!(soon(|| processes_in(server.place.directory.path()).is_empty()));
-    sql("SELECT count FROM items").expect_err("nothing runs");
+    assert!(eventually(
+        || processes_in(server.environment.directory.path()).is_empty()
+    ));
+    sql("SELECT count FROM items").expect_err("the server is down");
     server.start().expect("starts");
-    assert_eq!(sql("SELECT count FROM items").expect("is there").trim(), "3");
+    assert_eq!(
+        sql("SELECT count FROM items").expect("the row survives").trim(),
+        "3"
+    );
 
     server.stop().expect("stopped");
-    let refusal = server
+    let rejection = server
         .start_with(&[("no_such_setting", "1")])
-        .expect_err("refused")
+        .expect_err("rejected")
         .to_string();
     assert!(
-        refusal.contains(name) && refusal.contains("no_such_setting"),
-        "{refusal}"
+        rejection.contains(name) && rejection.contains("no_such_setting"),
+        "{rejection}"
     );
     server.start_with(&[("max_connections", "77")]).expect("starts");
     let maximum = if name == "postgres" {
@@ -56,50 +61,50 @@ fn a_crash_keeps_what_was_committed(server: &PrivateServer, name: &str) {
     } else {
         "SELECT @@max_connections"
     };
-    assert_eq!(sql(maximum).expect("is there").trim(), "77");
+    assert_eq!(sql(maximum).expect("the setting is readable").trim(), "77");
 }
 
-fn dropped_nothing_is_left(server: PrivateServer) {
-    let directory = server.place.directory.path().to_owned();
-    assert!(!processes_in(&directory).is_empty(), "it runs");
+fn assert_drop_cleans_up(server: PrivateServer) {
+    let directory = server.environment.directory.path().to_owned();
+    assert!(!processes_in(&directory).is_empty(), "the server is running");
     drop(server);
-    assert!(soon(|| processes_in(&directory).is_empty()));
+    assert!(eventually(|| processes_in(&directory).is_empty()));
     assert!(!directory.exists());
 }
 
 #[test]
-fn postgres_is_killed_and_started_and_leaves_nothing() {
+fn postgres_restarts_and_cleans_up() {
     let server = PrivateServer::postgres().expect("starts");
-    a_crash_keeps_what_was_committed(&server, "postgres");
-    dropped_nothing_is_left(server);
+    assert_commits_survive_crash(&server, "postgres");
+    assert_drop_cleans_up(server);
 }
 
 #[test]
-fn mariadb_is_killed_and_started_and_leaves_nothing() {
+fn mariadb_restarts_and_cleans_up() {
     let server = PrivateServer::mariadb().expect("starts");
-    a_crash_keeps_what_was_committed(&server, "mariadbd");
-    dropped_nothing_is_left(server);
+    assert_commits_survive_crash(&server, "mariadbd");
+    assert_drop_cleans_up(server);
 }
 
 #[test]
-#[ignore = "run by `a_program_that_ends_takes_its_servers_along`"]
-fn program_that_ends() {
+#[ignore = "run by `servers_are_killed_when_process_exits`"]
+fn exiting_process() {
     let servers = [
         PrivateServer::postgres().expect("starts"),
         PrivateServer::mariadb().expect("starts"),
     ];
     for server in &servers {
-        println!("directory: {}", server.place.directory.path().display());
+        println!("directory: {}", server.environment.directory.path().display());
     }
     std::process::exit(0);
 }
 
 #[test]
-fn a_program_that_ends_takes_its_servers_along() {
-    let output = Command::new(env::current_exe().expect("this test"))
+fn servers_are_killed_when_process_exits() {
+    let output = Command::new(env::current_exe().expect("path of the test binary"))
         .args([
             "--exact",
-            "servers::tests::program_that_ends",
+            "servers::tests::exiting_process",
             "--ignored",
             "--nocapture",
         ])
@@ -114,6 +119,6 @@ fn a_program_that_ends_takes_its_servers_along() {
     for (_, directory) in directories {
         let directory = Path::new(directory);
         let is_gone = || !directory.exists() && processes_in(directory).is_empty();
-        assert!(soon(is_gone), "{} is there", directory.display());
+        assert!(eventually(is_gone), "{} still exists", directory.display());
     }
 }

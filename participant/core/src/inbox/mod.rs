@@ -1,17 +1,17 @@
-//! The inbox of a consumer (step 7 of a transaction): which deliveries are run when, and which are refused.
+//! The inbox of a consumer (step 7 of a transaction): which deliveries are run when, and which are rejected.
 //!
 //! [`decide`] compares a delivery with what the consumer's database says, within the local transaction that would hold
-//! its effect. [`Inbox`] says which deliveries a process runs when. Those of one key run one after the other, on
-//! whatever streams they came. A delivery with a lower fence than an earlier one of its key is refused, so that a late
+//! its effect. [`InboxCore`] says which deliveries a process runs when. Those of one key run one after the other, on
+//! whatever streams they came. A delivery with a lower send id than an earlier one of its key is rejected, so that a late
 //! copy from a relay that is gone never runs beside or after the next relay's deliveries.
 //!
 //! Deliveries of several keys of a topic share a local transaction where the topic's handler is known to be quick: one
 //! commit then serves all of them.
 //!
 //! One topic may take half of the running handlers, and one sender's messages of that topic a quarter. A handler that
-//! runs past its time and cannot be stopped blocks its key; deliveries of that key are refused and sent again later.
+//! runs past its time and cannot be stopped blocks its key; deliveries of that key are rejected and sent again later.
 //! Waiting deliveries are bounded by count and by bytes, and those of one topic by a share of both; deliveries above
-//! these bounds are refused as busy, and sent again later.
+//! these bounds are rejected as busy, and sent again later.
 
 #[cfg(test)]
 mod tests;
@@ -20,52 +20,52 @@ use alloc::collections::{BTreeMap, VecDeque};
 use alloc::string::String;
 use alloc::vec::Vec;
 use bytes::Bytes;
-use synod_proto::ids::{Fence, MessageId, Position, ResourceId};
-use synod_proto::message::Watermark;
+use synod_proto::ids::{MessageId, Position, ResourceId, SendId};
+use synod_proto::message::OutboxWatermark;
 
 /// The most deliveries that run at once: each holds a local transaction open.
-pub const RUNNING_COUNT_MAX: usize = 256;
+pub const MAX_RUNNING: usize = 256;
 
 /// The most deliveries that run at once of one topic from one origin: one that hangs leaves room for the others.
-pub const SHARE_RUNNING_COUNT_MAX: usize = RUNNING_COUNT_MAX / 4;
+pub const MAX_RUNNING_PER_FLOW: usize = MAX_RUNNING / 4;
 
 /// The most deliveries that run at once of one topic from all origins: many may publish to a handler that hangs.
-pub const TOPIC_RUNNING_COUNT_MAX: usize = RUNNING_COUNT_MAX / 2;
+pub const MAX_RUNNING_PER_TOPIC: usize = MAX_RUNNING / 2;
 
 /// The most deliveries that share one local transaction.
-pub const GROUP_COUNT_MAX: usize = 16;
+pub const MAX_GROUP_SIZE: usize = 16;
 
 /// While deliveries of a topic run, this many others gather to start together. Few, since a running one may hang.
-const GATHERED_COUNT: usize = 4;
+const MIN_GROUP_SIZE: usize = 4;
 
 /// Deliveries of a topic share local transactions after this many quick ones in a row: slow ones would wait for each
 /// other.
-const QUICK_COUNT: u32 = 8;
+const GROUPING_THRESHOLD: u32 = 8;
 
-/// The most deliveries that wait: above it they are refused as busy.
-pub const WAITING_COUNT_MAX: usize = 8192;
+/// The most deliveries that wait: above it they are rejected as busy.
+pub const MAX_QUEUED: usize = 8192;
 
-/// The most bytes of deliveries that wait: above it they are refused as busy.
-pub const WAITING_BYTES_MAX: usize = 64 << 20;
+/// The most bytes of deliveries that wait: above it they are rejected as busy.
+pub const MAX_QUEUED_BYTES: usize = 64 << 20;
 
 /// The most deliveries of one topic that wait: a handler that hangs leaves room for other topics.
-pub const TOPIC_WAITING_COUNT_MAX: usize = WAITING_COUNT_MAX / 2;
-/// See [`TOPIC_WAITING_COUNT_MAX`].
-pub const TOPIC_WAITING_BYTES_MAX: usize = WAITING_BYTES_MAX / 2;
+pub const MAX_QUEUED_PER_TOPIC: usize = MAX_QUEUED / 2;
+/// See [`MAX_QUEUED_PER_TOPIC`].
+pub const MAX_QUEUED_BYTES_PER_TOPIC: usize = MAX_QUEUED_BYTES / 2;
 
 const _: () = assert!(
-    synod_proto::limits::MESSAGE_BODY_BYTES_MAX + synod_proto::limits::HEADER_BYTES_MAX
-        <= WAITING_BYTES_MAX / 8,
+    synod_proto::limits::MAX_MESSAGE_BODY_BYTES + synod_proto::limits::MAX_HEADER_BYTES
+        <= MAX_QUEUED_BYTES / 8,
     "a few of the largest messages do not fill it"
 );
 
-/// The most keys of one origin whose highest fence is remembered. All others share one upper bound.
-pub const FENCE_COUNT_MAX: usize = 8192;
+/// The most keys of one origin whose highest send id is remembered. All others share one upper bound.
+pub const MAX_TRACKED_KEYS: usize = 8192;
 
 /// The most origins that are remembered. Above that a new origin replaces one without a stream.
-pub const ORIGIN_COUNT_MAX: usize = 1024;
+pub const MAX_ORIGINS: usize = 1024;
 
-/// Where messages come from: an outbox, and the name that it has for this consumer. Positions and fences are counted
+/// Where messages come from: an outbox, and the name that it has for this consumer. Positions and send ids are counted
 /// within one origin.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Origin {
@@ -81,21 +81,21 @@ pub struct InboxStream(pub u64);
 
 /// A delivery that is run, or waits for its turn. Never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Ticket(pub u64);
+pub struct DeliveryTicket(pub u64);
 
-/// Why a delivery is refused before it is compared with the database.
+/// Why a delivery is rejected before it is compared with the database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refused {
-    /// A delivery of its key with a higher fence was seen.
+pub enum DeliveryRejection {
+    /// A delivery of its key with a higher send id was seen.
     Stale,
     Busy,
-    /// A delivery of its key has [run out of its time](Inbox::on_overdue) and has not ended.
+    /// A delivery of its key has [run out of its time](InboxCore::on_overdue) and has not ended.
     Overdue,
 }
 
 /// What the consumer's database says of a delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Decision {
+pub enum DeliveryDecision {
     /// Run it: its effect and its row are one local transaction.
     Next,
     /// It took effect before: its row is there. Or the sender is done with it: the watermark has passed it.
@@ -114,30 +114,30 @@ pub fn decide(
     position: Position,
     previous: Option<Position>,
     row: Option<MessageId>,
-    watermark: &Watermark,
+    watermark: &OutboxWatermark,
     has_previous: bool,
-) -> Decision {
+) -> DeliveryDecision {
     match row {
-        Some(found) if found == id => return Decision::Duplicate,
-        Some(found) => return Decision::Conflict { found },
+        Some(found) if found == id => return DeliveryDecision::Duplicate,
+        Some(found) => return DeliveryDecision::Conflict { found },
         None => {}
     }
     if watermark.is_settled(position) {
-        return Decision::Duplicate;
+        return DeliveryDecision::Duplicate;
     }
     match previous {
-        Some(missing) if !has_previous && !watermark.is_settled(missing) => Decision::Gap { missing },
-        _ => Decision::Next,
+        Some(missing) if !has_previous && !watermark.is_settled(missing) => DeliveryDecision::Gap { missing },
+        _ => DeliveryDecision::Next,
     }
 }
 
 /// What the consumer's database keeps when a sender tells its watermark; `None` where it knows a later one.
 #[must_use]
-pub fn raise(known: &Watermark, told: &Watermark) -> Option<Watermark> {
+pub fn merge_watermark(known: &OutboxWatermark, received: &OutboxWatermark) -> Option<OutboxWatermark> {
     // Watermarks may overtake each other. What one of them called settled stays settled.
-    let unsettled = told.unsettled.iter().copied();
-    (told.up_to >= known.up_to).then(|| Watermark {
-        up_to: told.up_to,
+    let unsettled = received.unsettled.iter().copied();
+    (received.up_to >= known.up_to).then(|| OutboxWatermark {
+        up_to: received.up_to,
         unsettled: unsettled
             .filter(|position| !known.is_settled(*position))
             .collect(),
@@ -146,66 +146,66 @@ pub fn raise(known: &Watermark, told: &Watermark) -> Option<Watermark> {
 
 /// A key of one topic and origin. Its deliveries run in order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Gated {
-    share: Share,
+struct OrderingKey {
+    flow: TopicFlow,
     key: Bytes,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Share {
+struct TopicFlow {
     origin: Origin,
     topic: Bytes,
 }
 
 /// Which deliveries of a process run when. The [module](self) says what it guarantees.
 #[derive(Clone, Debug, Default)]
-pub struct Inbox {
-    origins: BTreeMap<Origin, Known>,
-    gates: BTreeMap<Gated, Gate>,
+pub struct InboxCore {
+    origins: BTreeMap<Origin, OriginState>,
+    key_queues: BTreeMap<OrderingKey, KeyQueue>,
     /// Where each ticket waits or runs.
-    tickets: BTreeMap<Ticket, Gated>,
-    shares: BTreeMap<Share, Shared>,
+    tickets: BTreeMap<DeliveryTicket, OrderingKey>,
+    flows: BTreeMap<TopicFlow, TopicFlowState>,
     /// How much runs and waits, by topic.
-    topics: BTreeMap<Bytes, Load>,
+    topics: BTreeMap<Bytes, TopicLoad>,
     /// How many deliveries of each topic were quick since the last one that was not.
     quick_counts: BTreeMap<Bytes, u32>,
     /// The shares with deliveries that are ready, in the order of their turns.
-    turns: VecDeque<Share>,
+    turns: VecDeque<TopicFlow>,
     running_count: usize,
     waiting_count: usize,
     waiting_bytes: usize,
     ticket_count: u64,
 }
 
-/// The highest fence of each key of an origin. Of a key that is not in `keys` it is at most `floor`.
+/// The highest send id of each key of an origin. Of a key that is not in `keys` it is at most `floor`.
 #[derive(Clone, Debug, Default)]
-struct Known {
-    floor: Fence,
-    highest: Fence,
-    keys: BTreeMap<Bytes, Fence>,
-    by_fence: BTreeMap<Fence, Bytes>,
+struct OriginState {
+    floor: SendId,
+    highest: SendId,
+    keys: BTreeMap<Bytes, SendId>,
+    by_send_id: BTreeMap<SendId, Bytes>,
     /// No stream of it is open.
     is_idle: bool,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Gate {
-    running: Option<Ticket>,
+struct KeyQueue {
+    running: Option<DeliveryTicket>,
     /// The running delivery ran out of its time and was answered as failed. Nothing waits for it: it may never end.
     is_overdue: bool,
-    waiting: VecDeque<Waiting>,
+    waiting: VecDeque<QueuedDelivery>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Waiting {
+struct QueuedDelivery {
     stream: InboxStream,
-    ticket: Ticket,
+    ticket: DeliveryTicket,
     byte_count: usize,
 }
 
 /// How much of a topic runs and waits, from all origins.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Load {
+struct TopicLoad {
     running_count: usize,
     waiting_count: usize,
     waiting_bytes: usize,
@@ -213,34 +213,34 @@ struct Load {
 
 /// How much of a share runs, and what could run next.
 #[derive(Clone, Debug, Default)]
-struct Shared {
+struct TopicFlowState {
     running_count: usize,
     /// Keys of which a delivery waits and none runs. While there are any, the share is in `turns`.
     ready: VecDeque<Bytes>,
 }
 
-impl Known {
-    /// Whether this fence is the highest of its key.
-    fn advance(&mut self, key: &Bytes, fence: Fence) -> bool {
+impl OriginState {
+    /// Whether this send id is the highest of its key.
+    fn advance(&mut self, key: &Bytes, send_id: SendId) -> bool {
         let last = self.keys.get(key).copied().unwrap_or(self.floor);
-        if fence <= last || fence <= self.floor {
+        if send_id <= last || send_id <= self.floor {
             return false;
         }
-        self.by_fence.remove(&last);
-        self.keys.insert(key.clone(), fence);
-        self.by_fence.insert(fence, key.clone());
-        self.highest = self.highest.max(fence);
-        if self.keys.len() > FENCE_COUNT_MAX
-            && let Some((fence, key)) = self.by_fence.pop_first()
+        self.by_send_id.remove(&last);
+        self.keys.insert(key.clone(), send_id);
+        self.by_send_id.insert(send_id, key.clone());
+        self.highest = self.highest.max(send_id);
+        if self.keys.len() > MAX_TRACKED_KEYS
+            && let Some((send_id, key)) = self.by_send_id.pop_first()
         {
             self.keys.remove(&key);
-            self.floor = self.floor.max(fence);
+            self.floor = self.floor.max(send_id);
         }
         true
     }
 }
 
-impl Inbox {
+impl InboxCore {
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -250,67 +250,71 @@ impl Inbox {
     /// is ordered within the origin, topic included; `byte_count` is its size in memory.
     ///
     /// # Errors
-    /// The delivery is not run. At most what is known of fences has changed.
+    /// The delivery is not run. At most what is known of send ids has changed.
     pub fn on_delivery(
         &mut self,
         stream: InboxStream,
         origin: &Origin,
         topic: &Bytes,
         key: &Bytes,
-        fence: Fence,
+        send_id: SendId,
         byte_count: usize,
-    ) -> Result<Ticket, Refused> {
-        let of_topic = self.topics.get(topic).copied().unwrap_or_default();
-        if self.waiting_count >= WAITING_COUNT_MAX
-            || self.waiting_bytes + byte_count > WAITING_BYTES_MAX
-            || of_topic.waiting_count >= TOPIC_WAITING_COUNT_MAX
-            || of_topic.waiting_bytes + byte_count > TOPIC_WAITING_BYTES_MAX
+    ) -> Result<DeliveryTicket, DeliveryRejection> {
+        let topic_load = self.topics.get(topic).copied().unwrap_or_default();
+        if self.waiting_count >= MAX_QUEUED
+            || self.waiting_bytes + byte_count > MAX_QUEUED_BYTES
+            || topic_load.waiting_count >= MAX_QUEUED_PER_TOPIC
+            || topic_load.waiting_bytes + byte_count > MAX_QUEUED_BYTES_PER_TOPIC
         {
-            return Err(Refused::Busy);
+            return Err(DeliveryRejection::Busy);
         }
         if !self.origins.contains_key(origin) {
-            if self.origins.len() >= ORIGIN_COUNT_MAX && !self.forget_an_idle_origin() {
-                return Err(Refused::Busy);
+            if self.origins.len() >= MAX_ORIGINS && !self.evict_idle_origin() {
+                return Err(DeliveryRejection::Busy);
             }
-            self.origins.insert(origin.clone(), Known::default());
+            self.origins.insert(origin.clone(), OriginState::default());
         }
         let known = self.origins.get_mut(origin).expect("just there");
         known.is_idle = false;
-        if !known.advance(key, fence) {
-            return Err(Refused::Stale);
+        if !known.advance(key, send_id) {
+            return Err(DeliveryRejection::Stale);
         }
-        let gated = Gated {
-            share: Share {
+        let ordering_key = OrderingKey {
+            flow: TopicFlow {
                 origin: origin.clone(),
                 topic: topic.clone(),
             },
             key: key.clone(),
         };
-        if self.gates.get(&gated).is_some_and(|gate| gate.is_overdue) {
-            return Err(Refused::Overdue);
+        if self
+            .key_queues
+            .get(&ordering_key)
+            .is_some_and(|key_queue| key_queue.is_overdue)
+        {
+            return Err(DeliveryRejection::Overdue);
         }
         self.ticket_count += 1;
-        let ticket = Ticket(self.ticket_count);
-        let gate = self.gates.entry(gated.clone()).or_default();
-        gate.waiting.push_back(Waiting {
+        let ticket = DeliveryTicket(self.ticket_count);
+        let key_queue = self.key_queues.entry(ordering_key.clone()).or_default();
+        key_queue.waiting.push_back(QueuedDelivery {
             stream,
             ticket,
             byte_count,
         });
         self.waiting_count += 1;
         self.waiting_bytes += byte_count;
-        let of_topic = self.topics.entry(topic.clone()).or_default();
-        of_topic.waiting_count += 1;
-        of_topic.waiting_bytes += byte_count;
-        if gate.running.is_none() && gate.waiting.len() == 1 {
-            self.make_ready(gated.clone());
+        let topic_load = self.topics.entry(topic.clone()).or_default();
+        topic_load.waiting_count += 1;
+        topic_load.waiting_bytes += byte_count;
+        if key_queue.running.is_none() && key_queue.waiting.len() == 1 {
+            self.make_ready(ordering_key.clone());
         }
-        self.tickets.insert(ticket, gated);
+        self.tickets.insert(ticket, ordering_key);
         Ok(ticket)
     }
 
-    /// Makes room for a new origin. The rows in the database still recognise duplicates; only fences are forgotten.
-    fn forget_an_idle_origin(&mut self) -> bool {
+    /// Makes room for a new origin. The rows in the database still recognise duplicates; only send ids are forgotten.
+    fn evict_idle_origin(&mut self) -> bool {
         let idle = self.origins.iter().find(|(_, known)| known.is_idle);
         let Some(origin) = idle.map(|(origin, _)| origin.clone()) else {
             return false;
@@ -319,35 +323,35 @@ impl Inbox {
         true
     }
 
-    fn make_ready(&mut self, gated: Gated) {
-        let Gated { share, key } = gated;
-        let shared = self.shares.entry(share.clone()).or_default();
-        shared.ready.push_back(key);
-        if shared.ready.len() == 1 {
-            self.turns.push_back(share);
+    fn make_ready(&mut self, ordering_key: OrderingKey) {
+        let OrderingKey { flow, key } = ordering_key;
+        let flow_state = self.flows.entry(flow.clone()).or_default();
+        flow_state.ready.push_back(key);
+        if flow_state.ready.len() == 1 {
+            self.turns.push_back(flow);
         }
     }
 
     /// The next deliveries to run, one after the other in one local transaction; none if nothing may run now. Shares
     /// take turns, and within a share its keys.
-    pub fn poll_start(&mut self) -> Vec<Ticket> {
+    pub fn poll_start(&mut self) -> Vec<DeliveryTicket> {
         // One look at each share. Those that may run no more now keep their turn.
         for _ in 0..self.turns.len() {
-            let Some(share) = self.turns.pop_front() else {
+            let Some(flow) = self.turns.pop_front() else {
                 break;
             };
-            let is_quick = self.quick_counts.get(&share.topic) >= Some(&QUICK_COUNT);
-            let shared = &self.shares[&share];
-            let count_max = match is_quick {
+            let is_quick = self.quick_counts.get(&flow.topic) >= Some(&GROUPING_THRESHOLD);
+            let flow_state = &self.flows[&flow];
+            let max_count = match is_quick {
                 // The running ones end soon, and others gather meanwhile.
-                true if shared.ready.len() < shared.running_count.min(GATHERED_COUNT) => 0,
-                true => GROUP_COUNT_MAX,
+                true if flow_state.ready.len() < flow_state.running_count.min(MIN_GROUP_SIZE) => 0,
+                true => MAX_GROUP_SIZE,
                 false => 1,
             };
-            let starting = core::iter::from_fn(|| self.start_of(&share));
-            let group: Vec<_> = starting.take(count_max).collect();
-            if !self.shares[&share].ready.is_empty() {
-                self.turns.push_back(share);
+            let starting = core::iter::from_fn(|| self.start_next(&flow));
+            let group: Vec<_> = starting.take(max_count).collect();
+            if !self.flows[&flow].ready.is_empty() {
+                self.turns.push_back(flow);
             }
             if !group.is_empty() {
                 return group;
@@ -356,143 +360,149 @@ impl Inbox {
         Vec::new()
     }
 
-    fn start_of(&mut self, share: &Share) -> Option<Ticket> {
-        let shared = self.shares.get_mut(share).expect("has a turn");
-        let of_topic = self
+    fn start_next(&mut self, flow: &TopicFlow) -> Option<DeliveryTicket> {
+        let flow_state = self.flows.get_mut(flow).expect("has a turn");
+        let topic_load = self
             .topics
-            .get_mut(&share.topic)
+            .get_mut(&flow.topic)
             .expect("something of it runs or waits");
-        if self.running_count >= RUNNING_COUNT_MAX
-            || shared.running_count >= SHARE_RUNNING_COUNT_MAX
-            || of_topic.running_count >= TOPIC_RUNNING_COUNT_MAX
+        if self.running_count >= MAX_RUNNING
+            || flow_state.running_count >= MAX_RUNNING_PER_FLOW
+            || topic_load.running_count >= MAX_RUNNING_PER_TOPIC
         {
             return None;
         }
-        let gated = Gated {
-            share: share.clone(),
-            key: shared.ready.pop_front()?,
+        let ordering_key = OrderingKey {
+            flow: flow.clone(),
+            key: flow_state.ready.pop_front()?,
         };
-        of_topic.running_count += 1;
-        let gate = self.gates.get_mut(&gated).expect("something waits there");
-        let next = gate.waiting.pop_front().expect("else it is not ready");
-        gate.running = Some(next.ticket);
+        topic_load.running_count += 1;
+        let key_queue = self
+            .key_queues
+            .get_mut(&ordering_key)
+            .expect("something waits there");
+        let next = key_queue.waiting.pop_front().expect("else it is not ready");
+        key_queue.running = Some(next.ticket);
         self.running_count += 1;
-        shared.running_count += 1;
-        self.end_waiting(&share.topic, next.byte_count);
+        flow_state.running_count += 1;
+        self.end_waiting(&flow.topic, next.byte_count);
         Some(next.ticket)
     }
 
     /// A delivery has run out of its time, and its handler cannot be stopped: it may still write to other places. Until
     /// [`on_finished`](Self::on_finished) its key takes no other, and it keeps its part of the share. Returns the
     /// tickets that waited for it and are void.
-    pub fn on_overdue(&mut self, ticket: Ticket) -> Vec<Ticket> {
-        let Some(gated) = self.tickets.get(&ticket).cloned() else {
+    pub fn on_overdue(&mut self, ticket: DeliveryTicket) -> Vec<DeliveryTicket> {
+        let Some(ordering_key) = self.tickets.get(&ticket).cloned() else {
             return Vec::new();
         };
-        let gate = self.gates.get_mut(&gated);
-        let Some(gate) = gate.filter(|gate| gate.running == Some(ticket)) else {
+        let key_queue = self.key_queues.get_mut(&ordering_key);
+        let Some(key_queue) = key_queue.filter(|key_queue| key_queue.running == Some(ticket)) else {
             return Vec::new();
         };
-        gate.is_overdue = true;
-        let mut void = Vec::new();
-        for waiting in core::mem::take(&mut gate.waiting) {
-            self.end_waiting(&gated.share.topic, waiting.byte_count);
+        key_queue.is_overdue = true;
+        let mut cancelled = Vec::new();
+        for waiting in core::mem::take(&mut key_queue.waiting) {
+            self.end_waiting(&ordering_key.flow.topic, waiting.byte_count);
             self.tickets.remove(&waiting.ticket);
-            void.push(waiting.ticket);
+            cancelled.push(waiting.ticket);
         }
-        void
+        cancelled
     }
 
     /// A delivery that ran has ended, in whatever way. `is_quick`: it succeeded, and did not take long.
-    pub fn on_finished(&mut self, ticket: Ticket, is_quick: bool) {
-        let Some(gated) = self.tickets.remove(&ticket) else {
+    pub fn on_finished(&mut self, ticket: DeliveryTicket, is_quick: bool) {
+        let Some(ordering_key) = self.tickets.remove(&ticket) else {
             return;
         };
-        let topic = gated.share.topic.clone();
+        let topic = ordering_key.flow.topic.clone();
         let quick_count = self.quick_counts.entry(topic).or_default();
         *quick_count = if is_quick {
             quick_count.saturating_add(1)
         } else {
             0
         };
-        let Some(gate) = self.gates.get_mut(&gated) else {
+        let Some(key_queue) = self.key_queues.get_mut(&ordering_key) else {
             return;
         };
-        if gate.running != Some(ticket) {
+        if key_queue.running != Some(ticket) {
             return;
         }
-        gate.running = None;
-        gate.is_overdue = false;
-        let has_more = !gate.waiting.is_empty();
+        key_queue.running = None;
+        key_queue.is_overdue = false;
+        let has_more = !key_queue.waiting.is_empty();
         self.running_count -= 1;
-        let of_topic = self.topics.get_mut(&gated.share.topic).expect("runs one");
-        of_topic.running_count -= 1;
-        if *of_topic == Load::default() {
-            self.topics.remove(&gated.share.topic);
+        let topic_load = self.topics.get_mut(&ordering_key.flow.topic).expect("runs one");
+        topic_load.running_count -= 1;
+        if *topic_load == TopicLoad::default() {
+            self.topics.remove(&ordering_key.flow.topic);
         }
-        let shared = self.shares.get_mut(&gated.share).expect("runs one");
-        shared.running_count -= 1;
+        let flow_state = self.flows.get_mut(&ordering_key.flow).expect("runs one");
+        flow_state.running_count -= 1;
         if has_more {
-            self.make_ready(gated);
+            self.make_ready(ordering_key);
             return;
         }
-        if shared.running_count == 0 && shared.ready.is_empty() {
-            self.shares.remove(&gated.share);
+        if flow_state.running_count == 0 && flow_state.ready.is_empty() {
+            self.flows.remove(&ordering_key.flow);
         }
-        self.gates.remove(&gated);
+        self.key_queues.remove(&ordering_key);
     }
 
     /// A stream is gone: its waiting deliveries will not run, and their tickets are returned. Running ones go on.
-    pub fn on_stream_closed(&mut self, stream: InboxStream) -> Vec<Ticket> {
-        let mut void = Vec::new();
-        for gate in self.gates.values_mut() {
-            gate.waiting.retain(|waiting| {
+    pub fn on_stream_closed(&mut self, stream: InboxStream) -> Vec<DeliveryTicket> {
+        let mut cancelled = Vec::new();
+        for key_queue in self.key_queues.values_mut() {
+            key_queue.waiting.retain(|waiting| {
                 let is_void = waiting.stream == stream;
                 if is_void {
-                    void.push(*waiting);
+                    cancelled.push(*waiting);
                 }
                 !is_void
             });
         }
-        self.gates
-            .retain(|_, gate| gate.running.is_some() || !gate.waiting.is_empty());
+        self.key_queues
+            .retain(|_, key_queue| key_queue.running.is_some() || !key_queue.waiting.is_empty());
         self.drop_turns();
-        for waiting in &void {
-            if let Some(gated) = self.tickets.remove(&waiting.ticket) {
-                self.end_waiting(&gated.share.topic, waiting.byte_count);
+        for waiting in &cancelled {
+            if let Some(ordering_key) = self.tickets.remove(&waiting.ticket) {
+                self.end_waiting(&ordering_key.flow.topic, waiting.byte_count);
             }
         }
-        void.iter().map(|waiting| waiting.ticket).collect()
+        cancelled.iter().map(|waiting| waiting.ticket).collect()
     }
 
     /// A delivery of this topic waits no longer.
     fn end_waiting(&mut self, topic: &Bytes, byte_count: usize) {
         self.waiting_count -= 1;
         self.waiting_bytes -= byte_count;
-        let of_topic = self.topics.get_mut(topic).expect("it waited");
-        of_topic.waiting_count -= 1;
-        of_topic.waiting_bytes -= byte_count;
-        if *of_topic == Load::default() {
+        let topic_load = self.topics.get_mut(topic).expect("it waited");
+        topic_load.waiting_count -= 1;
+        topic_load.waiting_bytes -= byte_count;
+        if *topic_load == TopicLoad::default() {
             self.topics.remove(topic);
         }
     }
 
     /// Removes the turns of keys of which no delivery waits any more.
     fn drop_turns(&mut self) {
-        for (share, shared) in &mut self.shares {
-            shared.ready.retain(|key| {
-                let gated = Gated {
-                    share: share.clone(),
+        for (flow, flow_state) in &mut self.flows {
+            flow_state.ready.retain(|key| {
+                let ordering_key = OrderingKey {
+                    flow: flow.clone(),
                     key: key.clone(),
                 };
-                self.gates.contains_key(&gated)
+                self.key_queues.contains_key(&ordering_key)
             });
         }
-        self.shares
-            .retain(|_, shared| shared.running_count > 0 || !shared.ready.is_empty());
-        let shares = &self.shares;
-        self.turns
-            .retain(|share| shares.get(share).is_some_and(|shared| !shared.ready.is_empty()));
+        self.flows
+            .retain(|_, flow_state| flow_state.running_count > 0 || !flow_state.ready.is_empty());
+        let flows = &self.flows;
+        self.turns.retain(|flow| {
+            flows
+                .get(flow)
+                .is_some_and(|flow_state| !flow_state.ready.is_empty())
+        });
     }
 
     /// How many deliveries run, and how many wait: for metrics.
@@ -501,12 +511,12 @@ impl Inbox {
         (self.running_count, self.waiting_count)
     }
 
-    /// No stream of this origin is open any more: to free memory, one upper bound replaces the fences of its keys.
+    /// No stream of this origin is open any more: to free memory, one upper bound replaces the send ids of its keys.
     pub fn on_origin_idle(&mut self, origin: &Origin) {
         if let Some(known) = self.origins.get_mut(origin) {
             known.floor = known.highest;
             known.keys.clear();
-            known.by_fence.clear();
+            known.by_send_id.clear();
             known.is_idle = true;
         }
     }
@@ -515,7 +525,7 @@ impl Inbox {
     /// would be written after the others were deleted.
     #[must_use]
     pub fn forget_origin(&mut self, origin: &Origin) -> bool {
-        if self.shares.keys().any(|share| share.origin == *origin) {
+        if self.flows.keys().any(|flow| flow.origin == *origin) {
             return false;
         }
         self.origins.remove(origin);

@@ -4,7 +4,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use synod_proto::ids::Position;
 
-use super::topics::{TopicNumber, Topics};
+use super::topics::{TopicNumber, TopicTable};
 
 /// A key while it is in memory. Never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -12,7 +12,7 @@ pub(super) struct KeyNumber(u64);
 
 /// What a key is doing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Phase {
+pub(super) enum KeyPhase {
     /// Just made.
     #[default]
     Idle,
@@ -23,58 +23,58 @@ pub(super) enum Phase {
     /// Its first message has failed and waits for its next attempt.
     Backoff,
     /// This message is a dead letter, which is not written to the store yet.
-    Dying(Position),
+    DeadLettering(Position),
     /// The key waits until an operator has settled this dead letter.
-    Held(Position),
+    Blocked(Position),
     /// The queue is empty, and there are more messages in the store.
     Unread,
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Key {
+pub(super) struct KeyState {
     pub(super) name: Bytes,
     pub(super) topic: TopicNumber,
-    pub(super) phase: Phase,
+    pub(super) phase: KeyPhase,
     pub(super) queue: BTreeSet<Position>,
     /// Messages after this one may be in the store and not in memory.
     pub(super) more_after: Option<Position>,
     /// A row after `more_after` was left in the store, and the current read may not have seen it.
-    pub(super) is_overtaken: bool,
+    pub(super) has_skipped_row: bool,
     /// The last message that was acknowledged.
     pub(super) previous: Option<Position>,
     /// The key has waited for its next attempt or for an operator, and none of its messages was settled since.
     is_waiting: bool,
 }
 
-impl Key {
+impl KeyState {
     /// Whether this dead letter holds the key back.
     pub(super) fn waits_for(&self, dead: Position) -> bool {
-        matches!(self.phase, Phase::Held(held) | Phase::Dying(held) if held == dead)
+        matches!(self.phase, KeyPhase::Blocked(held) | KeyPhase::DeadLettering(held) if held == dead)
     }
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Keys {
-    keys: BTreeMap<KeyNumber, Key>,
+pub(super) struct KeyTable {
+    keys: BTreeMap<KeyNumber, KeyState>,
     numbers: BTreeMap<Bytes, KeyNumber>,
-    dying: BTreeMap<Position, KeyNumber>,
-    held: BTreeSet<KeyNumber>,
-    made_count: u64,
+    dead_lettering: BTreeMap<Position, KeyNumber>,
+    blocked: BTreeSet<KeyNumber>,
+    created_count: u64,
 }
 
-impl Keys {
+impl KeyTable {
     /// The number of this key, which is new if it was not in memory.
     pub(super) fn number(&mut self, name: &Bytes, topic: TopicNumber) -> KeyNumber {
         if let Some(number) = self.numbers.get(name) {
             return *number;
         }
-        self.made_count += 1;
-        let number = KeyNumber(self.made_count);
+        self.created_count += 1;
+        let number = KeyNumber(self.created_count);
         self.numbers.insert(name.clone(), number);
-        let key = Key {
+        let key = KeyState {
             name: name.clone(),
             topic,
-            ..Key::default()
+            ..KeyState::default()
         };
         self.keys.insert(number, key);
         number
@@ -84,7 +84,7 @@ impl Keys {
         self.numbers.get(name).copied()
     }
 
-    pub(super) fn get_mut(&mut self, number: KeyNumber) -> Option<&mut Key> {
+    pub(super) fn get_mut(&mut self, number: KeyNumber) -> Option<&mut KeyState> {
         self.keys.get_mut(&number)
     }
 
@@ -93,7 +93,7 @@ impl Keys {
     }
 
     /// Notes whether the key counts among the waiting ones of its topic.
-    pub(super) fn set_waiting(&mut self, topics: &mut Topics, number: KeyNumber, is_waiting: bool) {
+    pub(super) fn set_waiting(&mut self, topics: &mut TopicTable, number: KeyNumber, is_waiting: bool) {
         let Some(key) = self.keys.get_mut(&number) else {
             return;
         };
@@ -103,29 +103,29 @@ impl Keys {
         key.is_waiting = is_waiting;
     }
 
-    pub(super) fn remove(&mut self, topics: &mut Topics, number: KeyNumber) {
+    pub(super) fn remove(&mut self, topics: &mut TopicTable, number: KeyNumber) {
         self.set_waiting(topics, number, false);
         if let Some(key) = self.keys.remove(&number) {
             self.numbers.remove(&key.name);
         }
-        self.held.remove(&number);
+        self.blocked.remove(&number);
     }
 
     /// A message of this key is to become a dead letter.
-    pub(super) fn begin_dying(&mut self, number: KeyNumber, position: Position) {
+    pub(super) fn start_dead_lettering(&mut self, number: KeyNumber, position: Position) {
         if let Some(key) = self.keys.get_mut(&number) {
-            key.phase = Phase::Dying(position);
-            self.dying.insert(position, number);
+            key.phase = KeyPhase::DeadLettering(position);
+            self.dead_lettering.insert(position, number);
         }
     }
 
     /// The dead letter is on disk.
-    pub(super) fn end_dying(&mut self, position: Position) -> Option<KeyNumber> {
-        self.dying.remove(&position)
+    pub(super) fn finish_dead_lettering(&mut self, position: Position) -> Option<KeyNumber> {
+        self.dead_lettering.remove(&position)
     }
 
-    pub(super) fn is_dying(&self, position: Position) -> bool {
-        self.dying.contains_key(&position)
+    pub(super) fn is_dead_lettering(&self, position: Position) -> bool {
+        self.dead_lettering.contains_key(&position)
     }
 
     /// The key waits for an operator. Returns the messages in its queue, which are read again later.
@@ -133,16 +133,16 @@ impl Keys {
         let Some(key) = self.keys.get_mut(&number) else {
             return BTreeSet::new();
         };
-        key.phase = Phase::Held(dead);
+        key.phase = KeyPhase::Blocked(dead);
         key.more_after = Some(dead);
-        self.held.insert(number);
+        self.blocked.insert(number);
         core::mem::take(&mut key.queue)
     }
 
     /// This dead letter no longer holds the key back.
     pub(super) fn release(&mut self, number: KeyNumber, dead: Position) {
-        self.held.remove(&number);
-        self.dying.remove(&dead);
+        self.blocked.remove(&number);
+        self.dead_lettering.remove(&dead);
     }
 
     pub(super) fn forget_previous(&mut self) {
@@ -152,6 +152,6 @@ impl Keys {
     }
 
     pub(super) fn is_held(&self, number: KeyNumber) -> bool {
-        self.held.contains(&number)
+        self.blocked.contains(&number)
     }
 }

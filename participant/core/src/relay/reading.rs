@@ -7,16 +7,16 @@
 use bytes::Bytes;
 use synod_proto::ids::Position;
 
-use super::keys::{Key, KeyNumber, Phase};
+use super::keys::{KeyNumber, KeyPhase, KeyState};
 use super::topics::TopicNumber;
-use super::vocabulary::{
-    DeadLetterPolicy, KEY_QUEUE_COUNT_MAX, KEY_READ_COUNT_MAX, Of, READ_COUNT_MAX, Read, Row, Rows,
-    WINDOW_COUNT_MAX,
+use super::types::{
+    DeadLetterPolicy, MAX_KEY_READS, MAX_QUEUED_PER_KEY, MAX_ROWS_PER_READ, MAX_WINDOW_SIZE, OutboxRow,
+    ReadRequest, RowFilter, RowPage,
 };
-use super::{Entry, Operated, Relay};
+use super::{Relay, RowOverride, WindowEntry};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Reading {
+pub(super) enum ActiveRowScan {
     All,
     /// Behind this position.
     Topic(TopicNumber, Position),
@@ -32,13 +32,13 @@ impl Relay {
 
     /// What to read next, if there is room for it. The answer is [`on_rows`](Self::on_rows) or
     /// [`on_read_failed`](Self::on_read_failed). There is one read at a time.
-    pub fn poll_read(&mut self) -> Option<Read> {
+    pub fn poll_read(&mut self) -> Option<ReadRequest> {
         if self.reading.is_some() {
             return None;
         }
         // Keys whose queue is empty come first: their next messages are older than the rows after the cursor. Now and
         // then the cursor reads on all the same.
-        if self.key_read_count < KEY_READ_COUNT_MAX
+        if self.key_read_count < MAX_KEY_READS
             && let Some(read) = self.read_key()
         {
             self.key_read_count += 1;
@@ -48,10 +48,10 @@ impl Relay {
         self.read_new().or_else(|| self.read_key())
     }
 
-    fn read_key(&mut self) -> Option<Read> {
+    fn read_key(&mut self) -> Option<ReadRequest> {
         while let Some(number) = self.unread.pop_front() {
-            let Some(Key {
-                phase: Phase::Unread,
+            let Some(KeyState {
+                phase: KeyPhase::Unread,
                 name,
                 topic,
                 more_after: Some(after),
@@ -60,31 +60,31 @@ impl Relay {
             else {
                 continue;
             };
-            self.reading = Some(Reading::Key(number, *after));
+            self.reading = Some(ActiveRowScan::Key(number, *after));
             // Very many keys may go on at once after a wait. Then each reads only its next message.
-            let room = self.entries.room_left(*topic);
-            return Some(Read {
-                of: Of::Key(name.clone()),
+            let capacity = self.entries.remaining_capacity(*topic);
+            return Some(ReadRequest {
+                filter: RowFilter::Key(name.clone()),
                 after: *after,
-                count_max: room.clamp(1, KEY_QUEUE_COUNT_MAX),
+                limit: capacity.clamp(1, MAX_QUEUED_PER_KEY),
             });
         }
         None
     }
 
-    fn read_new(&mut self) -> Option<Read> {
-        if WINDOW_COUNT_MAX - self.entries.window_taken().min(WINDOW_COUNT_MAX) < READ_COUNT_MAX {
+    fn read_new(&mut self) -> Option<ReadRequest> {
+        if MAX_WINDOW_SIZE - self.entries.used_capacity().min(MAX_WINDOW_SIZE) < MAX_ROWS_PER_READ {
             return None;
         }
         // A topic with rows left in the store takes turns with the cursor, so that neither waits for the other.
         let left = self.topic_to_read();
         if let Some((number, topic, after)) = left.filter(|_| self.is_topics_turn || !self.has_more) {
             self.is_topics_turn = false;
-            self.reading = Some(Reading::Topic(number, after));
-            return Some(Read {
-                of: Of::Topic(topic),
+            self.reading = Some(ActiveRowScan::Topic(number, after));
+            return Some(ReadRequest {
+                filter: RowFilter::Topic(topic),
                 after,
-                count_max: READ_COUNT_MAX,
+                limit: MAX_ROWS_PER_READ,
             });
         }
         if !self.has_more {
@@ -92,20 +92,21 @@ impl Relay {
         }
         self.is_topics_turn = true;
         self.has_more = false;
-        self.reading = Some(Reading::All);
-        Some(Read {
-            of: Of::All,
+        self.reading = Some(ActiveRowScan::All);
+        Some(ReadRequest {
+            filter: RowFilter::All,
             after: self.cursor,
-            count_max: READ_COUNT_MAX,
+            limit: MAX_ROWS_PER_READ,
         })
     }
 
     /// Of the topics that were left in the store and have room again, the one that is furthest behind.
     fn topic_to_read(&self) -> Option<(TopicNumber, Bytes, Position)> {
-        let room_min = (self.options.topic_window_count_max / 2).clamp(1, READ_COUNT_MAX);
+        let min_capacity = (self.options.max_topic_window_size / 2).clamp(1, MAX_ROWS_PER_READ);
         let left = self.topics.iter().filter_map(|(number, topic)| {
-            let has_room = self.has_waiting_room(number) && self.entries.room_left(number) >= room_min;
-            let after = topic.left_after.filter(|_| has_room)?;
+            let has_capacity =
+                self.has_waiting_capacity(number) && self.entries.remaining_capacity(number) >= min_capacity;
+            let after = topic.deferred_after.filter(|_| has_capacity)?;
             Some((number, topic.name.clone(), after))
         });
         left.min_by_key(|(_, _, after)| *after)
@@ -113,61 +114,61 @@ impl Relay {
 
     /// Whether more keys of the topic may wait. A topic that was left because too many keys waited has room again when
     /// an eighth of them was served: for fewer a read does not pay.
-    pub(super) fn has_waiting_room(&self, topic: TopicNumber) -> bool {
-        let (waiting_count, count_max) = self.topics.waiting(topic, self.options.waiting_count_max);
-        let kept_free = if self.topics.of(topic).is_crowded {
-            count_max / 8
+    pub(super) fn has_waiting_capacity(&self, topic: TopicNumber) -> bool {
+        let (waiting_count, max_count) = self.topics.waiting(topic, self.options.max_waiting_keys);
+        let kept_free = if self.topics.get(topic).has_too_many_waiting {
+            max_count / 8
         } else {
             0
         };
-        waiting_count < count_max - kept_free
+        waiting_count < max_count - kept_free
     }
 
     /// The answer to the last [`poll_read`](Self::poll_read).
     ///
     /// # Panics
     /// Nothing was asked: a bug of the driver.
-    pub fn on_rows(&mut self, found: &Rows) {
+    pub fn on_rows(&mut self, found: &RowPage) {
         let reading = self.reading.take().expect("rows are an answer");
-        self.take_rows(reading, found);
-        self.operated.clear();
+        self.load_rows(reading, found);
+        self.row_overrides.clear();
     }
 
-    fn take_rows(&mut self, reading: Reading, found: &Rows) {
+    fn load_rows(&mut self, reading: ActiveRowScan, found: &RowPage) {
         match reading {
-            Reading::All => {
+            ActiveRowScan::All => {
                 self.has_more |= !found.is_end;
                 for row in &found.rows {
                     let topic = self.topics.number(&row.topic);
-                    if self.topics.of(topic).left_after.is_none() {
-                        self.take_or_leave(topic, row);
+                    if self.topics.get(topic).deferred_after.is_none() {
+                        self.load_or_defer(topic, row);
                     }
                 }
                 self.cursor = self.cursor.max(found.up_to);
             }
-            Reading::Topic(topic, after) if self.topics.of(topic).left_after != Some(after) => {
+            ActiveRowScan::Topic(topic, after) if self.topics.get(topic).deferred_after != Some(after) => {
                 // Meanwhile an operator requeued an earlier message, which was left in the store as well: everything
                 // from there on is read again.
             }
-            Reading::Topic(topic, _) => {
+            ActiveRowScan::Topic(topic, _) => {
                 // From here on the cursor reads the topic's messages with all others.
                 let is_caught_up = found.is_end || found.up_to >= self.cursor;
-                let left = self.topics.of_mut(topic);
-                (left.left_after, left.is_crowded) = (None, false);
+                let left = self.topics.get_mut(topic);
+                (left.deferred_after, left.has_too_many_waiting) = (None, false);
                 for row in &found.rows {
-                    if !self.take_or_leave(topic, row) {
+                    if !self.load_or_defer(topic, row) {
                         return;
                     }
                 }
                 if !is_caught_up {
-                    self.topics.of_mut(topic).left_after = Some(found.up_to);
+                    self.topics.get_mut(topic).deferred_after = Some(found.up_to);
                 }
             }
-            Reading::Key(number, after) => self.on_key_rows(number, after, found),
+            ActiveRowScan::Key(number, after) => self.on_key_rows(number, after, found),
         }
     }
 
-    fn on_key_rows(&mut self, number: KeyNumber, after: Position, found: &Rows) {
+    fn on_key_rows(&mut self, number: KeyNumber, after: Position, found: &RowPage) {
         let Some(key) = self.keys.get_mut(number) else {
             return;
         };
@@ -176,10 +177,10 @@ impl Relay {
             // after that one are read again later.
             return;
         }
-        let was_overtaken = core::mem::take(&mut key.is_overtaken);
+        let was_overtaken = core::mem::take(&mut key.has_skipped_row);
         key.more_after = None;
         for row in &found.rows {
-            self.take_row(row);
+            self.load_row(row);
         }
         let Some(key) = self.keys.get_mut(number) else {
             return;
@@ -187,45 +188,45 @@ impl Relay {
         if (!found.is_end || was_overtaken) && key.more_after.is_none() {
             key.more_after = Some(found.up_to);
         }
-        if key.phase == Phase::Unread {
+        if key.phase == KeyPhase::Unread {
             self.advance(number);
         }
     }
 
     /// The store could not be read. The driver waits before it asks again.
     pub fn on_read_failed(&mut self) {
-        self.operated.clear();
+        self.row_overrides.clear();
         match self.reading.take() {
-            Some(Reading::Key(number, _)) => self.unread.push_front(number),
-            Some(Reading::All) => self.has_more = true,
+            Some(ActiveRowScan::Key(number, _)) => self.unread.push_front(number),
+            Some(ActiveRowScan::All) => self.has_more = true,
             // The topic still knows from where on it was left.
-            Some(Reading::Topic(..)) | None => {}
+            Some(ActiveRowScan::Topic(..)) | None => {}
         }
     }
 
     /// Takes the row into memory. If its topic has no room left, or its key is new and too many keys of the topic wait,
     /// the row stays in the store, and so do the topic's later rows.
-    fn take_or_leave(&mut self, topic: TopicNumber, row: &Row) -> bool {
-        let (waiting_count, count_max) = self.topics.waiting(topic, self.options.waiting_count_max);
-        let too_many_wait = waiting_count >= count_max;
-        let is_full = self.entries.room_left(topic) == 0;
+    fn load_or_defer(&mut self, topic: TopicNumber, row: &OutboxRow) -> bool {
+        let (waiting_count, max_count) = self.topics.waiting(topic, self.options.max_waiting_keys);
+        let too_many_wait = waiting_count >= max_count;
+        let is_full = self.entries.remaining_capacity(topic) == 0;
         if is_full || too_many_wait && self.keys.find(&row.key).is_none() {
-            self.topics.leave_from(topic, row.position);
-            self.topics.of_mut(topic).is_crowded = too_many_wait;
+            self.topics.defer_from(topic, row.position);
+            self.topics.get_mut(topic).has_too_many_waiting = too_many_wait;
             return false;
         }
-        self.take_row(row);
+        self.load_row(row);
         true
     }
 
-    pub(super) fn take_row(&mut self, row: &Row) {
+    pub(super) fn load_row(&mut self, row: &OutboxRow) {
         if self.entries.contains_key(&row.position) {
             return;
         }
         // The row may be old: an operator may have requeued or discarded the message since it was read.
-        let row = match self.operated.get(&row.position) {
-            Some(Operated::Discarded | Operated::Skipped) => return,
-            Some(Operated::Requeued) => &Row {
+        let row = match self.row_overrides.get(&row.position) {
+            Some(RowOverride::Discarded | RowOverride::Skipped) => return,
+            Some(RowOverride::Requeued) => &OutboxRow {
                 failed_count: 0,
                 is_dead: false,
                 ..row.clone()
@@ -241,24 +242,25 @@ impl Relay {
         let key = self.keys.get_mut(number).expect("just numbered");
         if key.more_after.is_some_and(|after| row.position > after) {
             // Earlier messages of the key were left in the store. This one is read after them.
-            key.is_overtaken = true;
+            key.has_skipped_row = true;
             return;
         }
         // The row is old: its message has become a dead letter since, or has taken effect.
-        if matches!(key.phase, Phase::Held(_)) || key.waits_for(row.position) {
+        if matches!(key.phase, KeyPhase::Blocked(_)) || key.waits_for(row.position) {
             return;
         }
-        let is_waiting = matches!(key.phase, Phase::Backoff | Phase::Dying(_));
-        let is_full = key.queue.len() >= KEY_QUEUE_COUNT_MAX || (is_waiting && !key.queue.is_empty());
+        let is_waiting = matches!(key.phase, KeyPhase::Backoff | KeyPhase::DeadLettering(_));
+        let is_full = key.queue.len() >= MAX_QUEUED_PER_KEY || (is_waiting && !key.queue.is_empty());
         // A requeued message before those in memory is taken in any case: the cursor has passed it.
         if is_full && key.queue.last().is_none_or(|last| row.position > *last) {
             key.more_after = key.queue.last().copied();
-            key.is_overtaken = true;
+            key.has_skipped_row = true;
             return;
         }
         key.queue.insert(row.position);
-        self.entries.insert(row.position, Entry::new(number, topic, row));
-        if key.phase == Phase::Idle {
+        self.entries
+            .insert(row.position, WindowEntry::new(number, topic, row));
+        if key.phase == KeyPhase::Idle {
             self.advance(number);
         }
     }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use synod_proto::ids::Position;
 
 use super::keys::KeyNumber;
-use super::vocabulary::{TOPIC_SHARE_BYTES_MAX, TOPIC_SHARE_COUNT_MAX, WAITING_TOPIC_COUNT};
+use super::types::{MAX_TOPIC_IN_FLIGHT, MAX_TOPIC_IN_FLIGHT_BYTES, TOTAL_WAITING_KEYS_FACTOR};
 
 /// A topic of which a message was read. Topics are few, and never forgotten: a consumer names those that it takes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -15,32 +15,32 @@ pub(super) struct TopicNumber(usize);
 
 impl TopicNumber {
     /// Its index among all topics of this relay.
-    pub(super) fn place(self) -> usize {
+    pub(super) fn index(self) -> usize {
         self.0
     }
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Topic {
+pub(super) struct TopicState {
     pub(super) name: Bytes,
     /// Keys with a message to send, in the order of their turns.
     pub(super) ready: VecDeque<KeyNumber>,
     /// Rows after this one were left in the store, because too many keys wait or the topic's share of the window is
     /// full. `None`: no rows were left.
-    pub(super) left_after: Option<Position>,
+    pub(super) deferred_after: Option<Position>,
     /// They were left because too many keys wait.
-    pub(super) is_crowded: bool,
+    pub(super) has_too_many_waiting: bool,
     /// Keys that wait for their next attempt or for an operator. Each counts until one of its messages is settled.
     waiting_count: usize,
     in_flight_count: usize,
     in_flight_bytes: usize,
 }
 
-impl Topic {
+impl TopicState {
     /// Whether another message of this size may be in flight, with this many open streams.
-    pub(super) fn has_share(&self, byte_count: usize, stream_count: usize) -> bool {
-        self.in_flight_count < TOPIC_SHARE_COUNT_MAX * stream_count
-            && self.in_flight_bytes + byte_count <= TOPIC_SHARE_BYTES_MAX * stream_count
+    pub(super) fn has_quota(&self, byte_count: usize, stream_count: usize) -> bool {
+        self.in_flight_count < MAX_TOPIC_IN_FLIGHT * stream_count
+            && self.in_flight_bytes + byte_count <= MAX_TOPIC_IN_FLIGHT_BYTES * stream_count
     }
 
     pub(super) fn begin_flight(&mut self, byte_count: usize) {
@@ -55,8 +55,8 @@ impl Topic {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Topics {
-    topics: Vec<Topic>,
+pub(super) struct TopicTable {
+    topics: Vec<TopicState>,
     numbers: BTreeMap<Bytes, TopicNumber>,
     /// Waiting keys of all of them.
     waiting_count: usize,
@@ -64,7 +64,7 @@ pub(super) struct Topics {
     turn: usize,
 }
 
-impl Topics {
+impl TopicTable {
     /// The number of this topic, which is new if it was never met.
     pub(super) fn number(&mut self, name: &Bytes) -> TopicNumber {
         if let Some(number) = self.numbers.get(name) {
@@ -72,24 +72,24 @@ impl Topics {
         }
         let number = TopicNumber(self.topics.len());
         self.numbers.insert(name.clone(), number);
-        self.topics.push(Topic {
+        self.topics.push(TopicState {
             name: name.clone(),
-            ..Topic::default()
+            ..TopicState::default()
         });
         number
     }
 
-    pub(super) fn of(&self, number: TopicNumber) -> &Topic {
+    pub(super) fn get(&self, number: TopicNumber) -> &TopicState {
         &self.topics[number.0]
     }
 
-    pub(super) fn of_mut(&mut self, number: TopicNumber) -> &mut Topic {
+    pub(super) fn get_mut(&mut self, number: TopicNumber) -> &mut TopicState {
         &mut self.topics[number.0]
     }
 
     /// This message and the topic's later ones stay in the store until there is room.
-    pub(super) fn leave_from(&mut self, number: TopicNumber, position: Position) {
-        self.topics[number.0].left_after = Some(Position(position.0.saturating_sub(1)));
+    pub(super) fn defer_from(&mut self, number: TopicNumber, position: Position) {
+        self.topics[number.0].deferred_after = Some(Position(position.0.saturating_sub(1)));
     }
 
     /// A key of this topic begins to wait, or waits no longer.
@@ -100,19 +100,19 @@ impl Topics {
         }
     }
 
-    /// How many keys of this topic wait, and how many may: `count_max`, or an equal part for each topic once all topics
-    /// together have [`WAITING_TOPIC_COUNT`] times as many.
-    pub(super) fn waiting(&self, number: TopicNumber, count_max: usize) -> (usize, usize) {
-        let all_max = count_max * WAITING_TOPIC_COUNT;
-        let own_max = if self.waiting_count < all_max {
-            count_max
+    /// How many keys of this topic wait, and how many may: `max_per_topic`, or an equal part for each topic once all topics
+    /// together have [`TOTAL_WAITING_KEYS_FACTOR`] times as many.
+    pub(super) fn waiting(&self, number: TopicNumber, max_per_topic: usize) -> (usize, usize) {
+        let max_all = max_per_topic * TOTAL_WAITING_KEYS_FACTOR;
+        let max_own = if self.waiting_count < max_all {
+            max_per_topic
         } else {
-            (all_max / self.topics.len().max(1)).clamp(1, count_max)
+            (max_all / self.topics.len().max(1)).clamp(1, max_per_topic)
         };
-        (self.of(number).waiting_count, own_max)
+        (self.get(number).waiting_count, max_own)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (TopicNumber, &Topic)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (TopicNumber, &TopicState)> {
         self.topics
             .iter()
             .enumerate()
@@ -124,7 +124,7 @@ impl Topics {
     }
 
     /// Returns the topic whose turn it is, and gives the turn to the next one.
-    pub(super) fn take_turn(&mut self) -> TopicNumber {
+    pub(super) fn next_round_robin(&mut self) -> TopicNumber {
         let number = self.turn % self.topics.len().max(1);
         self.turn = number + 1;
         TopicNumber(number)

@@ -3,16 +3,16 @@
 use alloc::collections::BTreeMap;
 use bytes::Bytes;
 use synod_proto::ids::Position;
-use synod_proto::limits::UNSETTLED_COUNT_MAX;
-use synod_proto::message::Watermark;
+use synod_proto::limits::MAX_UNSETTLED;
+use synod_proto::message::OutboxWatermark;
 
 /// The watermark of one consumer. It stops at the first message that is about to be delivered. It passes messages that
-/// have failed or were refused, and those that wait for them, and lists them: so one message that fails does not keep
+/// have failed or were rejected, and those that wait for them, and lists them: so one message that fails does not keep
 /// the inbox from deleting the rows of all other keys.
 #[derive(Clone, Debug)]
 pub struct WatermarkTracker {
     watermark: Position,
-    looked_up_to: Position,
+    scanned_up_to: Position,
     /// Every position up to here is settled, unless it is in the queue.
     settled_up_to: Position,
     /// The messages below the watermark that the consumer has not got, each with its key.
@@ -28,7 +28,7 @@ impl WatermarkTracker {
     pub fn new(watermark: Position, next: Position) -> Self {
         Self {
             watermark,
-            looked_up_to: Position(0),
+            scanned_up_to: Position(0),
             settled_up_to: Position(next.0.saturating_sub(1)),
             unsettled: BTreeMap::new(),
             keys: BTreeMap::new(),
@@ -37,8 +37,8 @@ impl WatermarkTracker {
 
     /// The next message to look at comes after this position.
     #[must_use]
-    pub fn looked_up_to(&self) -> Position {
-        self.looked_up_to
+    pub fn scanned_up_to(&self) -> Position {
+        self.scanned_up_to
     }
 
     /// The consumer has got this message, or somebody has given it up.
@@ -57,14 +57,13 @@ impl WatermarkTracker {
 
     /// Moves past the next message of the queue, which is settled.
     pub fn skip(&mut self, position: Position) {
-        self.looked_up_to = position;
+        self.scanned_up_to = position;
         self.watermark = self.watermark.max(Position(position.0 + 1));
     }
 
     /// Moves past the next message of the queue, which is not settled, if the watermark may. `false`: it stops there.
     pub fn pass(&mut self, position: Position, key: &Bytes, has_failed: bool) -> bool {
-        let may_pass =
-            self.unsettled.len() < UNSETTLED_COUNT_MAX && (has_failed || self.keys.contains_key(key));
+        let may_pass = self.unsettled.len() < MAX_UNSETTLED && (has_failed || self.keys.contains_key(key));
         if position >= self.watermark && !may_pass {
             self.watermark = position;
             return false;
@@ -81,8 +80,8 @@ impl WatermarkTracker {
     }
 
     #[must_use]
-    pub fn watermark(&self) -> Watermark {
-        Watermark {
+    pub fn watermark(&self) -> OutboxWatermark {
+        OutboxWatermark {
             up_to: self.watermark,
             unsettled: self.unsettled.keys().copied().collect(),
         }

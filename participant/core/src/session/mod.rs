@@ -1,186 +1,197 @@
-//! A participant process's side of the coordinator session (steps 4 and 5).
+//! The participant's side of the coordinator session (steps 4 and 5).
 //!
-//! Invariants it owns:
-//! - a request goes to each new leader with the same number and content, until a leader answers. If the request's time
-//!   is up before, its caller is told "in doubt" if a replica may still act on the request, else "nothing was done";
-//! - only its outcome ends a branch that voted to commit: the session asks for the outcome, and waits;
-//! - a commit is acknowledged only with the store's proof that it happened: see `Proof` in `branches/delivery.rs`;
-//! - one branch that cannot be finished delays no other; the waits between attempts grow up to a limit, and are partly
-//!   random;
-//! - the first outcome that a branch is told stands.
+//! Invariants:
+//! - A request is resent to each new leader with the same id and content until one responds. If it times out
+//!   first, the caller receives "in doubt" if a replica may still act on it, and "not executed" otherwise.
+//! - A branch that voted to commit ends only through its outcome: the session inquires and waits.
+//! - A commit is acknowledged only with the resource manager's proof of commit; see `CommitEvidence` in
+//!   `branches/delivery.rs`.
+//! - A branch that cannot be finished does not delay other branches. Retries use capped exponential backoff
+//!   with jitter.
+//! - The first outcome delivered to a branch is final.
 //!
-//! | file | holds |
+//! | file | contents |
 //! |---|---|
-//! | `vocabulary.rs` | inputs, effects, configuration |
-//! | `link.rs` | which replica, attachment, lineage |
-//! | `questions.rs` | numbered requests and their answers |
-//! | `branches.rs` | branches in doubt: listings, inquiries |
-//! | `branches/delivery.rs` | deliveries, stores' answers, acknowledgements |
+//! | `types.rs` | inputs, effects, configuration |
+//! | `connection.rs` | replica selection, attachment, cluster id |
+//! | `requests.rs` | requests and their responses |
+//! | `branches/mod.rs` | in-doubt branches: listings, inquiries |
+//! | `branches/delivery.rs` | deliveries, resource manager results, acknowledgements |
 //!
-//! The driver calls [`Session::step`] with every input, and when [`Session::next_timeout`] is reached. It does the
-//! effects in their order, and passes their results back as inputs.
+//! The driver calls [`Session::step`] for every input and when [`Session::next_timeout`] is reached. It
+//! executes the effects in order and feeds their results back as inputs.
 
 mod branches;
-mod link;
-mod questions;
-mod vocabulary;
+mod connection;
+mod requests;
+mod types;
 
-pub use vocabulary::{
-    Config, ConnectionId, Effect, Failure, Ignored, Input, Notice, Question, Queues, Reply, Ticket,
-    Unfinished,
+pub use types::{
+    CallerReply, CallerRequest, ConnectionId, RequestError, RequestTicket, SessionConfig, SessionEffect,
+    SessionIgnoreReason, SessionInput, SessionNotice, SessionQueueSizes, UnfinishedBranch,
 };
 
 use crate::store::Watermark;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
-use branches::{Attachment, Branch, Resource};
+use branches::{AttachmentState, ResourceState, TrackedBranch};
+use connection::SessionConnection;
 use core::hash::{Hash, Hasher};
-use link::Link;
-use questions::Pending;
-use synod_proto::ids::{BranchId, Gtid, InstanceId, Lineage, RequestId, ResourceId, UnixMillis};
+use requests::PendingRequest;
+use synod_proto::ids::{BranchId, ClusterId, Gtid, InstanceId, RequestId, ResourceId, UnixMillis};
 use synod_proto::random::Random;
-use synod_proto::session::{Request, Response};
+use synod_proto::session::{SessionRequest, SessionResponse};
 use synod_proto::time::{Now, Timers, Timestamp};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-enum Timer {
-    Link,
-    Question(RequestId),
+enum SessionTimer {
+    Connection,
+    Request(RequestId),
     Branch(BranchId),
     List(ResourceId),
 }
 
 #[derive(Clone, Debug)]
 pub struct Session {
-    config: Config,
+    config: SessionConfig,
     random: Random,
-    timers: Timers<Timer>,
-    link: Link,
-    /// The coordinator's, as the first database or leader has named it. All later ones must name the same.
-    lineage: Option<Lineage>,
-    /// How often the coordinator was restored from a backup: the highest number that a leader or a database has named.
+    timers: Timers<SessionTimer>,
+    connection: SessionConnection,
+    /// The coordinator's cluster id, from the first database or leader that reported one. All later ones must
+    /// match.
+    cluster_id: Option<ClusterId>,
+    /// Number of times the coordinator was restored from backup: the highest count reported by a leader or a
+    /// database.
     restore_count: u32,
-    /// Set once this process has held open branches. Every new leader is told, so that it can have them prepared.
+    /// Set once this process has held a shared branch. Sent to every new leader so that it can route Prepare
+    /// here.
     instance: Option<InstanceId>,
-    /// The last thing that was seen of the coordinator, for errors.
-    last_seen: String,
+    /// The last observed connection status, for error messages.
+    last_status: String,
     request_count: u64,
-    questions: BTreeMap<RequestId, Pending>,
-    tickets: BTreeMap<Ticket, RequestId>,
-    resources: BTreeMap<ResourceId, Resource>,
-    branches: BTreeMap<BranchId, Branch>,
-    /// Transactions known to have their outcome. Bounded; the oldest are forgotten first (an optimisation only).
-    settled: BTreeSet<Gtid>,
+    requests: BTreeMap<RequestId, PendingRequest>,
+    tickets: BTreeMap<RequestTicket, RequestId>,
+    resources: BTreeMap<ResourceId, ResourceState>,
+    branches: BTreeMap<BranchId, TrackedBranch>,
+    /// Transactions known to be decided. This is only an optimization; the set is bounded and evicts the
+    /// oldest first.
+    decided: BTreeSet<Gtid>,
     is_closing: bool,
 }
 
 impl Session {
-    /// A session that connects at its first step. The seed may be anything; it spreads retries.
+    /// Creates a session that connects on its first step. The seed is used only for retry jitter.
     ///
     /// # Panics
-    /// If the configuration names no address.
+    ///
+    /// Panics if the configuration has no address.
     #[must_use]
-    pub fn new(config: Config, seed: u64) -> Self {
-        assert!(!config.addresses.is_empty(), "a session needs an address");
+    pub fn new(config: SessionConfig, seed: u64) -> Self {
+        assert!(
+            !config.addresses.is_empty(),
+            "a session requires at least one address"
+        );
         let mut timers = Timers::new();
-        timers.set(Timer::Link, Timestamp(0));
+        timers.set(SessionTimer::Connection, Timestamp(0));
         Self {
             config,
             random: Random::new(seed),
             timers,
-            link: Link::new(),
-            lineage: None,
+            connection: SessionConnection::new(),
+            cluster_id: None,
             restore_count: 0,
             instance: None,
-            last_seen: String::from("no replica was reached yet"),
+            last_status: String::from("no replica has been reached yet"),
             request_count: 0,
-            questions: BTreeMap::new(),
+            requests: BTreeMap::new(),
             tickets: BTreeMap::new(),
             resources: BTreeMap::new(),
             branches: BTreeMap::new(),
-            settled: BTreeSet::new(),
+            decided: BTreeSet::new(),
             is_closing: false,
         }
     }
 
-    /// When to step next, if nothing happens before.
+    /// Returns the time at which the session must next be stepped, absent other input.
     #[must_use]
     pub fn next_timeout(&self) -> Option<Timestamp> {
         self.timers.next()
     }
 
-    /// Takes one input; whatever is due at `now` is done as well.
-    pub fn step(&mut self, now: Now, input: Input) -> Vec<Effect> {
+    /// Processes one input and any timers that are due at `now`.
+    pub fn step(&mut self, now: Now, input: SessionInput) -> Vec<SessionEffect> {
         let mut effects = Vec::new();
         match input {
-            Input::Opened { connection } => self.on_opened(connection, &mut effects),
-            Input::Lost { connection, reason } => self.on_lost(now, connection, reason, &mut effects),
-            Input::Received {
+            SessionInput::Opened { connection } => self.on_opened(connection, &mut effects),
+            SessionInput::Lost { connection, reason } => self.on_lost(now, connection, reason, &mut effects),
+            SessionInput::Received {
                 connection,
                 response,
                 leader,
             } => {
                 self.on_received(now, connection, response, leader, &mut effects);
             }
-            Input::Ask {
+            SessionInput::Request {
                 ticket,
-                question,
-                patience,
-            } => self.on_ask(now, ticket, question, patience, &mut effects),
-            Input::Abandon { ticket } => self.on_abandon(ticket, &mut effects),
-            Input::Attach {
+                body,
+                timeout,
+            } => self.on_request(now, ticket, body, timeout, &mut effects),
+            SessionInput::Abandon { ticket } => self.on_abandon(ticket, &mut effects),
+            SessionInput::Attach {
                 resource,
                 restore_count,
             } => self.on_attach(now, resource, restore_count, &mut effects),
-            Input::RestoreNoted {
+            SessionInput::RestoreRecorded {
                 resource,
                 restore_count,
-            } => self.on_restore_noted(now, resource, restore_count, &mut effects),
-            Input::Started { branch } => self.on_started(branch, &mut effects),
-            Input::Prepared {
+            } => self.on_restore_recorded(now, resource, restore_count, &mut effects),
+            SessionInput::Started { branch } => self.on_started(branch, &mut effects),
+            SessionInput::Prepared {
                 resource,
                 context,
                 proof,
             } => self.on_prepared(now, resource, &context, proof, &mut effects),
-            Input::Introduce { instance } => {
+            SessionInput::Introduce { instance } => {
                 if self.instance.replace(instance) != Some(instance) {
-                    self.send(Request::Introduce { instance }, &mut effects);
+                    self.send(SessionRequest::Introduce { instance }, &mut effects);
                 }
             }
-            // Without a stream the vote is lost. The next leader asks again, and gets the same vote.
-            Input::Voted(vote) => {
-                self.send(Request::Voted(vote), &mut effects);
+            // Without a stream the vote is lost. The next leader resends Prepare and receives the same vote.
+            SessionInput::Voted(vote) => {
+                self.send(SessionRequest::Voted(vote), &mut effects);
             }
-            Input::Ended { branch } => self.on_ended(branch, &mut effects),
-            Input::Listed { resource, branches } => self.on_listed(now, resource, branches, &mut effects),
-            Input::Finished {
+            SessionInput::Ended { branch } => self.on_ended(branch, &mut effects),
+            SessionInput::Listed { resource, branches } => {
+                self.on_listed(now, resource, branches, &mut effects);
+            }
+            SessionInput::Finished {
                 branch,
                 outcome,
                 finished,
             } => {
                 self.on_finished(now, branch, outcome, finished, &mut effects);
             }
-            Input::Proved {
+            SessionInput::Proved {
                 resource,
-                question,
+                query_id,
                 branches,
             } => {
                 for branch in branches {
-                    self.send(Request::Acknowledge { branch, resource }, &mut effects);
+                    self.send(SessionRequest::Acknowledge { branch, resource }, &mut effects);
                 }
-                self.send(Request::Proved { resource, question }, &mut effects);
+                self.send(SessionRequest::Proved { resource, query_id }, &mut effects);
             }
-            Input::Located(addresses) => self.on_located(addresses),
-            Input::Close => self.on_close(&mut effects),
-            Input::Tick => {}
+            SessionInput::AddressesUpdated(addresses) => self.on_addresses_updated(addresses),
+            SessionInput::Close => self.on_close(&mut effects),
+            SessionInput::Tick => {}
         }
         while let Some(timer) = self.timers.pop_due(now.monotonic) {
             match timer {
-                Timer::Link => self.on_link_timer(now, &mut effects),
-                Timer::Question(request) => self.on_question_timer(now, request, &mut effects),
-                Timer::Branch(branch) => self.on_branch_timer(now, branch, &mut effects),
-                Timer::List(resource) => self.on_list_timer(now, resource, &mut effects),
+                SessionTimer::Connection => self.on_connection_timer(now, &mut effects),
+                SessionTimer::Request(request) => self.on_request_timer(now, request, &mut effects),
+                SessionTimer::Branch(branch) => self.on_branch_timer(now, branch, &mut effects),
+                SessionTimer::List(resource) => self.on_list_timer(now, resource, &mut effects),
             }
         }
         effects
@@ -190,41 +201,49 @@ impl Session {
         &mut self,
         now: Now,
         connection: ConnectionId,
-        response: Response,
+        response: SessionResponse,
         leader: Option<String>,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<SessionEffect>,
     ) {
-        if !self.link.hears(now, connection) {
-            return effects.push(Effect::Ignored(Ignored::StaleConnection));
+        if !self.connection.accept_response(now, connection) {
+            return effects.push(SessionEffect::Ignored(SessionIgnoreReason::StaleConnection));
         }
-        // Until it has attached the session, the replica may belong to another coordinator. No other response counts.
-        let is_attachment = matches!(response, Response::Attached { .. } | Response::Refused { .. });
-        if self.link.is_attaching(connection) && !is_attachment {
-            return effects.push(Effect::Ignored(Ignored::StaleConnection));
+        // Until the session is attached, the replica may belong to another coordinator, so all other
+        // responses are ignored.
+        let is_attachment = matches!(
+            response,
+            SessionResponse::Attached { .. } | SessionResponse::Rejected { .. }
+        );
+        if self.connection.is_attaching(connection) && !is_attachment {
+            return effects.push(SessionEffect::Ignored(SessionIgnoreReason::StaleConnection));
         }
         match response {
-            Response::Attached {
+            SessionResponse::Attached {
                 request,
-                lineage,
+                cluster_id,
                 restore_count,
             } => {
-                self.on_attached(now, connection, request, (lineage, restore_count), effects);
+                self.on_attached(now, connection, request, (cluster_id, restore_count), effects);
             }
-            Response::Refused { request, refusal } => {
-                self.on_refused(now, connection, request, refusal, leader, effects);
+            SessionResponse::Rejected { request, rejection } => {
+                self.on_rejected(now, connection, request, rejection, leader, effects);
             }
-            Response::Recorded { request, decision } => {
-                self.on_reply(now, request, Reply::Recorded(decision), effects);
+            SessionResponse::Recorded { request, decision } => {
+                self.on_reply(now, request, CallerReply::Recorded(decision), effects);
             }
-            Response::Status { request, status } => {
-                self.on_reply(now, request, Reply::Status(status), effects);
+            SessionResponse::Status { request, status } => {
+                self.on_reply(now, request, CallerReply::Status(status), effects);
             }
-            Response::Delivered { request, .. } => self.on_reply(now, request, Reply::Delivered, effects),
-            Response::Locks { request, answer } => {
-                self.on_reply(now, request, Reply::Locks(answer), effects);
+            SessionResponse::Delivered { request, .. } => {
+                self.on_reply(now, request, CallerReply::Delivered, effects);
             }
-            Response::Answered { branch, answer } => self.on_answered(now, branch, answer, effects),
-            Response::Deliver {
+            SessionResponse::Locks { request, body } => {
+                self.on_reply(now, request, CallerReply::Locks(body), effects);
+            }
+            SessionResponse::InquiryResponse { branch, result } => {
+                self.on_inquiry_response(now, branch, result, effects);
+            }
+            SessionResponse::Deliver {
                 branch,
                 resource,
                 outcome,
@@ -232,132 +251,144 @@ impl Session {
             } => {
                 self.on_deliver(now, branch, (resource, proof), outcome, effects);
             }
-            Response::Watermark { resource, .. } | Response::Prove { resource, .. }
+            SessionResponse::Watermark { resource, .. } | SessionResponse::Prove { resource, .. }
                 if !self.resources.contains_key(&resource) =>
             {
-                effects.push(Effect::Ignored(Ignored::UnknownResource));
+                effects.push(SessionEffect::Ignored(SessionIgnoreReason::UnknownResource));
             }
-            Response::Watermark {
+            SessionResponse::Watermark {
                 resource,
                 up_to,
                 unfinished,
             } => {
                 let watermark = Watermark { up_to, unfinished };
-                effects.push(Effect::Forget { resource, watermark });
+                effects.push(SessionEffect::Forget { resource, watermark });
             }
-            Response::Prove {
+            SessionResponse::Prove {
                 resource,
-                question,
+                query_id,
                 gtids,
-            } => effects.push(Effect::Prove {
+            } => effects.push(SessionEffect::Prove {
                 resource,
-                question,
+                query_id,
                 gtids,
             }),
-            Response::Prepare {
+            SessionResponse::Prepare {
                 branch,
                 resource,
                 token,
                 call_count,
-            } => effects.push(Effect::Prepare {
+            } => effects.push(SessionEffect::Prepare {
                 branch,
                 resource,
                 token,
                 call_count,
             }),
-            // This session never sends the requests that these responses answer.
-            Response::Listed { .. } | Response::ListedInDoubt { .. } | Response::MembersChanged { .. } => {
-                effects.push(Effect::Ignored(Ignored::UnknownRequest));
+            // This session never sends the corresponding requests.
+            SessionResponse::Listed { .. }
+            | SessionResponse::ListedInDoubt { .. }
+            | SessionResponse::MembersChanged { .. } => {
+                effects.push(SessionEffect::Ignored(SessionIgnoreReason::UnknownRequest));
             }
         }
     }
 
     // ---- getters ----
 
-    /// Hashes all that determines what the session does next, so that a model checker recognises a state. Instants,
-    /// counts that only stretch a delay, and the random numbers are left out. The order in which timers are due counts.
+    /// Hashes the state that determines future behavior, so that a model checker can deduplicate states.
+    /// Timestamps, backoff counters and the random generator are excluded; the order in which timers expire
+    /// is included.
     pub fn hash_state<H: Hasher>(&self, state: &mut H) {
-        (&self.timers, &self.link, self.lineage, self.restore_count).hash(state);
-        (self.instance, self.request_count, &self.questions, &self.tickets).hash(state);
-        (&self.resources, &self.branches, &self.settled, self.is_closing).hash(state);
+        (
+            &self.timers,
+            &self.connection,
+            self.cluster_id,
+            self.restore_count,
+        )
+            .hash(state);
+        (self.instance, self.request_count, &self.requests, &self.tickets).hash(state);
+        (&self.resources, &self.branches, &self.decided, self.is_closing).hash(state);
     }
 
-    /// The lineage of this process's coordinator, once a leader has attached the session or a database has named it.
+    /// Returns the coordinator's cluster id, once a leader or a database has reported it.
     #[must_use]
-    pub const fn lineage(&self) -> Option<Lineage> {
-        self.lineage
+    pub const fn cluster_id(&self) -> Option<ClusterId> {
+        self.cluster_id
     }
 
-    /// A database of this process belongs to the coordinator of this lineage. Returns the lineage of the session's
-    /// coordinator: the first that a database or a leader has named.
-    pub fn belong_to(&mut self, lineage: Lineage) -> Lineage {
-        *self.lineage.get_or_insert(lineage)
+    /// Reports the cluster id to which a local database is bound. Returns the session's cluster id, which is
+    /// the first one reported by a database or a leader.
+    pub fn bind(&mut self, cluster_id: ClusterId) -> ClusterId {
+        *self.cluster_id.get_or_insert(cluster_id)
     }
 
-    /// How often the coordinator was restored from a backup, as far as this process knows.
+    /// Returns the coordinator's restore count, as far as this process knows.
     #[must_use]
     pub const fn restore_count(&self) -> u32 {
         self.restore_count
     }
 
-    /// Whether the coordinator knows this database. It refuses every commit that names another one.
+    /// Returns whether the database is attached to the coordinator, which rejects commits involving any
+    /// other.
     #[must_use]
     pub fn is_attached(&self, resource: ResourceId) -> bool {
         let known = self.resources.get(&resource);
-        known.is_some_and(|known| known.attachment == Attachment::Attached)
+        known.is_some_and(|known| known.attachment == AttachmentState::Attached)
     }
 
-    /// The last thing that was seen of the coordinator, for people.
+    /// Returns a human-readable description of the last observed connection status.
     #[must_use]
-    pub fn last_seen(&self) -> &str {
-        &self.last_seen
+    pub fn last_status(&self) -> &str {
+        &self.last_status
     }
 
-    /// Whether the transaction is known to have its outcome, so that new work comes too late. `false` proves nothing.
+    /// Returns whether the transaction is known to be decided, so that new work is too late. `false` is
+    /// inconclusive.
     #[must_use]
-    pub fn is_settled(&self, gtid: Gtid) -> bool {
-        self.settled.contains(&gtid)
+    pub fn is_decided(&self, gtid: Gtid) -> bool {
+        self.decided.contains(&gtid)
     }
 
     #[must_use]
-    pub fn queues(&self) -> Queues {
-        Queues {
-            question_count: self.questions.len(),
+    pub fn queue_sizes(&self) -> SessionQueueSizes {
+        SessionQueueSizes {
+            request_count: self.requests.len(),
             branch_count: self.branches.len(),
-            settled_count: self.settled.len(),
+            decided_count: self.decided.len(),
         }
     }
 
     #[must_use]
-    pub const fn queues_max(&self) -> Queues {
-        Queues {
-            question_count: self.config.question_count_max,
-            branch_count: self.config.branch_count_max,
-            settled_count: self.config.settled_count_max,
+    pub const fn queue_limits(&self) -> SessionQueueSizes {
+        SessionQueueSizes {
+            request_count: self.config.max_pending_requests,
+            branch_count: self.config.max_branches,
+            decided_count: self.config.max_decided_gtids,
         }
     }
 
-    /// Every branch that waits for its outcome, or whose store has not applied the outcome yet.
+    /// Returns every branch that is in doubt or whose outcome has not been applied yet.
     #[must_use]
-    pub fn unfinished(&self, wall: UnixMillis) -> Vec<Unfinished> {
+    pub fn unfinished(&self, wall: UnixMillis) -> Vec<UnfinishedBranch> {
         self.branches
             .iter()
             .filter_map(|(branch, entry)| entry.unfinished(*branch, wall))
             .collect()
     }
 
-    // ---- helpers of all files ----
+    // ---- shared helpers ----
 
     fn next_request(&mut self) -> RequestId {
         self.request_count += 1;
         RequestId(self.request_count)
     }
 
-    /// Sends on the attached stream. `false` without one: then the sender's own timer repeats the request.
-    fn send(&self, request: Request, effects: &mut Vec<Effect>) -> bool {
-        let is_serving = self.link.serving().is_some();
+    /// Sends a request on the attached stream. Returns `false` if there is none, in which case the caller's
+    /// timer retries.
+    fn send(&self, request: SessionRequest, effects: &mut Vec<SessionEffect>) -> bool {
+        let is_serving = self.connection.serving().is_some();
         if is_serving {
-            effects.push(Effect::Send(request));
+            effects.push(SessionEffect::Send(request));
         }
         is_serving
     }

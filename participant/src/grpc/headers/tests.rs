@@ -1,122 +1,119 @@
-//! The metadata's form: what it says, its bounds, and what is refused.
+//! Tests of the metadata encoding, its size limits and its validation.
 
 use super::*;
 use proptest::prelude::*;
-use synod_participant_core::transaction::{FailedCall, OpenCalls};
-use synod_proto::command::NamedBranch;
-use synod_proto::ids::{ExecutionId, Gtid, InstanceId, Lineage, OpenToken, ResourceId, UnixMillis};
-use synod_proto::session::{AbortCause, AbortKind, OpenBranch};
+use synod_participant_core::transaction::{FailedCall, SharedBranchCalls};
+use synod_proto::command::BranchRef;
+use synod_proto::ids::{ClusterId, ExecutionId, Gtid, InstanceId, ResourceId, SharedBranchToken, UnixMillis};
+use synod_proto::session::{AbortCause, AbortKind, SharedBranch};
 
-/// The call whose reply is read.
-const ANSWERED: CallId = CallId(77);
+/// Id of the call whose response is decoded.
+const CALL: CallId = CallId(77);
 
 fn headers(key: &HeaderName, bytes: &[u8]) -> HeaderMap {
-    HeaderMap::from_iter([(key.clone(), binary(bytes))])
+    HeaderMap::from_iter([(key.clone(), binary_value(bytes))])
 }
 
 fn bytes(headers: &HeaderMap, key: &HeaderName) -> Vec<u8> {
     let map = MetadataMap::from_headers(headers.clone());
-    let value = map.get_bin(key.as_str()).expect("it is there");
+    let value = map.get_bin(key.as_str()).expect("the key is present");
     value.to_bytes().expect("base64").to_vec()
 }
 
 fn context() -> CallContext {
     CallContext {
-        lineage: Lineage([1; 16]),
+        cluster_id: ClusterId([1; 16]),
         gtid: Gtid::new(UnixMillis(0x0102_0304_0506), [0xff; 10]),
         call: CallId(2),
         deadline: UnixMillis(3),
     }
 }
 
-/// What is written, and read again.
-fn passed_on(reply: Reply) -> Reply {
+/// Encodes and decodes the votes.
+fn round_trip(reply: CallVotes) -> CallVotes {
     let mut headers = HeaderMap::from_iter([(VOTES_KEY, votes(reply).expect("within the limits"))]);
-    let votes = take_votes(&mut headers, ANSWERED).expect("well-formed");
+    let votes = take_votes(&mut headers, CALL).expect("well-formed");
     assert!(headers.is_empty());
     votes.expect("there")
 }
 
-/// As wide as a reply can be, with numbers and texts of the greatest length.
-fn widest() -> Reply {
+/// Returns the largest possible votes, with numbers and messages of maximum length.
+fn largest() -> CallVotes {
     let (call, execution) = (CallId(u64::MAX), ExecutionId(u64::MAX));
-    let branch = NamedBranch {
+    let branch = BranchRef {
         call,
         execution,
         resource: ResourceId([0xff; 16]),
         proof: u64::MAX,
     };
-    let open = OpenCalls {
-        branch: OpenBranch {
+    let shared = SharedBranchCalls {
+        branch: SharedBranch {
             call,
             execution,
             resource: ResourceId([0xff; 16]),
             instance: InstanceId([0xff; 16]),
-            token: OpenToken(u64::MAX),
+            token: SharedBranchToken(u64::MAX),
             call_count: u32::MAX,
         },
         count_seen: u32::MAX,
     };
-    let text = "x".repeat(REPLY_TEXT_BYTES_MAX);
+    let text = "x".repeat(MAX_FAILURE_MESSAGE_BYTES);
     let cause = AbortCause::new(AbortKind::VotedAbort, text).with_branch(call, execution);
-    Reply {
+    CallVotes {
         execution,
         branches: vec![branch.clone()],
         read_only: vec![(call, execution)],
-        failed: vec![FailedCall { call, cause }; FAILED_COUNT_MAX],
-        open: vec![open; BRANCH_COUNT_MAX - 3],
-        unnamed: vec![branch],
+        failed: vec![FailedCall { call, cause }; MAX_FAILED_CALLS],
+        shared: vec![shared; MAX_BRANCHES - 3],
+        excluded: vec![branch],
     }
 }
 
 #[test]
-fn the_widest_reply_is_read_as_it_was_written() {
-    assert_eq!(passed_on(widest()), widest());
+fn largest_votes_round_trip() {
+    assert_eq!(round_trip(largest()), largest());
 }
 
-/// A20: too many branches are an error; texts, and branches that an abort need not tell, are cut.
+/// A20: too many branches are an error; messages and the branches to notify of an abort are truncated.
 #[test]
-fn a_reply_is_bounded() {
-    let mut many = widest();
+fn votes_size_is_bounded() {
+    let mut many = largest();
     many.read_only = vec![(CallId(1), ExecutionId(1)); 3];
     assert_eq!(votes(many), Err(TooManyVotes { branch_count: 65 }));
-    let mut long = widest();
+    let mut long = largest();
     long.failed[0].cause.text = "ä".repeat(1000);
-    long.unnamed = vec![long.branches[0].clone(); 9];
-    let mut expected = widest();
-    expected.failed[0].cause.text = clip("ä".repeat(1000), REPLY_TEXT_BYTES_MAX);
-    assert_eq!(passed_on(long), expected);
+    long.excluded = vec![long.branches[0].clone(); 9];
+    let mut expected = largest();
+    expected.failed[0].cause.text = truncate_to("ä".repeat(1000), MAX_FAILURE_MESSAGE_BYTES);
+    assert_eq!(round_trip(long), expected);
 }
 
-/// The coordinator would refuse the commit.
+/// The coordinator would reject the commit request.
 #[test]
-fn an_open_branch_without_a_call_is_refused() {
-    let mut reply = widest();
-    reply.open[0].branch.call_count = 0;
-    let mut headers = HeaderMap::from_iter([(VOTES_KEY, value_of(&reply))]);
-    assert!(take_votes(&mut headers, ANSWERED).is_err());
+fn shared_branch_without_calls_is_rejected() {
+    let mut reply = largest();
+    reply.shared[0].branch.call_count = 0;
+    let mut headers = HeaderMap::from_iter([(VOTES_KEY, encode_value(&reply))]);
+    assert!(take_votes(&mut headers, CALL).is_err());
 }
 
-/// T4: of many failed calls a few are told by name. Whoever discards those has not discarded the others.
+/// T4: only a few failed calls are listed. Discarding those must not discard the omitted ones.
 #[test]
-fn failed_calls_that_are_not_told_fail_the_call_that_was_answered() {
+fn truncating_failed_calls_fails_the_current_call() {
     let failed = |call| FailedCall {
         call: CallId(call),
         cause: AbortCause::new(AbortKind::RollbackOnly, "away"),
     };
-    let reply = |calls: &[u64]| Reply {
+    let reply = |calls: &[u64]| CallVotes {
         failed: calls.iter().copied().map(failed).collect(),
-        ..Reply::default()
+        ..CallVotes::default()
     };
-    assert_eq!(
-        passed_on(reply(&[1, 2, 3, 4, 5, 6])),
-        reply(&[1, 2, 3, ANSWERED.0])
-    );
+    assert_eq!(round_trip(reply(&[1, 2, 3, 4, 5, 6])), reply(&[1, 2, 3, CALL.0]));
 }
 
-/// J9: services of two versions talk to each other. Whoever changes these bytes counts up the version.
+/// J9: services of different versions exchange this metadata. Increment the version when these bytes change.
 #[test]
-fn the_form_is_pinned() {
+fn encoding_is_stable() {
     let mut map = HeaderMap::new();
     write_context(&context(), &mut map);
     assert_eq!(read_context(&map), Ok(Some(context())));
@@ -128,45 +125,45 @@ fn the_form_is_pinned() {
         &[2, 3],
     ];
     assert_eq!(bytes(&map, &CONTEXT_KEY), expected.concat());
-    let reply = Reply {
+    let reply = CallVotes {
         execution: ExecutionId(5),
         read_only: vec![(CallId(6), ExecutionId(7))],
-        ..Reply::default()
+        ..CallVotes::default()
     };
     let map = HeaderMap::from_iter([(VOTES_KEY, votes(reply).expect("within the limits"))]);
     assert_eq!(bytes(&map, &VOTES_KEY), [1, 5, 0, 1, 6, 7, 0, 0, 0]);
 }
 
 #[test]
-fn what_is_cut_longer_twice_or_of_another_version_is_refused() {
+fn truncated_padded_duplicate_or_newer_metadata_is_rejected() {
     let mut map = HeaderMap::new();
     write_context(&context(), &mut map);
     let whole = bytes(&map, &CONTEXT_KEY);
-    let refused = |map: &HeaderMap| read_context(map).expect_err("refused").to_string();
+    let rejected = |map: &HeaderMap| read_context(map).expect_err("rejected").to_string();
     for cut in 1..whole.len() {
-        assert!(refused(&headers(&CONTEXT_KEY, &whole[..cut])).contains("damaged"));
+        assert!(rejected(&headers(&CONTEXT_KEY, &whole[..cut])).contains("corrupt"));
     }
     let longer = [&whole[..], &[0]].concat();
-    assert!(refused(&headers(&CONTEXT_KEY, &longer)).contains("damaged"));
+    assert!(rejected(&headers(&CONTEXT_KEY, &longer)).contains("corrupt"));
     let newer = [&[VERSION + 1], &whole[1..]].concat();
-    assert!(refused(&headers(&CONTEXT_KEY, &newer)).contains("version"));
+    assert!(rejected(&headers(&CONTEXT_KEY, &newer)).contains("version"));
     map.append(CONTEXT_KEY, HeaderValue::from_static("AQ"));
     assert_eq!(
-        refused(&map),
-        "malformed metadata `synod-context-bin`: it is there twice"
+        rejected(&map),
+        "malformed metadata `synod-context-bin`: duplicate key"
     );
     map.insert(CONTEXT_KEY, HeaderValue::from_static("?"));
-    assert!(refused(&map).contains("base64"));
+    assert!(rejected(&map).contains("base64"));
     assert_eq!(read_context(&HeaderMap::new()), Ok(None));
 }
 
 proptest! {
-    /// A20: whatever a peer sends is a value or an error, never a panic or a large allocation.
+    /// A20: arbitrary input yields a value or an error, never a panic or a large allocation.
     #[test]
-    fn arbitrary_bytes_are_refused_or_read(mut bytes in prop::collection::vec(any::<u8>(), 1..200)) {
+    fn arbitrary_bytes_never_panic(mut bytes in prop::collection::vec(any::<u8>(), 1..200)) {
         bytes[0] = VERSION;
         let _value_or_error = read_context(&headers(&CONTEXT_KEY, &bytes));
-        if let Ok(Some(reply)) = take_votes(&mut headers(&VOTES_KEY, &bytes), ANSWERED) {
+        if let Ok(Some(reply)) = take_votes(&mut headers(&VOTES_KEY, &bytes), CALL) {
             let _passed_on_or_too_many = votes(reply);
         }
     }

@@ -1,7 +1,8 @@
-//! A fake replica, which hands every session's stream to the test, and a fake store, which answers what the test says.
+//! Test doubles: a fake replica that hands each session stream to the test, and a fake store with scripted
+//! results.
 
 use super::super::resource::ErasedResource;
-use crate::resource::{Effect, Identity, InDoubtBranch, ResourceError, Watermark};
+use crate::resource::{FinishResult, InDoubtBranch, ResourceError, ResourceIdentity, Watermark};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use std::collections::VecDeque;
@@ -14,9 +15,9 @@ use std::time::Duration;
 use synod_proto::command::{Decide, Proposal};
 use synod_proto::database::{Database, DatabaseName};
 use synod_proto::ids::{
-    BranchId, CallId, ExecutionId, Gtid, Lineage, ReplicaId, RequestId, ResourceId, UnixMillis,
+    BranchId, CallId, ClusterId, ExecutionId, Gtid, ReplicaId, RequestId, ResourceId, UnixMillis,
 };
-use synod_proto::session::{AbortCause, AbortKind, Outcome, Refusal, Request, Response};
+use synod_proto::session::{AbortCause, AbortKind, Outcome, Rejection, SessionRequest, SessionResponse};
 use synod_proto::v1::coordinator_server::SERVICE_NAME;
 use synod_proto::{v1, wire};
 use tokio::sync::{Mutex as AsyncMutex, MutexGuard, mpsc, oneshot};
@@ -24,17 +25,17 @@ use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::server::{Grpc, NamedService};
 use tonic::{Status, Streaming};
 
-pub(super) const LINEAGE: Lineage = Lineage([1; 16]);
+pub(super) const CLUSTER_ID: ClusterId = ClusterId([1; 16]);
 pub(super) const RESOURCE: ResourceId = ResourceId([2; 16]);
 
-/// Limits every wait, so that a broken test ends.
+/// Applies a timeout, so that a broken test fails instead of hanging.
 pub(super) async fn within<F: Future>(future: F) -> F::Output {
     tokio::time::timeout(Duration::from_secs(15), future)
         .await
-        .expect("it takes too long")
+        .expect("timed out")
 }
 
-/// The fake store's database.
+/// Returns the fake store's database.
 pub(super) fn database() -> Database {
     Database {
         id: RESOURCE,
@@ -61,7 +62,7 @@ pub(super) fn decide(number: u8) -> Decide {
         branches: vec![],
     };
     Decide {
-        lineage: LINEAGE,
+        cluster_id: CLUSTER_ID,
         gtid: gtid(number),
         deadline: UnixMillis(60_000),
         proposal,
@@ -69,14 +70,14 @@ pub(super) fn decide(number: u8) -> Decide {
     }
 }
 
-type Said = Result<v1::SessionResponses, Status>;
+type ResponseItem = Result<v1::SessionResponses, Status>;
 
-pub(super) struct Fake {
+pub(super) struct FakeReplica {
     pub(super) address: String,
-    streams: mpsc::UnboundedReceiver<Stream>,
+    streams: mpsc::UnboundedReceiver<FakeStream>,
 }
 
-impl Fake {
+impl FakeReplica {
     pub(super) async fn start() -> Self {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
             .await
@@ -84,72 +85,72 @@ impl Fake {
         let address = listener.local_addr().expect("an address").to_string();
         let (opened, streams) = mpsc::unbounded_channel();
         let server = tonic::transport::Server::builder()
-            .add_service(Service { opened })
+            .add_service(FakeService { opened })
             .serve_with_incoming(TcpListenerStream::new(listener));
         tokio::spawn(server);
         Self { address, streams }
     }
 
-    /// The next stream that a session opens.
-    pub(super) async fn stream(&mut self) -> Stream {
+    /// Returns the next stream that a session opens.
+    pub(super) async fn stream(&mut self) -> FakeStream {
         within(self.streams.recv()).await.expect("the server runs")
     }
 }
 
 /// The coordinator's end of one session.
-pub(super) struct Stream {
-    incoming: mpsc::UnboundedReceiver<Request>,
-    outgoing: mpsc::Sender<Said>,
+pub(super) struct FakeStream {
+    incoming: mpsc::UnboundedReceiver<SessionRequest>,
+    outgoing: mpsc::Sender<ResponseItem>,
     message_count: Arc<AtomicUsize>,
-    is_over: oneshot::Receiver<()>,
+    closed: oneshot::Receiver<()>,
 }
 
-impl Stream {
-    pub(super) async fn request(&mut self) -> Request {
+impl FakeStream {
+    pub(super) async fn request(&mut self) -> SessionRequest {
         within(self.incoming.recv()).await.expect("the session is open")
     }
 
-    /// Takes a proposal.
+    /// Receives the next request, which must be a proposal.
     pub(super) async fn proposal(&mut self) -> (RequestId, Bytes) {
         match self.request().await {
-            Request::Decide { request, command } => (request, command),
-            other => panic!("{other:?} is no proposal"),
+            SessionRequest::Decide { request, command } => (request, command),
+            other => panic!("expected a proposal, got {other:?}"),
         }
     }
 
-    /// Takes the attachment and answers it.
-    pub(super) async fn attach(&mut self) -> (Option<Lineage>, Vec<Database>) {
-        let Request::Attach {
+    /// Receives the attach request and accepts it.
+    pub(super) async fn attach(&mut self) -> (Option<ClusterId>, Vec<Database>) {
+        let SessionRequest::Attach {
             request,
-            lineage,
+            cluster_id,
             resources,
         } = self.request().await
         else {
-            panic!("not an attachment");
+            panic!("expected an attach request");
         };
-        self.say(Response::Attached {
+        self.send(SessionResponse::Attached {
             request,
-            lineage: LINEAGE,
+            cluster_id: CLUSTER_ID,
             restore_count: 0,
         })
         .await;
-        (lineage, resources)
+        (cluster_id, resources)
     }
 
-    pub(super) async fn say(&self, response: Response) {
-        self.say_wire(v1::SessionResponse::from(response)).await;
+    pub(super) async fn send(&self, response: SessionResponse) {
+        self.send_wire(v1::SessionResponse::from(response)).await;
     }
 
     pub(super) async fn redirect(&self, request: RequestId, address: &str) {
-        let refusal = Refusal::NotLeader {
+        let rejection = Rejection::NotLeader {
             leader: Some(ReplicaId(2)),
         };
-        let response = Response::Refused { request, refusal };
-        self.say_wire(wire::response(response, |_leader| Some(address.to_owned())))
+        let response = SessionResponse::Rejected { request, rejection };
+        self.send_wire(wire::response(response, |_leader| Some(address.to_owned())))
             .await;
     }
 
-    async fn say_wire(&self, response: v1::SessionResponse) {
+    async fn send_wire(&self, response: v1::SessionResponse) {
         let message = v1::SessionResponses {
             responses: vec![response],
             ..v1::SessionResponses::default()
@@ -163,32 +164,30 @@ impl Stream {
         self.message_count.load(Ordering::SeqCst)
     }
 
-    /// As if the replica had been killed.
-    pub(super) fn break_off(self) {
+    /// Breaks the stream, as if the replica had been killed.
+    pub(super) fn disconnect(self) {
         self.outgoing
             .try_send(Err(Status::unavailable("killed")))
-            .expect("room for one message");
+            .expect("the channel has capacity for one message");
     }
 
     /// Waits until the session has closed its side, then closes this one.
     pub(super) async fn finish(self) {
-        within(self.is_over)
-            .await
-            .expect("the session closes in good order");
+        within(self.closed).await.expect("the session closes gracefully");
     }
 }
 
-/// Serves only `session`: the library calls nothing else.
+/// Serves only the `session` RPC, the only one that the library calls.
 #[derive(Clone)]
-struct Service {
-    opened: mpsc::UnboundedSender<Stream>,
+struct FakeService {
+    opened: mpsc::UnboundedSender<FakeStream>,
 }
 
-impl NamedService for Service {
+impl NamedService for FakeService {
     const NAME: &str = SERVICE_NAME;
 }
 
-impl tower::Service<http::Request<tonic::body::Body>> for Service {
+impl tower::Service<http::Request<tonic::body::Body>> for FakeService {
     type Response = http::Response<tonic::body::Body>;
     type Error = Infallible;
     type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
@@ -207,72 +206,72 @@ impl tower::Service<http::Request<tonic::body::Body>> for Service {
 }
 
 fn session(
-    opened: &mpsc::UnboundedSender<Stream>,
+    opened: &mpsc::UnboundedSender<FakeStream>,
     request: tonic::Request<Streaming<v1::SessionRequests>>,
-) -> tonic::Response<ReceiverStream<Said>> {
+) -> tonic::Response<ReceiverStream<ResponseItem>> {
     let mut messages = request.into_inner();
     let (requests, incoming) = mpsc::unbounded_channel();
-    let (outgoing, said) = mpsc::channel(64);
-    let (over, is_over) = oneshot::channel();
+    let (outgoing, responses) = mpsc::channel(64);
+    let (over, closed) = oneshot::channel();
     let message_count = Arc::new(AtomicUsize::new(0));
     let counted = message_count.clone();
     tokio::spawn(async move {
         while let Ok(Some(message)) = messages.message().await {
             counted.fetch_add(1, Ordering::SeqCst);
             for request in message.requests {
-                let request = Request::try_from(request).expect("the library sends nothing malformed");
+                let request = SessionRequest::try_from(request).expect("the library sends nothing malformed");
                 let _test_is_over = requests.send(request);
             }
             for packed in &message.acknowledged {
                 let unpacked = wire::unpack_branches(packed);
                 let (resource, branches) = unpacked.expect("the library sends nothing malformed");
                 for branch in branches {
-                    let _test_is_over = requests.send(Request::Acknowledge { branch, resource });
+                    let _test_is_over = requests.send(SessionRequest::Acknowledge { branch, resource });
                 }
             }
         }
         let _test_is_over = over.send(());
     });
-    let _test_is_over = opened.send(Stream {
+    let _test_is_over = opened.send(FakeStream {
         incoming,
         outgoing,
         message_count,
-        is_over,
+        closed,
     });
-    tonic::Response::new(ReceiverStream::new(said))
+    tonic::Response::new(ReceiverStream::new(responses))
 }
 
 #[derive(Default)]
-struct Script {
-    answers: VecDeque<Option<Result<Effect, String>>>,
+struct StoreScript {
+    results: VecDeque<Option<Result<FinishResult, String>>>,
     listed: Vec<InDoubtBranch>,
     forgotten: Vec<Watermark>,
-    bound_meanwhile: Option<Lineage>,
-    refused_bind_count: usize,
+    concurrent_binding: Option<ClusterId>,
+    rejected_bind_count: usize,
     committed: Vec<BranchId>,
     restore_count: u32,
 }
 
-/// A store that gives the answers that a test has set, else `Applied`.
-pub(super) struct Store {
-    lineage: Option<Lineage>,
-    script: Mutex<Script>,
-    /// While a test holds this, no commit ends.
+/// A store that returns scripted results, and `Applied` when there are none.
+pub(super) struct FakeStore {
+    cluster_id: Option<ClusterId>,
+    script: Mutex<StoreScript>,
+    /// Commits block while a test holds this lock.
     gate: AsyncMutex<()>,
     calls: mpsc::UnboundedSender<(BranchId, Outcome)>,
     called: AsyncMutex<mpsc::UnboundedReceiver<(BranchId, Outcome)>>,
 }
 
-impl Store {
+impl FakeStore {
     pub(super) fn new() -> Arc<Self> {
-        Self::bound_to(Some(LINEAGE))
+        Self::bound_to(Some(CLUSTER_ID))
     }
 
-    pub(super) fn bound_to(lineage: Option<Lineage>) -> Arc<Self> {
+    pub(super) fn bound_to(cluster_id: Option<ClusterId>) -> Arc<Self> {
         let (calls, called) = mpsc::unbounded_channel();
         let (gate, called) = (AsyncMutex::new(()), AsyncMutex::new(called));
         Arc::new(Self {
-            lineage,
+            cluster_id,
             script: Mutex::default(),
             gate,
             calls,
@@ -280,29 +279,29 @@ impl Store {
         })
     }
 
-    pub(super) fn answer(&self, finished: Result<Effect, String>) {
-        self.script.lock().unwrap().answers.push_back(Some(finished));
+    pub(super) fn push_result(&self, finished: Result<FinishResult, String>) {
+        self.script.lock().unwrap().results.push_back(Some(finished));
     }
 
     pub(super) fn panic_next(&self) {
-        self.script.lock().unwrap().answers.push_back(None);
+        self.script.lock().unwrap().results.push_back(None);
     }
 
     pub(super) fn list(&self, listed: Vec<InDoubtBranch>) {
         self.script.lock().unwrap().listed = listed;
     }
 
-    /// As if another process had bound the database after this one had opened it.
-    pub(super) fn bind_meanwhile(&self, lineage: Lineage) {
-        self.script.lock().unwrap().bound_meanwhile = Some(lineage);
+    /// Simulates another process binding the database after this one opened it.
+    pub(super) fn bind_concurrently(&self, cluster_id: ClusterId) {
+        self.script.lock().unwrap().concurrent_binding = Some(cluster_id);
     }
 
-    /// How often the store refused to bind the database.
-    pub(super) fn refused_bind_count(&self) -> usize {
-        self.script.lock().unwrap().refused_bind_count
+    /// Returns the number of rejected bind attempts.
+    pub(super) fn rejected_bind_count(&self) -> usize {
+        self.script.lock().unwrap().rejected_bind_count
     }
 
-    /// Commits wait until the guard is dropped; aborts do not.
+    /// Blocks commits, but not aborts, until the guard is dropped.
     pub(super) async fn hold(&self) -> MutexGuard<'_, ()> {
         within(self.gate.lock()).await
     }
@@ -311,14 +310,14 @@ impl Store {
         self.script.lock().unwrap().forgotten.clone()
     }
 
-    /// The next finish that the store was asked for.
+    /// Returns the next commit or abort call that the store received.
     pub(super) async fn call(&self) -> (BranchId, Outcome) {
         let mut called = within(self.called.lock()).await;
-        within(called.recv()).await.expect("the store lives")
+        within(called.recv()).await.expect("the store is alive")
     }
 }
 
-impl ErasedResource for Store {
+impl ErasedResource for FakeStore {
     fn database_name(&self) -> DatabaseName {
         database().name
     }
@@ -328,17 +327,19 @@ impl ErasedResource for Store {
         branch: BranchId,
         outcome: Outcome,
         _proof: u64,
-    ) -> BoxFuture<'_, Result<Effect, String>> {
+    ) -> BoxFuture<'_, Result<FinishResult, String>> {
         Box::pin(async move {
-            self.calls.send((branch, outcome)).expect("the test reads");
+            self.calls
+                .send((branch, outcome))
+                .expect("the test holds the receiver");
             if outcome == Outcome::Committed {
                 let _opened = self.gate.lock().await;
             }
-            let answer = self.script.lock().unwrap().answers.pop_front();
-            match answer {
-                Some(None) => panic!("a store that panics"),
+            let scripted = self.script.lock().unwrap().results.pop_front();
+            match scripted {
+                Some(None) => panic!("scripted store panic"),
                 Some(Some(finished)) => finished,
-                None => Ok(Effect::Applied),
+                None => Ok(FinishResult::Applied),
             }
         })
     }
@@ -354,31 +355,34 @@ impl ErasedResource for Store {
         Box::pin(async move { Ok(deleted) })
     }
 
-    fn proven(&self, gtids: Vec<Gtid>) -> BoxFuture<'_, Result<Vec<BranchId>, ResourceError>> {
+    fn committed_branches(&self, gtids: Vec<Gtid>) -> BoxFuture<'_, Result<Vec<BranchId>, ResourceError>> {
         let committed = self.script.lock().unwrap().committed.clone();
-        let asked = committed
+        let matching = committed
             .into_iter()
             .filter(move |branch| gtids.contains(&branch.gtid));
-        Box::pin(async move { Ok(asked.collect()) })
+        Box::pin(async move { Ok(matching.collect()) })
     }
 
-    fn restore_noted(&self, count: u32) -> BoxFuture<'_, Result<u32, ResourceError>> {
+    fn raise_restore_count(&self, count: u32) -> BoxFuture<'_, Result<u32, ResourceError>> {
         let mut script = self.script.lock().unwrap();
         script.restore_count = script.restore_count.max(count);
         let known = script.restore_count;
         Box::pin(async move { Ok(known) })
     }
 
-    fn identity_bound_to(&self, lineage: Option<Lineage>) -> BoxFuture<'_, Result<Identity, ResourceError>> {
+    fn identity_bound_to(
+        &self,
+        cluster_id: Option<ClusterId>,
+    ) -> BoxFuture<'_, Result<ResourceIdentity, ResourceError>> {
         Box::pin(async move {
             let mut script = self.script.lock().unwrap();
-            if let (Some(expected), Some(found)) = (lineage, script.bound_meanwhile) {
-                script.refused_bind_count += 1;
-                return Err(ResourceError::ForeignLineage { expected, found });
+            if let (Some(expected), Some(found)) = (cluster_id, script.concurrent_binding) {
+                script.rejected_bind_count += 1;
+                return Err(ResourceError::ForeignClusterId { expected, found });
             }
-            Ok(Identity {
+            Ok(ResourceIdentity {
                 resource: RESOURCE,
-                lineage: self.lineage.or(lineage),
+                cluster_id: self.cluster_id.or(cluster_id),
             })
         })
     }

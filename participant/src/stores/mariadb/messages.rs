@@ -5,17 +5,17 @@ use std::sync::Arc;
 use sqlx::MySqlConnection;
 use synod_participant_core::inbox::Origin;
 use synod_proto::ids::{FencingToken, MessageId};
-use synod_proto::message::Delivery;
+use synod_proto::message::MessageDelivery;
 
-use super::phase_two::number;
+use super::phase_two::error_number;
 use super::{MariaDbResource, MariaDbTransaction};
-use crate::inbox::store::{Found, InboxStore, InboxTables};
-use crate::outbox::store::{OutboxStore, OutboxTables, name};
+use crate::inbox::store::{DedupState, InboxStore, InboxTables};
+use crate::outbox::store::{OutboxStore, OutboxTables, ordering_key};
 use crate::outbox::{Message, PublishError};
 use crate::resource::{FencingStore, ResourceError};
 use crate::stores::sql::{
-    BEGUN, Dialect, Inbox, Outbox, SqlConnection as _, Value, applied_text, deliveries_text, found, in_time,
-    publish,
+    Dialect, IN_PROGRESS_ID, SqlConnection as _, SqlInboxTables, SqlOutboxTables, SqlValue, applied_sql,
+    deliveries_sql, found, publish, with_timeout,
 };
 
 pub(super) static DIALECT: Dialect = Dialect {
@@ -25,17 +25,17 @@ pub(super) static DIALECT: Dialect = Dialect {
     text: ("_utf8mb4 x'", "'"),
     lock: "SELECT GET_LOCK(sha1(?), 0)",
     lock_holder: "SELECT CAST(IS_USED_LOCK(sha1(?)) AS SIGNED)",
-    others: "SELECT count(*) FROM information_schema.processlist WHERE db = DATABASE() AND id <> CONNECTION_ID()",
-    deletes_lock_neighbours: true,
-    briefly: "SET STATEMENT innodb_lock_wait_timeout = 1 FOR",
-    insert_new: ("INSERT IGNORE INTO", ""),
+    count_other_connections: "SELECT count(*) FROM information_schema.processlist WHERE db = DATABASE() AND id <> CONNECTION_ID()",
+    deletes_lock_neighbors: true,
+    short_lock_timeout: "SET STATEMENT innodb_lock_wait_timeout = 1 FOR",
+    insert_if_absent: ("INSERT IGNORE INTO", ""),
 };
 
 /// If this savepoint is gone, a deadlock or a handler has ended the local transaction. `TRUNCATE` and similar
 /// statements commit before they do anything.
 ///
-/// In an XA transaction the server would refuse these statements. But a crash during a commit in one phase can leave an
-/// XA transaction prepared, and its locks would stay for ever.
+/// In an XA transaction the server would reject these statements. But a crash during a one-phase commit can
+/// leave an XA transaction prepared, and its locks would be held forever.
 const SAVEPOINT: &str = "SAVEPOINT deliveries";
 
 /// "SAVEPOINT deliveries does not exist".
@@ -46,14 +46,14 @@ pub(super) const ROLLBACK: &str = "ROLLBACK; SET autocommit = 1";
 
 /// Runs when a handler has returned. Writes into the message's row that the message took effect; fails if the local
 /// transaction has ended.
-async fn note_applied(tx: &mut MariaDbTransaction, then: &str) -> Result<(), sqlx::Error> {
+async fn record_applied(tx: &mut MariaDbTransaction, then: &str) -> Result<(), sqlx::Error> {
     let applied = tx.applied.pop_front().unwrap_or_default();
     let text = format!("RELEASE {SAVEPOINT}; {applied}; {then}");
-    in_time(tx.run_text(text)).await.map(drop)
+    with_timeout(tx.run_script(text)).await.map(drop)
 }
 
 fn not_applied(error: sqlx::Error) -> ResourceError {
-    if number(&error) != Some(NO_SAVEPOINT) {
+    if error_number(&error) != Some(NO_SAVEPOINT) {
         return error.into();
     }
     let text = "the local transaction has ended before its handler: by `COMMIT`, by a statement that commits (`TRUNCATE`, `CREATE`, `ALTER`, \
@@ -62,7 +62,7 @@ fn not_applied(error: sqlx::Error) -> ResourceError {
 }
 
 impl FencingStore for MariaDbResource {
-    async fn note_token(
+    async fn record_token(
         &self,
         tx: &mut MySqlConnection,
         name: &str,
@@ -71,14 +71,17 @@ impl FencingStore for MariaDbResource {
         let note = "INSERT INTO synod_fence (name, token) VALUES (?, ?) \
                     ON DUPLICATE KEY UPDATE token = greatest(token, VALUES(token)) RETURNING token";
         let values = vec![name.as_bytes().into(), token.0.into()];
-        let noted = self.inner.ours.tables.run(tx, note, values).await?;
-        Ok(FencingToken(noted.value().map_or(0, Value::integer)))
+        let highest = self.inner.sql_store.tables.run(tx, note, values).await?;
+        Ok(FencingToken(highest.value().map_or(0, SqlValue::integer)))
     }
 }
 
 impl OutboxStore for MariaDbResource {
     fn outbox(&self) -> Option<Arc<dyn OutboxTables>> {
-        Outbox::open(self.inner.ours.clone(), self.inner.ours.mailbox.clone())
+        SqlOutboxTables::open(
+            self.inner.sql_store.clone(),
+            self.inner.sql_store.messaging.clone(),
+        )
     }
 
     async fn publish(
@@ -90,8 +93,8 @@ impl OutboxStore for MariaDbResource {
         // The row is written and not only locked: a prepared branch loses the locks of rows that it only read when the
         // server restarts.
         let lock = "INSERT INTO synod_outbox_key (name, locked_count) VALUES (?, 1) ON DUPLICATE KEY UPDATE locked_count = locked_count + 1";
-        let key = name(&message.topic, &message.key);
-        let tables = &self.inner.ours.tables;
+        let key = ordering_key(&message.topic, &message.key);
+        let tables = &self.inner.sql_store.tables;
         let locked = tables.run(tx, lock, vec![key[..].into()]).await;
         locked.map_err(ResourceError::from)?;
         let (insert, values) = publish(DIALECT.now, id, &message);
@@ -101,7 +104,7 @@ impl OutboxStore for MariaDbResource {
         let forget = "DELETE FROM synod_outbox_key WHERE name = ?";
         let forgotten = tables.run(tx, forget, vec![key[..].into()]).await;
         forgotten.map_err(ResourceError::from)?;
-        self.inner.ours.mailbox.publishing.notify_one();
+        self.inner.sql_store.messaging.publishing.notify_one();
         Ok(())
     }
 }
@@ -110,36 +113,40 @@ impl InboxStore for MariaDbResource {
     type Local = MariaDbTransaction;
 
     fn inbox(&self) -> Option<Arc<dyn InboxTables>> {
-        Inbox::open(self.inner.ours.clone(), self.inner.ours.mailbox.clone())
+        SqlInboxTables::open(
+            self.inner.sql_store.clone(),
+            self.inner.sql_store.messaging.clone(),
+        )
     }
 
     async fn begin_deliveries(
         &self,
         origin: &Origin,
-        deliveries: &[Delivery],
-    ) -> Result<(MariaDbTransaction, Vec<Found>), ResourceError> {
+        deliveries: &[MessageDelivery],
+    ) -> Result<(MariaDbTransaction, Vec<DedupState>), ResourceError> {
         let (settings, first) = (
-            self.settings(u64::MAX),
-            deliveries_text(&DIALECT, origin, deliveries, |_| BEGUN),
+            self.reset_settings_sql(u64::MAX),
+            deliveries_sql(&DIALECT, origin, deliveries, |_| IN_PROGRESS_ID),
         );
-        let tables = &self.inner.ours.tables;
+        let tables = &self.inner.sql_store.tables;
         let first = tables.sql(&first);
         // After a deadlock the server has rolled the transaction back. With autocommit off, later statements of the handler do not commit by
         // themselves.
         let text = format!("{settings}; SET autocommit = 0; {first}; {SAVEPOINT}");
-        let (connection, answer) = in_time(self.inner.ours.connections.begin(|_| text.clone())).await?;
+        let (connection, result) =
+            with_timeout(self.inner.sql_store.connections.begin(|_| text.clone())).await?;
         let mut tx = MariaDbTransaction::new(connection, self.inner.clone(), None);
-        let applied = |delivery| tables.sql(&applied_text(&DIALECT, origin, delivery));
+        let applied = |delivery| tables.sql(&applied_sql(&DIALECT, origin, delivery));
         tx.applied = deliveries.iter().map(applied).collect();
-        Ok((tx, found(&answer, deliveries)?))
+        Ok((tx, found(&result, deliveries)?))
     }
 
     async fn between_deliveries(tx: &mut MariaDbTransaction) -> Result<(), ResourceError> {
-        note_applied(tx, SAVEPOINT).await.map_err(not_applied)
+        record_applied(tx, SAVEPOINT).await.map_err(not_applied)
     }
 
     async fn commit_deliveries(mut tx: MariaDbTransaction) -> Result<(), ResourceError> {
-        let committed = note_applied(&mut tx, "COMMIT; SET autocommit = 1").await;
-        tx.hand_over().end(committed).map_err(not_applied)
+        let committed = record_applied(&mut tx, "COMMIT; SET autocommit = 1").await;
+        tx.into_connection().finish(committed).map_err(not_applied)
     }
 }

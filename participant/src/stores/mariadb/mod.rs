@@ -1,4 +1,5 @@
-//! MariaDB as a resource manager, through sqlx: ordinary SQL on the driver's own connection, and an XA transaction behind it.
+//! Resource manager for MariaDB, built on sqlx. Each branch runs ordinary SQL on a driver connection inside
+//! an XA transaction.
 //!
 //! ```no_run
 //! use synod::stores::mariadb::MariaDbResource;
@@ -16,16 +17,20 @@
 //! # Ok(())
 //! # }
 //! ```
-//! `tx` dereferences to `sqlx::MySqlConnection`: functions that take one, `execute(&mut *tx)` and a nested `tx.begin()`, which is a savepoint,
-//! work as they do elsewhere. Work outside of global transactions goes through the [pool](MariaDbResource::pool) as always.
+//! `tx` dereferences to `sqlx::MySqlConnection`, so functions that take a connection, `execute(&mut *tx)` and
+//! a nested `tx.begin()` (a savepoint) work as usual. Use the [pool](MariaDbResource::pool) for work outside
+//! global transactions.
 //!
-//! # With replicas, use messages
-//! **MariaDB's XA transactions and its replication do not survive crashes together**: a primary or a replica that is
-//! killed under load may stop replicating, or keep a branch that nobody can finish. What is promised here holds for a
-//! single server. With replicas it holds only with `rpl_semi_sync_master_wait_point = AFTER_SYNC` and planned
-//! switch-overs. [`open`](MariaDbOptions::open) warns where it sees replicas. With replicas, rather change the database
-//! in an ordinary transaction and tell the other services by a [message](crate::outbox): that is as certain, and takes
-//! effect a moment later. In the service with the orders:
+//! # Replication
+//! **MariaDB's XA transactions are not crash-safe in combination with replication.** A primary or replica
+//! that is killed under load may stop replicating, or be left with a branch that cannot be finished. Synod's
+//! guarantees hold for a single server. With replicas, they hold only with
+//! `rpl_semi_sync_master_wait_point = AFTER_SYNC` and planned switchovers. [`open`](MariaDbOptions::open)
+//! logs a warning if it detects replicas.
+//!
+//! With replicas, prefer an ordinary local transaction and notify other services through the
+//! [outbox](crate::outbox). This is equally reliable, but the other services apply the change slightly later.
+//! In the order service:
 //! ```no_run
 //! use synod::outbox::{Consumer, Message, Outbox};
 //! use synod::stores::mariadb::MariaDbResource;
@@ -43,7 +48,7 @@
 //! # Ok(())
 //! # }
 //! ```
-//! And in the service with the stock, at port 9001:
+//! In the inventory service, on port 9001:
 //! ```no_run
 //! use synod::inbox::Inbox;
 //! use synod::stores::mariadb::MariaDbResource;
@@ -62,54 +67,62 @@
 //! # }
 //! ```
 //!
-//! # What the server needs
-//! MariaDB 10.5 or later with InnoDB tables, `innodb_flush_log_at_trx_commit = 1`, and `sync_binlog = 1` where there is a binary log;
-//! [`open`](MariaDbOptions::open) refuses a server that cannot keep what is promised, and says what to change. Tested
-//! with 10.11. MySQL is refused, since it was never tested; so is Galera, which has no XA.
+//! # Server requirements
+//! The server must be MariaDB 10.5 or later with InnoDB tables, `innodb_flush_log_at_trx_commit = 1`, and
+//! `sync_binlog = 1` if the binary log is enabled. [`open`](MariaDbOptions::open) rejects a server that
+//! cannot provide the guarantees and reports what to change. Tested with 10.11. MySQL is rejected because it
+//! is untested, and Galera because it does not support XA.
 //!
-//! The tables `synod_*` are made at the first start. The role needs the right to create tables then, and afterwards:
+//! The `synod_*` tables are created on first start, which requires the privilege to create tables. After
+//! that, the role needs:
 //! ```sql
 //! GRANT SELECT, INSERT, UPDATE, DELETE ON inventory.* TO shop;
 //! ```
-//! All services on one server can list and finish each other's branches, so they must trust each other. With the right `READ ONLY ADMIN`,
-//! outcomes are also applied while the server is read-only for a switch-over; without it they wait.
+//! All services on a server can list and finish each other's branches, so they must trust each other. With
+//! the `READ ONLY ADMIN` privilege, outcomes are applied even while the server is read-only for a switchover;
+//! without it, they are delayed.
 //!
-//! Each process opens up to `branch_count_max` connections and two more for outcomes, one for the relay of its messages, those of the pool, and
-//! one for each of the last 64 branches that wait for their outcome. `max_connections` has to be above the sum of all processes.
+//! Each process opens up to [`MariaDbOptions::max_connections`] connections for branches, two for phase 2,
+//! one for the outbox relay, those of the pool, and one for each of its 64 most recent in-doubt branches. The
+//! server's `max_connections` must exceed the total for all processes.
 //!
-//! # What a branch in doubt blocks
-//! A prepared branch keeps the locks of the rows that it has changed until its outcome is known, also over a restart.
-//! `ALTER` of the branch's tables waits, too. If the outcome takes long because the coordinator is out of reach, the
-//! server keeps old versions of all rows and slows down. [`Participant::in_doubt`](crate::Participant::in_doubt) and
-//! `synod txn list --in-doubt` list such branches, and so does `XA RECOVER` in the database. Never finish a branch by
-//! hand before `synod txn get` has told its outcome. Copies of single tables (`FLUSH TABLES … FOR EXPORT`,
-//! `mariadb-backup --export`) contain the changes of such a branch as if they were committed.
+//! # Effects of an in-doubt branch
+//! A prepared branch holds the locks on the rows it modified until its outcome is known, even across a
+//! restart. It also blocks `ALTER` on its tables. While a branch stays in doubt because the coordinator is
+//! unreachable for a long time, the server retains old versions of all rows and slows down.
+//! [`Participant::in_doubt`](crate::Participant::in_doubt), `synod txn list --in-doubt` and `XA RECOVER` list
+//! in-doubt branches. Never finish a branch manually before `synod txn get` has reported its outcome. Exports
+//! of individual tables (`FLUSH TABLES … FOR EXPORT`, `mariadb-backup --export`) include the changes of
+//! in-doubt branches as if they were committed.
 //!
-//! **A row that was only read is not safe**: a lock by `SELECT … FOR UPDATE` is gone after a restart of the server, and the branch still
-//! commits. A row on which a business rule rests must be written, even if only with its old value.
+//! **Read locks do not survive a server restart.** A lock taken by `SELECT … FOR UPDATE` is lost, and the
+//! branch still commits. Write every row that a business invariant depends on, even if only with its current
+//! value.
 //!
-//! # What is not supported
-//! - Statements that commit by themselves (`TRUNCATE`, `CREATE`, `ALTER`) and `COMMIT` in a branch: the server refuses
-//!   them there. In the handler of a message they are not refused: what was done before them stays, and the message
-//!   counts as failed.
-//! - **Errors that the work ignores.** A statement that fails because a lock was not free (1205) or a row exists (1062)
-//!   has done nothing, and the branch commits all the rest. Return the error, or use a nested `begin`. With
-//!   `innodb_rollback_on_timeout = 1` in the server's configuration a branch that ignored error 1205 is refused.
-//! - `SET SESSION` and temporary tables: they stay with the connection after the branch.
-//! - Two branches of one transaction on the same row: the second one waits until its lock timeout. Let them share an
-//!   [open branch](crate::Transaction::open_branch).
-//! - A schema of its own for the tables `synod_*`: in MariaDB that is another database.
-//! - Tables of other engines than InnoDB: [`open`](MariaDbOptions::open) refuses a database that has one. Of tables
-//!   that are made later, or lie in another database, only those of Aria are noticed: a branch that has written to one
-//!   is refused, but that change stays. Changes to tables of MyISAM, MEMORY or CSV stay even if the transaction is
-//!   rolled back.
-//! - Tables whose versions are kept by transaction (`PERIOD FOR SYSTEM_TIME` over `BIGINT` columns).
+//! # Limitations
+//! - The server rejects `COMMIT` and statements that commit implicitly (`TRUNCATE`, `CREATE`, `ALTER`) in a
+//!   branch. It does not reject them in a message handler: the preceding writes are committed, and the
+//!   delivery counts as failed.
+//! - **Ignored errors.** A statement that fails with a lock wait timeout (1205) or a duplicate key (1062) has
+//!   no effect, but the rest of the branch still commits. Return the error, or use a nested `begin`. If the
+//!   server has `innodb_rollback_on_timeout = 1`, a branch that ignored error 1205 is rejected.
+//! - `SET SESSION` and temporary tables persist on the connection after the branch ends.
+//! - If two branches of one transaction lock the same row, the second waits until its lock timeout. Use a
+//!   [shared branch](crate::Transaction::shared_branch).
+//! - The `synod_*` tables cannot have their own schema, because in MariaDB a schema is a separate database.
+//! - Only InnoDB tables are supported, and [`open`](MariaDbOptions::open) rejects a database that has others.
+//!   Among tables created later or in another database, only Aria tables are detected: a branch that writes
+//!   to one is rejected, but the write persists. Writes to MyISAM, MEMORY or CSV tables persist even if the
+//!   transaction rolls back.
+//! - Tables with transaction-precise history (`PERIOD FOR SYSTEM_TIME` on `BIGINT` columns) are not
+//!   supported.
 //!
-//! # To another coordinator, or as a copy
-//! A database belongs to the coordinator that it met first. To have it go on with another one, end all processes of the
-//! service, and run `synod-rebind URL --from OLD --to NEW --author WHO --reason WHY`. A copy that is to work beside its
-//! original needs an id of its own before any service opens it: roll back its prepared branches (`XA RECOVER` lists
-//! them, `XA ROLLBACK` ends one), and run `UPDATE synod_resource SET id = '', lineage = ''`.
+//! # Rebinding and copying a database
+//! A database is bound to the first coordinator it is attached to. To move it to another one, stop all
+//! processes of the service and run `synod-rebind URL --from OLD --to NEW --author WHO --reason WHY`. A copy
+//! that will run alongside the original needs a new resource id before any service opens it: roll back its
+//! prepared branches (list them with `XA RECOVER`, then use `XA ROLLBACK`), and run
+//! `UPDATE synod_resource SET id = '', cluster_id = ''`.
 
 mod messages;
 mod phase_two;
@@ -123,28 +136,28 @@ use std::time::Duration;
 
 use sqlx::mysql::{MySqlConnectOptions, MySqlPoolOptions};
 use sqlx::{MySqlConnection, MySqlPool};
-use synod_proto::ids::{BranchId, Gtid, Lineage};
+use synod_proto::ids::{BranchId, ClusterId, Gtid};
 
 use crate::resource::{
-    BranchContext, BranchState, Effect, Identity, InDoubtBranch, Prepared, Remedy, ResourceError,
-    ResourceManager, Watermark,
+    BranchContext, BranchState, FinishResult, InDoubtBranch, PrepareResult, ResourceError, ResourceIdentity,
+    ResourceManager, RetryAdvice, Watermark,
 };
-use crate::spawn_on_drop::to_its_end;
+use crate::spawn_on_drop::spawn_on_drop;
 use crate::stores::Rebind;
-use crate::stores::sql::{self, BranchName, Connections, Lent, Ours, SqlConnection as _};
+use crate::stores::sql::{self, BranchName, ConnectionPool, PooledConnection, SqlConnection as _, SqlStore};
 
 pub use crate::stores::sql::Isolation;
 pub use transaction::MariaDbTransaction;
 
-/// The most prepared branches that keep their connection, which can finish them fastest. If there are more, the
-/// connections of the oldest branches are closed.
-const PINNED_COUNT_MAX: usize = 64;
+/// Maximum number of prepared branches that keep their connection, which is the fastest way to finish them.
+/// Beyond this, the connections of the oldest branches are closed.
+const MAX_PINNED: usize = 64;
 
-/// How to open a database. Every option has a default that is right for most.
+/// Options for opening a [`MariaDbResource`].
 #[derive(Clone, Debug)]
 pub struct MariaDbOptions {
     name: Option<String>,
-    branch_count_max: u32,
+    max_connections: u32,
     lock_timeout: Duration,
 }
 
@@ -152,41 +165,43 @@ impl Default for MariaDbOptions {
     fn default() -> Self {
         Self {
             name: None,
-            branch_count_max: 32,
+            max_connections: 32,
             lock_timeout: Duration::from_secs(5),
         }
     }
 }
 
 impl MariaDbOptions {
-    /// What people [call](ResourceManager::name) the database; by default its name on the server.
+    /// Sets the database's [display name](ResourceManager::name). Defaults to its name on the server.
     #[must_use]
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
         self
     }
 
-    /// How many branches of this process may work at once, each on a connection of its own; 32 by default. Others wait for their turn.
+    /// Sets the maximum number of branches that run concurrently in this process, each on its own connection.
+    /// Further branches wait. Defaults to 32.
     #[must_use]
-    pub fn branch_count_max(mut self, count: u32) -> Self {
-        self.branch_count_max = count.max(1);
+    pub fn max_connections(mut self, count: u32) -> Self {
+        self.max_connections = count.max(1);
         self
     }
 
-    /// The longest wait for one lock, in whole seconds; 5 s by default.
+    /// Sets the maximum wait for a single lock, in whole seconds. Defaults to 5 s.
     #[must_use]
     pub fn lock_timeout(mut self, lock_timeout: Duration) -> Self {
         self.lock_timeout = lock_timeout;
         self
     }
 
-    /// Opens the database at this URL, `mysql://user:password@host:port/database`, and makes or updates the tables `synod_*`.
+    /// Opens the database at `url` (`mysql://user:password@host:port/database`), and creates or migrates the
+    /// `synod_*` tables.
     ///
     /// # Errors
-    /// [`ResourceError::Unavailable`]; [`ResourceError::Invalid`] for a server or a role that cannot be used; the text says what to
-    /// change.
+    /// - [`ResourceError::Unavailable`] if the server is unavailable.
+    /// - [`ResourceError::Invalid`] if the server or role is unsuitable. The message says what to change.
     pub async fn open(self, url: &str) -> Result<MariaDbResource, ResourceError> {
-        let options: MySqlConnectOptions = sql::read_url(url, ["mysql", "mariadb"])?;
+        let options: MySqlConnectOptions = sql::parse_url(url, ["mysql", "mariadb"])?;
         self.connect(
             options.clone(),
             MySqlPoolOptions::new().connect_lazy_with(options),
@@ -194,11 +209,11 @@ impl MariaDbOptions {
         .await
     }
 
-    /// Opens the database that a pool is for. Branches have connections of their own, made with the pool's connect options: they do not
-    /// count against the pool, and its `after_connect` does not see them.
+    /// Opens the database of an existing pool. Branches use separate connections created from the pool's
+    /// connect options; these do not count against the pool's limit and do not run its `after_connect` hook.
     ///
     /// # Errors
-    /// As for [`open`](Self::open).
+    /// Same as [`open`](Self::open).
     pub async fn open_pool(self, pool: &MySqlPool) -> Result<MariaDbResource, ResourceError> {
         self.connect((*pool.connect_options()).clone(), pool.clone())
             .await
@@ -211,22 +226,22 @@ impl MariaDbOptions {
     ) -> Result<MariaDbResource, ResourceError> {
         let Some(schema) = options.get_database().map(str::to_owned) else {
             return Err(ResourceError::Invalid(
-                "the URL names no database: `mysql://user@host/database`".into(),
+                "the URL names no database; expected `mysql://user@host/database`".into(),
             ));
         };
-        let words = sql::Words {
-            greet: phase_two::GREET.to_owned(),
-            kill: phase_two::kill_text,
+        let session_sql = sql::SessionSql {
+            init: phase_two::CONNECTION_ID_QUERY.to_owned(),
+            kill: phase_two::kill_sql,
         };
-        let connections = Connections::new(options, words, self.branch_count_max as usize);
+        let connections = ConnectionPool::new(options, session_sql, self.max_connections as usize);
         let (tables, identity) = preflight::open(&connections, &schema).await?;
         Ok(MariaDbResource {
-            inner: Arc::new(Inner {
+            inner: Arc::new(MariaDbInner {
                 pool,
                 schema: quoted(&schema),
                 name: self.name.unwrap_or(schema),
                 lock_timeout: self.lock_timeout.as_secs().max(1),
-                ours: Ours::new(connections, tables, &messages::DIALECT, identity),
+                sql_store: SqlStore::new(connections, tables, &messages::DIALECT, identity),
                 branches: Mutex::default(),
                 pinned: Mutex::default(),
             }),
@@ -235,10 +250,11 @@ impl MariaDbOptions {
     }
 }
 
-/// A MariaDB database as a resource manager. The [module](self) says what it needs and promises. Cheap to clone.
+/// Resource manager for a MariaDB database. See the [module documentation](self) for requirements and
+/// guarantees. Cheap to clone.
 #[derive(Clone)]
 pub struct MariaDbResource {
-    inner: Arc<Inner>,
+    inner: Arc<MariaDbInner>,
     isolation: Isolation,
 }
 
@@ -250,75 +266,77 @@ impl std::fmt::Debug for MariaDbResource {
     }
 }
 
-struct Inner {
+struct MariaDbInner {
     pool: MySqlPool,
     name: String,
-    /// Quoted, as in statements.
+    /// The schema name, quoted for use in statements.
     schema: String,
-    /// In seconds, as the server counts.
+    /// Lock timeout in seconds, the server's unit.
     lock_timeout: u64,
-    ours: Arc<Ours<MySqlConnection>>,
-    /// The branches that this process works on, prepares or finishes.
-    branches: Mutex<BTreeMap<BranchId, Stage>>,
-    /// Prepared branches with their connections, the oldest first. While a connection lives, only it can finish its branch.
-    pinned: Mutex<VecDeque<Pinned>>,
+    sql_store: Arc<SqlStore<MySqlConnection>>,
+    /// Branches that this process is running, preparing or finishing.
+    branches: Mutex<BTreeMap<BranchId, XaBranchPhase>>,
+    /// Prepared branches with their connections, oldest first. While a connection is open, only that
+    /// connection can finish its branch.
+    pinned: Mutex<VecDeque<PinnedBranch>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
+enum XaBranchPhase {
     Working,
-    /// It was aborted before it was prepared.
+    /// Aborted before it was prepared.
     Aborted,
     Preparing,
-    /// Its outcome is being applied.
+    /// Being committed or rolled back.
     Finishing,
 }
 
-struct Pinned {
+struct PinnedBranch {
     branch: BranchId,
     name: BranchName,
-    connection: Lent<MySqlConnection>,
+    connection: PooledConnection<MySqlConnection>,
 }
 
-/// A schema's name as it stands in statements.
+/// Quotes a schema name for use in statements.
 fn quoted(schema: &str) -> String {
     format!("`{}`", schema.replace('`', "``"))
 }
 
-/// The id of an XA transaction. The server tells branches apart by the two strings alone.
+/// Formats the XID of a branch. The server distinguishes branches by the two strings only.
 fn xid(name: &BranchName) -> String {
     format!("'{}','{}',1", name.global, name.branch)
 }
 
-/// The work may have turned autocommit off. Then the next query would begin a transaction that nobody ends.
+/// Restores autocommit, which the user's code may have disabled. Otherwise the next query would begin a
+/// transaction that is never ended.
 const AUTOCOMMIT: &str = "SET autocommit = 1";
 
-fn rollback_text(name: &BranchName) -> String {
+fn rollback_sql(name: &BranchName) -> String {
     let xid = xid(name);
     format!("XA END {xid}; XA ROLLBACK {xid}; {AUTOCOMMIT}")
 }
 
-impl Inner {
-    fn branches(&self) -> MutexGuard<'_, BTreeMap<BranchId, Stage>> {
+impl MariaDbInner {
+    fn branches(&self) -> MutexGuard<'_, BTreeMap<BranchId, XaBranchPhase>> {
         self.branches.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn pinned(&self) -> MutexGuard<'_, VecDeque<Pinned>> {
+    fn pinned(&self) -> MutexGuard<'_, VecDeque<PinnedBranch>> {
         self.pinned.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn forget_working(&self, branch: &BranchId) {
+    fn remove_working(&self, branch: &BranchId) {
         let mut branches = self.branches();
-        if let Some(Stage::Working | Stage::Aborted) = branches.get(branch) {
+        if let Some(XaBranchPhase::Working | XaBranchPhase::Aborted) = branches.get(branch) {
             branches.remove(branch);
         }
     }
 
-    fn pin(&self, pinned: Pinned) {
+    fn pin(&self, pinned: PinnedBranch) {
         let mut all = self.pinned();
         all.push_back(pinned);
-        if all.len() > PINNED_COUNT_MAX {
-            // Its connection is closed, and any other can finish the branch.
+        if all.len() > MAX_PINNED {
+            // This closes the connection, after which any connection can finish the branch.
             all.pop_front();
         }
     }
@@ -327,48 +345,51 @@ impl Inner {
         &self,
         context: &BranchContext,
         tx: MariaDbTransaction,
-    ) -> Result<Prepared, ResourceError> {
+    ) -> Result<PrepareResult, ResourceError> {
         let branch = context.branch;
-        self.ours.admit(context)?;
+        self.sql_store.admit(context)?;
         match self.branches().get_mut(&branch) {
-            Some(stage @ Stage::Working) => *stage = Stage::Preparing,
+            Some(stage @ XaBranchPhase::Working) => *stage = XaBranchPhase::Preparing,
             _ => return Err(ResourceError::Aborted { branch }),
         }
         let Some((_, name)) = tx.branch.clone() else {
             return Err(ResourceError::Aborted { branch });
         };
-        let mut connection = tx.hand_over();
-        // The branch writes its own row of proof. A warning means that it has changed an Aria table, which cannot roll back. The server does not
-        // warn of other such engines, which are looked for when the database is opened.
+        let mut connection = tx.into_connection();
+        // The branch writes its own commit marker. A warning means that it modified an Aria table, which
+        // cannot be rolled back. The server does not warn about other non-transactional engines, so those are
+        // checked when the database is opened.
         let xid = xid(&name);
         let text = format!(
             "{}; XA END {xid}; XA PREPARE {xid}; SHOW WARNINGS",
-            self.ours.tables.sql(&sql::proof_text(&messages::DIALECT, branch))
+            self.sql_store
+                .tables
+                .sql(&sql::insert_marker_sql(&messages::DIALECT, branch))
         );
-        let answer = sql::in_time(connection.run_text(text)).await;
-        let prepared = match answer {
-            Ok(answer) if answer.rows.is_empty() => {
+        let result = sql::with_timeout(connection.run_script(text)).await;
+        let prepared = match result {
+            Ok(result) if result.rows.is_empty() => {
                 connection.pin();
-                self.pin(Pinned {
+                self.pin(PinnedBranch {
                     branch,
                     name,
                     connection,
                 });
-                Ok(Prepared::Durable { proof: 0 })
+                Ok(PrepareResult::Durable { proof: 0 })
             }
-            Ok(answer) => {
+            Ok(result) => {
                 tokio::spawn(connection.roll_back(format!("XA ROLLBACK {xid}; {AUTOCOMMIT}")));
-                let warning = answer.rows.first().and_then(|row| row.get(2));
+                let warning = result.rows.first().and_then(|row| row.get(2));
                 Err(ResourceError::Invalid(format!(
-                    "the server warned about this branch, so it was rolled back: {}",
-                    warning.map_or("", sql::Value::text)
+                    "the branch was rolled back because the server raised a warning: {}",
+                    warning.map_or("", sql::SqlValue::text)
                 )))
             }
             Err(error) => {
                 match &error {
-                    // It is not known which statement failed, so the connection is closed.
+                    // Close the connection, because it is unknown which statement failed.
                     sqlx::Error::Database(_) => drop(connection),
-                    error => connection.note_broken(error),
+                    error => connection.discard(error),
                 }
                 Err(error.into())
             }
@@ -379,41 +400,46 @@ impl Inner {
 }
 
 impl MariaDbResource {
-    /// Opens the database at this URL with default [options](MariaDbOptions).
+    /// Opens the database at `url` with the default [options](MariaDbOptions).
     ///
     /// # Errors
-    /// As for [`MariaDbOptions::open`].
+    /// Same as [`MariaDbOptions::open`].
     pub async fn open(url: &str) -> Result<Self, ResourceError> {
         MariaDbOptions::default().open(url).await
     }
 
-    /// For work outside of global transactions: the pool that the database was opened with, or one that was made for it.
+    /// Returns the pool for work outside global transactions: the one passed to
+    /// [`MariaDbOptions::open_pool`], or one created when the database was opened.
     #[must_use]
     pub fn pool(&self) -> &MySqlPool {
         &self.inner.pool
     }
 
-    /// Binds the database to another coordinator than the one that it met first. Nobody else may be connected to it.
+    /// Binds the database to a different coordinator. No other process may be connected to it.
     ///
     /// # Errors
-    /// [`ResourceError::ForeignLineage`]: the database belongs to another coordinator than [`Rebind::from`].
-    /// [`ResourceError::Invalid`]: `settled` does not name exactly the branches in doubt, or another process is
-    /// connected. Nothing was changed. After any other error some branches may be settled:
-    /// [`in_doubt`](ResourceManager::in_doubt) lists those that are left.
+    /// - [`ResourceError::ForeignClusterId`] if the database is not bound to [`Rebind::from`].
+    /// - [`ResourceError::Invalid`] if `settled` does not list exactly the in-doubt branches, or another
+    ///   process is connected.
+    ///
+    /// In these cases nothing was modified. After any other error, some branches may already be settled;
+    /// [`in_doubt`](ResourceManager::in_doubt) lists the remaining ones.
     pub async fn rebind(&self, rebind: Rebind) -> Result<(), ResourceError> {
-        sql::rebind(self, &*self.inner.ours, &rebind).await
+        sql::rebind(self, &*self.inner.sql_store, &rebind).await
     }
 
-    /// The same database, with branches of this isolation level; `READ COMMITTED` by default. For single branches:
-    /// `stock.with(|database| database.isolation(Isolation::Serializable)).branch(…)`.
+    /// Sets the isolation level of branches begun through this handle. Defaults to `READ COMMITTED`. To set
+    /// it for a single branch, use `stock.with(|database|
+    /// database.isolation(Isolation::Serializable)).branch(…)`.
     #[must_use]
     pub fn isolation(mut self, isolation: Isolation) -> Self {
         self.isolation = isolation;
         self
     }
 
-    /// Resets the connection's settings that Synod relies on and that earlier work may have changed.
-    fn settings(&self, left_ms: u64) -> String {
+    /// Returns the SQL that resets the connection settings Synod relies on, which earlier work may have
+    /// changed.
+    fn reset_settings_sql(&self, left_ms: u64) -> String {
         let lock_timeout = self.inner.lock_timeout.min(left_ms.div_ceil(1000));
         format!(
             "USE {}; DO RELEASE_ALL_LOCKS(); SET SESSION innodb_lock_wait_timeout = {lock_timeout}, lock_wait_timeout = {lock_timeout}, \
@@ -427,15 +453,21 @@ impl MariaDbResource {
         &self,
         name: &BranchName,
         left_ms: u64,
-    ) -> Result<(Lent<MySqlConnection>, BranchName), ResourceError> {
-        // The name contains this connection's number: another process must end this connection before it can finish the
-        // branch.
+    ) -> Result<(PooledConnection<MySqlConnection>, BranchName), ResourceError> {
+        // Include the connection id in the name, because another process must kill this connection before it
+        // can finish the branch.
         let name_on = |id| BranchName {
             global: name.global.clone(),
             branch: format!("{}_{id:x}", name.branch),
         };
-        let text = |id| format!("{}; XA START {}", self.settings(left_ms), xid(&name_on(id)));
-        let (connection, _) = self.inner.ours.connections.begin(text).await?;
+        let text = |id| {
+            format!(
+                "{}; XA START {}",
+                self.reset_settings_sql(left_ms),
+                xid(&name_on(id))
+            )
+        };
+        let (connection, _) = self.inner.sql_store.connections.begin(text).await?;
         let name = name_on(connection.id);
         Ok((connection, name))
     }
@@ -445,15 +477,17 @@ impl ResourceManager for MariaDbResource {
     type Transaction = MariaDbTransaction;
 
     async fn begin(&self, context: &BranchContext) -> Result<MariaDbTransaction, ResourceError> {
-        let left_ms = self.inner.ours.admit(context)?;
-        let name = BranchName::new(self.inner.ours.identity().resource, context);
+        let left_ms = self.inner.sql_store.admit(context)?;
+        let name = BranchName::new(self.inner.sql_store.identity().resource, context);
         let begun = tokio::time::timeout(Duration::from_millis(left_ms), self.begin_on(&name, left_ms)).await;
         let Ok(begun) = begun else {
-            self.inner.ours.connections.close_idle();
+            self.inner.sql_store.connections.close_idle();
             return Err(ResourceError::DeadlineExceeded);
         };
         let (connection, name) = begun?;
-        self.inner.branches().insert(context.branch, Stage::Working);
+        self.inner
+            .branches()
+            .insert(context.branch, XaBranchPhase::Working);
         Ok(MariaDbTransaction::new(
             connection,
             self.inner.clone(),
@@ -465,38 +499,38 @@ impl ResourceManager for MariaDbResource {
         &self,
         context: &BranchContext,
         tx: MariaDbTransaction,
-    ) -> Result<Prepared, ResourceError> {
+    ) -> Result<PrepareResult, ResourceError> {
         if !Arc::ptr_eq(&tx.store, &self.inner)
             || tx.branch.as_ref().map(|(context, _)| context) != Some(context)
         {
             return Err(ResourceError::Invalid(
-                "the local transaction is not this branch's".into(),
+                "the local transaction does not belong to this branch".into(),
             ));
         }
         let left_ms = context.deadline.0.saturating_sub(sql::now().0);
         let (inner, context) = (self.inner.clone(), context.clone());
-        let preparing = to_its_end(async move { inner.prepare(&context, tx).await });
-        // The server may wait for a backup's lock. If it prepares the branch later, `in_doubt` lists the branch, and it
-        // will be aborted.
+        let preparing = spawn_on_drop(async move { inner.prepare(&context, tx).await });
+        // The server may be blocked on a backup lock. If it prepares the branch after the timeout, `in_doubt`
+        // lists the branch and it is aborted.
         let prepared = tokio::time::timeout(Duration::from_millis(left_ms), preparing).await;
         prepared.unwrap_or(Err(ResourceError::DeadlineExceeded))
     }
 
-    async fn commit(&self, branch: &BranchId, _proof: u64) -> Result<Effect, ResourceError> {
+    async fn commit(&self, branch: &BranchId, _proof: u64) -> Result<FinishResult, ResourceError> {
         let (inner, branch) = (self.inner.clone(), *branch);
-        to_its_end(async move { inner.commit(branch).await }).await
+        spawn_on_drop(async move { inner.commit(branch).await }).await
     }
 
-    async fn abort(&self, branch: &BranchId) -> Result<Effect, ResourceError> {
+    async fn abort(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {
         let (inner, branch) = (self.inner.clone(), *branch);
-        to_its_end(async move { inner.abort(branch).await }).await
+        spawn_on_drop(async move { inner.abort(branch).await }).await
     }
 
     async fn status(&self, branch: &BranchId) -> Result<BranchState, ResourceError> {
         if self.inner.branches().contains_key(branch) {
             return Ok(BranchState::Working);
         }
-        if sql::is_proven(&*self.inner.ours, *branch).await? {
+        if sql::has_commit_marker(&*self.inner.sql_store, *branch).await? {
             return Ok(BranchState::Committed);
         }
         let listed = self.inner.list().await?;
@@ -512,34 +546,34 @@ impl ResourceManager for MariaDbResource {
         let listed = self.inner.list().await?;
         let in_doubt = listed.into_iter().map(|(context, _, _)| InDoubtBranch {
             context,
-            // The server does not say.
+            // The server does not report the prepare time.
             prepared_at: None,
             proof: 0,
         });
         Ok(in_doubt.collect())
     }
 
-    async fn identity(&self, bind: Option<Lineage>) -> Result<Identity, ResourceError> {
-        self.inner.ours.bind(bind).await
+    async fn identity(&self, bind: Option<ClusterId>) -> Result<ResourceIdentity, ResourceError> {
+        self.inner.sql_store.bind(bind).await
     }
 
     fn name(&self) -> String {
         self.inner.name.clone()
     }
 
-    fn remedy(&self, error: &(dyn Error + 'static)) -> Option<Remedy> {
-        sql::remedy(error)
+    fn retry_advice(&self, error: &(dyn Error + 'static)) -> Option<RetryAdvice> {
+        sql::retry_advice(error)
     }
 
     async fn forget(&self, watermark: &Watermark) -> Result<u64, ResourceError> {
-        sql::forget(&*self.inner.ours, watermark).await
+        sql::forget(&*self.inner.sql_store, watermark).await
     }
 
     async fn committed(&self, gtids: &[Gtid]) -> Result<Vec<BranchId>, ResourceError> {
-        sql::committed(&*self.inner.ours, gtids).await
+        sql::committed(&*self.inner.sql_store, gtids).await
     }
 
-    async fn note_restore(&self, count: u32) -> Result<u32, ResourceError> {
-        sql::note_restore(&*self.inner.ours, count).await
+    async fn record_restore_count(&self, count: u32) -> Result<u32, ResourceError> {
+        sql::record_restore_count(&*self.inner.sql_store, count).await
     }
 }

@@ -1,4 +1,4 @@
-//! The local transaction that users work with.
+//! The MariaDB transaction handle passed to user code.
 
 use std::collections::VecDeque;
 use std::ops::{Deref, DerefMut};
@@ -6,18 +6,18 @@ use std::sync::Arc;
 
 use sqlx::MySqlConnection;
 
-use super::{Inner, messages};
+use super::{MariaDbInner, messages};
 use crate::resource::BranchContext;
-use crate::stores::sql::{BranchName, Lent};
+use crate::stores::sql::{BranchName, PooledConnection};
 
-/// A local transaction on a connection of sqlx's, to which it dereferences. Dropping it rolls it back.
+/// A local MariaDB transaction. Dereferences to the sqlx connection, and rolls back when dropped.
 pub struct MariaDbTransaction {
-    connection: Option<Lent<MySqlConnection>>,
-    pub(super) store: Arc<Inner>,
+    connection: Option<PooledConnection<MySqlConnection>>,
+    pub(super) store: Arc<MariaDbInner>,
     /// `None` outside a branch.
     pub(super) branch: Option<(BranchContext, BranchName)>,
-    /// For each message of an inbox, the statement that notes its effect. It runs when the message's handler has
-    /// returned.
+    /// For each inbox message, the statement that records it as applied. Runs after the message's handler
+    /// returns.
     pub(super) applied: VecDeque<String>,
 }
 
@@ -31,8 +31,8 @@ impl std::fmt::Debug for MariaDbTransaction {
 
 impl MariaDbTransaction {
     pub(super) fn new(
-        connection: Lent<MySqlConnection>,
-        store: Arc<Inner>,
+        connection: PooledConnection<MySqlConnection>,
+        store: Arc<MariaDbInner>,
         branch: Option<(BranchContext, BranchName)>,
     ) -> Self {
         Self {
@@ -43,9 +43,11 @@ impl MariaDbTransaction {
         }
     }
 
-    /// Takes the connection. The caller must end the transaction.
-    pub(super) fn hand_over(mut self) -> Lent<MySqlConnection> {
-        self.connection.take().expect("held until it is handed over")
+    /// Returns the connection. The caller is responsible for ending the transaction.
+    pub(super) fn into_connection(mut self) -> PooledConnection<MySqlConnection> {
+        self.connection
+            .take()
+            .expect("the connection is present until taken")
     }
 }
 
@@ -53,7 +55,9 @@ impl Deref for MariaDbTransaction {
     type Target = MySqlConnection;
 
     fn deref(&self) -> &MySqlConnection {
-        self.connection.as_deref().expect("held until it is handed over")
+        self.connection
+            .as_deref()
+            .expect("the connection is present until taken")
     }
 }
 
@@ -61,7 +65,7 @@ impl DerefMut for MariaDbTransaction {
     fn deref_mut(&mut self) -> &mut MySqlConnection {
         self.connection
             .as_deref_mut()
-            .expect("held until it is handed over")
+            .expect("the connection is present until taken")
     }
 }
 
@@ -69,12 +73,12 @@ impl Drop for MariaDbTransaction {
     fn drop(&mut self) {
         let text = match &self.branch {
             Some((context, name)) => {
-                self.store.forget_working(&context.branch);
-                super::rollback_text(name)
+                self.store.remove_working(&context.branch);
+                super::rollback_sql(name)
             }
             None => messages::ROLLBACK.to_owned(),
         };
-        // Without a runtime the connection is closed, and the server rolls back.
+        // Without a runtime, the connection is closed and the server rolls back.
         if let Some(connection) = self.connection.take()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {

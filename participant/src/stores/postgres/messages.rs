@@ -5,15 +5,16 @@ use std::sync::Arc;
 use sqlx::PgConnection;
 use synod_participant_core::inbox::Origin;
 use synod_proto::ids::{FencingToken, MessageId};
-use synod_proto::message::Delivery;
+use synod_proto::message::MessageDelivery;
 
 use super::{PostgresResource, PostgresTransaction, RESET_ROLE};
-use crate::inbox::store::{Found, InboxStore, InboxTables};
-use crate::outbox::store::{OutboxStore, OutboxTables, name};
+use crate::inbox::store::{DedupState, InboxStore, InboxTables};
+use crate::outbox::store::{OutboxStore, OutboxTables, ordering_key};
 use crate::outbox::{Message, PublishError};
 use crate::resource::{FencingStore, ResourceError};
 use crate::stores::sql::{
-    Dialect, Inbox, Outbox, SqlConnection as _, Value, deliveries_text, found, in_time, publish,
+    Dialect, SqlConnection as _, SqlInboxTables, SqlOutboxTables, SqlValue, deliveries_sql, found, publish,
+    with_timeout,
 };
 
 pub(super) static DIALECT: Dialect = Dialect {
@@ -29,11 +30,11 @@ pub(super) static DIALECT: Dialect = Dialect {
     lock_holder: "SELECT pid::bigint FROM pg_locks WHERE locktype = 'advisory' AND granted AND objsubid = 1 \
                   AND database = (SELECT oid FROM pg_database WHERE datname = current_database()) \
                   AND (classid::bigint << 32 | objid::bigint) = hashtextextended(?, 0)",
-    others: "SELECT count(*) FROM pg_stat_activity \
+    count_other_connections: "SELECT count(*) FROM pg_stat_activity \
              WHERE datname = current_database() AND backend_type = 'client backend' AND pid <> pg_backend_pid()",
-    deletes_lock_neighbours: false,
-    briefly: "",
-    insert_new: ("INSERT INTO", "ON CONFLICT DO NOTHING"),
+    deletes_lock_neighbors: false,
+    short_lock_timeout: "",
+    insert_if_absent: ("INSERT INTO", "ON CONFLICT DO NOTHING"),
 };
 
 /// Makes the connection read-only outside of the transaction that follows: if a handler rolls that transaction back,
@@ -52,7 +53,7 @@ const KEEP_OPEN: &str = "DECLARE synod_open CURSOR WITH HOLD FOR SELECT (current
 /// "There is no such cursor."
 const NO_CURSOR: &str = "34000";
 
-fn ended(error: sqlx::Error) -> ResourceError {
+fn map_ended_transaction(error: sqlx::Error) -> ResourceError {
     let code = error.as_database_error().and_then(|error| error.code());
     match code.as_deref() {
         Some(NO_CURSOR) => ResourceError::Invalid(
@@ -64,7 +65,7 @@ fn ended(error: sqlx::Error) -> ResourceError {
 }
 
 impl FencingStore for PostgresResource {
-    async fn note_token(
+    async fn record_token(
         &self,
         tx: &mut PgConnection,
         name: &str,
@@ -73,14 +74,17 @@ impl FencingStore for PostgresResource {
         let note = "INSERT INTO synod_fence AS known (name, token) VALUES (?, ?) \
                     ON CONFLICT (name) DO UPDATE SET token = greatest(known.token, excluded.token) RETURNING token";
         let values = vec![name.as_bytes().into(), token.0.into()];
-        let noted = self.inner.ours.tables.run(tx, note, values).await?;
-        Ok(FencingToken(noted.value().map_or(0, Value::integer)))
+        let highest = self.inner.sql_store.tables.run(tx, note, values).await?;
+        Ok(FencingToken(highest.value().map_or(0, SqlValue::integer)))
     }
 }
 
 impl OutboxStore for PostgresResource {
     fn outbox(&self) -> Option<Arc<dyn OutboxTables>> {
-        Outbox::open(self.inner.ours.clone(), self.inner.ours.mailbox.clone())
+        SqlOutboxTables::open(
+            self.inner.sql_store.clone(),
+            self.inner.sql_store.messaging.clone(),
+        )
     }
 
     async fn publish(
@@ -98,10 +102,10 @@ impl OutboxStore for PostgresResource {
              {insert} FROM held WHERE held = '' AND set_config('lock_timeout', before, true) = before",
             self.inner.lock_timeout_ms
         );
-        values.insert(0, name(&message.topic, &message.key)[..].into());
-        let published = self.inner.ours.tables.run(tx, &statement, values).await;
+        values.insert(0, ordering_key(&message.topic, &message.key)[..].into());
+        let published = self.inner.sql_store.tables.run(tx, &statement, values).await;
         published.map_err(ResourceError::from)?;
-        self.inner.ours.mailbox.publishing.notify_one();
+        self.inner.sql_store.messaging.publishing.notify_one();
         Ok(())
     }
 }
@@ -110,35 +114,42 @@ impl InboxStore for PostgresResource {
     type Local = PostgresTransaction;
 
     fn inbox(&self) -> Option<Arc<dyn InboxTables>> {
-        Inbox::open(self.inner.ours.clone(), self.inner.ours.mailbox.clone())
+        SqlInboxTables::open(
+            self.inner.sql_store.clone(),
+            self.inner.sql_store.messaging.clone(),
+        )
     }
 
     async fn begin_deliveries(
         &self,
         origin: &Origin,
-        deliveries: &[Delivery],
-    ) -> Result<(PostgresTransaction, Vec<Found>), ResourceError> {
-        let begin = self.begin_text("READ WRITE", u64::MAX);
-        let first = deliveries_text(&DIALECT, origin, deliveries, |delivery| delivery.id);
+        deliveries: &[MessageDelivery],
+    ) -> Result<(PostgresTransaction, Vec<DedupState>), ResourceError> {
+        let begin = self.begin_sql("READ WRITE", u64::MAX);
+        let first = deliveries_sql(&DIALECT, origin, deliveries, |delivery| delivery.id);
         let text = format!(
             "{GUARD}; {begin}; {}; {KEEP_OPEN}",
-            self.inner.ours.tables.sql(&first)
+            self.inner.sql_store.tables.sql(&first)
         );
-        let (connection, answer) = in_time(self.inner.ours.connections.begin(|_| text.clone())).await?;
+        let (connection, result) =
+            with_timeout(self.inner.sql_store.connections.begin(|_| text.clone())).await?;
         let tx = PostgresTransaction::new(connection, self.inner.clone(), None);
-        if answer.value().map(Value::text) == Some("on") {
+        if result.value().map(SqlValue::text) == Some("on") {
             return Err(ResourceError::Unavailable(
                 "the server is read-only for now".into(),
             ));
         }
-        Ok((tx, found(&answer, deliveries)?))
+        Ok((tx, found(&result, deliveries)?))
     }
 
     async fn commit_deliveries(tx: PostgresTransaction) -> Result<(), ResourceError> {
         // After a failed statement `CLOSE` fails, while `COMMIT` would roll back and report success.
         let commit = format!("CLOSE synod_open; COMMIT; {UNGUARD}; {RESET_ROLE}");
-        let mut connection = tx.hand_over();
-        let committed = in_time(connection.run_text(commit)).await;
-        connection.end(committed).map(drop).map_err(ended)
+        let mut connection = tx.into_connection();
+        let committed = with_timeout(connection.run_script(commit)).await;
+        connection
+            .finish(committed)
+            .map(drop)
+            .map_err(map_ended_transaction)
     }
 }

@@ -1,4 +1,5 @@
-//! PostgreSQL as a resource manager, through sqlx: ordinary SQL on the driver's own connection, and `PREPARE TRANSACTION` behind it.
+//! Resource manager for PostgreSQL, built on sqlx. Each branch runs ordinary SQL on a driver connection and
+//! is prepared with `PREPARE TRANSACTION`.
 //!
 //! ```no_run
 //! use synod::stores::postgres::PostgresResource;
@@ -16,71 +17,81 @@
 //! # Ok(())
 //! # }
 //! ```
-//! `tx` dereferences to `sqlx::PgConnection`: functions that take one, `execute(&mut *tx)` and a nested `tx.begin()`, which is a savepoint,
-//! work as they do elsewhere. Work outside of global transactions goes through the [pool](PostgresResource::pool) as always.
+//! `tx` dereferences to `sqlx::PgConnection`, so functions that take a connection, `execute(&mut *tx)` and a
+//! nested `tx.begin()` (a savepoint) work as usual. Use the [pool](PostgresResource::pool) for work outside
+//! global transactions.
 //!
-//! # What the server needs
-//! PostgreSQL 13 or later, a primary, and `max_prepared_transactions` of at least twice the branches that may
-//! [work at once](PostgresOptions::branch_count_max); [`open`](PostgresOptions::open) refuses a server that cannot keep what is promised, and
-//! says what to change. Tested with 15, 18 and 19.
+//! # Server requirements
+//! The server must be a primary running PostgreSQL 13 or later, with `max_prepared_transactions` at least
+//! twice the number of [concurrent branches](PostgresOptions::max_connections).
+//! [`open`](PostgresOptions::open) rejects a server that cannot provide the guarantees and reports what to
+//! change. Tested with 15, 18 and 19.
 //!
-//! The tables `synod_*` are made at the first start, which needs the right to create tables in the schema. Afterwards
-//! these rights are enough:
+//! The `synod_*` tables are created on first start, which requires the privilege to create tables in the
+//! schema. After that, these privileges are sufficient:
 //! ```sql
 //! GRANT USAGE ON SCHEMA public TO shop;
 //! GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO shop;
 //! GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO shop;
 //! ```
-//! After an update of this library that brings new tables, grant this again. PostgreSQL lets only the role that prepared a branch finish it: all
-//! processes of a service use one role, and before that role is changed every branch must have ended.
+//! Repeat these grants after a library upgrade that adds tables. PostgreSQL lets only the role that prepared
+//! a branch finish it, so all processes of a service must use the same role, and all branches must finish
+//! before that role is changed.
 //!
-//! Each process opens up to `branch_count_max` connections and two more for outcomes, one for the relay of its messages, and those of the pool:
-//! with the defaults 45. `max_connections` has to be above the sum of all processes. A prepared branch needs no connection, but a place among
-//! `max_prepared_transactions` until its outcome is known. While the coordinator replaces its leader, each request may leave such a branch:
-//! allow for half a second's requests of all services. For a server that wants TLS, give sqlx one of its features `tls-rustls-…`.
+//! Each process opens up to [`PostgresOptions::max_connections`] connections for branches, two for phase 2,
+//! one for the outbox relay, and those of the pool: 45 with the defaults. The server's `max_connections` must
+//! exceed the total for all processes. A prepared branch needs no connection, but counts against
+//! `max_prepared_transactions` until its outcome is known. During a coordinator failover, every request may
+//! leave a prepared branch, so allow for half a second of requests from all services. If the server requires
+//! TLS, enable one of sqlx's `tls-rustls-…` features.
 //!
-//! # What a branch in doubt blocks
-//! A prepared branch keeps its row locks until its outcome is known, also over a restart of the server. While a branch
-//! waits for long because the coordinator is out of reach, `VACUUM` leaves dead rows in the whole database, and logical
-//! slots keep the WAL since the branch began. These wait or fail:
-//! - `ALTER` of a table, even if the branch has only read that table;
+//! # Effects of an in-doubt branch
+//! A prepared branch holds its row locks until its outcome is known, even across a server restart. While a
+//! branch stays in doubt because the coordinator is unreachable for a long time, `VACUUM` cannot remove dead
+//! rows anywhere in the database, and logical replication slots retain the WAL from the start of the branch.
+//! The following operations block or fail:
+//! - `ALTER` on a table, even if the branch only read it;
 //! - `CREATE INDEX CONCURRENTLY` and `DROP INDEX CONCURRENTLY`;
-//! - `DETACH PARTITION … CONCURRENTLY` of any partition of such a table. If it gives up, its partition is half detached, and the rows are out of
-//!   sight, until `DETACH … FINALIZE`;
-//! - under `SERIALIZABLE`, transactions that read the branch's rows;
-//! - transactions that publish a message of a topic and key that the branch has published, too;
-//! - in PostgreSQL 19 a first logical slot and `REPACK (CONCURRENTLY)`, also in other databases of the server.
+//! - `DETACH PARTITION … CONCURRENTLY` for any partition of such a table. If it is cancelled, the partition
+//!   stays partially detached and its rows are invisible until `DETACH … FINALIZE`;
+//! - `SERIALIZABLE` transactions that read the branch's rows;
+//! - transactions that publish a message with the same topic and key as the branch;
+//! - in PostgreSQL 19, creating the first logical slot and `REPACK (CONCURRENTLY)`, even in other databases
+//!   on the server.
 //!
-//! [`Participant::in_doubt`](crate::Participant::in_doubt) and `synod txn list --in-doubt` name such branches. In the database:
+//! [`Participant::in_doubt`](crate::Participant::in_doubt) and `synod txn list --in-doubt` list in-doubt
+//! branches. To list them in the database:
 //! ```sql
 //! SELECT gid, prepared, owner FROM pg_prepared_xacts WHERE database = current_database() ORDER BY prepared;
 //! ```
-//! Never finish a branch by hand before `synod txn get` has told its outcome.
+//! Never finish a branch manually before `synod txn get` has reported its outcome.
 //!
-//! # What is not supported
-//! - In a branch: temporary tables, `LISTEN` and `NOTIFY`, cursors `WITH HOLD`, foreign tables. PostgreSQL refuses to
-//!   prepare such a branch, and the branch's error says why.
-//! - `COMMIT` or `ROLLBACK` by the work itself: the branch is refused, and what was committed stays. Use a nested `begin`.
-//! - `SET` without `LOCAL` for what shall end with the branch; `DEALLOCATE ALL`; `pg_advisory_lock`, which would stay with the connection: use
-//!   `pg_advisory_xact_lock`.
-//! - To go on after a failed statement outside of a nested `begin`: the branch is lost then, and every further `begin`
-//!   fails. After 30 such failures sqlx ends the branch's local transaction, and what the work writes afterwards takes
-//!   effect at once.
-//! - Two branches of one transaction on the same row: the second one waits until its lock timeout. Let them share an
-//!   [open branch](crate::Transaction::open_branch).
-//! - Fail-over to a replica that lags behind: what was prepared last is lost there. Let the primary wait for a replica
-//!   (`synchronous_standby_names`); to be told of such losses, [write proofs](PostgresOptions::write_proofs).
-//! - A pooler in transaction mode between this library and the server. PgBouncer in session mode needs
+//! # Limitations
+//! - A branch cannot use temporary tables, `LISTEN`, `NOTIFY`, cursors `WITH HOLD` or foreign tables.
+//!   PostgreSQL cannot prepare such a transaction, and the branch's error gives the reason.
+//! - A branch must not issue `COMMIT` or `ROLLBACK`. It is rejected if it does, but what it committed
+//!   persists. Use a nested `begin`.
+//! - Do not use `DEALLOCATE ALL`, or `SET` without `LOCAL` for settings that should end with the branch. Use
+//!   `pg_advisory_xact_lock` instead of `pg_advisory_lock`, which would remain held by the connection.
+//! - Do not continue after a statement fails outside a nested `begin`. The branch can no longer commit, and
+//!   every further `begin` fails. After 30 such failures sqlx ends the branch's local transaction, and
+//!   subsequent writes commit immediately.
+//! - If two branches of one transaction lock the same row, the second waits until its lock timeout. Use a
+//!   [shared branch](crate::Transaction::shared_branch).
+//! - Failover to a lagging standby loses the most recently prepared branches. Use synchronous replication
+//!   (`synchronous_standby_names`), and enable [commit markers](PostgresOptions::commit_markers) to detect such
+//!   losses.
+//! - Connection poolers in transaction mode are not supported. PgBouncer in session mode needs
 //!   `ignore_startup_parameters = extra_float_digits`.
 //!
-//! A branch that has written nothing and locked no row votes read-only, and its advisory locks (`pg_advisory_xact_lock`) and those of `LOCK TABLE`
-//! below `ACCESS EXCLUSIVE` are free then.
+//! A branch that wrote nothing and locked no rows votes read-only. This releases its advisory locks
+//! (`pg_advisory_xact_lock`) and its `LOCK TABLE` locks weaker than `ACCESS EXCLUSIVE`.
 //!
-//! # To another coordinator, or as a copy
-//! A database belongs to the coordinator that it met first. To have it go on with another one, end all processes of the
-//! service, and run `synod-rebind URL --from OLD --to NEW --author WHO --reason WHY`. A copy that is to work beside its
-//! original needs an id of its own before any service opens it: roll back its prepared branches, and run `UPDATE
-//! synod_resource SET id = '', lineage = ''`.
+//! # Rebinding and copying a database
+//! A database is bound to the first coordinator it is attached to. To move it to another one, stop all
+//! processes of the service and run `synod-rebind URL --from OLD --to NEW --author WHO --reason WHY`. A copy
+//! that will run alongside the original needs a new resource id before any service opens it: roll back its
+//! prepared branches, and run `UPDATE synod_resource SET id = '', cluster_id = ''`.
 
 mod messages;
 mod phase_two;
@@ -94,27 +105,27 @@ use std::time::Duration;
 
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{PgConnection, PgPool};
-use synod_proto::ids::{BranchId, Gtid, Lineage};
+use synod_proto::ids::{BranchId, ClusterId, Gtid};
 
 use crate::resource::{
-    BranchContext, BranchState, Effect, Identity, InDoubtBranch, Prepared, Remedy, ResourceError,
-    ResourceManager, Watermark,
+    BranchContext, BranchState, FinishResult, InDoubtBranch, PrepareResult, ResourceError, ResourceIdentity,
+    ResourceManager, RetryAdvice, Watermark,
 };
-use crate::spawn_on_drop::to_its_end;
+use crate::spawn_on_drop::spawn_on_drop;
 use crate::stores::Rebind;
-use crate::stores::sql::{self, BranchName, Connections, Ours, SqlConnection as _};
+use crate::stores::sql::{self, BranchName, ConnectionPool, SqlConnection as _, SqlStore};
 
 pub use crate::stores::sql::Isolation;
 pub use transaction::PostgresTransaction;
 
-/// How to open a database. Every option has a default that is right for most.
+/// Options for opening a [`PostgresResource`].
 #[derive(Clone, Debug)]
 pub struct PostgresOptions {
     name: Option<String>,
     schema: Option<String>,
-    branch_count_max: u32,
+    max_connections: u32,
     lock_timeout: Duration,
-    writes_proofs: bool,
+    use_commit_markers: bool,
 }
 
 impl Default for PostgresOptions {
@@ -122,67 +133,73 @@ impl Default for PostgresOptions {
         Self {
             name: None,
             schema: None,
-            branch_count_max: 32,
+            max_connections: 32,
             lock_timeout: Duration::from_secs(5),
-            writes_proofs: false,
+            use_commit_markers: false,
         }
     }
 }
 
 impl PostgresOptions {
-    /// What people [call](ResourceManager::name) the database; by default its name on the server.
+    /// Sets the database's [display name](ResourceManager::name). Defaults to its name on the server.
     #[must_use]
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
         self
     }
 
-    /// The schema of the tables `synod_*`, which must exist; by default the first one of the role's `search_path`.
+    /// Sets the schema for the `synod_*` tables. The schema must already exist. Defaults to the first schema
+    /// in the role's `search_path`.
     #[must_use]
     pub fn schema(mut self, schema: impl Into<String>) -> Self {
         self.schema = Some(schema.into());
         self
     }
 
-    /// How many branches of this process may work at once, each on a connection of its own; 32 by default. Others wait for their turn.
+    /// Sets the maximum number of branches that run concurrently in this process, each on its own connection.
+    /// Further branches wait. Defaults to 32.
     #[must_use]
-    pub fn branch_count_max(mut self, count: u32) -> Self {
-        self.branch_count_max = count.max(1);
+    pub fn max_connections(mut self, count: u32) -> Self {
+        self.max_connections = count.max(1);
         self
     }
 
-    /// The longest wait for one lock; 5 s by default.
+    /// Sets the maximum wait for a single lock. Defaults to 5 s.
     #[must_use]
     pub fn lock_timeout(mut self, lock_timeout: Duration) -> Self {
         self.lock_timeout = lock_timeout;
         self
     }
 
-    /// Lets each branch write a row that proves its commit, which is deleted later. Otherwise the proof is what the server says of the
-    /// transaction's number. After some 200 million transactions the server has forgotten that. After a fail-over to a replica that lagged behind,
-    /// or a restore, the number may be another transaction's, and a branch that was lost may pass for committed: turn this on where that can
-    /// happen.
+    /// Makes each branch write a commit marker: a row that proves its commit and is deleted later.
+    ///
+    /// Without markers, the proof of commit is the server's status for the transaction id, which the server
+    /// discards after about 200 million transactions. After a restore or a failover to a lagging standby, the
+    /// id may also be reused by another transaction, so that a lost branch appears committed. Enable markers
+    /// wherever that can happen.
     #[must_use]
-    pub fn write_proofs(mut self) -> Self {
-        self.writes_proofs = true;
+    pub fn commit_markers(mut self) -> Self {
+        self.use_commit_markers = true;
         self
     }
 
-    /// Opens the database at this URL, `postgres://user:password@host:port/database`, and makes or updates the tables `synod_*`.
+    /// Opens the database at `url` (`postgres://user:password@host:port/database`), and creates or migrates
+    /// the `synod_*` tables.
     ///
     /// # Errors
-    /// [`ResourceError::Unavailable`]; [`ResourceError::Invalid`] for a server or a role that cannot be used; the text says what to change.
+    /// - [`ResourceError::Unavailable`] if the server is unavailable.
+    /// - [`ResourceError::Invalid`] if the server or role is unsuitable. The message says what to change.
     pub async fn open(self, url: &str) -> Result<PostgresResource, ResourceError> {
-        let options: PgConnectOptions = sql::read_url(url, ["postgres", "postgresql"])?;
+        let options: PgConnectOptions = sql::parse_url(url, ["postgres", "postgresql"])?;
         self.connect(options.clone(), PgPoolOptions::new().connect_lazy_with(options))
             .await
     }
 
-    /// Opens the database that a pool is for. Branches have connections of their own, made with the pool's connect options: they do not
-    /// count against the pool, and its `after_connect` does not see them.
+    /// Opens the database of an existing pool. Branches use separate connections created from the pool's
+    /// connect options; these do not count against the pool's limit and do not run its `after_connect` hook.
     ///
     /// # Errors
-    /// As for [`open`](Self::open).
+    /// Same as [`open`](Self::open).
     pub async fn open_pool(self, pool: &PgPool) -> Result<PostgresResource, ResourceError> {
         self.connect((*pool.connect_options()).clone(), pool.clone())
             .await
@@ -201,22 +218,23 @@ impl PostgresOptions {
                 .to_owned()
         });
         let lock_timeout_ms = u64::try_from(self.lock_timeout.as_millis()).unwrap_or(u64::MAX);
-        let greeted_by = |text: &str| sql::Words {
-            greet: format!("{text} SELECT pg_backend_pid()::bigint"),
+        let session_sql_with = |text: &str| sql::SessionSql {
+            init: format!("{text} SELECT pg_backend_pid()::bigint"),
             kill: |id| format!("SELECT pg_terminate_backend({id})::int::bigint"),
         };
-        // The checks come first: a server that is too old, or behind a pooler, could not prepare the query of `vote_text`.
-        let probing = Connections::new(options.clone(), greeted_by(""), 1);
+        // Run the checks first: the query from `vote_sql` cannot be prepared on an old server or behind a
+        // pooler.
+        let probing = ConnectionPool::new(options.clone(), session_sql_with(""), 1);
         let (tables, identity) = preflight::open(&probing, &self).await?;
-        let words = greeted_by(&vote_text());
-        let connections = Connections::new(options, words, self.branch_count_max as usize);
+        let session_sql = session_sql_with(&vote_sql());
+        let connections = ConnectionPool::new(options, session_sql, self.max_connections as usize);
         Ok(PostgresResource {
-            inner: Arc::new(Inner {
+            inner: Arc::new(PostgresInner {
                 pool,
                 name,
                 lock_timeout_ms,
-                writes_proofs: self.writes_proofs,
-                ours: Ours::new(connections, tables, &messages::DIALECT, identity),
+                use_commit_markers: self.use_commit_markers,
+                sql_store: SqlStore::new(connections, tables, &messages::DIALECT, identity),
                 branches: Mutex::default(),
             }),
             isolation: Isolation::default(),
@@ -224,10 +242,11 @@ impl PostgresOptions {
     }
 }
 
-/// A PostgreSQL database as a resource manager. The [module](self) says what it needs and promises. Cheap to clone.
+/// Resource manager for a PostgreSQL database. See the [module documentation](self) for requirements and
+/// guarantees. Cheap to clone.
 #[derive(Clone)]
 pub struct PostgresResource {
-    inner: Arc<Inner>,
+    inner: Arc<PostgresInner>,
     isolation: Isolation,
 }
 
@@ -239,42 +258,43 @@ impl std::fmt::Debug for PostgresResource {
     }
 }
 
-struct Inner {
+struct PostgresInner {
     pool: PgPool,
     name: String,
     lock_timeout_ms: u64,
-    writes_proofs: bool,
-    ours: Arc<Ours<PgConnection>>,
-    /// This process's branches, and prepared branches of others that the database has listed.
-    branches: Mutex<BTreeMap<BranchId, Stage>>,
+    use_commit_markers: bool,
+    sql_store: Arc<SqlStore<PgConnection>>,
+    /// This process's branches, plus other processes' prepared branches as listed by the database.
+    branches: Mutex<BTreeMap<BranchId, PgBranchPhase>>,
 }
 
 #[derive(Clone, Debug)]
-enum Stage {
+enum PgBranchPhase {
     Working,
-    /// It was aborted before it was prepared.
+    /// Aborted before it was prepared.
     Aborted,
     Preparing,
-    Prepared(Known),
+    Prepared(PgPreparedBranch),
 }
 
-/// A prepared branch.
+/// A branch that is known to be prepared on the server.
 #[derive(Clone, Debug)]
-struct Known {
+struct PgPreparedBranch {
     name: String,
     proof: u64,
-    /// Prepared by this process, which is told the outcome even if another process has finished the branch.
+    /// Whether this process prepared it. If so, this process receives the outcome even if another one
+    /// finishes the branch.
     is_own: bool,
 }
 
-impl Inner {
-    fn branches(&self) -> MutexGuard<'_, BTreeMap<BranchId, Stage>> {
+impl PostgresInner {
+    fn branches(&self) -> MutexGuard<'_, BTreeMap<BranchId, PgBranchPhase>> {
         self.branches.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn forget_working(&self, branch: &BranchId) {
+    fn remove_working(&self, branch: &BranchId) {
         let mut branches = self.branches();
-        if let Some(Stage::Working | Stage::Aborted) = branches.get(branch) {
+        if let Some(PgBranchPhase::Working | PgBranchPhase::Aborted) = branches.get(branch) {
             branches.remove(branch);
         }
     }
@@ -283,77 +303,91 @@ impl Inner {
         &self,
         context: &BranchContext,
         tx: PostgresTransaction,
-    ) -> Result<Prepared, ResourceError> {
+    ) -> Result<PrepareResult, ResourceError> {
         let branch = context.branch;
-        self.ours.admit(context)?;
+        self.sql_store.admit(context)?;
         match self.branches().get_mut(&branch) {
-            Some(stage @ Stage::Working) => *stage = Stage::Preparing,
+            Some(stage @ PgBranchPhase::Working) => *stage = PgBranchPhase::Preparing,
             _ => return Err(ResourceError::Aborted { branch }),
         }
-        let BranchName { global, branch: rest } = BranchName::new(self.ours.identity().resource, context);
-        // The name tells other processes whether a row proves the branch's commit, or the transaction's number.
-        let by_row = if self.writes_proofs { "_1" } else { "" };
-        let name = format!("{global}_{rest}{by_row}");
-        let mut connection = tx.hand_over();
-        let write = match self.writes_proofs {
-            true => self.ours.tables.sql(&sql::proof_text(&messages::DIALECT, branch)) + ";",
+        let BranchName { global, branch: rest } =
+            BranchName::new(self.sql_store.identity().resource, context);
+        // The name shows other processes whether the proof of commit is a commit marker or the transaction
+        // id.
+        let marker_suffix = if self.use_commit_markers { "_1" } else { "" };
+        let name = format!("{global}_{rest}{marker_suffix}");
+        let mut connection = tx.into_connection();
+        let write = match self.use_commit_markers {
+            true => {
+                self.sql_store
+                    .tables
+                    .sql(&sql::insert_marker_sql(&messages::DIALECT, branch))
+                    + ";"
+            }
             false => String::new(),
         };
-        let answer = sql::in_time(connection.run_text(prepare_text(&write, &name))).await;
-        let prepared = match answer {
-            Ok(answer) => {
-                connection.give_back();
-                let id = answer.value().map_or(0, sql::Value::integer);
-                let proof = if self.writes_proofs { phase_two::BY_ROW } else { id };
+        let result = sql::with_timeout(connection.run_script(prepare_sql(&write, &name))).await;
+        let prepared = match result {
+            Ok(result) => {
+                connection.recycle();
+                let id = result.value().map_or(0, sql::SqlValue::integer);
+                let proof = if self.use_commit_markers {
+                    phase_two::PROOF_BY_MARKER
+                } else {
+                    id
+                };
                 let is_own = true;
-                let known = Known { name, proof, is_own };
-                self.branches().insert(branch, Stage::Prepared(known));
-                return Ok(Prepared::Durable { proof });
+                let known = PgPreparedBranch { name, proof, is_own };
+                self.branches().insert(branch, PgBranchPhase::Prepared(known));
+                return Ok(PrepareResult::Durable { proof });
             }
-            Err(error) if says(&error, READ_ONLY) => Ok(Prepared::ReadOnly),
-            // Its later work may have changed more than `RESET` resets, so the connection is closed.
-            Err(error) if says(&error, ENDED) => {
+            Err(error) if message_contains(&error, READ_ONLY) => Ok(PrepareResult::ReadOnly),
+            // Close the connection: later statements may have changed state that `RESET` does not restore.
+            Err(error) if message_contains(&error, ENDED) => {
                 self.branches().remove(&branch);
-                let text = "the work has ended its local transaction itself, by COMMIT or ROLLBACK: use a nested `begin`";
+                let text =
+                    "the closure ended its local transaction with COMMIT or ROLLBACK; use a nested `begin`";
                 return Err(ResourceError::Invalid(text.to_owned()));
             }
-            // Some work on this connection has run `DEALLOCATE ALL`, so the connection is closed.
-            Err(error) if says(&error, "synod_vote") => {
+            // User code ran `DEALLOCATE ALL` on this connection, so close it.
+            Err(error) if message_contains(&error, "synod_vote") => {
                 self.branches().remove(&branch);
                 return Err(ResourceError::Driver {
-                    remedy: Remedy::NewTransaction,
+                    retry_advice: RetryAdvice::RetryTransaction,
                     source: error.into(),
                 });
             }
             Err(error @ sqlx::Error::Database(_)) => Err(error.into()),
             Err(error) => {
-                // The branch may have been prepared. Then `in_doubt` lists it, and it will be aborted.
+                // The branch may have been prepared. If so, `in_doubt` lists it and it is aborted.
                 self.branches().remove(&branch);
-                connection.note_broken(&error);
+                connection.discard(&error);
                 return Err(error.into());
             }
         };
         self.branches().remove(&branch);
-        tokio::spawn(connection.roll_back(roll_back_text()));
+        tokio::spawn(connection.roll_back(rollback_sql()));
         prepared
     }
 }
 
-/// This setting ends with the transaction, so the vote notices if the work has ended the transaction itself.
+/// Sets a transaction-local flag, so that the vote query detects if user code ended the transaction.
 const SET_BRANCH_OPEN: &str = "SET LOCAL synod.branch = 'open'";
 
 const READ_ONLY: &str = "synod: read only";
 const ENDED: &str = "synod: ended";
 
-/// Returns to the role that has connected, which `RESET ALL` does not do.
+/// Restores the login role, which `RESET ALL` does not do.
 const RESET_ROLE: &str = "RESET SESSION AUTHORIZATION; RESET ROLE";
 
-/// Each connection prepares this query when it is opened, since parsing it takes longer than running it.
+/// Returns the SQL that defines the vote query. Each connection prepares it once, because parsing it takes
+/// longer than running it.
 ///
-/// `PREPARE TRANSACTION` reports success and prepares nothing after a failed statement, or if the work has ended its transaction itself. This
-/// query runs before it and fails in both cases. It also fails for a transaction without an id, which has changed nothing. Otherwise it returns
-/// the id. A serializable transaction always gets an id, because its reads are valid only if it commits.
-fn vote_text() -> String {
+/// `PREPARE TRANSACTION` reports success without preparing anything if a statement has failed or user code
+/// has ended the transaction. The vote query runs first and fails in both cases. It also fails for a
+/// transaction that has no id, and is therefore read-only. Otherwise it returns the id. A serializable
+/// transaction is always assigned an id, because its reads are valid only if it commits.
+fn vote_sql() -> String {
     format!(
         "PREPARE synod_vote AS SELECT CASE WHEN coalesce(current_setting('synod.branch', true), '') = '' \
          THEN (current_setting('server_version') || ' {ENDED}')::bigint \
@@ -363,57 +397,63 @@ fn vote_text() -> String {
     )
 }
 
-/// Only the role that prepares a branch can finish it. So the role that has connected is set again before.
-fn prepare_text(write: &str, name: &str) -> String {
+/// Returns the SQL that prepares a branch. It restores the login role first, because only the role that
+/// prepares a branch can finish it.
+fn prepare_sql(write: &str, name: &str) -> String {
     format!("EXECUTE synod_vote; {RESET_ROLE}; {write} PREPARE TRANSACTION '{name}'")
 }
 
-/// If the work has set another role after a COMMIT of its own, a rollback does not take that back.
-fn roll_back_text() -> String {
+/// Returns the SQL that rolls back and restores the login role. A rollback alone would not undo a role that
+/// user code set after its own `COMMIT`.
+fn rollback_sql() -> String {
     format!("ROLLBACK; {RESET_ROLE}")
 }
 
-fn says(error: &sqlx::Error, text: &str) -> bool {
+fn message_contains(error: &sqlx::Error, text: &str) -> bool {
     error
         .as_database_error()
         .is_some_and(|error| error.message().contains(text))
 }
 
 impl PostgresResource {
-    /// Opens the database at this URL with default [options](PostgresOptions).
+    /// Opens the database at `url` with the default [options](PostgresOptions).
     ///
     /// # Errors
-    /// As for [`PostgresOptions::open`].
+    /// Same as [`PostgresOptions::open`].
     pub async fn open(url: &str) -> Result<Self, ResourceError> {
         PostgresOptions::default().open(url).await
     }
 
-    /// For work outside of global transactions: the pool that the database was opened with, or one that was made for it.
+    /// Returns the pool for work outside global transactions: the one passed to
+    /// [`PostgresOptions::open_pool`], or one created when the database was opened.
     #[must_use]
     pub fn pool(&self) -> &PgPool {
         &self.inner.pool
     }
 
-    /// Binds the database to another coordinator than the one that it met first. Nobody else may be connected to it.
+    /// Binds the database to a different coordinator. No other process may be connected to it.
     ///
     /// # Errors
-    /// [`ResourceError::ForeignLineage`]: the database belongs to another coordinator than [`Rebind::from`].
-    /// [`ResourceError::Invalid`]: `settled` does not name exactly the branches in doubt, or another process is
-    /// connected. Nothing was changed. After any other error some branches may be settled:
-    /// [`in_doubt`](ResourceManager::in_doubt) lists those that are left.
+    /// - [`ResourceError::ForeignClusterId`] if the database is not bound to [`Rebind::from`].
+    /// - [`ResourceError::Invalid`] if `settled` does not list exactly the in-doubt branches, or another
+    ///   process is connected.
+    ///
+    /// In these cases nothing was modified. After any other error, some branches may already be settled;
+    /// [`in_doubt`](ResourceManager::in_doubt) lists the remaining ones.
     pub async fn rebind(&self, rebind: Rebind) -> Result<(), ResourceError> {
-        sql::rebind(self, &*self.inner.ours, &rebind).await
+        sql::rebind(self, &*self.inner.sql_store, &rebind).await
     }
 
-    /// The same database, with branches of this isolation level; `READ COMMITTED` by default. For single branches:
-    /// `orders.with(|database| database.isolation(Isolation::Serializable)).branch(…)`.
+    /// Sets the isolation level of branches begun through this handle. Defaults to `READ COMMITTED`. To set
+    /// it for a single branch, use `orders.with(|database|
+    /// database.isolation(Isolation::Serializable)).branch(…)`.
     #[must_use]
     pub fn isolation(mut self, isolation: Isolation) -> Self {
         self.isolation = isolation;
         self
     }
 
-    fn begin_text(&self, mode: &str, left_ms: u64) -> String {
+    fn begin_sql(&self, mode: &str, left_ms: u64) -> String {
         let isolation = self.isolation.sql();
         let lock_timeout_ms = left_ms.min(self.inner.lock_timeout_ms);
         format!("BEGIN ISOLATION LEVEL {isolation} {mode}; SET LOCAL lock_timeout = {lock_timeout_ms}")
@@ -424,17 +464,20 @@ impl ResourceManager for PostgresResource {
     type Transaction = PostgresTransaction;
 
     async fn begin(&self, context: &BranchContext) -> Result<PostgresTransaction, ResourceError> {
-        let left_ms = self.inner.ours.admit(context)?;
-        // Settings of an earlier branch stay with the connection, even if that branch was rolled back after it was prepared.
-        let text = format!("RESET ALL; {}; {SET_BRANCH_OPEN}", self.begin_text("", left_ms));
-        let beginning = self.inner.ours.connections.begin(|_| text.clone());
+        let left_ms = self.inner.sql_store.admit(context)?;
+        // An earlier branch's settings persist on the connection, even if it was rolled back after being
+        // prepared.
+        let text = format!("RESET ALL; {}; {SET_BRANCH_OPEN}", self.begin_sql("", left_ms));
+        let beginning = self.inner.sql_store.connections.begin(|_| text.clone());
         let begun = tokio::time::timeout(Duration::from_millis(left_ms), beginning).await;
         let Ok(begun) = begun else {
-            self.inner.ours.connections.close_idle();
+            self.inner.sql_store.connections.close_idle();
             return Err(ResourceError::DeadlineExceeded);
         };
         let (connection, _) = begun?;
-        self.inner.branches().insert(context.branch, Stage::Working);
+        self.inner
+            .branches()
+            .insert(context.branch, PgBranchPhase::Working);
         Ok(PostgresTransaction::new(
             connection,
             self.inner.clone(),
@@ -446,33 +489,33 @@ impl ResourceManager for PostgresResource {
         &self,
         context: &BranchContext,
         tx: PostgresTransaction,
-    ) -> Result<Prepared, ResourceError> {
+    ) -> Result<PrepareResult, ResourceError> {
         if !Arc::ptr_eq(&tx.store, &self.inner) || tx.context.as_ref() != Some(context) {
             return Err(ResourceError::Invalid(
-                "the local transaction is not this branch's".into(),
+                "the local transaction does not belong to this branch".into(),
             ));
         }
         let left_ms = context.deadline.0.saturating_sub(sql::now().0);
         let (inner, context) = (self.inner.clone(), context.clone());
-        let preparing = to_its_end(async move { inner.prepare(&context, tx).await });
-        // No timeout of the server ends a prepare that waits for a standby. If the branch is prepared later, `in_doubt`
-        // lists it, and it will be aborted.
+        let preparing = spawn_on_drop(async move { inner.prepare(&context, tx).await });
+        // No server timeout interrupts a prepare that waits for a standby. If the branch is prepared after
+        // our timeout, `in_doubt` lists it and it is aborted.
         let prepared = tokio::time::timeout(Duration::from_millis(left_ms), preparing).await;
         prepared.unwrap_or(Err(ResourceError::DeadlineExceeded))
     }
 
-    async fn commit(&self, branch: &BranchId, proof: u64) -> Result<Effect, ResourceError> {
+    async fn commit(&self, branch: &BranchId, proof: u64) -> Result<FinishResult, ResourceError> {
         let (inner, branch) = (self.inner.clone(), *branch);
-        to_its_end(async move { inner.commit(branch, proof).await }).await
+        spawn_on_drop(async move { inner.commit(branch, proof).await }).await
     }
 
-    async fn abort(&self, branch: &BranchId) -> Result<Effect, ResourceError> {
+    async fn abort(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {
         let (inner, branch) = (self.inner.clone(), *branch);
-        to_its_end(async move { inner.abort(branch).await }).await
+        spawn_on_drop(async move { inner.abort(branch).await }).await
     }
 
     async fn status(&self, branch: &BranchId) -> Result<BranchState, ResourceError> {
-        if let Some(Stage::Working | Stage::Preparing) = self.inner.branches().get(branch) {
+        if let Some(PgBranchPhase::Working | PgBranchPhase::Preparing) = self.inner.branches().get(branch) {
             return Ok(BranchState::Working);
         }
         let listed = self.inner.list().await?;
@@ -488,27 +531,27 @@ impl ResourceManager for PostgresResource {
         self.inner.list().await
     }
 
-    async fn identity(&self, bind: Option<Lineage>) -> Result<Identity, ResourceError> {
-        self.inner.ours.bind(bind).await
+    async fn identity(&self, bind: Option<ClusterId>) -> Result<ResourceIdentity, ResourceError> {
+        self.inner.sql_store.bind(bind).await
     }
 
     fn name(&self) -> String {
         self.inner.name.clone()
     }
 
-    fn remedy(&self, error: &(dyn Error + 'static)) -> Option<Remedy> {
-        sql::remedy(error)
+    fn retry_advice(&self, error: &(dyn Error + 'static)) -> Option<RetryAdvice> {
+        sql::retry_advice(error)
     }
 
     async fn forget(&self, watermark: &Watermark) -> Result<u64, ResourceError> {
-        sql::forget(&*self.inner.ours, watermark).await
+        sql::forget(&*self.inner.sql_store, watermark).await
     }
 
     async fn committed(&self, gtids: &[Gtid]) -> Result<Vec<BranchId>, ResourceError> {
-        sql::committed(&*self.inner.ours, gtids).await
+        sql::committed(&*self.inner.sql_store, gtids).await
     }
 
-    async fn note_restore(&self, count: u32) -> Result<u32, ResourceError> {
-        sql::note_restore(&*self.inner.ours, count).await
+    async fn record_restore_count(&self, count: u32) -> Result<u32, ResourceError> {
+        sql::record_restore_count(&*self.inner.sql_store, count).await
     }
 }

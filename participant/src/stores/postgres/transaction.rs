@@ -1,4 +1,4 @@
-//! The local transaction that users work with.
+//! The PostgreSQL transaction handle passed to user code.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -6,14 +6,14 @@ use std::sync::Arc;
 use sqlx::PgConnection;
 
 use super::messages::UNGUARD;
-use super::{Inner, roll_back_text};
+use super::{PostgresInner, rollback_sql};
 use crate::resource::BranchContext;
-use crate::stores::sql::Lent;
+use crate::stores::sql::PooledConnection;
 
-/// A local transaction on a connection of sqlx's, to which it dereferences. Dropping it rolls it back.
+/// A local PostgreSQL transaction. Dereferences to the sqlx connection, and rolls back when dropped.
 pub struct PostgresTransaction {
-    connection: Option<Lent<PgConnection>>,
-    pub(super) store: Arc<Inner>,
+    connection: Option<PooledConnection<PgConnection>>,
+    pub(super) store: Arc<PostgresInner>,
     pub(super) context: Option<BranchContext>,
 }
 
@@ -27,8 +27,8 @@ impl std::fmt::Debug for PostgresTransaction {
 
 impl PostgresTransaction {
     pub(super) fn new(
-        connection: Lent<PgConnection>,
-        store: Arc<Inner>,
+        connection: PooledConnection<PgConnection>,
+        store: Arc<PostgresInner>,
         context: Option<BranchContext>,
     ) -> Self {
         Self {
@@ -38,9 +38,11 @@ impl PostgresTransaction {
         }
     }
 
-    /// Takes the connection. The caller must end the transaction.
-    pub(super) fn hand_over(mut self) -> Lent<PgConnection> {
-        self.connection.take().expect("held until it is handed over")
+    /// Returns the connection. The caller is responsible for ending the transaction.
+    pub(super) fn into_connection(mut self) -> PooledConnection<PgConnection> {
+        self.connection
+            .take()
+            .expect("the connection is present until taken")
     }
 }
 
@@ -48,7 +50,9 @@ impl Deref for PostgresTransaction {
     type Target = PgConnection;
 
     fn deref(&self) -> &PgConnection {
-        self.connection.as_deref().expect("held until it is handed over")
+        self.connection
+            .as_deref()
+            .expect("the connection is present until taken")
     }
 }
 
@@ -56,22 +60,22 @@ impl DerefMut for PostgresTransaction {
     fn deref_mut(&mut self) -> &mut PgConnection {
         self.connection
             .as_deref_mut()
-            .expect("held until it is handed over")
+            .expect("the connection is present until taken")
     }
 }
 
 impl Drop for PostgresTransaction {
     fn drop(&mut self) {
         if let Some(context) = &self.context {
-            self.store.forget_working(&context.branch);
+            self.store.remove_working(&context.branch);
         }
-        // Without a runtime the connection is closed, and the server rolls back.
+        // Without a runtime, the connection is closed and the server rolls back.
         if let Some(connection) = self.connection.take()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
             let text = match &self.context {
-                Some(_) => roll_back_text(),
-                None => format!("{}; {UNGUARD}", roll_back_text()),
+                Some(_) => rollback_sql(),
+                None => format!("{}; {UNGUARD}", rollback_sql()),
             };
             runtime.spawn(connection.roll_back(text));
         }

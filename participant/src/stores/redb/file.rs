@@ -1,4 +1,4 @@
-//! The store's file: a new one is made completely or not at all, and the file of a stopped process can be read without changing it.
+//! The redb database file: atomic creation, and read-only access to the file of a stopped process.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -25,7 +25,7 @@ pub(super) fn open_error(what: &str, error: DatabaseError) -> ResourceError {
     }
 }
 
-/// Opens the database in this file, and makes it if there is none.
+/// Opens the database at `path`, creating it if it does not exist.
 pub(super) fn open(builder: &Builder, path: &Path) -> Result<Database, ResourceError> {
     let what = path.display().to_string();
     if !path.exists() {
@@ -34,8 +34,9 @@ pub(super) fn open(builder: &Builder, path: &Path) -> Result<Database, ResourceE
     builder.create(path).map_err(|error| open_error(&what, error))
 }
 
-/// A crash while redb initialises a file leaves one that it can never open. So the file is made under another name, and gets its own name by a
-/// link when it is complete and synced. A link does not replace a file that another process has made meanwhile.
+/// Creates the file atomically. A crash while redb initializes a file leaves it unopenable, so the file is
+/// created under a temporary name and hard-linked into place once it is complete and synced. Unlike a rename,
+/// a link does not replace a file that another process created concurrently.
 fn create(builder: &Builder, path: &Path) -> Result<(), DatabaseError> {
     let mut random = [0; 8];
     getrandom::fill(&mut random).map_err(|error| io::Error::other(error.to_string()))?;
@@ -44,21 +45,21 @@ fn create(builder: &Builder, path: &Path) -> Result<(), DatabaseError> {
     let unfinished = path.with_file_name(name);
     let made = builder.create(&unfinished).map(drop).and_then(|()| {
         match fs::hard_link(&unfinished, path) {
-            // Another process was faster: its file is as good.
+            // Another process created the file first; use that one.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-            // File systems without hard links.
+            // Fall back to a rename on file systems without hard links.
             Err(_) => fs::rename(&unfinished, path).map_err(DatabaseError::from),
             Ok(()) => Ok(()),
         }
     });
-    // After a rename there is nothing to remove.
+    // This fails harmlessly after a rename.
     let _ = fs::remove_file(&unfinished);
     made?;
     sync_directory(path)?;
     Ok(())
 }
 
-/// Makes the file's name durable, where directories can be synced.
+/// Syncs the parent directory to make the file's name durable, on platforms that support it.
 fn sync_directory(path: &Path) -> io::Result<()> {
     if cfg!(unix) {
         let directory = path
@@ -70,8 +71,8 @@ fn sync_directory(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// A store's file, opened for reading while no process has it open as a store: for audits and inspection. Nothing in
-/// the file is changed, also if its process was killed: what redb repairs then, it repairs in memory.
+/// Read-only access to a store's file, for audits and inspection while no process has the store open. The
+/// file is never modified: if its process was killed, redb's crash recovery runs in memory.
 pub struct RedbFile {
     database: Arc<Database>,
 }
@@ -83,11 +84,11 @@ impl std::fmt::Debug for RedbFile {
 }
 
 impl RedbFile {
-    /// Opens the file of a store. Other readers may have it open, too.
+    /// Opens a store's file for reading. Several readers can have it open at once.
     ///
     /// # Errors
-    /// [`ResourceError::AlreadyOpen`] while a process has it open as a store; [`ResourceError::Open`] when
-    /// there is no such file, or it is not redb's.
+    /// - [`ResourceError::AlreadyOpen`] if a process has it open as a store.
+    /// - [`ResourceError::Open`] if the file does not exist or is not a redb database.
     pub fn open(path: impl AsRef<Path>) -> Result<Self, ResourceError> {
         let path = path.as_ref();
         let open = || Database::builder().create_with_backend(Overlay::new(File::open(path)?)?);
@@ -96,10 +97,10 @@ impl RedbFile {
         })
     }
 
-    /// The rows, as the last commit left them. The snapshot may outlive this value.
+    /// Returns a snapshot as of the last commit. The snapshot may outlive this value.
     ///
     /// # Errors
-    /// The file cannot be read; no resource manager ever opened it.
+    /// Fails if the file cannot be read or was never initialized by a resource manager.
     pub fn snapshot(&self) -> Result<Snapshot, ResourceError> {
         let snapshot = Snapshot::begin_owning(Arc::clone(&self.database))?;
         snapshot.identity()?;
@@ -108,9 +109,10 @@ impl RedbFile {
 }
 
 const PAGE_BYTES: u64 = 4096;
-type Page = Box<[u8; 4096]>;
+type OverlayPage = Box<[u8; 4096]>;
 
-/// A file whose changes stay in memory. It takes shared locks: several readers may have the file open, but no writer.
+/// A copy-on-write storage backend that keeps all writes in memory. It takes shared file locks, which allow
+/// other readers but exclude writers.
 #[derive(Debug)]
 struct Overlay {
     file: FileBackend,
@@ -120,9 +122,9 @@ struct Overlay {
 #[derive(Debug)]
 struct OverlayState {
     length: u64,
-    /// Below this length, bytes without a page in `pages` come from the file.
+    /// Bytes below this offset are read from the file unless their page is in `pages`.
     file_length: u64,
-    pages: BTreeMap<u64, Page>,
+    pages: BTreeMap<u64, OverlayPage>,
 }
 
 impl Overlay {
@@ -142,12 +144,12 @@ impl Overlay {
         })
     }
 
-    /// One page as of now, zeros past the file's end.
-    fn page(&self, state: &OverlayState, number: u64) -> io::Result<Page> {
+    /// Returns the current contents of a page, zero-filled past the end of the file.
+    fn page(&self, state: &OverlayState, number: u64) -> io::Result<OverlayPage> {
         if let Some(page) = state.pages.get(&number) {
             return Ok(page.clone());
         }
-        let mut page: Page = Box::new([0; 4096]);
+        let mut page: OverlayPage = Box::new([0; 4096]);
         let start = number * PAGE_BYTES;
         let count = state.file_length.saturating_sub(start).min(PAGE_BYTES);
         if count > 0 {
@@ -159,7 +161,7 @@ impl Overlay {
     fn state(&self) -> std::sync::MutexGuard<'_, OverlayState> {
         self.state
             .lock()
-            .expect("no code panics while it holds the pages")
+            .expect("no code panics while holding the overlay lock")
     }
 }
 
@@ -167,8 +169,8 @@ fn to_index(within_page: u64) -> usize {
     usize::try_from(within_page).expect("at most a page")
 }
 
-/// The pages that a range of bytes touches: number, first byte within the page, count.
-fn touched(offset: u64, length: usize) -> impl Iterator<Item = (u64, usize, usize)> {
+/// Splits a byte range by page, yielding the page number, the offset within the page and the length.
+fn page_ranges(offset: u64, length: usize) -> impl Iterator<Item = (u64, usize, usize)> {
     let end = offset + length as u64;
     let mut at = offset;
     std::iter::from_fn(move || {
@@ -189,11 +191,11 @@ impl StorageBackend for Overlay {
         if offset + out.len() as u64 > state.length {
             return Err(io::Error::new(
                 io::ErrorKind::UnexpectedEof,
-                "a read past the end",
+                "read past the end of the file",
             ));
         }
         let mut at = 0;
-        for (number, within, count) in touched(offset, out.len()) {
+        for (number, within, count) in page_ranges(offset, out.len()) {
             let page = self.page(&state, number)?;
             out[at..at + count].copy_from_slice(&page[within..within + count]);
             at += count;
@@ -204,7 +206,7 @@ impl StorageBackend for Overlay {
     fn set_len(&self, length: u64) -> io::Result<()> {
         let mut state = self.state();
         if length < state.length {
-            // If the file grows again later, the bytes that were cut off must read as zeros.
+            // Truncated bytes must read as zeros if the file grows again.
             let last = length / PAGE_BYTES;
             let mut page = self.page(&state, last)?;
             page[to_index(length % PAGE_BYTES)..].fill(0);
@@ -224,7 +226,7 @@ impl StorageBackend for Overlay {
         let mut state = self.state();
         state.length = state.length.max(offset + data.len() as u64);
         let mut at = 0;
-        for (number, within, count) in touched(offset, data.len()) {
+        for (number, within, count) in page_ranges(offset, data.len()) {
             let mut page = self.page(&state, number)?;
             page[within..within + count].copy_from_slice(&data[at..at + count]);
             state.pages.insert(number, page);
@@ -269,9 +271,10 @@ mod tests {
     use std::io::Write as _;
 
     proptest! {
-        /// Reads, writes and lengths behave as on a file, and the file keeps its bytes.
+        /// The overlay behaves like a file for reads, writes and resizing, and the underlying file is
+        /// unchanged.
         #[test]
-        fn an_overlay_is_a_file_that_never_changes(
+        fn overlay_behaves_like_a_file_without_modifying_it(
             length in 1..20_000usize,
             steps in proptest::collection::vec((0..4u8, 0..30_000usize, 0..9_000usize, any::<u8>()), 0..30),
         ) {

@@ -1,15 +1,15 @@
-//! The format of the store's file: its tables, and the bytes of their rows.
+//! On-disk format of the redb store: its tables and row encodings.
 //!
 //! | table | key | value |
 //! |---|---|---|
-//! | `synod:identity` | a name | `format`, `resource`, `lineage`, `watermark` |
+//! | `synod:identity` | a name | format version, resource id, cluster id, watermark |
 //! | `synod:prepared` | branch id (32 bytes) | [`PreparedRow`] |
-//! | `synod:marker` | branch id | [`Marker`]: the proof of what happened to the branch |
-//! | `synod:outbox_record` | number | what an operator did; the last number is in `synod:outbox_counter` |
-//! | `synod:outbox*`, `synod:inbox*` | see [`outbox`](super::outbox) and [`inbox`](super::inbox) | messages on their way |
-//! | any other name | the user's | the user's |
+//! | `synod:marker` | branch id | [`OutcomeMarker`]: proof of the branch's outcome |
+//! | `synod:audit_log` | number | audit record; the last number is in `synod:outbox_counter` |
+//! | `synod:outbox*`, `synod:inbox*` | see [`outbox`](super::outbox) and [`inbox`](super::inbox) | messages in flight |
+//! | any other name | user-defined | user-defined |
 //!
-//! Branch ids sort by gtid, and gtids by their begin, so that everything below a watermark is one range.
+//! Branch ids sort by gtid and gtids by begin time, so all branches below a watermark form one key range.
 
 use ::redb::TableDefinition;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -27,23 +27,24 @@ pub(super) const IDENTITY: TableDefinition<'static, &'static str, &'static [u8]>
 pub(super) const PREPARED: ByteTable = TableDefinition::new("synod:prepared");
 pub(super) const MARKER: ByteTable = TableDefinition::new("synod:marker");
 
-/// Table names under this prefix are Synod's own.
+/// Table names with this prefix are reserved for Synod.
 pub(super) const RESERVED_PREFIX: &str = "synod:";
 
-/// The version of this layout and of the rows' types, from which their bytes are derived. Files of other versions are refused.
+/// Version of the table layout and of the row types, which determine the encoding. Files with another version
+/// are rejected.
 pub(super) const FORMAT: u32 = 1;
 
 pub(super) const NAME_FORMAT: &str = "format";
 pub(super) const NAME_RESOURCE: &str = "resource";
-pub(super) const NAME_LINEAGE: &str = "lineage";
+pub(super) const NAME_CLUSTER_ID: &str = "cluster_id";
 pub(super) const NAME_WATERMARK: &str = "watermark";
 
 const BRANCH_BYTES: usize = 32;
 
-/// What a branch does to one key when it commits.
+/// A write intent: the change that a branch makes to one key when it commits.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Intent {
-    /// Nothing. The branch has read the row under a lock and relies on it until its outcome.
+pub(super) enum WriteIntent {
+    /// No change. The branch made a locking read and holds the lock until it finishes.
     Lock,
     /// Store this value.
     Put(Bytes),
@@ -51,7 +52,7 @@ pub(super) enum Intent {
     Delete,
 }
 
-impl Intent {
+impl WriteIntent {
     pub(super) fn byte_count(&self) -> usize {
         match self {
             Self::Put(value) => value.len(),
@@ -60,8 +61,8 @@ impl Intent {
     }
 }
 
-/// The size of the rows that they write.
-pub(super) fn byte_count(intents: &[(LockKey, Intent)]) -> usize {
+/// Returns the total size of the rows written by `intents`.
+pub(super) fn byte_count(intents: &[(LockKey, WriteIntent)]) -> usize {
     let rows = intents.iter();
     rows.map(|(key, intent)| key.key.len() + intent.byte_count())
         .sum()
@@ -72,25 +73,25 @@ pub(super) fn byte_count(intents: &[(LockKey, Intent)]) -> usize {
 pub(super) struct PreparedRow {
     pub(super) context: BranchContext,
     pub(super) prepared_at: UnixMillis,
-    pub(super) intents: Vec<(LockKey, Intent)>,
+    pub(super) intents: Vec<(LockKey, WriteIntent)>,
 }
 
-/// What became of a branch.
+/// The recorded outcome of a finished branch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Marker {
+pub(super) enum OutcomeMarker {
     Committed { at: UnixMillis },
     Aborted { at: UnixMillis },
 }
 
-/// A row that this program did not write.
+/// Error returned when a stored row cannot be decoded.
 #[derive(Debug, thiserror::Error)]
-#[error("the row of `{table}` is damaged or of a newer version: {what}")]
-pub(crate) struct DamagedRow {
+#[error("a row of `{table}` is corrupt or from a newer version: {what}")]
+pub(crate) struct CorruptRow {
     table: &'static str,
     what: &'static str,
 }
 
-impl DamagedRow {
+impl CorruptRow {
     pub(crate) fn new(table: &'static str, what: &'static str) -> Self {
         Self { table, what }
     }
@@ -111,19 +112,19 @@ pub(super) fn watermark_key(watermark: UnixMillis) -> [u8; 6] {
     key
 }
 
-pub(super) fn parse_branch_key(table: &'static str, key: &[u8]) -> Result<BranchId, DamagedRow> {
-    let damaged = DamagedRow {
+pub(super) fn parse_branch_key(table: &'static str, key: &[u8]) -> Result<BranchId, CorruptRow> {
+    let corrupt = CorruptRow {
         table,
         what: "its key is not a branch id",
     };
     if key.len() != BRANCH_BYTES {
-        return Err(damaged);
+        return Err(corrupt);
     }
     let mut reader = key;
     let mut gtid = [0; 16];
     reader.copy_to_slice(&mut gtid);
     let Ok(gtid) = Gtid::from_bytes(gtid) else {
-        return Err(damaged);
+        return Err(corrupt);
     };
     Ok(BranchId {
         gtid,
@@ -141,18 +142,18 @@ impl PreparedRow {
         out.freeze()
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> Result<Self, DamagedRow> {
+    pub(super) fn decode(bytes: &[u8]) -> Result<Self, CorruptRow> {
         let table = "synod:prepared";
-        // redb verifies its checksums when it repairs a file, not at each read, so a redo list has its own.
+        // redb verifies its checksums only during repair, not on each read, so the redo list has its own.
         match bytes.split_last_chunk() {
             Some((row, digest)) if u64::from_be_bytes(*digest) == fnv1a_64(row) => read_row(table, row),
-            _ => Err(DamagedRow::new(table, "its digest does not match")),
+            _ => Err(CorruptRow::new(table, "its digest does not match")),
         }
     }
 }
 
-impl Marker {
-    pub(super) fn decode(bytes: &[u8]) -> Result<Self, DamagedRow> {
+impl OutcomeMarker {
+    pub(super) fn decode(bytes: &[u8]) -> Result<Self, CorruptRow> {
         read_row("synod:marker", bytes)
     }
 }
@@ -160,18 +161,18 @@ impl Marker {
 pub(crate) fn read_row<'a, T: Deserialize<'a>>(
     table: &'static str,
     bytes: &'a [u8],
-) -> Result<T, DamagedRow> {
-    codec::decode(bytes).map_err(|_| DamagedRow::new(table, "it is no such row"))
+) -> Result<T, CorruptRow> {
+    codec::decode(bytes).map_err(|_| CorruptRow::new(table, "it cannot be decoded"))
 }
 
-pub(super) fn array<const N: usize>(name: &'static str, bytes: &[u8]) -> Result<[u8; N], DamagedRow> {
-    bytes.try_into().map_err(|_| DamagedRow {
+pub(super) fn array<const N: usize>(name: &'static str, bytes: &[u8]) -> Result<[u8; N], CorruptRow> {
+    bytes.try_into().map_err(|_| CorruptRow {
         table: "synod:identity",
         what: name,
     })
 }
 
-/// FNV-1a, 64 bits (draft-eastlake-fnv): enough to notice damage, but no protection against an attacker.
+/// 64-bit FNV-1a (draft-eastlake-fnv). Detects accidental corruption but not tampering.
 fn fnv1a_64(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
@@ -182,7 +183,7 @@ fn fnv1a_64(bytes: &[u8]) -> u64 {
 mod tests {
     use super::*;
     use proptest::prelude::*;
-    use synod_proto::ids::Lineage;
+    use synod_proto::ids::ClusterId;
 
     fn row() -> PreparedRow {
         let intent = |key: &'static [u8], intent| {
@@ -196,51 +197,51 @@ mod tests {
                     call: CallId(1),
                     execution: ExecutionId(u64::MAX),
                 },
-                lineage: Lineage([3; 16]),
+                cluster_id: ClusterId([3; 16]),
                 deadline: UnixMillis(8),
             },
             prepared_at: UnixMillis(9),
             intents: vec![
-                intent(b"ada", Intent::Put(Bytes::from_static(b"5"))),
-                intent(b"bob", Intent::Delete),
-                intent(b"", Intent::Lock),
+                intent(b"ada", WriteIntent::Put(Bytes::from_static(b"5"))),
+                intent(b"bob", WriteIntent::Delete),
+                intent(b"", WriteIntent::Lock),
             ],
         }
     }
 
-    /// T12: the row alone tells everything that it takes to resolve the branch.
+    /// T12: the row alone holds everything needed to recover the branch.
     #[test]
-    fn a_prepared_row_reads_back_as_it_was_written() {
+    fn t12_prepared_row_round_trips() {
         assert_eq!(PreparedRow::decode(&row().encode()).unwrap(), row());
     }
 
     #[test]
-    fn no_damaged_or_cut_row_is_taken_for_a_redo_list() {
+    fn corrupt_or_truncated_prepared_row_is_rejected() {
         let bytes = row().encode();
         for at in 0..bytes.len() {
             assert!(PreparedRow::decode(&bytes[..at]).is_err());
             for bit in 0..8 {
-                let mut damaged = bytes.to_vec();
-                damaged[at] ^= 1 << bit;
-                assert!(PreparedRow::decode(&damaged).is_err());
+                let mut corrupt = bytes.to_vec();
+                corrupt[at] ^= 1 << bit;
+                assert!(PreparedRow::decode(&corrupt).is_err());
             }
         }
     }
 
-    /// J9: whoever changes these bytes counts up `FORMAT`.
+    /// J9: increment `FORMAT` when these bytes change.
     #[test]
-    fn the_rows_are_pinned() {
-        let marker = Marker::Aborted { at: UnixMillis(300) };
+    fn row_encoding_is_stable() {
+        let marker = OutcomeMarker::Aborted { at: UnixMillis(300) };
         assert_eq!(codec::encode(&marker)[..], [1, 0xac, 2]);
-        assert_eq!(Marker::decode(&[1, 0xac, 2]).unwrap(), marker);
-        assert!(Marker::decode(&[2, 0]).is_err() && Marker::decode(&[1, 1, 1]).is_err());
+        assert_eq!(OutcomeMarker::decode(&[1, 0xac, 2]).unwrap(), marker);
+        assert!(OutcomeMarker::decode(&[2, 0]).is_err() && OutcomeMarker::decode(&[1, 1, 1]).is_err());
         let digest = 18_218_561_774_166_832_786_u64.to_be_bytes();
         assert_eq!((FORMAT, row().encode().last_chunk()), (1, Some(&digest)));
     }
 
     proptest! {
         #[test]
-        fn branch_keys_sort_by_begin_and_read_back(
+        fn branch_keys_sort_by_begin_time_and_round_trip(
             a in any::<u32>(), b in any::<u32>(), call in any::<u64>(), execution in any::<u64>(),
         ) {
             let id = |millis: u32| BranchId {

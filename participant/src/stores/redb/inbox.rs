@@ -3,31 +3,31 @@
 //! | table | key | value |
 //! |---|---|---|
 //! | `synod:inbox` | origin, position | the id of the message that took effect |
-//! | `synod:inbox_origin` | origin | [`Watermark`]: which messages the sender has settled |
+//! | `synod:inbox_sender` | origin | [`OutboxWatermark`]: which messages the sender has settled |
 
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
 use ::redb::{ReadableTable, TableDefinition, WriteTransaction};
 use bytes::{BufMut, Bytes, BytesMut};
-use synod_participant_core::inbox::{Origin, raise};
+use synod_participant_core::inbox::{Origin, merge_watermark};
 use synod_proto::codec;
 use synod_proto::ids::{MessageId, Position, ResourceId, UnixMillis};
-use synod_proto::message::{Delivery, Watermark};
+use synod_proto::message::{MessageDelivery, OutboxWatermark};
 
-use super::format::{ByteTable, DamagedRow, read_row};
+use super::format::{ByteTable, CorruptRow, read_row};
 use super::rows::WriteError;
-use super::snapshot::{Snapshot, damaged, failed};
-use super::system_tables::{SWEEP_COUNT_MAX, last_number, named, record};
+use super::snapshot::{Snapshot, corrupt, failed};
+use super::system_tables::{MAX_SWEEP_ROWS, append_audit_record, last_number, numbered_key};
 use super::{LocalTransaction, RedbResource};
-use crate::inbox::OriginStatus;
-use crate::inbox::store::{Forget, Found, InboxStore, InboxTables};
+use crate::inbox::SenderStatus;
+use crate::inbox::store::{DedupState, ForgetRequest, InboxStore, InboxTables};
 use crate::outbox::store::put_short;
-use crate::resource::{Identity, ResourceError, ResourceManager};
+use crate::resource::{ResourceError, ResourceIdentity, ResourceManager};
 
 const INBOX_NAME: &str = "synod:inbox";
 pub(super) const INBOX: ByteTable = TableDefinition::new(INBOX_NAME);
-pub(super) const ORIGIN: ByteTable = TableDefinition::new("synod:inbox_origin");
+pub(super) const SENDER: ByteTable = TableDefinition::new("synod:inbox_sender");
 
 fn origin_key(origin: &Origin) -> Bytes {
     let mut out = BytesMut::with_capacity(origin.consumer.len() + 18);
@@ -37,7 +37,7 @@ fn origin_key(origin: &Origin) -> Bytes {
 }
 
 /// The origin at the beginning of a key, whatever follows it.
-fn origin_of(key: &[u8]) -> Result<Origin, DamagedRow> {
+fn origin_of(key: &[u8]) -> Result<Origin, CorruptRow> {
     let parse = || {
         let (source, rest) = key.split_first_chunk()?;
         let (length, rest) = rest.split_first_chunk()?;
@@ -47,35 +47,35 @@ fn origin_of(key: &[u8]) -> Result<Origin, DamagedRow> {
             consumer: String::from_utf8(consumer.to_vec()).ok()?,
         })
     };
-    parse().ok_or(DamagedRow::new(INBOX_NAME, "its key is no origin"))
+    parse().ok_or(CorruptRow::new(INBOX_NAME, "its key is not an origin"))
 }
 
-fn read_watermark(row: &[u8]) -> Result<Watermark, DamagedRow> {
-    read_row("synod:inbox_origin", row)
+fn read_watermark(row: &[u8]) -> Result<OutboxWatermark, CorruptRow> {
+    read_row("synod:inbox_sender", row)
 }
 
-fn read_id(row: &[u8]) -> Result<MessageId, DamagedRow> {
+fn read_id(row: &[u8]) -> Result<MessageId, CorruptRow> {
     let id = row.try_into().map(MessageId);
-    id.map_err(|_| DamagedRow::new(INBOX_NAME, "it is no message's id"))
+    id.map_err(|_| CorruptRow::new(INBOX_NAME, "it is not a message id"))
 }
 
-fn watermark(snapshot: &Snapshot, origin: &[u8]) -> Result<Watermark, ResourceError> {
-    let row = snapshot.own_table(ORIGIN)?.get(origin).map_err(failed)?;
+fn watermark(snapshot: &Snapshot, origin: &[u8]) -> Result<OutboxWatermark, ResourceError> {
+    let row = snapshot.system_table(SENDER)?.get(origin).map_err(failed)?;
     let watermark = row.map(|row| read_watermark(row.value())).transpose();
-    Ok(watermark.map_err(damaged)?.unwrap_or_default())
+    Ok(watermark.map_err(corrupt)?.unwrap_or_default())
 }
 
 fn id_at(snapshot: &Snapshot, row_key: &[u8]) -> Result<Option<MessageId>, ResourceError> {
-    let row = snapshot.own_table(INBOX)?.get(row_key).map_err(failed)?;
-    row.map(|row| read_id(row.value())).transpose().map_err(damaged)
+    let row = snapshot.system_table(INBOX)?.get(row_key).map_err(failed)?;
+    row.map(|row| read_id(row.value())).transpose().map_err(corrupt)
 }
 
 /// The first origin after this one, in the order of their keys. An origin has a watermark, rows of messages, or both.
-fn next_origin(snapshot: &Snapshot, after: Option<&Origin>) -> Result<Option<OriginStatus>, ResourceError> {
+fn next_origin(snapshot: &Snapshot, after: Option<&Origin>) -> Result<Option<SenderStatus>, ResourceError> {
     let after = after.map(origin_key);
-    let behind_its_rows = after.as_ref().map(|after| named(after, u64::MAX));
+    let past_its_rows = after.as_ref().map(|after| numbered_key(after, u64::MAX));
     let first = |table, after: Option<&[u8]>| {
-        let table = snapshot.own_table(table)?;
+        let table = snapshot.system_table(table)?;
         let start = after.map_or(Unbounded, Excluded);
         let mut rows = table.range::<&[u8]>((start, Unbounded)).map_err(failed)?;
         let origin = rows
@@ -83,23 +83,23 @@ fn next_origin(snapshot: &Snapshot, after: Option<&Origin>) -> Result<Option<Ori
             .transpose()
             .map_err(failed)?
             .map(|(key, _)| origin_of(key.value()));
-        origin.transpose().map_err(damaged)
+        origin.transpose().map_err(corrupt)
     };
-    let marked = first(ORIGIN, after.as_deref())?;
-    let with_rows = first(INBOX, behind_its_rows.as_deref())?;
-    let found = marked.into_iter().chain(with_rows).min_by_key(origin_key);
+    let with_watermark = first(SENDER, after.as_deref())?;
+    let with_rows = first(INBOX, past_its_rows.as_deref())?;
+    let found = with_watermark.into_iter().chain(with_rows).min_by_key(origin_key);
     let Some(origin) = found else {
         return Ok(None);
     };
     let key = origin_key(&origin);
-    let rows = snapshot.own_table(INBOX)?;
-    let (start, end) = (named(&key, 0), named(&key, u64::MAX));
+    let rows = snapshot.system_table(INBOX)?;
+    let (start, end) = (numbered_key(&key, 0), numbered_key(&key, u64::MAX));
     let rows = || rows.range::<&[u8]>(&start[..]..=&end[..]).map_err(failed);
     let last = rows()?.next_back().transpose().map_err(failed)?;
     let highest = last.map(|(key, _)| last_number(INBOX_NAME, key.value()));
-    let highest = Position(highest.transpose().map_err(damaged)?.unwrap_or_default());
+    let highest = Position(highest.transpose().map_err(corrupt)?.unwrap_or_default());
     let up_to = watermark(snapshot, &key)?.up_to;
-    Ok(Some(OriginStatus {
+    Ok(Some(SenderStatus {
         source: origin.source,
         consumer: origin.consumer,
         watermark: up_to,
@@ -109,21 +109,25 @@ fn next_origin(snapshot: &Snapshot, after: Option<&Origin>) -> Result<Option<Ori
     }))
 }
 
-fn keep_watermark(tx: &WriteTransaction, origin: &[u8], told: &Watermark) -> Result<bool, WriteError> {
+fn store_watermark(
+    tx: &WriteTransaction,
+    origin: &[u8],
+    received: &OutboxWatermark,
+) -> Result<bool, WriteError> {
     let known = tx
-        .open_table(ORIGIN)?
+        .open_table(SENDER)?
         .get(origin)?
         .map(|row| read_watermark(row.value()));
-    let Some(watermark) = raise(&known.transpose()?.unwrap_or_default(), told) else {
+    let Some(watermark) = merge_watermark(&known.transpose()?.unwrap_or_default(), received) else {
         return Ok(false);
     };
-    tx.open_table(ORIGIN)?
+    tx.open_table(SENDER)?
         .insert(origin, &codec::encode(&watermark)[..])?;
     let mut rows = tx.open_table(INBOX)?;
-    let (start, end) = (named(origin, 0), named(origin, watermark.up_to.0));
+    let (start, end) = (numbered_key(origin, 0), numbered_key(origin, watermark.up_to.0));
     let mut settled = Vec::new();
     for row in rows.range::<&[u8]>(&start[..]..&end[..])? {
-        if settled.len() == SWEEP_COUNT_MAX {
+        if settled.len() == MAX_SWEEP_ROWS {
             break;
         }
         let key = row?.0.value().to_vec();
@@ -134,57 +138,58 @@ fn keep_watermark(tx: &WriteTransaction, origin: &[u8], told: &Watermark) -> Res
     for key in &settled {
         rows.remove(&key[..])?;
     }
-    Ok(settled.len() == SWEEP_COUNT_MAX)
+    Ok(settled.len() == MAX_SWEEP_ROWS)
 }
 
 fn forget(
     tx: &WriteTransaction,
-    forget: &Forget,
+    forget: &ForgetRequest,
     now: UnixMillis,
 ) -> Result<Option<(u64, bool)>, WriteError> {
     let origin = origin_key(&forget.origin);
     let mut last = Vec::new();
     {
         let mut rows = tx.open_table(INBOX)?;
-        let (start, end) = (named(&origin, 0), named(&origin, u64::MAX));
+        let (start, end) = (numbered_key(&origin, 0), numbered_key(&origin, u64::MAX));
         let found = rows.range::<&[u8]>(&start[..]..=&end[..])?.rev();
-        for row in found.take(SWEEP_COUNT_MAX) {
+        for row in found.take(MAX_SWEEP_ROWS) {
             last.push(Position(last_number(INBOX_NAME, row?.0.value())?));
         }
         for position in &last {
-            rows.remove(&named(&origin, position.0)[..])?;
+            rows.remove(&numbered_key(&origin, position.0)[..])?;
         }
     }
-    let has_more = last.len() == SWEEP_COUNT_MAX;
-    let had_watermark = !has_more && tx.open_table(ORIGIN)?.remove(&origin[..])?.is_some();
+    let has_more = last.len() == MAX_SWEEP_ROWS;
+    let had_watermark = !has_more && tx.open_table(SENDER)?.remove(&origin[..])?.is_some();
     if last.is_empty() && !had_watermark {
         return Ok(None);
     }
-    let places = last.last().copied().zip(last.first().copied());
-    record(tx, now, &forget.record(last.len(), places))?;
+    let positions = last.last().copied().zip(last.first().copied());
+    append_audit_record(tx, now, &forget.audit_record(last.len(), positions))?;
     Ok(Some((last.len() as u64, has_more)))
 }
 
-struct Tables(RedbResource);
+struct RedbInboxTables(RedbResource);
 
 impl InboxStore for RedbResource {
     type Local = LocalTransaction;
 
     fn inbox(&self) -> Option<Arc<dyn InboxTables>> {
         let is_closed = self.inner.core.try_open_inbox();
-        is_closed.then(|| Arc::new(Tables(self.clone())) as _)
+        is_closed.then(|| Arc::new(RedbInboxTables(self.clone())) as _)
     }
 
     async fn begin_deliveries(
         &self,
         origin: &Origin,
-        deliveries: &[Delivery],
-    ) -> Result<(LocalTransaction, Vec<Found>), ResourceError> {
+        deliveries: &[MessageDelivery],
+    ) -> Result<(LocalTransaction, Vec<DedupState>), ResourceError> {
         let mut tx = self.begin_local()?;
         let origin = origin_key(origin);
-        let row_key = |position: Position| named(&origin, position.0);
+        let row_key = |position: Position| numbered_key(&origin, position.0);
         for delivery in deliveries {
-            tx.lock_own(INBOX_NAME, &row_key(delivery.position)).await?;
+            tx.lock_system_row(INBOX_NAME, &row_key(delivery.position))
+                .await?;
         }
         let mut all_found = Vec::with_capacity(deliveries.len());
         {
@@ -193,7 +198,7 @@ impl InboxStore for RedbResource {
             let watermark = watermark(&snapshot, &origin)?;
             for delivery in deliveries {
                 let previous = delivery.previous.map(id_at).transpose()?;
-                all_found.push(Found {
+                all_found.push(DedupState {
                     row: id_at(delivery.position)?,
                     watermark: watermark.clone(),
                     has_previous: previous.is_none_or(|row| row.is_some()),
@@ -203,7 +208,8 @@ impl InboxStore for RedbResource {
         for (delivery, found) in deliveries.iter().zip(&all_found) {
             if found.row.is_none() {
                 let id = Bytes::copy_from_slice(&delivery.id.0);
-                tx.put_own(INBOX_NAME, &row_key(delivery.position), id).await?;
+                tx.put_system_row(INBOX_NAME, &row_key(delivery.position), id)
+                    .await?;
             }
         }
         Ok((tx, all_found))
@@ -215,20 +221,20 @@ impl InboxStore for RedbResource {
 }
 
 #[tonic::async_trait]
-impl InboxTables for Tables {
-    async fn identity(&self) -> Result<Identity, ResourceError> {
+impl InboxTables for RedbInboxTables {
+    async fn identity(&self) -> Result<ResourceIdentity, ResourceError> {
         self.0.identity(None).await
     }
 
-    async fn origins(
+    async fn senders(
         &self,
         after: Option<&Origin>,
-        count_max: usize,
-    ) -> Result<Vec<OriginStatus>, ResourceError> {
+        max_count: usize,
+    ) -> Result<Vec<SenderStatus>, ResourceError> {
         let mut after = after.cloned();
         let reading = self.0.read(move |snapshot| {
             let mut found = Vec::new();
-            while found.len() < count_max
+            while found.len() < max_count
                 && let Some(origin) = next_origin(snapshot, after.as_ref())?
             {
                 after = Some(Origin {
@@ -242,25 +248,31 @@ impl InboxTables for Tables {
         reading.await
     }
 
-    async fn raise(&self, origin: &Origin, watermark: &Watermark) -> Result<bool, ResourceError> {
+    async fn raise_watermark(
+        &self,
+        origin: &Origin,
+        watermark: &OutboxWatermark,
+    ) -> Result<bool, ResourceError> {
         let (origin, watermark) = (origin_key(origin), watermark.clone());
         self.0
-            .work(move |tx, _| keep_watermark(tx, &origin, &watermark))
+            .write_system_tables(move |tx, _| store_watermark(tx, &origin, &watermark))
             .await
     }
 
-    async fn forget(&self, forgotten: &Forget) -> Result<Option<(u64, bool)>, ResourceError> {
+    async fn forget(&self, forgotten: &ForgetRequest) -> Result<Option<(u64, bool)>, ResourceError> {
         let forgotten = forgotten.clone();
-        self.0.work(move |tx, now| forget(tx, &forgotten, now)).await
+        self.0
+            .write_system_tables(move |tx, now| forget(tx, &forgotten, now))
+            .await
     }
 
-    async fn records(
+    async fn audit_log(
         &self,
         before: Option<u64>,
-        count_max: usize,
+        max_count: usize,
     ) -> Result<Vec<(u64, String)>, ResourceError> {
         self.0
-            .read(move |snapshot| snapshot.records(before, count_max))
+            .read(move |snapshot| snapshot.audit_log(before, max_count))
             .await
     }
 

@@ -1,4 +1,4 @@
-//! Local transactions outside any global one.
+//! Local transactions that are not part of a global transaction.
 
 use std::ops::{Deref, DerefMut};
 
@@ -6,7 +6,7 @@ use super::RedbTransaction;
 use super::format::byte_count;
 use crate::resource::ResourceError;
 
-/// A local transaction outside any global one. Dropping it rolls it back.
+/// A local transaction that is not part of a global transaction. Rolls back when dropped.
 #[derive(Debug)]
 pub struct LocalTransaction(pub(super) RedbTransaction);
 
@@ -25,21 +25,23 @@ impl DerefMut for LocalTransaction {
 }
 
 impl LocalTransaction {
-    /// Commits; durable when it returns. Dropping the future after it was first polled does not stop the commit.
+    /// Commits the transaction, which is durable when this returns. Dropping the future after its first poll
+    /// does not cancel the commit.
     ///
     /// # Errors
-    /// Rolled back; after [`ResourceError::Failed`] it may have committed, which is known once the store was reopened.
+    /// On error the transaction is rolled back, except after [`ResourceError::Failed`]: it may then have
+    /// committed, which can be checked once the store has reopened.
     pub async fn commit(self) -> Result<(), ResourceError> {
-        self.0.check_votable()?;
+        self.0.check_can_commit()?;
         let store = self.0.store();
         if self.0.is_read_only() {
             return Ok(());
         }
-        let (owner, intents) = self.0.hand_over();
+        let (owner, intents) = self.0.into_intents();
         store
             .change(
                 byte_count(&intents),
-                move |rows| rows.local(owner, &intents),
+                move |rows| rows.commit_local(owner, &intents),
                 move |state, _| state.release(owner),
             )
             .await

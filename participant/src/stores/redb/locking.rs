@@ -1,5 +1,5 @@
-//! A local transaction's locks, and its end: by its own error, by an abort from outside, or by being handed
-//! to the writer.
+//! Lock acquisition for a local transaction, and the ways it ends: its own error, an external abort, or
+//! submission to the writer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,31 +8,31 @@ use bytes::Bytes;
 use futures::future::{Either, select};
 use synod_proto::ids::BranchId;
 
-use super::format::Intent;
-use super::locks::{LockKey, Owner, Requested};
+use super::format::WriteIntent;
+use super::locks::{LockKey, LockOwner, LockRequestResult};
 use super::snapshot::Snapshot;
-use super::state::Core;
+use super::state::RedbCore;
 use super::transaction::{RedbTransaction, lock_key};
-use super::{BRANCH_BYTES_MAX, Inner, LOCK_COUNT_MAX};
+use super::{MAX_BRANCH_BYTES, MAX_LOCKS, RedbInner};
 use crate::resource::{BranchContext, ResourceError};
 
 impl RedbTransaction {
     /// Locks a key. An error rolls the transaction back.
     pub(super) async fn lock(&mut self, table: &str, key: &[u8]) -> Result<LockKey, ResourceError> {
         self.check_open()?;
-        let key = lock_key(table, key).map_err(|error| self.end(error))?;
+        let key = lock_key(table, key).map_err(|error| self.fail(error))?;
         self.lock_checked(key).await
     }
 
     async fn lock_checked(&mut self, key: LockKey) -> Result<LockKey, ResourceError> {
         match self.try_lock(key).await {
             Ok(key) => Ok(key),
-            Err(error) => Err(self.end(error)),
+            Err(error) => Err(self.fail(error)),
         }
     }
 
-    /// Locks a row of one of Synod's own tables.
-    pub(super) async fn lock_own(
+    /// Locks a row in a system table.
+    pub(super) async fn lock_system_row(
         &mut self,
         table: &'static str,
         key: &[u8],
@@ -45,32 +45,32 @@ impl RedbTransaction {
         self.lock_checked(key).await
     }
 
-    /// Locks a row of one of Synod's own tables, and reads it.
-    pub(super) async fn get_own(
+    /// Locks and reads a row in a system table.
+    pub(super) async fn get_system_row(
         &mut self,
         table: &'static str,
         key: &[u8],
     ) -> Result<Option<Bytes>, ResourceError> {
-        let key = self.lock_own(table, key).await?;
+        let key = self.lock_system_row(table, key).await?;
         match &self.intents[&key] {
-            Intent::Put(value) => Ok(Some(value.clone())),
-            Intent::Delete => Ok(None),
-            Intent::Lock => self.core().snapshot()?.get(table, &key.key),
+            WriteIntent::Put(value) => Ok(Some(value.clone())),
+            WriteIntent::Delete => Ok(None),
+            WriteIntent::Lock => self.core().snapshot()?.get(table, &key.key),
         }
     }
 
-    /// Writes a row of one of Synod's own tables.
-    pub(super) async fn put_own(
+    /// Writes a row in a system table.
+    pub(super) async fn put_system_row(
         &mut self,
         table: &'static str,
         key: &[u8],
         value: Bytes,
     ) -> Result<(), ResourceError> {
-        let key = self.lock_own(table, key).await?;
-        self.write(key, Intent::Put(value))
+        let key = self.lock_system_row(table, key).await?;
+        self.write(key, WriteIntent::Put(value))
     }
 
-    /// How many rows it has locked so far.
+    /// Returns the number of rows locked so far.
     pub(super) fn intent_count(&self) -> usize {
         self.intents.len()
     }
@@ -80,16 +80,16 @@ impl RedbTransaction {
         if self.intents.contains_key(&key) {
             return Ok(key);
         }
-        if self.intents.len() >= LOCK_COUNT_MAX {
+        if self.intents.len() >= MAX_LOCKS {
             return Err(ResourceError::Invalid(format!(
-                "a branch locks at most {LOCK_COUNT_MAX} rows"
+                "a branch can lock at most {MAX_LOCKS} rows"
             )));
         }
         if !self.checked_tables.contains(&key.table) {
             self.core().snapshot()?.check_table(table)?;
             self.checked_tables.insert(key.table.clone());
         }
-        let patience = self.patience()?;
+        let timeout = self.lock_wait_limit()?;
         let (requested, woken) = {
             let mut state = self.core().state();
             if !state.is_active(self.owner) {
@@ -99,14 +99,14 @@ impl RedbTransaction {
             state.request_lock(self.owner, &key)
         };
         match (requested, woken) {
-            (Requested::Queued, Some(woken)) => self.wait(&key, woken, patience).await?,
-            (Requested::Deadlock, _) => {
+            (LockRequestResult::Queued, Some(woken)) => self.wait(&key, woken, timeout).await?,
+            (LockRequestResult::Deadlock, _) => {
                 return Err(ResourceError::Deadlock {
                     table: table.to_owned(),
                     key: key.display_key(),
                 });
             }
-            (Requested::OwnBranch(holder), _)
+            (LockRequestResult::HeldBySibling(holder), _)
                 if self.branch_id().is_some_and(|own| own.call == holder.call) =>
             {
                 return Err(ResourceError::RepeatedCall {
@@ -114,8 +114,8 @@ impl RedbTransaction {
                     key: key.display_key(),
                 });
             }
-            (Requested::OwnBranch(holder), _) => {
-                return Err(ResourceError::OwnBranch {
+            (LockRequestResult::HeldBySibling(holder), _) => {
+                return Err(ResourceError::LockedBySiblingBranch {
                     table: table.to_owned(),
                     key: key.display_key(),
                     holder,
@@ -124,7 +124,7 @@ impl RedbTransaction {
             _ => {}
         }
         self.check_unchanged(&key)?;
-        self.intents.insert(key.clone(), Intent::Lock);
+        self.intents.insert(key.clone(), WriteIntent::Lock);
         Ok(key)
     }
 
@@ -132,29 +132,29 @@ impl RedbTransaction {
         &self,
         key: &LockKey,
         woken: tokio::sync::oneshot::Receiver<()>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(), ResourceError> {
-        // Leaves the queue also when this future is dropped.
-        let waiting = Waiting {
+        // The guard leaves the queue even if this future is dropped.
+        let waiting = LockWaitGuard {
             core: self.core(),
             owner: self.owner,
         };
-        match select(woken, (self.core().options.timer)(patience)).await {
+        match select(woken, (self.core().options.timer)(timeout)).await {
             Either::Left((Ok(()), _)) => Ok(()),
             Either::Left((Err(_), _)) => Err(self.end_error()),
             Either::Right(_) if !waiting.withdraw() => Ok(()),
-            Either::Right(_) if patience < self.core().options.lock_timeout => {
+            Either::Right(_) if timeout < self.core().options.lock_timeout => {
                 Err(ResourceError::DeadlineExceeded)
             }
             Either::Right(_) => Err(ResourceError::LockTimeout {
                 table: key.table.to_string(),
                 key: key.display_key(),
-                waited: patience,
+                waited: timeout,
             }),
         }
     }
 
-    /// If the row was read before it was locked, it must not have changed since: otherwise an update in between would be lost.
+    /// Prevents lost updates: a row that was read before it was locked must not have changed in between.
     fn check_unchanged(&self, key: &LockKey) -> Result<(), ResourceError> {
         let Some(snapshot) = &self.snapshot else {
             return Ok(());
@@ -175,14 +175,14 @@ impl RedbTransaction {
         Ok(())
     }
 
-    pub(super) fn write(&mut self, key: LockKey, intent: Intent) -> Result<(), ResourceError> {
+    pub(super) fn write(&mut self, key: LockKey, intent: WriteIntent) -> Result<(), ResourceError> {
         let bytes = self.byte_count - self.intents[&key].byte_count() + intent.byte_count();
-        if bytes > BRANCH_BYTES_MAX {
-            let what = "values that one branch writes";
-            return Err(self.end(ResourceError::TooLarge {
+        if bytes > MAX_BRANCH_BYTES {
+            let what = "values written by one branch";
+            return Err(self.fail(ResourceError::TooLarge {
                 what,
                 bytes,
-                bytes_max: BRANCH_BYTES_MAX,
+                max_bytes: MAX_BRANCH_BYTES,
             }));
         }
         self.byte_count = bytes;
@@ -190,8 +190,8 @@ impl RedbTransaction {
         Ok(())
     }
 
-    /// How long a lock may be waited for from now on.
-    fn patience(&self) -> Result<Duration, ResourceError> {
+    /// Returns the maximum time to wait for a lock, given the lock timeout and the deadline.
+    fn lock_wait_limit(&self) -> Result<Duration, ResourceError> {
         let core = self.core();
         let Some(context) = &self.branch else {
             return Ok(core.options.lock_timeout);
@@ -217,8 +217,8 @@ impl RedbTransaction {
         }
     }
 
-    /// Rolls back, at once: the locks pass on.
-    pub(super) fn end(&mut self, error: ResourceError) -> ResourceError {
+    /// Rolls back immediately because of `error`, releasing the locks.
+    pub(super) fn fail(&mut self, error: ResourceError) -> ResourceError {
         self.ended = Some(error.to_string());
         self.roll_back();
         error
@@ -231,13 +231,13 @@ impl RedbTransaction {
             .roll_back(self.owner, self.branch_id().as_ref());
     }
 
-    /// Why the local transaction was ended from outside.
+    /// Returns the error for a transaction that was ended externally.
     fn end_error(&self) -> ResourceError {
-        let error = self.core().state().end_error();
+        let error = self.core().state().closed_error();
         match (error, self.branch_id()) {
             (Some(error), _) => error,
             (None, Some(branch)) => ResourceError::Aborted { branch },
-            // The store failed and was reopened meanwhile.
+            // The store failed and has since been reopened.
             (None, None) => ResourceError::RolledBack {
                 cause: "the store was reopened".into(),
             },
@@ -248,15 +248,15 @@ impl RedbTransaction {
         self.branch.as_ref().map(|context| context.branch)
     }
 
-    pub(super) fn core(&self) -> &Core {
+    pub(super) fn core(&self) -> &RedbCore {
         &self.store.core
     }
 
-    pub(super) fn store(&self) -> Arc<Inner> {
+    pub(super) fn store(&self) -> Arc<RedbInner> {
         self.store.clone()
     }
 
-    pub(super) fn is_of(&self, store: &Arc<Inner>) -> bool {
+    pub(super) fn belongs_to(&self, store: &Arc<RedbInner>) -> bool {
         Arc::ptr_eq(&self.store, store)
     }
 
@@ -266,9 +266,9 @@ impl RedbTransaction {
 
     /// Checks that the transaction can be prepared or committed. After an error the caller drops it, which rolls it
     /// back.
-    pub(super) fn check_votable(&self) -> Result<(), ResourceError> {
+    pub(super) fn check_can_commit(&self) -> Result<(), ResourceError> {
         self.check_open()?;
-        self.patience()?;
+        self.lock_wait_limit()?;
         if self.core().state().is_active(self.owner) {
             Ok(())
         } else {
@@ -276,14 +276,14 @@ impl RedbTransaction {
         }
     }
 
-    /// Whether the transaction has neither written nor locked anything.
+    /// Returns whether the transaction has neither written nor locked anything.
     pub(super) fn is_read_only(&self) -> bool {
         self.intents.is_empty()
     }
 
-    /// Hands the changes to the writer, which then ends the owner.
-    pub(super) fn hand_over(mut self) -> (Owner, Vec<(LockKey, Intent)>) {
-        self.is_handed_over = true;
+    /// Returns the write intents for the writer, which becomes responsible for releasing the locks.
+    pub(super) fn into_intents(mut self) -> (LockOwner, Vec<(LockKey, WriteIntent)>) {
+        self.is_submitted = true;
         (
             self.owner,
             std::mem::take(&mut self.intents).into_iter().collect(),
@@ -291,20 +291,20 @@ impl RedbTransaction {
     }
 }
 
-/// A place in a lock's queue.
-struct Waiting<'a> {
-    core: &'a Core,
-    owner: Owner,
+/// Guard that removes an owner from a lock's wait queue when dropped.
+struct LockWaitGuard<'a> {
+    core: &'a RedbCore,
+    owner: LockOwner,
 }
 
-impl Waiting<'_> {
-    /// `false` if the lock was granted meanwhile.
+impl LockWaitGuard<'_> {
+    /// Leaves the queue. Returns `false` if the lock was granted in the meantime.
     fn withdraw(&self) -> bool {
         self.core.state().withdraw(self.owner)
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for LockWaitGuard<'_> {
     fn drop(&mut self) {
         self.withdraw();
     }

@@ -1,9 +1,9 @@
-//! Row locks, in memory: who holds which, who waits for which, in which order.
+//! In-memory row lock table with FIFO wait queues and deadlock detection.
 //!
-//! This module is pure bookkeeping: `locking.rs` waits, and `state.rs` wakes the waiters, first come, first
-//! served. Every wait is checked for a cycle before it begins. So a deadlock within one store ends at once, and its
-//! only victim is the transaction that would have closed the cycle. A deadlock across stores ends by the lock timeout
-//! or the deadline.
+//! This module only does the bookkeeping: `locking.rs` waits, and `state.rs` wakes the waiters. Every wait is
+//! checked for a cycle in the wait-for graph before it begins. A deadlock within one store is therefore
+//! detected immediately, and its only victim is the transaction that would close the cycle. A deadlock across
+//! stores is broken by the lock timeout or the deadline.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -14,7 +14,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use synod_proto::ids::{BranchId, Gtid};
 
-/// A row, whether it exists or not.
+/// Identifies a lockable row, which need not exist.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct LockKey {
     pub(super) table: Arc<str>,
@@ -22,10 +22,10 @@ pub(super) struct LockKey {
 }
 
 impl LockKey {
-    /// The key for people.
+    /// Formats the key for error messages.
     pub(super) fn display_key(&self) -> String {
-        const SHOWN_BYTES_MAX: usize = 64;
-        let shown = &self.key[..self.key.len().min(SHOWN_BYTES_MAX)];
+        const MAX_SHOWN_BYTES: usize = 64;
+        let shown = &self.key[..self.key.len().min(MAX_SHOWN_BYTES)];
         match std::str::from_utf8(shown) {
             Ok(text) if text.chars().all(|c| !c.is_control()) => text.to_owned(),
             _ => shown.iter().fold(String::from("0x"), |mut out, byte| {
@@ -36,67 +36,67 @@ impl LockKey {
     }
 }
 
-/// The number of a local transaction in this process. A prepared branch that is found when the store opens gets one,
-/// too.
+/// Process-local id of a transaction that owns locks. Prepared branches recovered when the store opens also
+/// get one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Owner(pub(super) u64);
+pub(super) struct LockOwner(pub(super) u64);
 
-/// What became of a request for a lock.
+/// Result of a lock request.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Requested {
-    /// The lock is held now, or was already.
+pub(super) enum LockRequestResult {
+    /// The lock was granted or was already held.
     Granted,
-    /// In the queue; `release` will name the owner once it is granted.
+    /// The owner is waiting. `release` returns it when the lock is granted.
     Queued,
     /// Waiting would close a cycle. Nothing was queued.
     Deadlock,
     /// The lock is held by another branch of the same global transaction. Nothing was queued.
-    OwnBranch(BranchId),
+    HeldBySibling(BranchId),
 }
 
 #[derive(Debug)]
-struct Lock {
-    holder: Owner,
-    queue: VecDeque<Owner>,
+struct RowLock {
+    holder: LockOwner,
+    queue: VecDeque<LockOwner>,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Locks {
-    locks: BTreeMap<LockKey, Lock>,
-    held: BTreeMap<Owner, BTreeSet<LockKey>>,
-    waiting: BTreeMap<Owner, LockKey>,
+pub(super) struct RowLockTable {
+    locks: BTreeMap<LockKey, RowLock>,
+    held: BTreeMap<LockOwner, BTreeSet<LockKey>>,
+    waiting: BTreeMap<LockOwner, LockKey>,
     /// Owners that are branches of global transactions.
-    branches: BTreeMap<Owner, BranchId>,
+    branches: BTreeMap<LockOwner, BranchId>,
 }
 
-impl Locks {
-    /// Declares that an owner works for a branch.
-    pub(super) fn enlist(&mut self, owner: Owner, branch: BranchId) {
+impl RowLockTable {
+    /// Associates an owner with a branch.
+    pub(super) fn enlist(&mut self, owner: LockOwner, branch: BranchId) {
         self.branches.insert(owner, branch);
     }
 
-    /// Asks for a lock. An owner waits for at most one lock at a time.
-    pub(super) fn request(&mut self, owner: Owner, key: &LockKey) -> Requested {
+    /// Requests a lock. An owner waits for at most one lock at a time.
+    pub(super) fn request(&mut self, owner: LockOwner, key: &LockKey) -> LockRequestResult {
         assert!(
             !self.waiting.contains_key(&owner),
             "a local transaction waits for one lock at a time"
         );
         let holder = match self.locks.entry(key.clone()) {
             Entry::Vacant(vacant) => {
-                vacant.insert(Lock {
+                vacant.insert(RowLock {
                     holder: owner,
                     queue: VecDeque::new(),
                 });
                 self.held.entry(owner).or_default().insert(key.clone());
-                return Requested::Granted;
+                return LockRequestResult::Granted;
             }
             Entry::Occupied(occupied) => occupied.get().holder,
         };
         if holder == owner {
-            return Requested::Granted;
+            return LockRequestResult::Granted;
         }
-        if let Some(refused) = self.check_wait(owner, holder) {
-            return refused;
+        if let Some(rejected) = self.check_wait(owner, holder) {
+            return rejected;
         }
         self.locks
             .get_mut(key)
@@ -104,37 +104,39 @@ impl Locks {
             .queue
             .push_back(owner);
         self.waiting.insert(owner, key.clone());
-        Requested::Queued
+        LockRequestResult::Queued
     }
 
-    /// Follows the chain of waits from `holder`. An owner waits for one lock at most and a lock has one holder, so the
-    /// chain has no branches. Owners that queue before us wait for the same holder, so they need no check of their own.
-    fn check_wait(&self, owner: Owner, holder: Owner) -> Option<Requested> {
+    /// Detects a deadlock by following the wait-for graph from `holder`. An owner waits for at most one lock
+    /// and a lock has one holder, so the path never forks. Owners ahead in the queue wait for the same holder
+    /// and need no separate check.
+    fn check_wait(&self, owner: LockOwner, holder: LockOwner) -> Option<LockRequestResult> {
         let gtid = self.gtid(owner);
         let mut next = holder;
         loop {
             if next == owner {
-                return Some(Requested::Deadlock);
+                return Some(LockRequestResult::Deadlock);
             }
-            // A branch of the same global transaction keeps its locks until the outcome, which waits for us:
-            // a cycle through the coordinator.
+            // A branch of the same global transaction holds its locks until the outcome, which needs this
+            // branch's vote: a cycle through the coordinator.
             if gtid.is_some() && self.gtid(next) == gtid {
                 return Some(if next == holder {
-                    Requested::OwnBranch(self.branches[&next])
+                    LockRequestResult::HeldBySibling(self.branches[&next])
                 } else {
-                    Requested::Deadlock
+                    LockRequestResult::Deadlock
                 });
             }
             next = self.locks[self.waiting.get(&next)?].holder;
         }
     }
 
-    fn gtid(&self, owner: Owner) -> Option<Gtid> {
+    fn gtid(&self, owner: LockOwner) -> Option<Gtid> {
         self.branches.get(&owner).map(|branch| branch.gtid)
     }
 
-    /// Leaves the queue. `false` if the owner was not waiting (it was granted the lock, or never queued).
-    pub(super) fn withdraw(&mut self, owner: Owner) -> bool {
+    /// Removes the owner from its wait queue. Returns `false` if it was not waiting, because it was granted
+    /// the lock or never queued.
+    pub(super) fn withdraw(&mut self, owner: LockOwner) -> bool {
         let Some(key) = self.waiting.remove(&owner) else {
             return false;
         };
@@ -143,8 +145,9 @@ impl Locks {
         true
     }
 
-    /// Ends an owner: it leaves the queue, and its locks pass to those who wait for them. Returns the new holders.
-    pub(super) fn release(&mut self, owner: Owner) -> Vec<Owner> {
+    /// Removes the owner from its wait queue and passes its locks to the next waiters. Returns the new
+    /// holders.
+    pub(super) fn release(&mut self, owner: LockOwner) -> Vec<LockOwner> {
         self.withdraw(owner);
         self.branches.remove(&owner);
         let mut granted = Vec::new();
@@ -165,7 +168,7 @@ impl Locks {
         granted
     }
 
-    /// How many locks are held, and how many owners wait.
+    /// Returns the number of held locks and the number of waiting owners.
     pub(super) fn counts(&self) -> (usize, usize) {
         (self.locks.len(), self.waiting.len())
     }
@@ -173,7 +176,7 @@ impl Locks {
 
 #[cfg(test)]
 mod tests {
-    use super::Requested::{Deadlock, Granted, OwnBranch, Queued};
+    use super::LockRequestResult::{Deadlock, Granted, HeldBySibling, Queued};
     use super::*;
     use proptest::prelude::*;
     use synod_proto::ids::{CallId, ExecutionId, UnixMillis};
@@ -193,13 +196,13 @@ mod tests {
         }
     }
 
-    const A: Owner = Owner(1);
-    const B: Owner = Owner(2);
-    const C: Owner = Owner(3);
+    const A: LockOwner = LockOwner(1);
+    const B: LockOwner = LockOwner(2);
+    const C: LockOwner = LockOwner(3);
 
     #[test]
-    fn waiters_are_served_in_their_order() {
-        let mut locks = Locks::default();
+    fn waiters_are_granted_in_fifo_order() {
+        let mut locks = RowLockTable::default();
         assert_eq!(
             [A, A, B, C].map(|owner| locks.request(owner, &key("x"))),
             [Granted, Granted, Queued, Queued]
@@ -211,8 +214,8 @@ mod tests {
     }
 
     #[test]
-    fn who_gives_up_waiting_is_never_granted_the_lock() {
-        let mut locks = Locks::default();
+    fn withdrawn_waiter_is_never_granted_the_lock() {
+        let mut locks = RowLockTable::default();
         assert_eq!(
             [A, B, C].map(|owner| locks.request(owner, &key("x"))),
             [Granted, Queued, Queued]
@@ -224,7 +227,7 @@ mod tests {
 
     #[test]
     fn the_request_that_closes_a_cycle_is_the_victim() {
-        let mut locks = Locks::default();
+        let mut locks = RowLockTable::default();
         assert_eq!(locks.request(A, &key("x")), Granted);
         assert_eq!(locks.request(B, &key("y")), Granted);
         assert_eq!(locks.request(C, &key("z")), Granted);
@@ -236,9 +239,9 @@ mod tests {
     }
 
     #[test]
-    fn a_cycle_that_forms_through_the_queue_is_seen_too() {
+    fn cycle_formed_through_the_queue_is_detected() {
         // B queues behind A for x and then holds it; C, next in the queue, then waits for B.
-        let mut locks = Locks::default();
+        let mut locks = RowLockTable::default();
         assert_eq!(locks.request(A, &key("x")), Granted);
         assert_eq!(locks.request(C, &key("y")), Granted);
         assert_eq!(locks.request(B, &key("x")), Queued);
@@ -247,41 +250,43 @@ mod tests {
         assert_eq!(locks.request(B, &key("y")), Deadlock);
     }
 
-    /// Traps C15: the other branch keeps its locks until the outcome, and the outcome waits for this branch.
+    /// C15: the other branch holds its locks until the outcome, which needs this branch's vote.
     #[test]
-    fn c15_a_branch_does_not_wait_for_another_of_its_own_transaction() {
-        let mut locks = Locks::default();
+    fn c15_branch_never_waits_for_a_sibling_branch() {
+        let mut locks = RowLockTable::default();
         locks.enlist(A, branch(7, 1));
         locks.enlist(B, branch(8, 2));
         locks.enlist(C, branch(7, 3));
         assert_eq!(locks.request(A, &key("x")), Granted);
-        assert_eq!(locks.request(C, &key("x")), OwnBranch(branch(7, 1)));
-        // Through a stranger as well: B waits for A, which cannot finish before C votes.
+        assert_eq!(locks.request(C, &key("x")), HeldBySibling(branch(7, 1)));
+        // The cycle can also pass through another transaction: B waits for A, which cannot finish before C
+        // votes.
         assert_eq!(locks.request(B, &key("y")), Granted);
         assert_eq!(locks.request(B, &key("x")), Queued);
         assert_eq!(locks.request(C, &key("y")), Deadlock);
     }
 
     proptest! {
-        /// Whatever is asked and given up: as long as the holders end one after the other, everybody is served.
+        /// For any sequence of requests and withdrawals, every waiter is served as long as the holders
+        /// eventually finish.
         #[test]
-        fn nobody_waits_for_ever(steps in proptest::collection::vec((0..6u64, 0..4usize, 0..10u8), 1..80)) {
+        fn no_waiter_blocks_forever(steps in proptest::collection::vec((0..6u64, 0..4usize, 0..10u8), 1..80)) {
             let keys = [key("a"), key("b"), key("c"), key("d")];
-            let mut locks = Locks::default();
+            let mut locks = RowLockTable::default();
             for (owner, at, action) in steps {
-                let owner = Owner(owner);
+                let owner = LockOwner(owner);
                 match action {
                     0 => { locks.release(owner); }
                     1 => { locks.withdraw(owner); }
                     _ if locks.waiting.contains_key(&owner) => {}
                     _ => if locks.request(owner, &keys[at]) == Deadlock { locks.release(owner); },
                 }
-                // Somebody who waits for nobody must exist among the holders, else the store has stopped.
+                // At least one holder must not be waiting; otherwise the store is deadlocked.
                 let is_free = |owner| !locks.waiting.contains_key(owner);
                 prop_assert!(locks.held.is_empty() || locks.held.keys().any(is_free));
             }
             for _ in 0..6 {
-                let is_free = |owner: &&Owner| !locks.waiting.contains_key(owner);
+                let is_free = |owner: &&LockOwner| !locks.waiting.contains_key(owner);
                 let Some(free) = locks.held.keys().find(is_free).copied() else { break };
                 locks.release(free);
             }

@@ -1,39 +1,41 @@
-//! The embedded store: one redb file, no server. The default resource manager.
+//! The default resource manager: an embedded key-value store in a single redb file.
 //!
-//! redb has one writer, so a branch does not hold a write transaction open between prepare and commit. Its writes are
-//! kept in memory under locks on their keys. `prepare` stores them as one durable *intent* row; `commit` applies that
-//! row and writes a *marker* row in one more durable commit. Concurrent branches share redb commits: one writer thread
-//! commits all queued changes together.
+//! redb allows only one writer, so a branch cannot keep a write transaction open between prepare and commit.
+//! Instead, its writes are buffered in memory under row locks. `prepare` stores them durably as one *intent*
+//! row, and `commit` applies that row and writes a *commit marker* in a second durable commit. A single
+//! writer thread applies all queued changes in one redb transaction (group commit).
 //!
 //! # Isolation
-//! Rows are byte keys and byte values in named tables.
-//! - A write, and [`get_for_update`](RedbTransaction::get_for_update), lock the row until the branch's outcome has
-//!   taken effect, also over a restart of the process. Who came first gets the lock first. A wait ends at the lock
-//!   timeout or the branch's deadline. A deadlock within the store ends at once, with one victim; a deadlock across
-//!   stores ends by the lock timeout.
-//! - [`get`](RedbTransaction::get) and [`scan`](RedbTransaction::scan) take no lock and never wait. They read
-//!   one snapshot of committed rows, taken at the first of them, merged with the transaction's own writes.
-//! - So there are no dirty reads, no unrepeatable reads and **no lost updates**: if a key was read (or scanned over)
-//!   without a lock, and has changed before it is locked, the lock fails with
+//! Data is stored in named tables with byte keys and byte values.
+//! - Writes and [`get_for_update`](RedbTransaction::get_for_update) lock the row until the branch commits or
+//!   rolls back, even across a process restart. Locks are granted in FIFO order, and a wait is bounded by the
+//!   lock timeout and the branch's deadline. A deadlock within the store is detected immediately and has one
+//!   victim; a deadlock across stores is broken by the lock timeout.
+//! - [`get`](RedbTransaction::get) and [`scan`](RedbTransaction::scan) take no locks and never block on one.
+//!   They read a snapshot of committed rows, taken at the first such read, merged with the transaction's own
+//!   writes.
+//! - There are no dirty reads, no non-repeatable reads and **no lost updates**: if a key that was read or
+//!   scanned without a lock has changed by the time it is locked, locking fails with
 //!   [`Conflict`](crate::resource::ResourceError::Conflict).
-//! - There **is** write skew: two transactions may each read what the other writes, if neither locks what it
-//!   reads. And there are **phantoms**: no range locks; a row that another transaction inserts into a scanned
-//!   range is not prevented. Lock one agreed key (a parent row) where such a rule must hold.
-//! - Until a committed transaction's outcome has reached the store, plain reads see the old rows, and `get_for_update`
-//!   waits.
+//! - **Write skew** is possible: two transactions can each read what the other writes, unless they lock what
+//!   they read. **Phantoms** are possible too, because there are no range locks to prevent inserts into a
+//!   scanned range. To protect such an invariant, lock a designated key, such as a parent row.
+//! - Until a transaction's commit has been delivered to the store, plain reads return the old rows and
+//!   `get_for_update` blocks.
 //!
-//! A transaction that only read plainly votes [read-only](crate::resource::Prepared::ReadOnly); one that
-//! locked anything votes to commit.
+//! A transaction that made only plain reads votes [read-only](crate::resource::PrepareResult::ReadOnly); one that
+//! took any lock votes to commit.
 //!
 //! # Durability and failure
-//! Every vote and every acknowledgement follows a redb commit that is on disk. After a failed write or sync the store
-//! closes itself and answers [`Failed`](crate::resource::ResourceError::Failed), until it has read everything back from the file.
-//! It tries that every second: a disk that was full may have room again. Only the store may write to the file's tables.
+//! Every commit vote and acknowledgement is preceded by a synced redb commit. After a failed write or sync,
+//! the store closes itself and returns [`Failed`](crate::resource::ResourceError::Failed) until it has
+//! reloaded its state from the file. It tries that every second, so it recovers when space is freed on a full
+//! disk. The file's tables must only be written through the store.
 //!
 //! # Limits
-//! A key has at most [`KEY_BYTES_MAX`] bytes, and a value [`VALUE_BYTES_MAX`]. All values that a branch writes have
-//! at most [`BRANCH_BYTES_MAX`] bytes together, and it locks at most [`LOCK_COUNT_MAX`] keys. One process at a time
-//! opens the file.
+//! A key is limited to [`MAX_KEY_BYTES`] bytes and a value to [`MAX_VALUE_BYTES`]. A branch can write at most
+//! [`MAX_BRANCH_BYTES`] bytes of values and lock at most [`MAX_LOCKS`] keys. Only one process at a time
+//! can open the file.
 
 mod file;
 mod format;
@@ -57,44 +59,45 @@ use ::redb::{Database, StorageBackend, WriteTransaction};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use synod_proto::environment::WallClock;
-use synod_proto::ids::{BranchId, FencingToken, Gtid, Lineage, UnixMillis};
+use synod_proto::ids::{BranchId, ClusterId, FencingToken, Gtid, UnixMillis};
 
 use crate::resource::{
-    BranchContext, BranchState, Effect, FencingStore, Identity, InDoubtBranch, Prepared, ResourceError,
-    ResourceManager, Watermark,
+    BranchContext, BranchState, FencingStore, FinishResult, InDoubtBranch, PrepareResult, ResourceError,
+    ResourceIdentity, ResourceManager, Watermark,
 };
-use crate::stores::{RESTORES, Rebind, check_lineage};
+use crate::stores::{RESTORE_COUNT_KEY, Rebind, check_cluster_id};
 use file::open_error;
 use format::{PreparedRow, byte_count};
-use rows::{Rows, WriteError};
+use rows::{RedbWriteBatch, WriteError};
 use snapshot::next_watermark;
-use state::{Core, Opener, Stage, State};
+use state::{OpenDatabaseFn, RedbBranchPhase, RedbCore, RedbState};
 use tokio::sync::oneshot;
-use writer::{Reply, Request, Work, Writer};
+use writer::{ClosureJob, RedbWriter, ResultSender, WriterRequest};
 
 pub use file::RedbFile;
 pub use local::LocalTransaction;
-pub use snapshot::{Row, SCAN_ROWS_MAX, Snapshot};
-pub use transaction::{Inserted, RedbTransaction};
+pub use snapshot::{MAX_SCAN_ROWS, Row, Snapshot};
+pub use transaction::{InsertResult, RedbTransaction};
 
-/// The longest table name, in bytes.
-pub const TABLE_BYTES_MAX: usize = 64;
-/// The longest key, in bytes: keys are kept in memory as locks.
-pub const KEY_BYTES_MAX: usize = 2 << 10;
-/// The longest value, in bytes: it is written twice, as an intent and as a row.
-pub const VALUE_BYTES_MAX: usize = 8 << 20;
-/// The most bytes of values that one branch writes: they are one row between prepare and commit.
-pub const BRANCH_BYTES_MAX: usize = 16 << 20;
-/// The most keys that one branch locks.
-pub const LOCK_COUNT_MAX: usize = 16 << 10;
+/// Maximum length of a table name, in bytes.
+pub const MAX_TABLE_BYTES: usize = 64;
+/// Maximum length of a key, in bytes. Locked keys are held in memory.
+pub const MAX_KEY_BYTES: usize = 2 << 10;
+/// Maximum length of a value, in bytes. Each value is written twice: as an intent and as a row.
+pub const MAX_VALUE_BYTES: usize = 8 << 20;
+/// Maximum total size of the values written by one branch, in bytes. They are stored in a single row between
+/// prepare and commit.
+pub const MAX_BRANCH_BYTES: usize = 16 << 20;
+/// Maximum number of keys locked by one branch.
+pub const MAX_LOCKS: usize = 16 << 10;
 
-const _: () = assert!(VALUE_BYTES_MAX <= BRANCH_BYTES_MAX);
+const _: () = assert!(MAX_VALUE_BYTES <= MAX_BRANCH_BYTES);
 const _: () = assert!(
-    BRANCH_BYTES_MAX + LOCK_COUNT_MAX * (KEY_BYTES_MAX + TABLE_BYTES_MAX + 16) < 64 << 20,
-    "a prepared row stays small for redb"
+    MAX_BRANCH_BYTES + MAX_LOCKS * (MAX_KEY_BYTES + MAX_TABLE_BYTES + 16) < 64 << 20,
+    "a prepared row must stay small enough for redb"
 );
 
-/// How to open a store. Every option has a default that is right for most.
+/// Options for opening a [`RedbResource`].
 #[derive(Clone)]
 pub struct RedbOptions {
     name: Option<String>,
@@ -102,14 +105,15 @@ pub struct RedbOptions {
     cache_bytes: usize,
     quick_repair: bool,
     clock: WallClock,
-    timer: Timer,
+    timer: TimerFn,
     random: RandomSource,
     is_inline: bool,
 }
 
-type Timer = Arc<dyn Fn(Duration) -> BoxFuture<'static, ()> + Send + Sync>;
-/// [`Rows::commit`] or [`Rows::abort`].
-type Finish = fn(&mut Rows<'_>, &BranchId) -> Result<Result<Effect, ResourceError>, WriteError>;
+type TimerFn = Arc<dyn Fn(Duration) -> BoxFuture<'static, ()> + Send + Sync>;
+/// [`RedbWriteBatch::commit`] or [`RedbWriteBatch::abort`].
+type PhaseTwoFn =
+    fn(&mut RedbWriteBatch<'_>, &BranchId) -> Result<Result<FinishResult, ResourceError>, WriteError>;
 type RandomSource = Arc<dyn Fn(&mut [u8]) -> std::io::Result<()> + Send + Sync>;
 
 impl Default for RedbOptions {
@@ -142,37 +146,40 @@ impl std::fmt::Debug for RedbOptions {
 }
 
 impl RedbOptions {
-    /// What people [call](ResourceManager::name) the database; by default `wallets` where the file is `wallets.redb`.
+    /// Sets the database's [display name](ResourceManager::name). Defaults to the file stem, such as
+    /// `wallets` for `wallets.redb`.
     #[must_use]
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
         self
     }
 
-    /// The longest wait for one lock; 5 s by default. A branch's deadline ends it earlier.
+    /// Sets the maximum wait for a single lock. Defaults to 5 s. The branch's deadline also limits the wait.
     #[must_use]
     pub fn lock_timeout(mut self, lock_timeout: Duration) -> Self {
         self.lock_timeout = lock_timeout;
         self
     }
 
-    /// The size of redb's page cache in bytes; 64 MiB by default.
+    /// Sets the size of redb's page cache in bytes. Defaults to 64 MiB.
     #[must_use]
     pub fn cache_bytes(mut self, cache_bytes: usize) -> Self {
         self.cache_bytes = cache_bytes;
         self
     }
 
-    /// Whether every commit also saves redb's allocator state, so that opening after a kill is immediate; on
-    /// by default. Costs a write of about 1/16,000 of the file's size per commit: turn it off for files of
-    /// many gigabytes, and opening after a kill reads the whole file.
+    /// Sets whether every commit also saves redb's allocator state, which makes opening after a crash
+    /// immediate. Enabled by default.
+    ///
+    /// Each commit then writes an extra 1/16,000 or so of the file's size. Disable this for files of many
+    /// gigabytes; opening after a crash then reads the whole file.
     #[must_use]
     pub fn quick_repair(mut self, quick_repair: bool) -> Self {
         self.quick_repair = quick_repair;
         self
     }
 
-    /// The wall clock that deadlines are compared with; the system's by default.
+    /// Sets the wall clock used for deadlines. Defaults to the system clock.
     #[cfg(feature = "simulation")]
     #[doc(hidden)]
     #[must_use]
@@ -181,7 +188,8 @@ impl RedbOptions {
         self
     }
 
-    /// The timer that ends the wait for a lock: its future is ready after this time. Tokio's timer by default.
+    /// Sets the timer for lock timeouts: a function whose future completes after the given duration. Defaults
+    /// to tokio's timer.
     #[cfg(feature = "simulation")]
     #[doc(hidden)]
     #[must_use]
@@ -193,8 +201,8 @@ impl RedbOptions {
         self
     }
 
-    /// Where the random identity of a new file comes from; the operating system by default. Only for simulations that must be repeatable: two
-    /// databases must never have the same identity.
+    /// Sets the source of randomness for a new file's resource id. Defaults to the operating system. Use this
+    /// only in deterministic simulations: two databases must never have the same id.
     #[cfg(feature = "simulation")]
     #[doc(hidden)]
     #[must_use]
@@ -206,9 +214,9 @@ impl RedbOptions {
         self
     }
 
-    /// Uses no threads: every operation is completed at the first poll of its future, except that a wait for a lock stays pending. Needs no
-    /// tokio runtime if [`timer`](Self::timer) is set. It blocks on the disk, and branches do not share syncs: for simulations and tools, not
-    /// for servers.
+    /// Runs all operations on the caller's thread. Every future completes on its first poll, unless it waits
+    /// for a lock. No tokio runtime is needed if [`timer`](Self::timer) is set. This blocks on disk I/O and
+    /// disables group commit, so it is meant for simulations and tools, not servers.
     #[cfg(feature = "simulation")]
     #[doc(hidden)]
     #[must_use]
@@ -217,12 +225,12 @@ impl RedbOptions {
         self
     }
 
-    /// Opens the store in this file, which is made if it does not exist. Blocks while redb repairs a file
-    /// whose process was killed.
+    /// Opens the store at `path`, creating the file if it does not exist. Blocks while redb recovers a file
+    /// after a crash.
     ///
     /// # Errors
-    /// [`ResourceError::AlreadyOpen`] by another process or handle; [`ResourceError::Open`] when the file
-    /// cannot be opened or is not redb's.
+    /// - [`ResourceError::AlreadyOpen`] if another process or handle has the file open.
+    /// - [`ResourceError::Open`] if the file cannot be opened or is not a redb database.
     pub fn open(mut self, path: impl AsRef<Path>) -> Result<RedbResource, ResourceError> {
         let path = path.as_ref().to_owned();
         if self.name.is_none() {
@@ -236,11 +244,11 @@ impl RedbOptions {
         }))
     }
 
-    /// Opens the store on a storage of one's own, a simulated disk for example. `backend` is called again by
-    /// [`RedbResource::reopen`], and then returns the same storage.
+    /// Opens the store on a custom storage backend, such as a simulated disk. [`RedbResource::reopen`] calls
+    /// `backend` again, and it must return the same storage.
     ///
     /// # Errors
-    /// As for [`open`](Self::open).
+    /// Same as [`open`](Self::open).
     pub fn open_backend<B: StorageBackend>(
         self,
         backend: impl Fn() -> B + Send + Sync + 'static,
@@ -251,20 +259,22 @@ impl RedbOptions {
             builder.set_cache_size(cache_bytes);
             builder
                 .create_with_backend(backend())
-                .map_err(|error| open_error("the storage", error))
+                .map_err(|error| open_error("the storage backend", error))
         }))
     }
 
-    fn start(self, opener: Opener) -> Result<RedbResource, ResourceError> {
-        RedbResource::start(Core::new(self, opener)?)
+    fn start(self, opener: OpenDatabaseFn) -> Result<RedbResource, ResourceError> {
+        RedbResource::start(RedbCore::new(self, opener)?)
     }
 }
 
-/// A redb file as a resource manager. The [module](self) says what it guarantees. Cheap to clone: clones are handles to
-/// the same store; the file is closed when the last one, and the last local transaction, is dropped.
+/// Resource manager for a redb file. See the [module documentation](self) for its guarantees.
+///
+/// Clones are cheap handles to the same store. The file is closed when the last handle and the last local
+/// transaction are dropped.
 #[derive(Clone)]
 pub struct RedbResource {
-    inner: Arc<Inner>,
+    inner: Arc<RedbInner>,
 }
 
 impl std::fmt::Debug for RedbResource {
@@ -275,22 +285,24 @@ impl std::fmt::Debug for RedbResource {
     }
 }
 
-struct Inner {
-    core: Arc<Core>,
-    writer: Writer,
+struct RedbInner {
+    core: Arc<RedbCore>,
+    writer: RedbWriter,
 }
 
-impl Inner {
-    /// Lets the writer change rows with `work`. When the change is durable, `settle` updates the state in memory. Both
-    /// happen even if this future is dropped.
+impl RedbInner {
+    /// Queues `work` for the writer. Once the change is durable, `settle` updates the in-memory state. Both
+    /// run even if this future is dropped.
     async fn change<T: Send + 'static>(
         &self,
         byte_count: usize,
-        work: impl FnOnce(&mut Rows<'_>) -> Result<Result<T, ResourceError>, WriteError> + Send + 'static,
-        settle: impl FnOnce(&mut State, &Result<T, ResourceError>) + Send + 'static,
+        work: impl FnOnce(&mut RedbWriteBatch<'_>) -> Result<Result<T, ResourceError>, WriteError>
+        + Send
+        + 'static,
+        settle: impl FnOnce(&mut RedbState, &Result<T, ResourceError>) + Send + 'static,
     ) -> Result<T, ResourceError> {
-        let job = |reply: Reply<T>| {
-            Request::Job(Box::new(Work {
+        let job = |reply: ResultSender<T>| {
+            WriterRequest::WriteJob(Box::new(ClosureJob {
                 byte_count,
                 work: Some(work),
                 settle: Some(settle),
@@ -301,24 +313,27 @@ impl Inner {
         self.call(job).await
     }
 
-    async fn finish(&self, branch: BranchId, finish: Finish) -> Result<Effect, ResourceError> {
-        let settle = move |state: &mut State, effect: &Result<Effect, _>| {
-            if let Ok(Effect::Applied) = effect {
+    async fn finish(&self, branch: BranchId, finish: PhaseTwoFn) -> Result<FinishResult, ResourceError> {
+        let settle = move |state: &mut RedbState, effect: &Result<FinishResult, _>| {
+            if let Ok(FinishResult::Applied) = effect {
                 state.on_finished(&branch);
             }
         };
         self.change(0, move |rows| finish(rows, &branch), settle).await
     }
 
-    async fn call<T>(&self, request: impl FnOnce(Reply<T>) -> Request) -> Result<T, ResourceError> {
-        let (reply, answer) = oneshot::channel();
-        self.writer.take(&self.core, request(reply));
-        answer
+    async fn call<T>(
+        &self,
+        request: impl FnOnce(ResultSender<T>) -> WriterRequest,
+    ) -> Result<T, ResourceError> {
+        let (reply, response) = oneshot::channel();
+        self.writer.submit(&self.core, request(reply));
+        response
             .await
-            .unwrap_or_else(|_| Err(self.core.state().end_error().unwrap_or(ResourceError::Closed)))
+            .unwrap_or_else(|_| Err(self.core.state().closed_error().unwrap_or(ResourceError::Closed)))
     }
 
-    /// Runs a read of many pages on a thread that may block.
+    /// Runs a potentially long read on a blocking thread.
     async fn read<T: Send + 'static>(
         &self,
         read: impl FnOnce() -> Result<T, ResourceError> + Send + 'static,
@@ -332,74 +347,80 @@ impl Inner {
 }
 
 impl RedbResource {
-    /// Opens the store in this file with default [options](RedbOptions), and makes it if it does not exist.
+    /// Opens the store at `path` with the default [options](RedbOptions), creating the file if it does not
+    /// exist.
     ///
     /// # Errors
-    /// As for [`RedbOptions::open`].
+    /// Same as [`RedbOptions::open`].
     pub fn open(path: impl AsRef<Path>) -> Result<Self, ResourceError> {
         RedbOptions::default().open(path)
     }
 
-    fn start(core: Core) -> Result<Self, ResourceError> {
+    fn start(core: RedbCore) -> Result<Self, ResourceError> {
         let core = Arc::new(core);
-        let writer = Writer::start(&core)?;
+        let writer = RedbWriter::start(&core)?;
         Ok(Self {
-            inner: Arc::new(Inner { core, writer }),
+            inner: Arc::new(RedbInner { core, writer }),
         })
     }
 
-    /// Reads the file back after a failed write at once, instead of at the next automatic attempt. Does nothing if the store works. Local
-    /// transactions from before are rolled back; prepared branches are in doubt again, with their locks.
+    /// Reopens the store after a failed write without waiting for the next automatic attempt. Does nothing if
+    /// the store is healthy. Earlier local transactions are rolled back; prepared branches are recovered as
+    /// in doubt, with their locks.
     ///
     /// # Errors
-    /// The file cannot be opened: the store stays failed, and this may be called again.
+    /// Fails if the file cannot be opened. The store remains failed, and the call can be retried.
     pub async fn reopen(&self) -> Result<(), ResourceError> {
-        self.inner.call(Request::Reopen).await
+        self.inner.call(WriterRequest::Reopen).await
     }
 
-    /// Binds the database to another coordinator than the one that it met first.
+    /// Binds the database to a different coordinator.
     ///
     /// # Errors
-    /// [`ResourceError::ForeignLineage`]: the database belongs to another coordinator than [`Rebind::from`].
-    /// [`ResourceError::Invalid`]: `settled` does not name exactly the branches in doubt. Nothing was changed.
+    /// - [`ResourceError::ForeignClusterId`] if the database is not bound to [`Rebind::from`].
+    /// - [`ResourceError::Invalid`] if `settled` does not list exactly the in-doubt branches.
+    ///
+    /// In these cases nothing was modified.
     pub async fn rebind(&self, rebind: Rebind) -> Result<(), ResourceError> {
         rebind.check()?;
-        let (wish, told) = (rebind.clone(), rebind.clone());
-        let settle = move |state: &mut State, bound: &Result<Identity, _>| {
+        let (request, applied) = (rebind.clone(), rebind.clone());
+        let settle = move |state: &mut RedbState, bound: &Result<ResourceIdentity, _>| {
             if let Ok(identity) = bound {
-                told.settled.keys().for_each(|branch| state.on_finished(branch));
+                applied
+                    .settled
+                    .keys()
+                    .for_each(|branch| state.on_finished(branch));
                 state.identity = Some(identity.clone());
                 state.watermark = UnixMillis(0);
             }
         };
         self.inner
-            .change(0, move |rows| rows.rebind(&wish), settle)
+            .change(0, move |rows| rows.rebind(&request), settle)
             .await?;
-        rebind.trace();
+        rebind.log();
         Ok(())
     }
 
-    /// Finishes what is queued, closes the file, and ends the store: every later call answers
-    /// [`ResourceError::Closed`].
+    /// Completes all queued writes and closes the file. Later calls return [`ResourceError::Closed`].
     ///
     /// # Errors
-    /// It was closed already.
+    /// Fails if the store is already closed.
     pub async fn close(&self) -> Result<(), ResourceError> {
-        self.inner.call(Request::Close).await
+        self.inner.call(WriterRequest::Close).await
     }
 
-    /// The committed rows as of now, outside any transaction.
+    /// Returns a snapshot of the committed rows, outside any transaction.
     ///
     /// # Errors
-    /// The store failed or is closed.
+    /// Fails if the store has failed or is closed.
     pub fn snapshot(&self) -> Result<Snapshot, ResourceError> {
         self.inner.core.snapshot()
     }
 
-    /// Reads committed rows, on a thread that may block.
+    /// Runs `read` on a snapshot of the committed rows, on a blocking thread.
     ///
     /// # Errors
-    /// What `read` returns; the store failed or is closed.
+    /// Returns the error from `read`, or an error if the store has failed or is closed.
     pub async fn read<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Snapshot) -> Result<T, ResourceError> + Send + 'static,
@@ -408,11 +429,11 @@ impl RedbResource {
         self.inner.read(move || read(&snapshot)).await
     }
 
-    /// Opens a local transaction outside any global one: for loading data, and for what concerns this
-    /// database alone. It takes the same locks.
+    /// Begins a local transaction outside any global one, for loading data or for changes that involve only
+    /// this database. It takes the same row locks as a branch.
     ///
     /// # Errors
-    /// The store failed or is closed.
+    /// Fails if the store has failed or is closed.
     pub fn begin_local(&self) -> Result<LocalTransaction, ResourceError> {
         Ok(LocalTransaction(RedbTransaction::begin(
             self.inner.clone(),
@@ -420,38 +441,39 @@ impl RedbResource {
         )?))
     }
 
-    /// Writes rows of Synod's own that are not a branch's. Durable when it returns; runs to its end even if this future is
-    /// dropped.
-    async fn work<T: Send + 'static>(
+    /// Writes to the system tables outside a branch. The write is durable when this returns, and completes
+    /// even if the future is dropped.
+    async fn write_system_tables<T: Send + 'static>(
         &self,
         work: impl FnOnce(&WriteTransaction, UnixMillis) -> Result<T, WriteError> + Send + 'static,
     ) -> Result<T, ResourceError> {
-        let work = move |rows: &mut Rows<'_>| rows.work(work).map(Ok);
+        let work = move |rows: &mut RedbWriteBatch<'_>| rows.work(work).map(Ok);
         self.inner.change(0, work, |_, _| {}).await
     }
 
-    /// How many keys are locked now, and how many local transactions wait for one: for metrics.
+    /// Returns the number of locked keys and the number of local transactions waiting for a lock, for
+    /// metrics.
     #[must_use]
     pub fn lock_counts(&self) -> (usize, usize) {
         self.inner.core.state().lock_counts()
     }
 }
 
-/// The highest fencing token of each lock. See also [`RESTORES`].
+/// Table of the highest fencing token seen for each lock. See also [`RESTORE_COUNT_KEY`].
 const FENCE: &str = "synod:fence";
 
 impl FencingStore for RedbResource {
-    async fn note_token(
+    async fn record_token(
         &self,
         tx: &mut RedbTransaction,
         name: &str,
         token: FencingToken,
     ) -> Result<FencingToken, ResourceError> {
-        let seen = tx.get_own(FENCE, name.as_bytes()).await?;
+        let seen = tx.get_system_row(FENCE, name.as_bytes()).await?;
         let seen = transaction::to_u64(FENCE, seen)?.unwrap_or(0);
         if seen < token.0 {
             let value = Bytes::copy_from_slice(&token.0.to_be_bytes());
-            tx.put_own(FENCE, name.as_bytes(), value).await?;
+            tx.put_system_row(FENCE, name.as_bytes(), value).await?;
         }
         Ok(token.max(FencingToken(seen)))
     }
@@ -465,12 +487,12 @@ impl ResourceManager for RedbResource {
         let now = core.now();
         {
             let state = core.state();
-            if let Some(error) = state.end_error() {
+            if let Some(error) = state.closed_error() {
                 return Err(error);
             }
-            let lineage = state.identity.as_ref().and_then(|identity| identity.lineage);
-            check_lineage(lineage, context.lineage)?;
-            // Checked here to fail early. The check in `prepare` is the one that counts.
+            let cluster_id = state.identity.as_ref().and_then(|identity| identity.cluster_id);
+            check_cluster_id(cluster_id, context.cluster_id)?;
+            // Fail early. The authoritative check is in `prepare`.
             if context.branch.gtid.began_at() < state.watermark {
                 return Err(ResourceError::BelowWatermark {
                     watermark: state.watermark,
@@ -487,17 +509,17 @@ impl ResourceManager for RedbResource {
         &self,
         context: &BranchContext,
         tx: Box<RedbTransaction>,
-    ) -> Result<Prepared, ResourceError> {
-        if !tx.is_of(&self.inner) || tx.context() != Some(context) {
+    ) -> Result<PrepareResult, ResourceError> {
+        if !tx.belongs_to(&self.inner) || tx.context() != Some(context) {
             return Err(ResourceError::Invalid(
-                "the local transaction is not this branch's".into(),
+                "the local transaction does not belong to this branch".into(),
             ));
         }
-        tx.check_votable()?;
+        tx.check_can_commit()?;
         if tx.is_read_only() {
-            return Ok(Prepared::ReadOnly);
+            return Ok(PrepareResult::ReadOnly);
         }
-        let (owner, intents) = tx.hand_over();
+        let (owner, intents) = tx.into_intents();
         let (byte_count, prepared_at) = (byte_count(&intents), self.inner.core.now());
         let row = PreparedRow {
             context: context.clone(),
@@ -505,29 +527,29 @@ impl ResourceManager for RedbResource {
             intents,
         };
         let context = context.clone();
-        let settle = move |state: &mut State, prepared: &Result<(), _>| match prepared {
+        let settle = move |state: &mut RedbState, prepared: &Result<(), _>| match prepared {
             Ok(()) => state.on_prepared(owner, context, prepared_at),
             Err(_) => state.roll_back(owner, Some(&context.branch)),
         };
-        let prepare = move |rows: &mut Rows<'_>| rows.prepare(owner, &row);
+        let prepare = move |rows: &mut RedbWriteBatch<'_>| rows.prepare(owner, &row);
         self.inner.change(byte_count, prepare, settle).await?;
-        Ok(Prepared::Durable { proof: 0 })
+        Ok(PrepareResult::Durable { proof: 0 })
     }
 
-    async fn commit(&self, branch: &BranchId, _proof: u64) -> Result<Effect, ResourceError> {
+    async fn commit(&self, branch: &BranchId, _proof: u64) -> Result<FinishResult, ResourceError> {
         self.inner
             .finish(*branch, |rows, branch| rows.commit(branch))
             .await
     }
 
-    async fn abort(&self, branch: &BranchId) -> Result<Effect, ResourceError> {
+    async fn abort(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {
         self.inner
             .finish(*branch, |rows, branch| rows.abort(branch))
             .await
     }
 
     async fn status(&self, branch: &BranchId) -> Result<BranchState, ResourceError> {
-        if let Some(Stage::Working(_)) = self.inner.core.state().branches.get(branch) {
+        if let Some(RedbBranchPhase::Working(_)) = self.inner.core.state().branches.get(branch) {
             return Ok(BranchState::Working);
         }
         self.snapshot()?.status(branch)
@@ -535,12 +557,12 @@ impl ResourceManager for RedbResource {
 
     async fn in_doubt(&self) -> Result<Vec<InDoubtBranch>, ResourceError> {
         let state = self.inner.core.state();
-        if let Some(error) = state.end_error() {
+        if let Some(error) = state.closed_error() {
             return Err(error);
         }
         let prepared = state.branches.values().filter_map(|stage| match stage {
-            Stage::Working(_) => None,
-            Stage::Prepared {
+            RedbBranchPhase::Working(_) => None,
+            RedbBranchPhase::Prepared {
                 context, prepared_at, ..
             } => Some(InDoubtBranch {
                 context: context.clone(),
@@ -551,24 +573,26 @@ impl ResourceManager for RedbResource {
         Ok(prepared.collect())
     }
 
-    async fn identity(&self, bind: Option<Lineage>) -> Result<Identity, ResourceError> {
+    async fn identity(&self, bind: Option<ClusterId>) -> Result<ResourceIdentity, ResourceError> {
         let identity = {
             let state = self.inner.core.state();
-            match (state.end_error(), &state.identity) {
+            match (state.closed_error(), &state.identity) {
                 (None, Some(identity)) => identity.clone(),
                 (error, _) => return Err(error.unwrap_or(ResourceError::Closed)),
             }
         };
-        match (bind, identity.lineage) {
+        match (bind, identity.cluster_id) {
             (None, _) => Ok(identity),
-            (Some(lineage), Some(found)) if lineage == found => Ok(identity),
-            (Some(lineage), _) => {
-                let settle = |state: &mut State, bound: &Result<Identity, _>| {
+            (Some(cluster_id), Some(found)) if cluster_id == found => Ok(identity),
+            (Some(cluster_id), _) => {
+                let settle = |state: &mut RedbState, bound: &Result<ResourceIdentity, _>| {
                     if let Ok(identity) = bound {
                         state.identity = Some(identity.clone());
                     }
                 };
-                self.inner.change(0, move |rows| rows.bind(lineage), settle).await
+                self.inner
+                    .change(0, move |rows| rows.bind(cluster_id), settle)
+                    .await
             }
         }
     }
@@ -579,8 +603,9 @@ impl ResourceManager for RedbResource {
 
     async fn forget(&self, watermark: &Watermark) -> Result<u64, ResourceError> {
         let (watermark, up_to) = (watermark.clone(), watermark.up_to);
-        let settle = move |state: &mut State, _: &_| state.watermark = next_watermark(state.watermark, up_to);
-        let forget = move |rows: &mut Rows<'_>| rows.forget(&watermark).map(Ok);
+        let settle =
+            move |state: &mut RedbState, _: &_| state.watermark = next_watermark(state.watermark, up_to);
+        let forget = move |rows: &mut RedbWriteBatch<'_>| rows.forget(&watermark).map(Ok);
         self.inner.change(0, forget, settle).await
     }
 
@@ -589,13 +614,13 @@ impl ResourceManager for RedbResource {
         self.read(move |snapshot| snapshot.committed(&gtids)).await
     }
 
-    async fn note_restore(&self, count: u32) -> Result<u32, ResourceError> {
-        let known = self.snapshot()?.get_u64(FENCE, RESTORES)?;
+    async fn record_restore_count(&self, count: u32) -> Result<u32, ResourceError> {
+        let known = self.snapshot()?.get_u64(FENCE, RESTORE_COUNT_KEY)?;
         let mut known = FencingToken(known.unwrap_or(0));
         let count = FencingToken(count.into());
         if known < count {
             let mut tx = self.begin_local()?;
-            known = self.note_token(&mut tx, RESTORES, count).await?;
+            known = self.record_token(&mut tx, RESTORE_COUNT_KEY, count).await?;
             tx.commit().await?;
         }
         Ok(u32::try_from(known.0).unwrap_or(u32::MAX))

@@ -1,33 +1,33 @@
-//! The changes to rows that the writer makes for each request, within one redb transaction.
+//! Row changes that the writer applies for each request, within one redb transaction.
 
 use ::redb::{Database, ReadableTable, Table, TableDefinition, WriteTransaction};
 use synod_proto::codec;
-use synod_proto::ids::{BranchId, Lineage, UnixMillis};
+use synod_proto::ids::{BranchId, ClusterId, UnixMillis};
 use synod_proto::session::Outcome;
 
 use super::format::{
-    self, ByteTable, IDENTITY, Intent, MARKER, Marker, NAME_LINEAGE, NAME_WATERMARK, PREPARED, PreparedRow,
+    self, ByteTable, IDENTITY, MARKER, NAME_CLUSTER_ID, NAME_WATERMARK, OutcomeMarker, PREPARED, PreparedRow,
+    WriteIntent,
 };
-use super::locks::{LockKey, Owner};
+use super::locks::{LockKey, LockOwner};
 use super::outbox::{self, NEW};
 use super::snapshot::{is_unfinished, next_watermark};
-use super::state::{Core, Stage};
-use super::system_tables::record;
+use super::state::{RedbBranchPhase, RedbCore};
+use super::system_tables::append_audit_record;
 use super::{FENCE, RedbOptions};
-use crate::resource::{Effect, Identity, ResourceError, Watermark};
-use crate::stores::{Rebind, check_lineage};
+use crate::resource::{FinishResult, ResourceError, ResourceIdentity, Watermark};
+use crate::stores::{Rebind, check_cluster_id};
 
-/// The most marker rows that one `forget` deletes: the next one continues, and other requests get their turn in
-/// between.
-const FORGET_ROWS_MAX: usize = 10_000;
+/// Maximum number of markers deleted by one `forget`, so that other requests can run between batches.
+const MAX_FORGET_ROWS: usize = 10_000;
 
-/// An error after which the store closes itself.
+/// A fatal write error, after which the store closes itself.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WriteError {
     #[error(transparent)]
     Redb(#[from] ::redb::Error),
     #[error(transparent)]
-    Damaged(#[from] format::DamagedRow),
+    Corrupt(#[from] format::CorruptRow),
 }
 
 macro_rules! from_redb {
@@ -42,7 +42,7 @@ macro_rules! from_redb {
 from_redb!(StorageError, TableError, TransactionError, CommitError);
 
 impl RedbOptions {
-    /// A write transaction that is durable when its commit returns, and never half there.
+    /// Begins a write transaction whose commit is atomic and immediately durable.
     pub(super) fn begin_write(&self, database: &Database) -> Result<WriteTransaction, ::redb::Error> {
         let mut tx = database.begin_write()?;
         tx.set_durability(::redb::Durability::Immediate)?;
@@ -52,23 +52,24 @@ impl RedbOptions {
     }
 }
 
-type ByteRows<'tx> = Table<'tx, &'static [u8], &'static [u8]>;
+type WritableByteTable<'tx> = Table<'tx, &'static [u8], &'static [u8]>;
 
-/// The rows during one batch. Every method checks first and changes then: a refused request has changed nothing.
-pub(super) struct Rows<'tx> {
-    core: &'tx Core,
+/// The tables of one write batch. Every method validates before it writes, so a rejected request changes
+/// nothing.
+pub(super) struct RedbWriteBatch<'tx> {
+    core: &'tx RedbCore,
     tx: &'tx WriteTransaction,
     identity: Table<'tx, &'static str, &'static [u8]>,
-    prepared: ByteRows<'tx>,
-    marker: ByteRows<'tx>,
+    prepared: WritableByteTable<'tx>,
+    marker: WritableByteTable<'tx>,
     now: UnixMillis,
     pub(super) is_dirty: bool,
-    /// A message has become visible.
+    /// Whether this batch made a message visible.
     pub(super) has_published: bool,
 }
 
-impl<'tx> Rows<'tx> {
-    pub(super) fn open(core: &'tx Core, tx: &'tx WriteTransaction) -> Result<Self, WriteError> {
+impl<'tx> RedbWriteBatch<'tx> {
+    pub(super) fn open(core: &'tx RedbCore, tx: &'tx WriteTransaction) -> Result<Self, WriteError> {
         Ok(Self {
             core,
             tx,
@@ -83,25 +84,25 @@ impl<'tx> Rows<'tx> {
 
     pub(super) fn prepare(
         &mut self,
-        owner: Owner,
+        owner: LockOwner,
         row: &PreparedRow,
     ) -> Result<Result<(), ResourceError>, WriteError> {
         let branch = row.context.branch;
-        // Checked in the transaction that writes the row: no `forget` can come between the check and the row.
+        // Check in the transaction that writes the row, so that no `forget` can run in between.
         let watermark = self.watermark()?;
         if branch.gtid.began_at() < watermark {
             return Ok(Err(ResourceError::BelowWatermark { watermark }));
         }
-        if let Err(refused) = check_lineage(self.lineage()?, row.context.lineage) {
-            return Ok(Err(refused));
+        if let Err(rejected) = check_cluster_id(self.cluster_id()?, row.context.cluster_id) {
+            return Ok(Err(rejected));
         }
         match self.marker(&branch)? {
-            // The abort came first, earlier in this very batch perhaps.
-            Some(Marker::Aborted { .. }) => return Ok(Err(ResourceError::Aborted { branch })),
-            // It took effect already. Another commit would apply it a second time.
-            Some(Marker::Committed { .. }) => {
+            // The abort arrived first, possibly in this same batch.
+            Some(OutcomeMarker::Aborted { .. }) => return Ok(Err(ResourceError::Aborted { branch })),
+            // Already committed. Preparing it again would apply it twice.
+            Some(OutcomeMarker::Committed { .. }) => {
                 return Ok(Err(ResourceError::Invalid(format!(
-                    "branch {branch} has committed already: an execution id runs once"
+                    "branch {branch} has already committed; an execution id can be used only once"
                 ))));
             }
             None => {}
@@ -115,65 +116,84 @@ impl<'tx> Rows<'tx> {
         Ok(Ok(()))
     }
 
-    pub(super) fn commit(&mut self, branch: &BranchId) -> Result<Result<Effect, ResourceError>, WriteError> {
+    pub(super) fn commit(
+        &mut self,
+        branch: &BranchId,
+    ) -> Result<Result<FinishResult, ResourceError>, WriteError> {
         let key = format::branch_key(branch);
         let Some(row) = self.take_prepared(branch)? else {
             return self.commit_without_row(branch);
         };
         self.apply(&row.intents)?;
-        // The proof is in the same local transaction as the effect.
-        self.marker
-            .insert(&key[..], &codec::encode(&Marker::Committed { at: self.now })[..])?;
+        // The commit marker is written atomically with the changes.
+        self.marker.insert(
+            &key[..],
+            &codec::encode(&OutcomeMarker::Committed { at: self.now })[..],
+        )?;
         self.is_dirty = true;
-        Ok(Ok(Effect::Applied))
+        Ok(Ok(FinishResult::Applied))
     }
 
-    /// There is no such prepared branch, which proves nothing by itself. The marker row does.
-    fn commit_without_row(&self, branch: &BranchId) -> Result<Result<Effect, ResourceError>, WriteError> {
+    /// Handles a commit for a branch that is not prepared. Absence proves nothing; only a marker does.
+    fn commit_without_row(
+        &self,
+        branch: &BranchId,
+    ) -> Result<Result<FinishResult, ResourceError>, WriteError> {
         let detail = match self.marker(branch)? {
-            Some(Marker::Committed { .. }) => return Ok(Ok(Effect::AlreadyApplied)),
-            Some(Marker::Aborted { at }) => {
-                format!("the branch was rolled back at {} ms since 1970", at.0)
+            Some(OutcomeMarker::Committed { .. }) => return Ok(Ok(FinishResult::AlreadyApplied)),
+            Some(OutcomeMarker::Aborted { at }) => {
+                format!("the branch was rolled back at {} ms since the Unix epoch", at.0)
             }
-            None if matches!(self.core.state().branches.get(branch), Some(Stage::Working(_))) => {
+            None if matches!(
+                self.core.state().branches.get(branch),
+                Some(RedbBranchPhase::Working(_))
+            ) =>
+            {
                 return Ok(Err(ResourceError::Busy { branch: *branch }));
             }
             None if branch.gtid.began_at() < self.watermark()? => {
-                "neither prepared nor marked; its marker row may have been deleted, below the watermark"
+                "neither prepared nor marked as committed; it is below the watermark, so its marker \
+                 may have been deleted"
                     .into()
             }
             None => "neither prepared nor marked as committed in this database".into(),
         };
-        Ok(Ok(Effect::Unknown(detail)))
+        Ok(Ok(FinishResult::Unknown(detail)))
     }
 
-    pub(super) fn abort(&mut self, branch: &BranchId) -> Result<Result<Effect, ResourceError>, WriteError> {
+    pub(super) fn abort(
+        &mut self,
+        branch: &BranchId,
+    ) -> Result<Result<FinishResult, ResourceError>, WriteError> {
         let was_prepared = self.take_prepared(branch)?.is_some();
         if !was_prepared {
             match self.marker(branch)? {
-                Some(Marker::Aborted { .. }) => return Ok(Ok(Effect::AlreadyApplied)),
-                Some(Marker::Committed { at }) => {
-                    let detail = format!("the branch was committed at {} ms since 1970", at.0);
-                    return Ok(Ok(Effect::Unknown(detail)));
+                Some(OutcomeMarker::Aborted { .. }) => return Ok(Ok(FinishResult::AlreadyApplied)),
+                Some(OutcomeMarker::Committed { at }) => {
+                    let detail = format!("the branch was committed at {} ms since the Unix epoch", at.0);
+                    return Ok(Ok(FinishResult::Unknown(detail)));
                 }
-                // No work begins below the watermark any more, so there is no late prepare to refuse.
-                None if branch.gtid.began_at() < self.watermark()? => return Ok(Ok(Effect::AlreadyApplied)),
+                // Work below the watermark is rejected anyway, so no marker is needed to stop a late prepare.
+                None if branch.gtid.began_at() < self.watermark()? => {
+                    return Ok(Ok(FinishResult::AlreadyApplied));
+                }
                 None => {}
             }
         }
-        // Also for a branch that never was here (an *empty abort*): the row refuses a late prepare.
+        // Write the marker even for a branch that never ran here (an *empty rollback*), to reject a late
+        // prepare.
         self.marker.insert(
             &format::branch_key(branch)[..],
-            &codec::encode(&Marker::Aborted { at: self.now })[..],
+            &codec::encode(&OutcomeMarker::Aborted { at: self.now })[..],
         )?;
         self.is_dirty = true;
-        Ok(Ok(Effect::Applied))
+        Ok(Ok(FinishResult::Applied))
     }
 
-    pub(super) fn local(
+    pub(super) fn commit_local(
         &mut self,
-        owner: Owner,
-        intents: &[(LockKey, Intent)],
+        owner: LockOwner,
+        intents: &[(LockKey, WriteIntent)],
     ) -> Result<Result<(), ResourceError>, WriteError> {
         if !self.core.state().is_active(owner) {
             return Ok(Err(ResourceError::Closed));
@@ -183,55 +203,61 @@ impl<'tx> Rows<'tx> {
         Ok(Ok(()))
     }
 
-    pub(super) fn bind(&mut self, lineage: Lineage) -> Result<Result<Identity, ResourceError>, WriteError> {
-        match self.lineage()? {
-            Some(found) if found != lineage => {
-                return Ok(Err(ResourceError::ForeignLineage {
-                    expected: lineage,
+    pub(super) fn bind(
+        &mut self,
+        cluster_id: ClusterId,
+    ) -> Result<Result<ResourceIdentity, ResourceError>, WriteError> {
+        match self.cluster_id()? {
+            Some(found) if found != cluster_id => {
+                return Ok(Err(ResourceError::ForeignClusterId {
+                    expected: cluster_id,
                     found,
                 }));
             }
             Some(_) => {}
             None => {
-                self.identity.insert(NAME_LINEAGE, &lineage.0[..])?;
+                self.identity.insert(NAME_CLUSTER_ID, &cluster_id.0[..])?;
                 self.is_dirty = true;
             }
         }
-        Ok(Ok(self.bound_to(lineage)))
+        Ok(Ok(self.bound_to(cluster_id)))
     }
 
-    fn bound_to(&self, lineage: Lineage) -> Identity {
+    fn bound_to(&self, cluster_id: ClusterId) -> ResourceIdentity {
         let state = self.core.state();
         let identity = state.identity.as_ref().expect("an open store has an identity");
-        Identity {
+        ResourceIdentity {
             resource: identity.resource,
-            lineage: Some(lineage),
+            cluster_id: Some(cluster_id),
         }
     }
 
-    pub(super) fn rebind(&mut self, rebind: &Rebind) -> Result<Result<Identity, ResourceError>, WriteError> {
-        if let Err(refused) = check_lineage(self.lineage()?, rebind.from) {
-            return Ok(Err(refused));
+    pub(super) fn rebind(
+        &mut self,
+        rebind: &Rebind,
+    ) -> Result<Result<ResourceIdentity, ResourceError>, WriteError> {
+        if let Err(rejected) = check_cluster_id(self.cluster_id()?, rebind.from) {
+            return Ok(Err(rejected));
         }
         let mut in_doubt = Vec::new();
         for row in self.prepared.iter()? {
             in_doubt.push(format::parse_branch_key("synod:prepared", row?.0.value())?);
         }
-        if let Some(refused) = rebind.refuse(&in_doubt) {
-            return Ok(Err(refused));
+        if let Some(rejected) = rebind.settlement_error(&in_doubt) {
+            return Ok(Err(rejected));
         }
         for (branch, outcome) in &rebind.settled {
             let settled = match outcome {
                 Outcome::Committed => self.commit(branch)?,
                 Outcome::Aborted => self.abort(branch)?,
             };
-            assert!(matches!(settled, Ok(Effect::Applied)), "it was prepared");
+            assert!(matches!(settled, Ok(FinishResult::Applied)), "it was prepared");
         }
-        self.identity.insert(NAME_LINEAGE, &rebind.to.0[..])?;
-        // These rows are about the old coordinator's transactions and locks.
+        self.identity.insert(NAME_CLUSTER_ID, &rebind.to.0[..])?;
+        // The watermark and fencing tokens belong to the old coordinator.
         self.identity.remove(NAME_WATERMARK)?;
         self.tx.delete_table(ByteTable::new(FENCE))?;
-        record(self.tx, self.now, &rebind.record())?;
+        append_audit_record(self.tx, self.now, &rebind.audit_record())?;
         self.is_dirty = true;
         Ok(Ok(self.bound_to(rebind.to)))
     }
@@ -246,7 +272,7 @@ impl<'tx> Rows<'tx> {
         let end = format::watermark_key(watermark.up_to);
         let mut deleted = Vec::new();
         for row in self.marker.range::<&[u8]>(..&end[..])? {
-            if deleted.len() == FORGET_ROWS_MAX {
+            if deleted.len() == MAX_FORGET_ROWS {
                 break;
             }
             let branch = format::parse_branch_key("synod:marker", row?.0.value())?;
@@ -261,35 +287,38 @@ impl<'tx> Rows<'tx> {
         Ok(deleted.len() as u64)
     }
 
-    fn apply(&mut self, intents: &[(LockKey, Intent)]) -> Result<(), WriteError> {
-        for of_table in intents.chunk_by(|(a, _), (b, _)| a.table == b.table) {
-            if &*of_table[0].0.table == NEW {
-                for (_, intent) in of_table {
-                    if let Intent::Put(message) = intent {
+    fn apply(&mut self, intents: &[(LockKey, WriteIntent)]) -> Result<(), WriteError> {
+        for table_intents in intents.chunk_by(|(a, _), (b, _)| a.table == b.table) {
+            if &*table_intents[0].0.table == NEW {
+                for (_, intent) in table_intents {
+                    if let WriteIntent::Put(message) = intent {
                         outbox::publish(self.tx, message, self.now)?;
                         self.has_published = true;
                     }
                 }
                 continue;
             }
-            if of_table.iter().all(|(_, intent)| *intent == Intent::Lock) {
+            if table_intents
+                .iter()
+                .all(|(_, intent)| *intent == WriteIntent::Lock)
+            {
                 continue;
             }
             let mut table = self
                 .tx
-                .open_table(TableDefinition::<&[u8], &[u8]>::new(&of_table[0].0.table))?;
-            for (key, intent) in of_table {
+                .open_table(TableDefinition::<&[u8], &[u8]>::new(&table_intents[0].0.table))?;
+            for (key, intent) in table_intents {
                 match intent {
-                    Intent::Lock => {}
-                    Intent::Put(value) => drop(table.insert(&key.key[..], &value[..])?),
-                    Intent::Delete => drop(table.remove(&key.key[..])?),
+                    WriteIntent::Lock => {}
+                    WriteIntent::Put(value) => drop(table.insert(&key.key[..], &value[..])?),
+                    WriteIntent::Delete => drop(table.remove(&key.key[..])?),
                 }
             }
         }
         Ok(())
     }
 
-    /// Any other change of Synod's own tables.
+    /// Runs an arbitrary change to the system tables.
     pub(super) fn work<T>(
         &mut self,
         work: impl FnOnce(&WriteTransaction, UnixMillis) -> Result<T, WriteError>,
@@ -305,14 +334,14 @@ impl<'tx> Rows<'tx> {
         }
     }
 
-    fn marker(&self, branch: &BranchId) -> Result<Option<Marker>, WriteError> {
+    fn marker(&self, branch: &BranchId) -> Result<Option<OutcomeMarker>, WriteError> {
         match self.marker.get(&format::branch_key(branch)[..])? {
             None => Ok(None),
-            Some(marker) => Ok(Some(Marker::decode(marker.value())?)),
+            Some(marker) => Ok(Some(OutcomeMarker::decode(marker.value())?)),
         }
     }
 
-    fn own<const N: usize>(&self, name: &'static str) -> Result<Option<[u8; N]>, WriteError> {
+    fn identity_value<const N: usize>(&self, name: &'static str) -> Result<Option<[u8; N]>, WriteError> {
         let value = self.identity.get(name)?;
         Ok(value
             .map(|value| format::array(name, value.value()))
@@ -320,11 +349,11 @@ impl<'tx> Rows<'tx> {
     }
 
     fn watermark(&self) -> Result<UnixMillis, WriteError> {
-        let up_to = self.own(NAME_WATERMARK)?;
+        let up_to = self.identity_value(NAME_WATERMARK)?;
         Ok(UnixMillis(up_to.map_or(0, u64::from_be_bytes)))
     }
 
-    fn lineage(&self) -> Result<Option<Lineage>, WriteError> {
-        Ok(self.own(NAME_LINEAGE)?.map(Lineage))
+    fn cluster_id(&self) -> Result<Option<ClusterId>, WriteError> {
+        Ok(self.identity_value(NAME_CLUSTER_ID)?.map(ClusterId))
     }
 }

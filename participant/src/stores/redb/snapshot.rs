@@ -1,36 +1,37 @@
-//! Reads committed rows: from the open store, or from the file of a process that has ended.
+//! Snapshot reads of committed rows, from an open store or from the file of a stopped process.
 
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
 use std::sync::Arc;
 
 use ::redb::{Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition, TableError};
 use bytes::Bytes;
-use synod_proto::ids::{BranchId, Gtid, Lineage, ResourceId, UnixMillis};
-use synod_proto::limits::SET_BACK_MS_MIN;
+use synod_proto::ids::{BranchId, ClusterId, Gtid, ResourceId, UnixMillis};
+use synod_proto::limits::MIN_SET_BACK_MS;
 
 use super::format::{
-    self, FORMAT, IDENTITY, MARKER, Marker, NAME_FORMAT, NAME_LINEAGE, NAME_RESOURCE, NAME_WATERMARK,
-    PREPARED, PreparedRow,
+    self, FORMAT, IDENTITY, MARKER, NAME_CLUSTER_ID, NAME_FORMAT, NAME_RESOURCE, NAME_WATERMARK,
+    OutcomeMarker, PREPARED, PreparedRow,
 };
 use super::transaction::to_u64;
-use crate::resource::{BranchState, Identity, InDoubtBranch, ResourceError, Watermark};
+use crate::resource::{BranchState, InDoubtBranch, ResourceError, ResourceIdentity, Watermark};
 
 type ReadTable = ::redb::ReadOnlyTable<&'static [u8], &'static [u8]>;
 
-/// A row: its key and its value.
+/// A key and its value.
 pub type Row = (Bytes, Bytes);
 
-/// The most rows that one `scan` returns; `scan_page` reads on.
-pub const SCAN_ROWS_MAX: usize = 65_536;
+/// Maximum number of rows returned by `scan`. Use `scan_page` to read more.
+pub const MAX_SCAN_ROWS: usize = 65_536;
 
-/// The committed state of a store at one instant. Later commits do not show in it, and it blocks none; but
-/// the pages that it sees cannot be reused while it lives, so do not keep it.
+/// A point-in-time view of a store's committed rows. It neither sees nor blocks later commits. The pages it
+/// references cannot be reused while it exists, so keep it short-lived.
 ///
-/// Reading is synchronous: from redb's cache, or with a read of the file.
+/// Reads are synchronous, and are served from redb's cache or from the file.
 #[derive(Clone)]
 pub struct Snapshot {
     tx: Arc<ReadTransaction>,
-    /// Set for the snapshot of a `RedbFile`: redb ends all reads with the database, so this is dropped after `tx`.
+    /// Keeps the database of a `RedbFile` open. Must be dropped after `tx`, because closing the database
+    /// invalidates its reads.
     _database: Option<Arc<Database>>,
 }
 
@@ -44,11 +45,11 @@ pub(crate) fn failed(error: impl Into<::redb::Error>) -> ResourceError {
     ResourceError::Failed(Arc::new(error.into()))
 }
 
-pub(crate) fn damaged(error: format::DamagedRow) -> ResourceError {
+pub(crate) fn corrupt(error: format::CorruptRow) -> ResourceError {
     ResourceError::Failed(Arc::new(error))
 }
 
-/// The first key that does not begin with `prefix`; `None` when there is none.
+/// Returns the smallest key above all keys that start with `prefix`, or `None` if there is none.
 fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     let kept = prefix.iter().rposition(|byte| *byte != 0xff)?;
     let mut end = prefix[..=kept].to_vec();
@@ -56,7 +57,7 @@ fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     Some(end)
 }
 
-/// The range of the keys that begin with `prefix` and come after `after`.
+/// Returns the range of keys that start with `prefix` and sort after `after`.
 pub(super) fn prefix_range<'a>(
     prefix: &'a [u8],
     after: Option<&'a [u8]>,
@@ -76,7 +77,7 @@ impl Snapshot {
         })
     }
 
-    /// A snapshot that keeps its database open.
+    /// Begins a snapshot that keeps its database open.
     pub(super) fn begin_owning(database: Arc<Database>) -> Result<Self, ResourceError> {
         let tx = Self::begin(&*database)?.tx;
         Ok(Self {
@@ -89,10 +90,10 @@ impl Snapshot {
         &self.tx
     }
 
-    /// The value of a row, or `None`.
+    /// Returns the value of a row, or `None` if it does not exist.
     ///
     /// # Errors
-    /// The file cannot be read; the table is not one of byte keys and byte values.
+    /// Fails if the file cannot be read, or the table does not have byte keys and byte values.
     pub fn get(&self, table: &str, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, ResourceError> {
         let Some(table) = self.open(table)? else {
             return Ok(None);
@@ -103,45 +104,44 @@ impl Snapshot {
             .map(|value| Bytes::copy_from_slice(value.value())))
     }
 
-    /// [`get`](Self::get) of a number that a transaction stored with `put_u64`.
+    /// Like [`get`](Self::get), for a number stored with `put_u64`.
     ///
     /// # Errors
-    /// The value is not of 8 bytes; else as for `get`.
+    /// Same as `get`. Also fails if the value is not 8 bytes long.
     pub fn get_u64(&self, table: &str, key: impl AsRef<[u8]>) -> Result<Option<u64>, ResourceError> {
         to_u64(table, self.get(table, key)?)
     }
 
-    /// All rows of which the key begins with `prefix`, in the order of their keys. An empty prefix reads the table.
+    /// Returns all rows whose key starts with `prefix`, in key order. An empty prefix reads the whole table.
     ///
     /// # Errors
-    /// More than [`SCAN_ROWS_MAX`] rows; else as for [`get`](Self::get).
+    /// Same as [`get`](Self::get). Also fails if more than [`MAX_SCAN_ROWS`] rows match.
     pub fn scan(&self, table: &str, prefix: impl AsRef<[u8]>) -> Result<Vec<Row>, ResourceError> {
-        let rows = self.scan_page(table, prefix, None, SCAN_ROWS_MAX + 1)?;
-        if rows.len() > SCAN_ROWS_MAX {
+        let rows = self.scan_page(table, prefix, None, MAX_SCAN_ROWS + 1)?;
+        if rows.len() > MAX_SCAN_ROWS {
             Err(too_many_rows(table))
         } else {
             Ok(rows)
         }
     }
 
-    /// Up to `count_max` rows of which the key begins with `prefix` and comes after `after`, in the order of
-    /// their keys.
+    /// Returns up to `max_count` rows whose key starts with `prefix` and sorts after `after`, in key order.
     ///
     /// # Errors
-    /// As for [`get`](Self::get).
+    /// Same as [`get`](Self::get).
     pub fn scan_page(
         &self,
         table: &str,
         prefix: impl AsRef<[u8]>,
         after: Option<&[u8]>,
-        count_max: usize,
+        max_count: usize,
     ) -> Result<Vec<Row>, ResourceError> {
         self.rows(table, prefix.as_ref(), after)?
-            .take(count_max)
+            .take(max_count)
             .collect()
     }
 
-    /// An iterator over the rows of a range, for merging.
+    /// Returns an iterator over the rows in a range, for merging.
     pub(super) fn rows(
         &self,
         table: &str,
@@ -163,20 +163,20 @@ impl Snapshot {
         }))
     }
 
-    /// The database's identity.
+    /// Returns the database's identity.
     ///
     /// # Errors
-    /// The file cannot be read, or no resource manager ever opened it.
-    pub fn identity(&self) -> Result<Identity, ResourceError> {
+    /// Fails if the file cannot be read or was never initialized by a resource manager.
+    pub fn identity(&self) -> Result<ResourceIdentity, ResourceError> {
         self.try_identity()?.ok_or_else(|| {
             ResourceError::Invalid(
-                "the database holds no identity: it was never opened as a resource manager".into(),
+                "the database has no identity: it was never opened as a resource manager".into(),
             )
         })
     }
 
-    /// `None` for a new database.
-    pub(super) fn try_identity(&self) -> Result<Option<Identity>, ResourceError> {
+    /// Returns the identity, or `None` for a new database.
+    pub(super) fn try_identity(&self) -> Result<Option<ResourceIdentity>, ResourceError> {
         let table = match self.tx.open_table(IDENTITY) {
             Ok(table) => table,
             Err(TableError::TableDoesNotExist(_)) => return Ok(None),
@@ -185,35 +185,37 @@ impl Snapshot {
         let Some(version) = table.get(NAME_FORMAT).map_err(failed)? else {
             return Ok(None);
         };
-        let version = u32::from_be_bytes(format::array(NAME_FORMAT, version.value()).map_err(damaged)?);
+        let version = u32::from_be_bytes(format::array(NAME_FORMAT, version.value()).map_err(corrupt)?);
         if version != FORMAT {
-            let what_to_do = if version > FORMAT {
-                "upgrade the program"
+            let advice = if version > FORMAT {
+                "upgrade the application"
             } else {
-                "finish its branches and messages with the version that wrote it, and begin with a new file"
+                "finish its branches and messages with the version that wrote it, then start with a \
+                 new file"
             };
             return Err(ResourceError::Invalid(format!(
-                "the database has format {version}, and this program knows {FORMAT} only: {what_to_do}"
+                "the database has format {version}, but this build supports only format {FORMAT}; \
+                 {advice}"
             )));
         }
         let id = |name| match table.get(name).map_err(failed)? {
             Some(value) => format::array::<16>(name, value.value())
                 .map(Some)
-                .map_err(damaged),
+                .map_err(corrupt),
             None => Ok(None),
         };
         let resource = id(NAME_RESOURCE)?
             .ok_or_else(|| ResourceError::Invalid("the database's resource id is missing".into()))?;
-        Ok(Some(Identity {
+        Ok(Some(ResourceIdentity {
             resource: ResourceId(resource),
-            lineage: id(NAME_LINEAGE)?.map(Lineage),
+            cluster_id: id(NAME_CLUSTER_ID)?.map(ClusterId),
         }))
     }
 
-    /// The watermark; 0 when none was set.
+    /// Returns the watermark, or 0 if none is set.
     ///
     /// # Errors
-    /// The file cannot be read.
+    /// Fails if the file cannot be read.
     #[cfg(feature = "simulation")]
     #[doc(hidden)]
     pub fn watermark(&self) -> Result<UnixMillis, ResourceError> {
@@ -224,14 +226,14 @@ impl Snapshot {
         let table = self.tx.open_table(IDENTITY).map_err(failed)?;
         let value = table.get(NAME_WATERMARK).map_err(failed)?;
         let up_to = value.map(|value| format::array(NAME_WATERMARK, value.value()));
-        let up_to = up_to.transpose().map_err(damaged)?;
+        let up_to = up_to.transpose().map_err(corrupt)?;
         Ok(UnixMillis(up_to.map_or(0, u64::from_be_bytes)))
     }
 
-    /// Every prepared branch whose outcome was not applied yet, in the order of their ids.
+    /// Returns all prepared branches whose outcome has not been applied, sorted by id.
     ///
     /// # Errors
-    /// The file cannot be read, or a row is damaged: never a partial list.
+    /// Fails if the file cannot be read or a row is corrupt. Never returns a partial list.
     pub fn in_doubt(&self) -> Result<Vec<InDoubtBranch>, ResourceError> {
         let rows = self.prepared()?.into_iter();
         Ok(rows
@@ -248,15 +250,15 @@ impl Snapshot {
         let rows = table.iter().map_err(failed)?;
         rows.map(|row| {
             let (_, value) = row.map_err(failed)?;
-            PreparedRow::decode(value.value()).map_err(damaged)
+            PreparedRow::decode(value.value()).map_err(corrupt)
         })
         .collect()
     }
 
-    /// What the rows prove of a branch: prepared, committed, aborted, or nothing.
+    /// Returns the stored state of a branch: prepared, committed, aborted or unknown.
     ///
     /// # Errors
-    /// The file cannot be read, or a row is damaged.
+    /// Fails if the file cannot be read or a row is corrupt.
     pub fn status(&self, branch: &BranchId) -> Result<BranchState, ResourceError> {
         let key = format::branch_key(branch);
         let prepared = self.tx.open_table(PREPARED).map_err(failed)?;
@@ -266,14 +268,14 @@ impl Snapshot {
         let markers = self.tx.open_table(MARKER).map_err(failed)?;
         match markers.get(&key[..]).map_err(failed)? {
             None => Ok(BranchState::Unknown),
-            Some(marker) => Ok(match Marker::decode(marker.value()).map_err(damaged)? {
-                Marker::Committed { .. } => BranchState::Committed,
-                Marker::Aborted { .. } => BranchState::Aborted,
+            Some(marker) => Ok(match OutcomeMarker::decode(marker.value()).map_err(corrupt)? {
+                OutcomeMarker::Committed { .. } => BranchState::Committed,
+                OutcomeMarker::Aborted { .. } => BranchState::Aborted,
             }),
         }
     }
 
-    /// The branches of these transactions that have committed.
+    /// Returns the committed branches of the given transactions.
     pub(super) fn committed(&self, gtids: &[Gtid]) -> Result<Vec<BranchId>, ResourceError> {
         let markers = self.tx.open_table(MARKER).map_err(failed)?;
         let mut committed = Vec::new();
@@ -283,8 +285,10 @@ impl Snapshot {
             let end = end.as_deref().map_or(Unbounded, Excluded);
             for row in markers.range::<&[u8]>((start, end)).map_err(failed)? {
                 let (key, marker) = row.map_err(failed)?;
-                if let Marker::Committed { .. } = Marker::decode(marker.value()).map_err(damaged)? {
-                    committed.push(format::parse_branch_key("synod:marker", key.value()).map_err(damaged)?);
+                if let OutcomeMarker::Committed { .. } =
+                    OutcomeMarker::decode(marker.value()).map_err(corrupt)?
+                {
+                    committed.push(format::parse_branch_key("synod:marker", key.value()).map_err(corrupt)?);
                 }
             }
         }
@@ -308,20 +312,20 @@ impl Snapshot {
 
 pub(super) fn too_many_rows(table: &str) -> ResourceError {
     ResourceError::Invalid(format!(
-        "`{table}` has more than {SCAN_ROWS_MAX} such rows: read them with scan_page"
+        "more than {MAX_SCAN_ROWS} rows of `{table}` match; use scan_page"
     ))
 }
 
-/// The new watermark after the coordinator has told one. It only rises, unless an operator has set the coordinator's
-/// time back.
-pub(super) fn next_watermark(known: UnixMillis, told: UnixMillis) -> UnixMillis {
-    match told.plus(SET_BACK_MS_MIN) <= known {
-        true => told,
-        false => known.max(told),
+/// Returns the new watermark after receiving one from the coordinator. It never decreases, unless an operator
+/// has set the coordinator's time back.
+pub(super) fn next_watermark(current: UnixMillis, received: UnixMillis) -> UnixMillis {
+    match received.plus(MIN_SET_BACK_MS) <= current {
+        true => received,
+        false => current.max(received),
     }
 }
 
-/// Whether the transaction is listed as unfinished: then its marker rows must stay.
+/// Returns whether the transaction is listed as unfinished, in which case its markers must be kept.
 pub(super) fn is_unfinished(watermark: &Watermark, gtid: Gtid) -> bool {
     watermark.unfinished.contains(&gtid)
 }

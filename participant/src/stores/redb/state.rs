@@ -1,5 +1,5 @@
-//! What the process knows of an open store besides its rows: locks, open local transactions, prepared
-//! branches. Everything here that matters after a crash is derived from the rows when the store opens.
+//! In-memory state of an open store: locks, active local transactions and prepared branches. Whatever must
+//! survive a crash is rebuilt from the file when the store opens.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -12,56 +12,56 @@ use tokio::sync::{oneshot, watch};
 
 use super::RedbOptions;
 use super::format::{FORMAT, IDENTITY, MARKER, NAME_FORMAT, NAME_RESOURCE, PREPARED};
-use super::locks::{LockKey, Locks, Owner, Requested};
+use super::locks::{LockKey, LockOwner, LockRequestResult, RowLockTable};
 use super::snapshot::{Snapshot, failed};
 use super::system_tables;
-use crate::resource::{BranchContext, Identity, ResourceError};
+use crate::resource::{BranchContext, ResourceError, ResourceIdentity};
 
-/// How far an unfinished branch is.
+/// The phase of an unfinished branch.
 #[derive(Clone, Debug)]
-pub(super) enum Stage {
+pub(super) enum RedbBranchPhase {
     /// Its local transaction is open, or its prepare is queued.
-    Working(Owner),
+    Working(LockOwner),
     Prepared {
-        owner: Owner,
+        owner: LockOwner,
         context: BranchContext,
         prepared_at: UnixMillis,
     },
 }
 
-pub(super) type Opener = Box<dyn Fn() -> Result<Database, ResourceError> + Send + Sync>;
+pub(super) type OpenDatabaseFn = Box<dyn Fn() -> Result<Database, ResourceError> + Send + Sync>;
 
-/// Shared by the handles, the local transactions and the writer.
-pub(super) struct Core {
+/// State shared by the store's handles, its local transactions and the writer.
+pub(super) struct RedbCore {
     pub(super) options: RedbOptions,
-    opener: Opener,
-    state: Mutex<State>,
-    /// Counts commits that may have made messages visible; a failed commit may be in the file, too.
+    opener: OpenDatabaseFn,
+    state: Mutex<RedbState>,
+    /// Counts commits that may have made messages visible. A failed commit may also have reached the file.
     published: watch::Sender<u64>,
-    /// Whether this store's outbox, and its inbox, are open.
+    /// Whether the store's outbox and inbox, respectively, are open.
     is_outbox_open: AtomicBool,
     is_inbox_open: AtomicBool,
 }
 
 #[derive(Default)]
-pub(super) struct State {
-    /// `None` once the store failed or was closed.
+pub(super) struct RedbState {
+    /// `None` after the store has failed or been closed.
     database: Option<Arc<Database>>,
     failure: Option<Arc<dyn Error + Send + Sync>>,
-    locks: Locks,
-    /// Owners in a queue of `locks`, and how to wake them. Dropping a sender says that the transaction is over.
-    wakers: BTreeMap<Owner, oneshot::Sender<()>>,
+    locks: RowLockTable,
+    /// Wakers of the owners waiting in `locks`. Dropping a sender signals that the transaction has ended.
+    wakers: BTreeMap<LockOwner, oneshot::Sender<()>>,
     /// Local transactions that may still be prepared or committed.
-    active: BTreeSet<Owner>,
-    pub(super) branches: BTreeMap<BranchId, Stage>,
-    pub(super) identity: Option<Identity>,
+    active: BTreeSet<LockOwner>,
+    pub(super) branches: BTreeMap<BranchId, RedbBranchPhase>,
+    pub(super) identity: Option<ResourceIdentity>,
     pub(super) watermark: UnixMillis,
     owner_count: u64,
 }
 
-impl Core {
-    pub(super) fn new(options: RedbOptions, opener: Opener) -> Result<Self, ResourceError> {
-        let state = State::load(opener()?, &options, 0)?;
+impl RedbCore {
+    pub(super) fn new(options: RedbOptions, opener: OpenDatabaseFn) -> Result<Self, ResourceError> {
+        let state = RedbState::load(opener()?, &options, 0)?;
         Ok(Self {
             options,
             opener,
@@ -72,14 +72,14 @@ impl Core {
         })
     }
 
-    /// The state. The guard must not be held across anything that blocks: it is taken on every operation.
-    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+    /// Locks the state. Every operation takes this lock, so do not block while holding the guard.
+    pub(super) fn state(&self) -> MutexGuard<'_, RedbState> {
         self.state
             .lock()
-            .expect("no code panics while it holds the state")
+            .expect("no code panics while holding the state lock")
     }
 
-    pub(super) fn tell_published(&self) {
+    pub(super) fn notify_published(&self) {
         self.published.send_modify(|count| *count += 1);
     }
 
@@ -87,7 +87,7 @@ impl Core {
         self.published.subscribe()
     }
 
-    /// `false` if it is open already.
+    /// Marks the outbox as open. Returns `false` if it already is.
     pub(super) fn try_open_outbox(&self) -> bool {
         !self.is_outbox_open.swap(true, Ordering::AcqRel)
     }
@@ -96,7 +96,7 @@ impl Core {
         self.is_outbox_open.store(false, Ordering::Release);
     }
 
-    /// As [`try_open_outbox`](Self::try_open_outbox).
+    /// Like [`try_open_outbox`](Self::try_open_outbox), for the inbox.
     pub(super) fn try_open_inbox(&self) -> bool {
         !self.is_inbox_open.swap(true, Ordering::AcqRel)
     }
@@ -111,27 +111,28 @@ impl Core {
 
     pub(super) fn snapshot(&self) -> Result<Snapshot, ResourceError> {
         let database = self.state().database()?;
-        // If the store has failed meanwhile, the caller gets the cause of that failure.
-        Snapshot::begin(&*database).map_err(|error| self.state().end_error().unwrap_or(error))
+        // If the store failed in the meantime, report the cause of that failure.
+        Snapshot::begin(&*database).map_err(|error| self.state().closed_error().unwrap_or(error))
     }
 
-    /// Closes the store after an I/O error: nothing that is in memory can be trusted any more.
+    /// Closes the store after an I/O error, because the in-memory state may no longer match the file.
     pub(super) fn fail(&self, error: Arc<dyn Error + Send + Sync>) {
         let mut state = self.state();
         state.failure = Some(error);
         let database = state.close();
         drop(state);
-        // Closing flushes, and may block.
+        // Closing flushes and may block, so do it outside the lock.
         drop(database);
     }
 
-    /// Ends the store for good.
+    /// Closes the store permanently.
     pub(super) fn close(&self) {
         let database = self.state().close();
         drop(database);
     }
 
-    /// Reads everything back from the file after a failure. Called by the writer only, so that nothing runs beside it.
+    /// Reloads the state from the file after a failure. Only the writer calls this, so there are no
+    /// concurrent writes.
     pub(super) fn reopen(&self) -> Result<(), ResourceError> {
         let owner_count = {
             let state = self.state();
@@ -143,15 +144,15 @@ impl Core {
             }
             state.owner_count
         };
-        let state = State::load((self.opener)()?, &self.options, owner_count)?;
+        let state = RedbState::load((self.opener)()?, &self.options, owner_count)?;
         *self.state() = state;
-        self.tell_published();
+        self.notify_published();
         Ok(())
     }
 }
 
-impl State {
-    /// Reads the file, and makes its tables when it is new.
+impl RedbState {
+    /// Loads the state from the file, creating the tables if it is new.
     fn load(database: Database, options: &RedbOptions, owner_count: u64) -> Result<Self, ResourceError> {
         let mut snapshot = Snapshot::begin(&database)?;
         if snapshot.try_identity()?.is_none() {
@@ -161,7 +162,7 @@ impl State {
         let mut state = Self {
             identity: Some(snapshot.identity()?),
             watermark: snapshot.read_watermark()?,
-            // The count goes on after a reopening, so that owners from before are never taken for new ones.
+            // Keep counting across a reopen, so that old owners are never mistaken for new ones.
             owner_count,
             ..Self::default()
         };
@@ -170,9 +171,9 @@ impl State {
             let branch = row.context.branch;
             state.locks.enlist(owner, branch);
             for (key, _) in &row.intents {
-                if state.locks.request(owner, key) != Requested::Granted {
+                if state.locks.request(owner, key) != LockRequestResult::Granted {
                     return Err(ResourceError::Invalid(format!(
-                        "two prepared branches lock `{}`/{}: the file is damaged",
+                        "two prepared branches lock `{}`/{}: the file is corrupt",
                         key.table,
                         key.display_key()
                     )));
@@ -180,7 +181,7 @@ impl State {
             }
             state.branches.insert(
                 branch,
-                Stage::Prepared {
+                RedbBranchPhase::Prepared {
                     owner,
                     context: row.context,
                     prepared_at: row.prepared_at,
@@ -194,11 +195,11 @@ impl State {
     pub(super) fn database(&self) -> Result<Arc<Database>, ResourceError> {
         self.database
             .clone()
-            .ok_or_else(|| self.end_error().unwrap_or(ResourceError::Closed))
+            .ok_or_else(|| self.closed_error().unwrap_or(ResourceError::Closed))
     }
 
-    /// Why the store takes no more calls, if so.
-    pub(super) fn end_error(&self) -> Option<ResourceError> {
+    /// Returns the error to report if the store has failed or is closed.
+    pub(super) fn closed_error(&self) -> Option<ResourceError> {
         match (&self.database, &self.failure) {
             (Some(_), _) => None,
             (None, Some(failure)) => Some(ResourceError::Failed(failure.clone())),
@@ -214,45 +215,45 @@ impl State {
         self.wakers.clear();
         self.active.clear();
         self.branches.clear();
-        self.locks = Locks::default();
+        self.locks = RowLockTable::default();
         self.database.take()
     }
 
-    fn next_owner(&mut self) -> Owner {
+    fn next_owner(&mut self) -> LockOwner {
         self.owner_count += 1;
-        Owner(self.owner_count)
+        LockOwner(self.owner_count)
     }
 
-    /// Opens a local transaction, for a branch or for none.
-    pub(super) fn begin(&mut self, branch: Option<BranchId>) -> Result<Owner, ResourceError> {
+    /// Begins a local transaction, optionally for a branch.
+    pub(super) fn begin(&mut self, branch: Option<BranchId>) -> Result<LockOwner, ResourceError> {
         self.database()?;
         let owner = self.next_owner();
         if let Some(branch) = branch {
             if self.branches.contains_key(&branch) {
                 return Err(ResourceError::Invalid(format!(
-                    "branch {branch} was begun already: an execution id runs once"
+                    "branch {branch} has already begun; an execution id can be used only once"
                 )));
             }
-            self.branches.insert(branch, Stage::Working(owner));
+            self.branches.insert(branch, RedbBranchPhase::Working(owner));
             self.locks.enlist(owner, branch);
         }
         self.active.insert(owner);
         Ok(owner)
     }
 
-    /// Whether the local transaction has not been ended by an abort or a failure.
-    pub(super) fn is_active(&self, owner: Owner) -> bool {
+    /// Returns whether the local transaction is still active, that is, not ended by an abort or a failure.
+    pub(super) fn is_active(&self, owner: LockOwner) -> bool {
         self.active.contains(&owner)
     }
 
-    /// Asks for a lock; `Queued` comes with the receiver to wait on.
+    /// Requests a lock. If the result is `Queued`, also returns the receiver to wait on.
     pub(super) fn request_lock(
         &mut self,
-        owner: Owner,
+        owner: LockOwner,
         key: &LockKey,
-    ) -> (Requested, Option<oneshot::Receiver<()>>) {
+    ) -> (LockRequestResult, Option<oneshot::Receiver<()>>) {
         let requested = self.locks.request(owner, key);
-        if requested != Requested::Queued {
+        if requested != LockRequestResult::Queued {
             return (requested, None);
         }
         let (waker, woken) = oneshot::channel();
@@ -260,14 +261,14 @@ impl State {
         (requested, Some(woken))
     }
 
-    /// Stops waiting. `false` if the owner was granted the lock meanwhile.
-    pub(super) fn withdraw(&mut self, owner: Owner) -> bool {
+    /// Cancels a lock wait. Returns `false` if the lock was granted in the meantime.
+    pub(super) fn withdraw(&mut self, owner: LockOwner) -> bool {
         self.wakers.remove(&owner);
         self.locks.withdraw(owner)
     }
 
-    /// Ends a local transaction or a prepared branch: its locks go to those who wait.
-    pub(super) fn release(&mut self, owner: Owner) {
+    /// Ends a local transaction or prepared branch, and passes its locks to the waiters.
+    pub(super) fn release(&mut self, owner: LockOwner) {
         self.active.remove(&owner);
         self.wakers.remove(&owner);
         for granted in self.locks.release(owner) {
@@ -278,22 +279,22 @@ impl State {
         }
     }
 
-    /// Rolls a working branch back.
-    pub(super) fn roll_back(&mut self, owner: Owner, branch: Option<&BranchId>) {
+    /// Rolls back an active local transaction.
+    pub(super) fn roll_back(&mut self, owner: LockOwner, branch: Option<&BranchId>) {
         if let Some(branch) = branch
-            && matches!(self.branches.get(branch), Some(Stage::Working(working)) if *working == owner)
+            && matches!(self.branches.get(branch), Some(RedbBranchPhase::Working(working)) if *working == owner)
         {
             self.branches.remove(branch);
         }
         self.release(owner);
     }
 
-    /// The branch is durable: its owner keeps the locks, but takes no more work.
-    pub(super) fn on_prepared(&mut self, owner: Owner, context: BranchContext, prepared_at: UnixMillis) {
+    /// Records that the branch is durably prepared. Its owner keeps the locks but accepts no more work.
+    pub(super) fn on_prepared(&mut self, owner: LockOwner, context: BranchContext, prepared_at: UnixMillis) {
         self.active.remove(&owner);
         self.branches.insert(
             context.branch,
-            Stage::Prepared {
+            RedbBranchPhase::Prepared {
                 owner,
                 context,
                 prepared_at,
@@ -301,20 +302,22 @@ impl State {
         );
     }
 
-    /// The branch is over.
+    /// Removes a committed or aborted branch and releases its locks.
     pub(super) fn on_finished(&mut self, branch: &BranchId) {
-        if let Some(Stage::Working(owner) | Stage::Prepared { owner, .. }) = self.branches.remove(branch) {
+        if let Some(RedbBranchPhase::Working(owner) | RedbBranchPhase::Prepared { owner, .. }) =
+            self.branches.remove(branch)
+        {
             self.release(owner);
         }
     }
 
-    /// How many locks are held and how many transactions wait for one.
+    /// Returns the number of held locks and the number of waiting transactions.
     pub(super) fn lock_counts(&self) -> (usize, usize) {
         self.locks.counts()
     }
 }
 
-/// Makes the tables and the identity. The id is random.
+/// Creates the tables and a random resource id.
 fn migrate(database: &Database, options: &RedbOptions) -> Result<(), ResourceError> {
     let mut resource = [0; 16];
     (options.random)(&mut resource).map_err(|error| ResourceError::Unavailable(Box::new(error)))?;

@@ -1,5 +1,5 @@
-//! The local transaction that the user works with: reads of a snapshot, writes kept in memory under key locks
-//! until prepare.
+//! The redb transaction handle passed to user code: snapshot reads, and writes buffered in memory under row
+//! locks until prepare.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::Peekable;
@@ -7,51 +7,52 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::format::{Intent, RESERVED_PREFIX};
-use super::locks::{LockKey, Owner};
-use super::snapshot::{Row, SCAN_ROWS_MAX, Snapshot, prefix_range, too_many_rows};
-use super::{Inner, KEY_BYTES_MAX, TABLE_BYTES_MAX, VALUE_BYTES_MAX};
+use super::format::{RESERVED_PREFIX, WriteIntent};
+use super::locks::{LockKey, LockOwner};
+use super::snapshot::{MAX_SCAN_ROWS, Row, Snapshot, prefix_range, too_many_rows};
+use super::{MAX_KEY_BYTES, MAX_TABLE_BYTES, MAX_VALUE_BYTES, RedbInner};
 use crate::resource::{BranchContext, ResourceError};
 
-/// A branch's local transaction, as [`RedbResource`](super::RedbResource) gives it to the branch's closure.
-/// The [module](super) says what it isolates from what. Dropping it rolls it back.
+/// The local transaction that [`RedbResource`](super::RedbResource) passes to a branch's closure. Rolls back
+/// when dropped. See the [module documentation](super) for its isolation guarantees.
 ///
-/// Every error of a write or of a lock rolls the whole local transaction back at once, so that nothing can
-/// commit without it; later calls answer [`ResourceError::RolledBack`].
+/// Any write or lock error immediately rolls back the whole transaction, so a partial update cannot commit.
+/// Later calls return [`ResourceError::RolledBack`].
 pub struct RedbTransaction {
-    pub(super) store: Arc<Inner>,
-    pub(super) owner: Owner,
+    pub(super) store: Arc<RedbInner>,
+    pub(super) owner: LockOwner,
     pub(super) branch: Option<BranchContext>,
-    /// The keys that are locked, and what will be done to each.
-    pub(super) intents: BTreeMap<LockKey, Intent>,
+    /// The locked keys and the pending write for each.
+    pub(super) intents: BTreeMap<LockKey, WriteIntent>,
     pub(super) byte_count: usize,
-    /// What plain reads see: taken at the first of them.
+    /// The snapshot for plain reads, taken at the first one.
     pub(super) snapshot: Option<Snapshot>,
-    /// What plain reads have seen: must not have changed when it is locked later.
+    /// The read set. Its keys must be unchanged if they are locked later.
     pub(super) read_keys: BTreeSet<LockKey>,
     pub(super) read_prefixes: BTreeSet<LockKey>,
     pub(super) checked_tables: BTreeSet<Arc<str>>,
-    /// The error that rolled this back.
+    /// The error that rolled the transaction back.
     pub(super) ended: Option<String>,
-    pub(super) is_handed_over: bool,
+    pub(super) is_submitted: bool,
 }
 
-/// What an [`insert`](RedbTransaction::insert) has found. It must be looked at: otherwise a repeated request would take effect twice:
+/// Result of an [`insert`](RedbTransaction::insert). It must be checked, or a repeated request would be
+/// applied twice:
 /// ```compile_fail
 /// #![deny(unused_must_use)]
 /// # use synod::{resource::ResourceError, stores::redb::RedbTransaction};
 /// async fn book(tx: &mut RedbTransaction) -> Result<(), ResourceError> {
-///     tx.insert("book", "transfer-1", "5 cents").await?; // It may have been there before.
+///     tx.insert("book", "transfer-1", "5 cents").await?; // The row may already exist.
 ///     tx.put("accounts", "ada", "95 cents").await
 /// }
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[must_use = "the row may have been there before, and nothing was stored then"]
-pub enum Inserted {
-    /// There was no such row: it is stored.
-    Now,
-    /// There is such a row, which stays as it is.
-    Before,
+#[must_use = "the row may already exist, in which case nothing was written"]
+pub enum InsertResult {
+    /// The row did not exist and was inserted.
+    Inserted,
+    /// The row already existed and was left unchanged.
+    AlreadyExists,
 }
 
 impl std::fmt::Debug for RedbTransaction {
@@ -65,7 +66,7 @@ impl std::fmt::Debug for RedbTransaction {
 }
 
 impl RedbTransaction {
-    pub(super) fn begin(store: Arc<Inner>, branch: Option<BranchContext>) -> Result<Self, ResourceError> {
+    pub(super) fn begin(store: Arc<RedbInner>, branch: Option<BranchContext>) -> Result<Self, ResourceError> {
         let owner = store
             .core
             .state()
@@ -81,24 +82,25 @@ impl RedbTransaction {
             read_prefixes: BTreeSet::new(),
             checked_tables: BTreeSet::new(),
             ended: None,
-            is_handed_over: false,
+            is_submitted: false,
         })
     }
 
-    /// Reads a row, as of this transaction's snapshot or as this transaction wrote it. Takes no lock and never waits:
-    /// the row may be changed by others at any time. If it is locked here later, and was changed, that is a
-    /// [`Conflict`](ResourceError::Conflict); read with [`get_for_update`](Self::get_for_update) what will be written.
+    /// Reads a row from this transaction's snapshot or its own writes. Takes no lock, so other transactions
+    /// can change the row at any time. If they do and this transaction later locks the row, it fails with
+    /// [`Conflict`](ResourceError::Conflict). Use [`get_for_update`](Self::get_for_update) for rows that will
+    /// be written.
     ///
     /// # Errors
-    /// The transaction was rolled back earlier; the file cannot be read.
+    /// Fails if the transaction was already rolled back or the file cannot be read.
     pub async fn get(&mut self, table: &str, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, ResourceError> {
         self.check_open()?;
         let key = lock_key(table, key.as_ref())?;
         match self.intents.get(&key) {
-            Some(Intent::Put(value)) => Ok(Some(value.clone())),
-            Some(Intent::Delete) => Ok(None),
+            Some(WriteIntent::Put(value)) => Ok(Some(value.clone())),
+            Some(WriteIntent::Delete) => Ok(None),
             // The row is locked, so its latest value cannot change.
-            Some(Intent::Lock) => self.core().snapshot()?.get(table, &key.key),
+            Some(WriteIntent::Lock) => self.core().snapshot()?.get(table, &key.key),
             None => {
                 let value = self.snapshot()?.get(table, &key.key)?;
                 self.read_keys.insert(key);
@@ -107,13 +109,14 @@ impl RedbTransaction {
         }
     }
 
-    /// Locks a row, which need not exist, and reads its latest committed value. Nobody else changes or locks
-    /// it until this branch's outcome took effect.
+    /// Locks a row, which need not exist, and reads its latest committed value. No other transaction can
+    /// change or lock it until this one commits or rolls back.
     ///
     /// # Errors
-    /// The lock could not be taken ([`LockTimeout`](ResourceError::LockTimeout), [`Deadlock`](ResourceError::Deadlock),
-    /// [`OwnBranch`](ResourceError::OwnBranch), [`DeadlineExceeded`](ResourceError::DeadlineExceeded), [`Conflict`](ResourceError::Conflict)):
-    /// rolled back.
+    /// If the lock cannot be acquired, rolls back the transaction and returns
+    /// [`LockTimeout`](ResourceError::LockTimeout), [`Deadlock`](ResourceError::Deadlock),
+    /// [`LockedBySiblingBranch`](ResourceError::LockedBySiblingBranch), [`DeadlineExceeded`](ResourceError::DeadlineExceeded) or
+    /// [`Conflict`](ResourceError::Conflict).
     pub async fn get_for_update(
         &mut self,
         table: &str,
@@ -121,16 +124,16 @@ impl RedbTransaction {
     ) -> Result<Option<Bytes>, ResourceError> {
         let key = self.lock(table, key.as_ref()).await?;
         match &self.intents[&key] {
-            Intent::Put(value) => Ok(Some(value.clone())),
-            Intent::Delete => Ok(None),
-            Intent::Lock => self.core().snapshot()?.get(table, &key.key),
+            WriteIntent::Put(value) => Ok(Some(value.clone())),
+            WriteIntent::Delete => Ok(None),
+            WriteIntent::Lock => self.core().snapshot()?.get(table, &key.key),
         }
     }
 
-    /// Stores a value, whether or not the row exists.
+    /// Inserts or overwrites a row.
     ///
     /// # Errors
-    /// As for [`get_for_update`](Self::get_for_update); [`TooLarge`](ResourceError::TooLarge).
+    /// Same as [`get_for_update`](Self::get_for_update), or [`TooLarge`](ResourceError::TooLarge).
     pub async fn put(
         &mut self,
         table: &str,
@@ -138,50 +141,51 @@ impl RedbTransaction {
         value: impl AsRef<[u8]>,
     ) -> Result<(), ResourceError> {
         let value = Bytes::copy_from_slice(value.as_ref());
-        if value.len() > VALUE_BYTES_MAX {
+        if value.len() > MAX_VALUE_BYTES {
             let what = "value";
-            return Err(self.end(ResourceError::TooLarge {
+            return Err(self.fail(ResourceError::TooLarge {
                 what,
                 bytes: value.len(),
-                bytes_max: VALUE_BYTES_MAX,
+                max_bytes: MAX_VALUE_BYTES,
             }));
         }
         let key = self.lock(table, key.as_ref()).await?;
-        self.write(key, Intent::Put(value))
+        self.write(key, WriteIntent::Put(value))
     }
 
-    /// Stores a value only if the row does not exist; answers whether it did. Two transactions never both insert.
+    /// Inserts a row if it does not exist, and returns whether it was inserted. Two transactions can never
+    /// both insert the same key.
     ///
     /// # Errors
-    /// As for [`put`](Self::put).
+    /// Same as [`put`](Self::put).
     pub async fn insert(
         &mut self,
         table: &str,
         key: impl AsRef<[u8]>,
         value: impl AsRef<[u8]>,
-    ) -> Result<Inserted, ResourceError> {
+    ) -> Result<InsertResult, ResourceError> {
         if self.get_for_update(table, key.as_ref()).await?.is_some() {
-            return Ok(Inserted::Before);
+            return Ok(InsertResult::AlreadyExists);
         }
         self.put(table, key, value).await?;
-        Ok(Inserted::Now)
+        Ok(InsertResult::Inserted)
     }
 
-    /// Removes a row; answers whether there was one.
+    /// Deletes a row and returns whether it existed.
     ///
     /// # Errors
-    /// As for [`get_for_update`](Self::get_for_update).
+    /// Same as [`get_for_update`](Self::get_for_update).
     pub async fn delete(&mut self, table: &str, key: impl AsRef<[u8]>) -> Result<bool, ResourceError> {
         let existed = self.get_for_update(table, key.as_ref()).await?.is_some();
         let key = lock_key(table, key.as_ref())?;
-        self.write(key, Intent::Delete)?;
+        self.write(key, WriteIntent::Delete)?;
         Ok(existed)
     }
 
-    /// [`get`](Self::get) of a value that [`put_u64`](Self::put_u64) stored.
+    /// Like [`get`](Self::get), for a value stored with [`put_u64`](Self::put_u64).
     ///
     /// # Errors
-    /// The value is not of 8 bytes; else as for `get`.
+    /// Same as `get`. Also fails if the value is not 8 bytes long.
     pub async fn get_u64(
         &mut self,
         table: &str,
@@ -190,10 +194,10 @@ impl RedbTransaction {
         to_u64(table, self.get(table, key).await?)
     }
 
-    /// [`get_for_update`](Self::get_for_update) of a value that [`put_u64`](Self::put_u64) stored.
+    /// Like [`get_for_update`](Self::get_for_update), for a value stored with [`put_u64`](Self::put_u64).
     ///
     /// # Errors
-    /// The value is not of 8 bytes; else as for `get_for_update`.
+    /// Same as `get_for_update`. Also fails if the value is not 8 bytes long.
     pub async fn get_u64_for_update(
         &mut self,
         table: &str,
@@ -202,10 +206,10 @@ impl RedbTransaction {
         to_u64(table, self.get_for_update(table, key).await?)
     }
 
-    /// Stores a number, as 8 bytes, big-endian.
+    /// Stores a number as 8 big-endian bytes.
     ///
     /// # Errors
-    /// As for [`put`](Self::put).
+    /// Same as [`put`](Self::put).
     pub async fn put_u64(
         &mut self,
         table: &str,
@@ -215,30 +219,30 @@ impl RedbTransaction {
         self.put(table, key, value.to_be_bytes()).await
     }
 
-    /// All rows of which the key begins with `prefix`, in the order of their keys: the snapshot's, merged
-    /// with this transaction's own writes. Rows that others insert later do not show, and are not prevented.
+    /// Returns all rows whose key starts with `prefix`, in key order, from the snapshot merged with this
+    /// transaction's own writes. Later inserts by other transactions are neither visible nor prevented.
     ///
     /// # Errors
-    /// More than [`SCAN_ROWS_MAX`] rows; else as for [`get`](Self::get).
+    /// Same as [`get`](Self::get). Also fails if more than [`MAX_SCAN_ROWS`] rows match.
     pub async fn scan(&mut self, table: &str, prefix: impl AsRef<[u8]>) -> Result<Vec<Row>, ResourceError> {
-        let rows = self.scan_page(table, prefix, None, SCAN_ROWS_MAX + 1).await?;
-        if rows.len() > SCAN_ROWS_MAX {
+        let rows = self.scan_page(table, prefix, None, MAX_SCAN_ROWS + 1).await?;
+        if rows.len() > MAX_SCAN_ROWS {
             Err(too_many_rows(table))
         } else {
             Ok(rows)
         }
     }
 
-    /// Up to `count_max` such rows, of which the key comes after `after`.
+    /// Like [`scan`](Self::scan), but returns up to `max_count` rows whose key sorts after `after`.
     ///
     /// # Errors
-    /// As for [`get`](Self::get).
+    /// Same as [`get`](Self::get).
     pub async fn scan_page(
         &mut self,
         table: &str,
         prefix: impl AsRef<[u8]>,
         after: Option<&[u8]>,
-        count_max: usize,
+        max_count: usize,
     ) -> Result<Vec<Row>, ResourceError> {
         self.check_open()?;
         let prefix = lock_key(table, prefix.as_ref())?;
@@ -262,21 +266,21 @@ impl RedbTransaction {
             .filter(|(key, _)| is_within(key))
         {
             let value = match intent {
-                Intent::Put(value) => Some(value.clone()),
-                Intent::Delete => None,
-                Intent::Lock => self.core().snapshot()?.get(table, &key.key)?,
+                WriteIntent::Put(value) => Some(value.clone()),
+                WriteIntent::Delete => None,
+                WriteIntent::Lock => self.core().snapshot()?.get(table, &key.key)?,
             };
             own.push((key.key.clone(), value));
         }
         let snapshot = self.snapshot()?.clone();
         self.read_prefixes.insert(prefix.clone());
         let (table, after) = (table.to_owned(), after.map(<[u8]>::to_vec));
-        // A long scan reads many pages, so it runs on a thread that may block.
+        // A long scan reads many pages, so run it on a blocking thread.
         let store = self.store.clone();
         store
             .read(move || {
                 let rows = snapshot.rows(&table, &prefix.key, after.as_deref())?;
-                merge(rows.peekable(), own, count_max)
+                merge(rows.peekable(), own, max_count)
             })
             .await
     }
@@ -284,23 +288,24 @@ impl RedbTransaction {
 
 impl Drop for RedbTransaction {
     fn drop(&mut self) {
-        if !self.is_handed_over {
+        if !self.is_submitted {
             self.roll_back();
         }
     }
 }
 
 pub(super) fn lock_key(table: &str, key: &[u8]) -> Result<LockKey, ResourceError> {
-    if table.is_empty() || table.len() > TABLE_BYTES_MAX || table.starts_with(RESERVED_PREFIX) {
+    if table.is_empty() || table.len() > MAX_TABLE_BYTES || table.starts_with(RESERVED_PREFIX) {
         return Err(ResourceError::Invalid(format!(
-            "a table's name has 1 to {TABLE_BYTES_MAX} bytes and does not begin with `{RESERVED_PREFIX}`"
+            "a table name must be 1 to {MAX_TABLE_BYTES} bytes long and must not start with \
+             `{RESERVED_PREFIX}`"
         )));
     }
-    if key.len() > KEY_BYTES_MAX {
+    if key.len() > MAX_KEY_BYTES {
         return Err(ResourceError::TooLarge {
             what: "key",
             bytes: key.len(),
-            bytes_max: KEY_BYTES_MAX,
+            max_bytes: MAX_KEY_BYTES,
         });
     }
     Ok(LockKey {
@@ -320,16 +325,16 @@ pub(super) fn to_u64(table: &str, value: Option<Bytes>) -> Result<Option<u64>, R
     }
 }
 
-/// Merges committed rows with the transaction's own writes, both in the order of their keys. An own write replaces the
-/// committed row, and `None` removes it.
+/// Merges committed rows with the transaction's own writes; both are sorted by key. A write replaces the
+/// committed row, and `None` deletes it.
 fn merge(
     mut rows: Peekable<impl Iterator<Item = Result<Row, ResourceError>>>,
     own: Vec<(Bytes, Option<Bytes>)>,
-    count_max: usize,
+    max_count: usize,
 ) -> Result<Vec<Row>, ResourceError> {
     let mut merged = Vec::new();
     let mut own = own.into_iter().peekable();
-    while merged.len() < count_max {
+    while merged.len() < max_count {
         let is_own_next = match (rows.peek(), own.peek()) {
             (None, None) => break,
             (_, None) | (Some(Err(_)), _) => false,

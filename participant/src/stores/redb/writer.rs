@@ -1,12 +1,11 @@
-//! The writer: one thread that owns redb's write transaction and applies all queued requests in one durable commit. No
-//! timer collects a batch: requests queue up while the previous commit syncs.
+//! Group commit for the redb store: one thread owns redb's write transaction and applies all queued requests
+//! in one durable commit. There is no batching timer; requests accumulate while the previous commit syncs.
 //!
-//! Requests are applied in the order in which they were queued; so a commit that follows a prepare sees the prepared
-//! row, in the same batch or a later one. Callers get their answers, and locks are released, only when the batch is
-//! synced.
+//! Requests are applied in FIFO order, so a commit that follows a prepare sees the prepared row, in the same
+//! batch or a later one. Results are returned and locks released only after the batch is synced.
 //!
-//! Without a thread (see [`RedbOptions::inline`](super::RedbOptions::inline)) each request is a batch of its
-//! own, run by its caller.
+//! In [inline mode](super::RedbOptions::inline) there is no thread, and each caller runs its request as a
+//! separate batch.
 
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender, TryRecvError};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,83 +15,83 @@ use std::time::{Duration, Instant};
 use ::redb::Database;
 use tokio::sync::oneshot;
 
-use super::rows::{Rows, WriteError};
-use super::state::{Core, State};
+use super::rows::{RedbWriteBatch, WriteError};
+use super::state::{RedbCore, RedbState};
 use crate::resource::ResourceError;
 
-/// The most requests in one durable commit, and the most bytes of rows that they write: bounds how long the
-/// first of them waits for the others, and the memory of a batch.
-const BATCH_COUNT_MAX: usize = 512;
-const BATCH_BYTES_MAX: usize = 32 << 20;
+/// Limits on the number of requests and the bytes written per batch. They bound the first request's latency
+/// and the batch's memory.
+const MAX_BATCH_JOBS: usize = 512;
+const MAX_BATCH_BYTES: usize = 32 << 20;
 
-/// How often a failed store is opened again.
+/// Interval between attempts to reopen a failed store.
 const REOPEN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Sends the answer to the caller. If the caller is gone, the change stays.
-pub(super) type Reply<T> = oneshot::Sender<Result<T, ResourceError>>;
+/// Channel for a request's result. The change is applied even if the caller is gone.
+pub(super) type ResultSender<T> = oneshot::Sender<Result<T, ResourceError>>;
 
-/// A change of rows, with the way back to its caller. All changes of a batch are one redb transaction.
-pub(super) trait Job: Send {
-    /// The size of what it writes.
+/// A queued write and its result channel. All jobs of a batch run in one redb transaction.
+pub(super) trait WriteJob: Send {
+    /// Returns the number of bytes that the job writes.
     fn byte_count(&self) -> usize;
-    fn apply(&mut self, rows: &mut Rows<'_>) -> Result<(), WriteError>;
-    /// The batch is durable: changes what is in memory.
-    fn settle(&mut self, state: &mut State);
-    fn answer(self: Box<Self>);
-    fn refuse(self: Box<Self>, error: ResourceError);
+    fn apply(&mut self, rows: &mut RedbWriteBatch<'_>) -> Result<(), WriteError>;
+    /// Updates the in-memory state after the batch is durable.
+    fn settle(&mut self, state: &mut RedbState);
+    fn respond(self: Box<Self>);
+    fn reject(self: Box<Self>, error: ResourceError);
 }
 
-/// A [`Job`] of two closures.
-pub(super) struct Work<T, W, S> {
+/// A [`WriteJob`] built from two closures.
+pub(super) struct ClosureJob<T, W, S> {
     pub(super) byte_count: usize,
-    /// `None` once it has run. The same holds for `settle`.
+    /// `None` once it has run, as is `settle`.
     pub(super) work: Option<W>,
     pub(super) settle: Option<S>,
-    /// What `work` returned, until the batch is durable.
+    /// The result of `work`, held until the batch is durable.
     pub(super) result: Option<Result<T, ResourceError>>,
-    pub(super) reply: Reply<T>,
+    pub(super) reply: ResultSender<T>,
 }
 
-impl<T, W, S> Job for Work<T, W, S>
+impl<T, W, S> WriteJob for ClosureJob<T, W, S>
 where
     T: Send,
-    W: FnOnce(&mut Rows<'_>) -> Result<Result<T, ResourceError>, WriteError> + Send,
-    S: FnOnce(&mut State, &Result<T, ResourceError>) + Send,
+    W: FnOnce(&mut RedbWriteBatch<'_>) -> Result<Result<T, ResourceError>, WriteError> + Send,
+    S: FnOnce(&mut RedbState, &Result<T, ResourceError>) + Send,
 {
     fn byte_count(&self) -> usize {
         self.byte_count
     }
 
-    fn apply(&mut self, rows: &mut Rows<'_>) -> Result<(), WriteError> {
+    fn apply(&mut self, rows: &mut RedbWriteBatch<'_>) -> Result<(), WriteError> {
         let work = self.work.take().expect("a job is applied once");
         self.result = Some(work(rows)?);
         Ok(())
     }
 
-    fn settle(&mut self, state: &mut State) {
+    fn settle(&mut self, state: &mut RedbState) {
         if let (Some(settle), Some(result)) = (self.settle.take(), &self.result) {
             settle(state, result);
         }
     }
 
-    fn answer(self: Box<Self>) {
-        let result = self.result.expect("a job was applied before it is answered");
+    fn respond(self: Box<Self>) {
+        let result = self.result.expect("a job is applied before it responds");
         let _ = self.reply.send(result);
     }
 
-    fn refuse(self: Box<Self>, error: ResourceError) {
+    fn reject(self: Box<Self>, error: ResourceError) {
         let _ = self.reply.send(Err(error));
     }
 }
 
-pub(super) enum Request {
-    Job(Box<dyn Job>),
-    Reopen(Reply<()>),
-    Close(Reply<()>),
+pub(super) enum WriterRequest {
+    WriteJob(Box<dyn WriteJob>),
+    Reopen(ResultSender<()>),
+    Close(ResultSender<()>),
 }
 
-/// Fails the store if the writer panics: nobody would answer callers any more.
-struct FailOnPanic<'a>(&'a Core);
+/// Guard that fails the store if the writer panics, so that callers do not wait forever.
+struct FailOnPanic<'a>(&'a RedbCore);
 
 impl Drop for FailOnPanic<'_> {
     fn drop(&mut self) {
@@ -103,19 +102,19 @@ impl Drop for FailOnPanic<'_> {
     }
 }
 
-/// Where requests go.
-pub(super) enum Writer {
+/// Executor of write requests.
+pub(super) enum RedbWriter {
     Thread {
-        /// `None` only while this is dropped.
-        requests: Option<Sender<Request>>,
+        /// `None` only during drop.
+        requests: Option<Sender<WriterRequest>>,
         thread: Option<JoinHandle<()>>,
     },
-    /// The caller's own thread, one request at a time.
+    /// Runs requests on the caller's thread, one at a time.
     Inline(Mutex<()>),
 }
 
-impl Writer {
-    pub(super) fn start(core: &Arc<Core>) -> Result<Self, ResourceError> {
+impl RedbWriter {
+    pub(super) fn start(core: &Arc<RedbCore>) -> Result<Self, ResourceError> {
         if core.options.is_inline {
             return Ok(Self::Inline(Mutex::new(())));
         }
@@ -131,15 +130,15 @@ impl Writer {
         })
     }
 
-    pub(super) fn take(&self, core: &Core, request: Request) {
+    pub(super) fn submit(&self, core: &RedbCore, request: WriterRequest) {
         match self {
             Self::Thread { requests, .. } => {
-                let requests = requests.as_ref().expect("set until the drop");
-                // After `close` nobody receives; the state says why.
+                let requests = requests.as_ref().expect("the sender is present until drop");
+                // After `close` there is no receiver; the caller reads the error from the state.
                 let _ = requests.send(request);
             }
-            Self::Inline(turn) => {
-                let _turn = turn.lock().unwrap_or_else(PoisonError::into_inner);
+            Self::Inline(mutex) => {
+                let _serialized = mutex.lock().unwrap_or_else(PoisonError::into_inner);
                 let _guard = FailOnPanic(core);
                 run_one(core, request);
             }
@@ -147,15 +146,15 @@ impl Writer {
     }
 }
 
-impl Drop for Writer {
+impl Drop for RedbWriter {
     fn drop(&mut self) {
         let Self::Thread { requests, thread } = self else {
             return;
         };
         *requests = None;
-        // Waits until the writer has finished its batch and closed the file, so that the file can be opened again at
-        // once. But this may run on the writer's own thread: when the writer answers a caller, it may drop that
-        // caller's future, which may own the last handle.
+        // Wait for the writer to finish its batch and close the file, so that the file can be reopened
+        // immediately. Skip this on the writer's own thread: responding to a caller can drop that caller's
+        // future, which may own the last handle.
         if let Some(thread) = thread.take()
             && thread.thread().id() != std::thread::current().id()
         {
@@ -164,19 +163,19 @@ impl Drop for Writer {
     }
 }
 
-/// The thread's whole life. Ends when every handle is gone, or on `Close`.
-pub(super) fn run(core: &Core, requests: &Receiver<Request>) {
+/// The writer thread's main loop. Returns on `Close` or when all handles are dropped.
+pub(super) fn run(core: &RedbCore, requests: &Receiver<WriterRequest>) {
     let _guard = FailOnPanic(core);
     let mut next = requests.recv().ok();
     let mut waits_since = None;
     while let Some(first) = next.take() {
         match first {
-            Request::Job(first) => {
+            WriterRequest::WriteJob(first) => {
                 let mut byte_count = first.byte_count();
                 let mut batch = vec![first];
-                while batch.len() < BATCH_COUNT_MAX && byte_count < BATCH_BYTES_MAX && next.is_none() {
+                while batch.len() < MAX_BATCH_JOBS && byte_count < MAX_BATCH_BYTES && next.is_none() {
                     match requests.try_recv() {
-                        Ok(Request::Job(job)) => {
+                        Ok(WriterRequest::WriteJob(job)) => {
                             byte_count += job.byte_count();
                             batch.push(job);
                         }
@@ -186,7 +185,7 @@ pub(super) fn run(core: &Core, requests: &Receiver<Request>) {
                 }
                 process(core, batch);
             }
-            close @ Request::Close(_) => return run_one(core, close),
+            close @ WriterRequest::Close(_) => return run_one(core, close),
             reopen => run_one(core, reopen),
         }
         if next.is_none() {
@@ -196,13 +195,13 @@ pub(super) fn run(core: &Core, requests: &Receiver<Request>) {
     core.close();
 }
 
-/// Waits for the next request; `None` when every handle is gone. Meanwhile tries to open a failed store again: most often the disk was full, and
-/// somebody makes room.
+/// Waits for the next request, or returns `None` when all handles are dropped. While the store is failed,
+/// periodically tries to reopen it: the usual cause is a full disk, which an operator can fix.
 fn next_request(
-    core: &Core,
-    requests: &Receiver<Request>,
+    core: &RedbCore,
+    requests: &Receiver<WriterRequest>,
     waits_since: &mut Option<Instant>,
-) -> Option<Request> {
+) -> Option<WriterRequest> {
     while core.state().has_failed() {
         let waited = waits_since.get_or_insert_with(Instant::now).elapsed();
         match requests.recv_timeout(REOPEN_INTERVAL.saturating_sub(waited)) {
@@ -211,7 +210,7 @@ fn next_request(
             Err(RecvTimeoutError::Timeout) => {
                 *waits_since = None;
                 if core.reopen().is_ok() {
-                    tracing::info!("the redb store is open again");
+                    tracing::info!("the redb store was reopened");
                 }
             }
         }
@@ -219,16 +218,16 @@ fn next_request(
     requests.recv().ok()
 }
 
-fn run_one(core: &Core, request: Request) {
+fn run_one(core: &RedbCore, request: WriterRequest) {
     match request {
-        Request::Job(job) => process(core, vec![job]),
-        Request::Reopen(reply) => {
+        WriterRequest::WriteJob(job) => process(core, vec![job]),
+        WriterRequest::Reopen(reply) => {
             let _ = reply.send(core.reopen());
         }
-        Request::Close(reply) => {
-            let ended = core.state().end_error();
+        WriterRequest::Close(reply) => {
+            let ended = core.state().closed_error();
             core.close();
-            // An error only if the store was closed before.
+            // Fails only if the store was already closed.
             let _ = reply.send(match ended {
                 Some(ResourceError::Closed) => Err(ResourceError::Closed),
                 _ => Ok(()),
@@ -237,37 +236,37 @@ fn run_one(core: &Core, request: Request) {
     }
 }
 
-fn process(core: &Core, mut batch: Vec<Box<dyn Job>>) {
+fn process(core: &RedbCore, mut batch: Vec<Box<dyn WriteJob>>) {
     let database = core.state().database();
     let Ok(database) = database else {
-        return refuse_all(core, batch);
+        return reject_all(core, batch);
     };
     let written = write(core, &database, &mut batch);
     // Dropped before `fail`, which closes the database by dropping the last reference.
     drop(database);
     if let Err(error) = written {
-        tracing::error!(error = %error, "a redb commit failed; the store is closed until it can be read anew");
+        tracing::error!(error = %error, "a redb commit failed; the store is closed until it can be reopened");
         core.fail(Arc::new(error));
-        return refuse_all(core, batch);
+        return reject_all(core, batch);
     }
     let mut state = core.state();
     batch.iter_mut().for_each(|job| job.settle(&mut state));
     drop(state);
-    batch.into_iter().for_each(|job| job.answer());
+    batch.into_iter().for_each(|job| job.respond());
 }
 
-fn refuse_all(core: &Core, batch: Vec<Box<dyn Job>>) {
+fn reject_all(core: &RedbCore, batch: Vec<Box<dyn WriteJob>>) {
     for job in batch {
-        let error = core.state().end_error().unwrap_or(ResourceError::Closed);
-        job.refuse(error);
+        let error = core.state().closed_error().unwrap_or(ResourceError::Closed);
+        job.reject(error);
     }
 }
 
-/// One durable commit of the whole batch, or none if no job changes a row.
-fn write(core: &Core, database: &Database, batch: &mut [Box<dyn Job>]) -> Result<(), WriteError> {
+/// Applies the batch in one durable commit. Skips the commit if no job changed a row.
+fn write(core: &RedbCore, database: &Database, batch: &mut [Box<dyn WriteJob>]) -> Result<(), WriteError> {
     let tx = core.options.begin_write(database)?;
     let (is_dirty, has_published) = {
-        let mut rows = Rows::open(core, &tx)?;
+        let mut rows = RedbWriteBatch::open(core, &tx)?;
         for job in batch {
             job.apply(&mut rows)?;
         }
@@ -276,7 +275,7 @@ fn write(core: &Core, database: &Database, batch: &mut [Box<dyn Job>]) -> Result
     if is_dirty {
         tx.commit().map_err(::redb::Error::from)?;
         if has_published {
-            core.tell_published();
+            core.notify_published();
         }
     } else {
         tx.abort().map_err(::redb::Error::from)?;

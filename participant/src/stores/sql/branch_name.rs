@@ -1,21 +1,23 @@
-//! The name of a prepared branch in the database. It contains all that another process needs to finish the branch.
+//! Names of prepared transactions in SQL databases. A name encodes everything that another process needs to
+//! finish the branch.
 
-use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid, Lineage, ResourceId, UnixMillis};
+use synod_proto::ids::{BranchId, CallId, ClusterId, ExecutionId, Gtid, ResourceId, UnixMillis};
 
 use crate::resource::BranchContext;
 
-/// Two parts of at most 64 characters, as MariaDB wants them, of letters, digits and `_`: they stand in statements as they are.
+/// The name of a prepared branch. It has two parts of at most 64 characters each, as MariaDB requires. They
+/// contain only letters, digits and `_`, so they need no escaping in SQL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::stores) struct BranchName {
-    /// `synod_`, the beginning of the resource's id, and the gtid. The id is there because a server lists the branches
-    /// of all its databases.
+    /// `synod_`, a prefix of the resource id, and the gtid. The resource id is included because a server
+    /// lists the branches of all its databases.
     pub(in crate::stores) global: String,
-    /// Call, execution and deadline; for MariaDB also the connection that prepared the branch.
+    /// Call id, execution id and deadline. MariaDB appends the id of the connection that prepared the branch.
     pub(in crate::stores) branch: String,
 }
 
 impl BranchName {
-    /// What the names of all branches of a resource begin with.
+    /// Returns the common prefix of a resource's branch names.
     pub(in crate::stores) fn prefix(resource: ResourceId) -> String {
         let id = u128::from_be_bytes(resource.0);
         format!("synod_{:016x}_", id >> 64)
@@ -28,7 +30,7 @@ impl BranchName {
             execution,
         } = context.branch;
         let gtid = u128::from_be_bytes(gtid.to_bytes());
-        // Twelve digits are 8,900 years.
+        // Twelve hex digits cover 8,900 years.
         let deadline = context.deadline.0.min((1 << 48) - 1);
         Self {
             global: format!("{}{gtid:032x}", Self::prefix(resource)),
@@ -36,10 +38,11 @@ impl BranchName {
         }
     }
 
-    /// The branch with this name; `None` if it is not a branch of this resource. The number is what the store has added to the name.
-    pub(in crate::stores) fn read(
+    /// Parses a branch name. Returns `None` if it does not belong to this resource. The number is the
+    /// store-specific suffix.
+    pub(in crate::stores) fn parse(
         resource: ResourceId,
-        lineage: Lineage,
+        cluster_id: ClusterId,
         global: &str,
         branch: &str,
     ) -> Option<(BranchContext, u64)> {
@@ -54,7 +57,7 @@ impl BranchName {
                 call: CallId(call),
                 execution: ExecutionId(execution),
             },
-            lineage,
+            cluster_id,
             deadline: UnixMillis(deadline),
         };
         Some((context, parts.next().and_then(hex).unwrap_or_default()))
@@ -65,36 +68,36 @@ impl BranchName {
 mod tests {
     use super::*;
 
-    /// D6, E3, E6: the name is a part of statements, and has room for all.
+    /// D6, E3, E6: the name is embedded in SQL statements and encodes the whole branch context.
     #[test]
-    fn a_name_holds_the_whole_branch() {
+    fn d6_e3_e6_name_encodes_the_whole_branch_context() {
         let resource = ResourceId([0xab; 16]);
-        let lineage = Lineage([7; 16]);
+        let cluster_id = ClusterId([7; 16]);
         let context = BranchContext {
             branch: BranchId {
                 gtid: Gtid::new(UnixMillis(1_700_000_000_000), [0xff; 10]),
                 call: CallId(u64::MAX),
                 execution: ExecutionId(1),
             },
-            lineage,
+            cluster_id,
             deadline: UnixMillis(1_700_000_030_000),
         };
         let BranchName { global, branch } = BranchName::new(resource, &context);
         assert!(global.len() <= 64 && branch.len() + 17 <= 64);
         assert_eq!(
-            BranchName::read(resource, lineage, &global, &branch),
+            BranchName::parse(resource, cluster_id, &global, &branch),
             Some((context.clone(), 0))
         );
         let with_connection = format!("{branch}_{:x}", 77);
         assert_eq!(
-            BranchName::read(resource, lineage, &global, &with_connection),
+            BranchName::parse(resource, cluster_id, &global, &with_connection),
             Some((context, 77))
         );
         for (global, branch) in [("synod_1", &*branch), (&*global, "1_2"), ("pg_gid_1_2", &*branch)] {
-            assert_eq!(BranchName::read(resource, lineage, global, branch), None);
+            assert_eq!(BranchName::parse(resource, cluster_id, global, branch), None);
         }
         assert_eq!(
-            BranchName::read(ResourceId([1; 16]), lineage, &global, &branch),
+            BranchName::parse(ResourceId([1; 16]), cluster_id, &global, &branch),
             None
         );
     }

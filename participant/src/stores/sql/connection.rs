@@ -1,43 +1,43 @@
-//! One SQL connection, for statements on Synod's own tables.
+//! A database-independent connection interface for statements on Synod's system tables.
 
 use futures::TryStreamExt as _;
 use futures::future::BoxFuture;
 use sqlx::{AssertSqlSafe, Column as _, Either, Executor as _, Row, TypeInfo as _};
 
-/// A value of a statement or a row. There is no null: the columns of our tables have defaults instead.
+/// A bind parameter or column value. There is no null, because the system tables do not use it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Value {
+pub(crate) enum SqlValue {
     Integer(i64),
     Text(String),
     Bytes(Vec<u8>),
 }
 
-impl From<i64> for Value {
+impl From<i64> for SqlValue {
     fn from(value: i64) -> Self {
         Self::Integer(value)
     }
 }
 
-impl From<u64> for Value {
-    /// Positions, times and counts stay far below 2^63; a number that fills all 64 bits keeps them.
+impl From<u64> for SqlValue {
+    /// Positions, timestamps and counts stay far below 2^63. Larger numbers are stored bit for bit.
     fn from(value: u64) -> Self {
         Self::Integer(value.cast_signed())
     }
 }
 
-impl From<&str> for Value {
+impl From<&str> for SqlValue {
     fn from(value: &str) -> Self {
         Self::Text(value.to_owned())
     }
 }
 
-impl From<&[u8]> for Value {
+impl From<&[u8]> for SqlValue {
     fn from(value: &[u8]) -> Self {
         Self::Bytes(value.to_vec())
     }
 }
 
-impl Value {
+impl SqlValue {
     pub(crate) fn integer(&self) -> u64 {
         match self {
             Self::Integer(value) => value.cast_unsigned(),
@@ -48,7 +48,7 @@ impl Value {
     pub(crate) fn text(&self) -> &str {
         match self {
             Self::Text(value) => value,
-            // MariaDB reports a text with a binary collation as bytes.
+            // MariaDB returns text with a binary collation as bytes.
             Self::Bytes(value) => std::str::from_utf8(value).unwrap_or_default(),
             Self::Integer(_) => "",
         }
@@ -63,64 +63,69 @@ impl Value {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Answer {
-    pub(crate) rows: Vec<Vec<Value>>,
-    pub(crate) changed_count: u64,
+pub(crate) struct QueryResult {
+    pub(crate) rows: Vec<Vec<SqlValue>>,
+    pub(crate) rows_affected: u64,
 }
 
-impl Answer {
-    /// The only value of the only row.
-    pub(crate) fn value(&self) -> Option<&Value> {
+impl QueryResult {
+    /// Returns the first column of the first row.
+    pub(crate) fn value(&self) -> Option<&SqlValue> {
         self.rows.first().and_then(|row| row.first())
     }
 }
 
 /// A connection to an SQL database.
 pub(crate) trait SqlConnection: Send {
-    /// Runs one statement with a `?` for each value; it is prepared once for the connection.
-    fn run(&mut self, sql: String, values: Vec<Value>) -> BoxFuture<'_, Result<Answer, sqlx::Error>>;
+    /// Runs one statement with `?` placeholders. The statement is prepared once per connection.
+    fn run(&mut self, sql: String, values: Vec<SqlValue>) -> BoxFuture<'_, Result<QueryResult, sqlx::Error>>;
 
-    /// Runs a text of several statements, in one round trip.
-    fn run_text(&mut self, sql: String) -> BoxFuture<'_, Result<Answer, sqlx::Error>>;
+    /// Runs a multi-statement script in one round trip.
+    fn run_script(&mut self, sql: String) -> BoxFuture<'_, Result<QueryResult, sqlx::Error>>;
 }
 
-/// The same code for the connections of both databases, whose types have no common trait for it.
+/// Implements [`SqlConnection`] for a sqlx connection type. A macro, because the two types share no suitable
+/// trait.
 macro_rules! connection {
     ($connection:ty, $placeholders:expr) => {
         impl SqlConnection for $connection {
-            fn run(&mut self, sql: String, values: Vec<Value>) -> BoxFuture<'_, Result<Answer, sqlx::Error>> {
+            fn run(
+                &mut self,
+                sql: String,
+                values: Vec<SqlValue>,
+            ) -> BoxFuture<'_, Result<QueryResult, sqlx::Error>> {
                 let mut query = sqlx::query(AssertSqlSafe(($placeholders)(sql)));
                 for value in values {
                     query = match value {
-                        Value::Integer(value) => query.bind(value),
-                        Value::Text(value) => query.bind(value),
-                        Value::Bytes(value) => query.bind(value),
+                        SqlValue::Integer(value) => query.bind(value),
+                        SqlValue::Text(value) => query.bind(value),
+                        SqlValue::Bytes(value) => query.bind(value),
                     };
                 }
                 Box::pin(async move {
-                    let mut answers = self.fetch_many(query);
-                    let mut answer = Answer::default();
-                    while let Some(next) = answers.try_next().await? {
+                    let mut stream = self.fetch_many(query);
+                    let mut result = QueryResult::default();
+                    while let Some(next) = stream.try_next().await? {
                         match next {
-                            Either::Left(done) => answer.changed_count += done.rows_affected(),
-                            Either::Right(row) => answer.rows.push(values_of(&row)?),
+                            Either::Left(done) => result.rows_affected += done.rows_affected(),
+                            Either::Right(row) => result.rows.push(values_of(&row)?),
                         }
                     }
-                    Ok(answer)
+                    Ok(result)
                 })
             }
 
-            fn run_text(&mut self, sql: String) -> BoxFuture<'_, Result<Answer, sqlx::Error>> {
+            fn run_script(&mut self, sql: String) -> BoxFuture<'_, Result<QueryResult, sqlx::Error>> {
                 Box::pin(async move {
-                    let mut answers = self.fetch_many(sqlx::raw_sql(AssertSqlSafe(sql)));
-                    let mut answer = Answer::default();
-                    while let Some(next) = answers.try_next().await? {
+                    let mut stream = self.fetch_many(sqlx::raw_sql(AssertSqlSafe(sql)));
+                    let mut result = QueryResult::default();
+                    while let Some(next) = stream.try_next().await? {
                         match next {
-                            Either::Left(done) => answer.changed_count += done.rows_affected(),
-                            Either::Right(row) => answer.rows.push(values_of(&row)?),
+                            Either::Left(done) => result.rows_affected += done.rows_affected(),
+                            Either::Right(row) => result.rows.push(values_of(&row)?),
                         }
                     }
-                    Ok(answer)
+                    Ok(result)
                 })
             }
         }
@@ -132,7 +137,7 @@ connection!(sqlx::PgConnection, |sql: String| numbered(&sql));
 #[cfg(feature = "mysql")]
 connection!(sqlx::MySqlConnection, std::convert::identity);
 
-/// PostgreSQL's `$1`, `$2` for `?`.
+/// Replaces `?` placeholders with PostgreSQL's `$1`, `$2` and so on.
 #[cfg(feature = "postgres")]
 fn numbered(sql: &str) -> String {
     let mut parts = sql.split('?');
@@ -145,7 +150,7 @@ fn numbered(sql: &str) -> String {
     numbered
 }
 
-fn values_of<'row, R: Row>(row: &'row R) -> Result<Vec<Value>, sqlx::Error>
+fn values_of<'row, R: Row>(row: &'row R) -> Result<Vec<SqlValue>, sqlx::Error>
 where
     usize: sqlx::ColumnIndex<R>,
     i64: sqlx::Decode<'row, R::Database>,
@@ -155,14 +160,14 @@ where
     let value = |column: &<R::Database as sqlx::Database>::Column| {
         let (at, kind) = (column.ordinal(), column.type_info().name());
         Ok(if kind.contains("INT") {
-            Value::Integer(row.try_get_unchecked(at)?)
+            SqlValue::Integer(row.try_get_unchecked(at)?)
         } else if ["BYTEA", "BLOB", "BINARY"]
             .iter()
             .any(|bytes| kind.contains(bytes))
         {
-            Value::Bytes(row.try_get_unchecked(at)?)
+            SqlValue::Bytes(row.try_get_unchecked(at)?)
         } else {
-            Value::Text(row.try_get_unchecked(at)?)
+            SqlValue::Text(row.try_get_unchecked(at)?)
         })
     };
     row.columns().iter().map(value).collect()

@@ -1,62 +1,66 @@
-//! Statements on Synod's own tables outside of the user's transactions.
+//! Access to Synod's system tables outside the user's transactions.
 
 use std::fmt::Write as _;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use sqlx::Connection;
-use synod_proto::ids::Lineage;
+use synod_proto::ids::ClusterId;
 
-use super::{Answer, Connections, Lent, Mailbox, SqlConnection, Tables, Value, in_time, now};
-use crate::resource::{BranchContext, Identity, ResourceError};
-use crate::stores::check_lineage;
+use super::{
+    ConnectionPool, MessagingState, PooledConnection, QueryResult, SqlConnection, SqlValue, SystemTables,
+    now, with_timeout,
+};
+use crate::resource::{BranchContext, ResourceError, ResourceIdentity};
+use crate::stores::check_cluster_id;
 
-/// How often a connection that holds a lock is checked.
-const LOCK_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval between health checks of a connection that holds an advisory lock.
+const LOCK_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Where the databases' SQL differs.
+/// The SQL fragments that differ between databases.
 #[derive(Debug)]
 pub(in crate::stores) struct Dialect {
-    /// Begins a local transaction, each of whose statements sees what was committed before it.
+    /// Begins a `READ COMMITTED` transaction.
     pub(in crate::stores) begin: &'static str,
-    /// Milliseconds since 1970, by the server's clock.
+    /// Expression for the server's time in milliseconds since the Unix epoch.
     pub(in crate::stores) now: &'static str,
-    /// What stands before and behind the hexadecimal digits of bytes.
+    /// Prefix and suffix of a hex-encoded byte string literal.
     pub(in crate::stores) bytes: (&'static str, &'static str),
-    /// The same of a text in UTF-8.
+    /// Prefix and suffix of a hex-encoded UTF-8 text literal.
     pub(in crate::stores) text: (&'static str, &'static str),
-    /// Takes the lock with this name. Returns 1 if this connection holds the lock now.
+    /// Tries to acquire the named advisory lock. Returns 1 on success.
     pub(in crate::stores) lock: &'static str,
-    /// Returns the number of the connection that holds the lock with this name.
+    /// Returns the id of the connection that holds the named advisory lock.
     pub(in crate::stores) lock_holder: &'static str,
     /// Returns the number of other connections to the database.
-    pub(in crate::stores) others: &'static str,
-    /// A statement that deletes several rows by their keys waits for locks of their neighbours, too.
-    pub(in crate::stores) deletes_lock_neighbours: bool,
-    /// The beginning of a statement that must not wait for locks as long as the user's work may.
-    pub(in crate::stores) briefly: &'static str,
-    /// The beginning and the end of an `INSERT` that does nothing if the row exists.
-    pub(in crate::stores) insert_new: (&'static str, &'static str),
+    pub(in crate::stores) count_other_connections: &'static str,
+    /// Whether a multi-row `DELETE` by key also blocks on the locks of neighboring rows.
+    pub(in crate::stores) deletes_lock_neighbors: bool,
+    /// Statement prefix that sets a short lock timeout.
+    pub(in crate::stores) short_lock_timeout: &'static str,
+    /// Prefix and suffix of an `INSERT` that does nothing if the row exists.
+    pub(in crate::stores) insert_if_absent: (&'static str, &'static str),
 }
 
 impl Dialect {
-    /// Puts the values into a statement. That is safe, since texts and bytes are written as hexadecimal digits.
-    pub(in crate::stores) fn fill(&self, statement: &str, values: &[Value]) -> String {
+    /// Substitutes values into a statement. This is safe from SQL injection because text and bytes are
+    /// hex-encoded.
+    pub(in crate::stores) fn fill(&self, statement: &str, values: &[SqlValue]) -> String {
         let mut parts = statement.split('?');
         let mut filled = parts.next().unwrap_or_default().to_owned();
         for (part, value) in parts.zip(values) {
             let (bytes, (before, behind)) = match value {
-                Value::Integer(number) => {
+                SqlValue::Integer(number) => {
                     let _ = write!(filled, "{number}{part}");
                     continue;
                 }
-                Value::Text(text) => (text.as_bytes(), self.text),
-                Value::Bytes(bytes) => (&bytes[..], self.bytes),
+                SqlValue::Text(text) => (text.as_bytes(), self.text),
+                SqlValue::Bytes(bytes) => (&bytes[..], self.bytes),
             };
             filled.push_str(before);
             for byte in bytes {
-                // PostgreSQL allows no NUL in a text. The error text of a handler may contain one.
-                let byte = if matches!((value, byte), (Value::Text(_), 0)) {
+                // PostgreSQL does not allow NUL in text, and a handler's error message may contain one.
+                let byte = if matches!((value, byte), (SqlValue::Text(_), 0)) {
                     &b'?'
                 } else {
                     byte
@@ -70,100 +74,106 @@ impl Dialect {
     }
 }
 
-/// The tables `synod_*` of one database. Each call has a connection of the resource's own.
+/// Access to the `synod_*` tables of one database. Each call uses a connection from the resource manager's
+/// pool.
 #[tonic::async_trait]
-pub(in crate::stores) trait Database: Send + Sync {
+pub(in crate::stores) trait SystemDatabase: Send + Sync {
     fn dialect(&self) -> &'static Dialect;
 
-    /// Runs one statement, with a `?` for each value.
-    async fn run(&self, statement: &str, values: Vec<Value>) -> Result<Answer, ResourceError>;
+    /// Runs one statement with `?` placeholders.
+    async fn run(&self, statement: &str, values: Vec<SqlValue>) -> Result<QueryResult, ResourceError>;
 
     /// Runs statements without placeholders, in one local transaction and one round trip.
-    async fn change(&self, statements: &[String]) -> Result<Answer, ResourceError>;
+    async fn change(&self, statements: &[String]) -> Result<QueryResult, ResourceError>;
 
-    /// Takes a lock until the returned value is dropped; `None` while another connection holds the lock.
-    async fn lock(&self, name: &str) -> Result<Option<Box<dyn Lock>>, ResourceError>;
+    /// Acquires an advisory lock, which is held until the returned value is dropped. Returns `None` if
+    /// another connection holds it.
+    async fn lock(&self, name: &str) -> Result<Option<Box<dyn AdvisoryLock>>, ResourceError>;
 
-    /// Ends the connection that holds this lock, if there is one.
-    async fn end_holder(&self, name: &str) -> Result<(), ResourceError>;
+    /// Kills the connection that holds the named lock, if any.
+    async fn kill_holder(&self, name: &str) -> Result<(), ResourceError>;
 }
 
-/// A lock that a connection holds until it ends.
+/// An advisory lock that is held until its connection closes.
 #[tonic::async_trait]
-pub(in crate::stores) trait Lock: Send {
-    /// Returns when the connection is lost.
+pub(in crate::stores) trait AdvisoryLock: Send {
+    /// Completes when the connection is lost.
     async fn lost(&mut self);
 }
 
 #[tonic::async_trait]
-impl<C: Connection + SqlConnection + Sync + 'static> Lock for Lent<C>
+impl<C: Connection + SqlConnection + Sync + 'static> AdvisoryLock for PooledConnection<C>
 where
     C::Options: Sync,
 {
     async fn lost(&mut self) {
-        while in_time(self.run_text("SELECT 1".to_owned())).await.is_ok() {
-            tokio::time::sleep(LOCK_INTERVAL).await;
+        while with_timeout(self.run_script("SELECT 1".to_owned())).await.is_ok() {
+            tokio::time::sleep(LOCK_CHECK_INTERVAL).await;
         }
     }
 }
 
-/// What the stores of all SQL databases have in common.
-pub(in crate::stores) struct Ours<C: Connection> {
-    pub(in crate::stores) connections: Arc<Connections<C>>,
-    pub(in crate::stores) tables: Tables,
-    pub(in crate::stores) mailbox: Arc<Mailbox>,
+/// State shared by the resource managers of all SQL databases.
+pub(in crate::stores) struct SqlStore<C: Connection> {
+    pub(in crate::stores) connections: Arc<ConnectionPool<C>>,
+    pub(in crate::stores) tables: SystemTables,
+    pub(in crate::stores) messaging: Arc<MessagingState>,
     dialect: &'static Dialect,
-    identity: Mutex<Identity>,
+    identity: Mutex<ResourceIdentity>,
 }
 
-impl<C: Connection + SqlConnection + Sync + 'static> Ours<C>
+impl<C: Connection + SqlConnection + Sync + 'static> SqlStore<C>
 where
     C::Options: Sync,
 {
     pub(in crate::stores) fn new(
-        connections: Arc<Connections<C>>,
-        tables: Tables,
+        connections: Arc<ConnectionPool<C>>,
+        tables: SystemTables,
         dialect: &'static Dialect,
-        identity: Identity,
+        identity: ResourceIdentity,
     ) -> Arc<Self> {
         Arc::new(Self {
             connections,
             tables,
-            mailbox: Arc::default(),
+            messaging: Arc::default(),
             dialect,
             identity: Mutex::new(identity),
         })
     }
 
-    async fn take(&self) -> Result<Lent<C>, ResourceError> {
-        Ok(self.connections.take_to_finish().await?)
+    async fn acquire(&self) -> Result<PooledConnection<C>, ResourceError> {
+        Ok(self.connections.acquire_reserved().await?)
     }
 
-    fn known_identity(&self) -> MutexGuard<'_, Identity> {
+    fn known_identity(&self) -> MutexGuard<'_, ResourceIdentity> {
         self.identity.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(in crate::stores) fn identity(&self) -> Identity {
+    pub(in crate::stores) fn identity(&self) -> ResourceIdentity {
         self.known_identity().clone()
     }
 
     /// See [`ResourceManager::identity`](crate::resource::ResourceManager::identity).
-    pub(in crate::stores) async fn bind(&self, bind: Option<Lineage>) -> Result<Identity, ResourceError> {
+    pub(in crate::stores) async fn bind(
+        &self,
+        bind: Option<ClusterId>,
+    ) -> Result<ResourceIdentity, ResourceError> {
         let known = self.identity();
-        let Some(lineage) = bind.filter(|lineage| known.lineage != Some(*lineage)) else {
+        let Some(cluster_id) = bind.filter(|cluster_id| known.cluster_id != Some(*cluster_id)) else {
             return Ok(known);
         };
-        let mut connection = self.take().await?;
-        let bound = self.tables.bind(&mut *connection, lineage).await?;
-        connection.give_back();
+        let mut connection = self.acquire().await?;
+        let bound = self.tables.bind(&mut *connection, cluster_id).await?;
+        connection.recycle();
         *self.known_identity() = bound.clone();
-        check_lineage(bound.lineage, lineage)?;
+        check_cluster_id(bound.cluster_id, cluster_id)?;
         Ok(bound)
     }
 
-    /// Refuses a branch of another coordinator, or one whose deadline has passed. Returns the milliseconds that are left.
+    /// Rejects a branch with a different cluster id or an expired deadline. Returns the milliseconds left
+    /// until the deadline.
     pub(in crate::stores) fn admit(&self, context: &BranchContext) -> Result<u64, ResourceError> {
-        check_lineage(self.known_identity().lineage, context.lineage)?;
+        check_cluster_id(self.known_identity().cluster_id, context.cluster_id)?;
         match context.deadline.0.saturating_sub(now().0) {
             0 => Err(ResourceError::DeadlineExceeded),
             left_ms => Ok(left_ms),
@@ -172,7 +182,7 @@ where
 }
 
 #[tonic::async_trait]
-impl<C: Connection + SqlConnection + Sync + 'static> Database for Ours<C>
+impl<C: Connection + SqlConnection + Sync + 'static> SystemDatabase for SqlStore<C>
 where
     C::Options: Sync,
 {
@@ -180,46 +190,46 @@ where
         self.dialect
     }
 
-    async fn run(&self, statement: &str, values: Vec<Value>) -> Result<Answer, ResourceError> {
-        let mut connection = self.take().await?;
-        let answer = in_time(connection.run(self.tables.sql(statement), values)).await;
-        Ok(connection.end(answer)?)
+    async fn run(&self, statement: &str, values: Vec<SqlValue>) -> Result<QueryResult, ResourceError> {
+        let mut connection = self.acquire().await?;
+        let result = with_timeout(connection.run(self.tables.sql(statement), values)).await;
+        Ok(connection.finish(result)?)
     }
 
-    async fn change(&self, statements: &[String]) -> Result<Answer, ResourceError> {
+    async fn change(&self, statements: &[String]) -> Result<QueryResult, ResourceError> {
         let text = self.tables.sql(&statements.join(";\n"));
-        let mut connection = self.take().await?;
+        let mut connection = self.acquire().await?;
         let text = format!("{};\n{text};\nCOMMIT", self.dialect.begin);
         // After an error the connection is closed, and the server rolls back.
-        let answer = in_time(connection.run_text(text)).await;
-        Ok(connection.end(answer)?)
+        let result = with_timeout(connection.run_script(text)).await;
+        Ok(connection.finish(result)?)
     }
 
-    async fn lock(&self, name: &str) -> Result<Option<Box<dyn Lock>>, ResourceError> {
-        let mut connection = self.take().await?;
+    async fn lock(&self, name: &str) -> Result<Option<Box<dyn AdvisoryLock>>, ResourceError> {
+        let mut connection = self.acquire().await?;
         let lock = self
             .dialect
             .fill(self.dialect.lock, &[self.tables.sql(name)[..].into()]);
-        let answer = in_time(connection.run_text(lock)).await?;
-        if answer.value().map_or(0, Value::integer) != 1 {
-            connection.give_back();
+        let result = with_timeout(connection.run_script(lock)).await?;
+        if result.value().map_or(0, SqlValue::integer) != 1 {
+            connection.recycle();
             return Ok(None);
         }
         connection.pin();
         Ok(Some(Box::new(connection)))
     }
 
-    async fn end_holder(&self, name: &str) -> Result<(), ResourceError> {
-        let mut connection = self.take().await?;
+    async fn kill_holder(&self, name: &str) -> Result<(), ResourceError> {
+        let mut connection = self.acquire().await?;
         let holder = self
             .dialect
             .fill(self.dialect.lock_holder, &[self.tables.sql(name)[..].into()]);
-        let answer = in_time(connection.run_text(holder)).await?;
-        if let Some(Value::Integer(holder)) = answer.value() {
+        let result = with_timeout(connection.run_script(holder)).await?;
+        if let Some(SqlValue::Integer(holder)) = result.value() {
             let kill = self.connections.kill(holder.unsigned_abs());
-            in_time(connection.run_text(kill)).await?;
+            with_timeout(connection.run_script(kill)).await?;
         }
-        connection.give_back();
+        connection.recycle();
         Ok(())
     }
 }

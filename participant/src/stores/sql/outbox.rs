@@ -14,27 +14,28 @@ use synod_proto::codec;
 use synod_proto::ids::{MessageId, Position, ResourceId, Sequence, UnixMillis};
 use tokio::sync::{Mutex, Notify};
 
-use super::database::{Database, Lock};
-use super::{Answer, Value};
+use super::database::{AdvisoryLock, SystemDatabase};
+use super::{QueryResult, SqlValue};
 use crate::outbox::store::{
-    ARRIVED, Attempts, Change, ConsumerRow, Consumers, Find, MessageHead, Numbered, OutboxTables, Page,
-    Queued, Reached, Subscription, dropped,
+    ConsumerCursor, ConsumerRow, ConsumerRows, DeliveryAttempts, MessageHead, OutboxTables, PENDING_QUEUE,
+    PositionAssignment, QueueChange, QueueFilter, QueuePage, QueuedMessage, SubscriptionChange,
+    dropped_audit_record,
 };
-use crate::outbox::{Content, Message};
+use crate::outbox::{Message, MessageContent};
 use crate::resource::ResourceError;
 
 /// The most messages, and the most bytes of them, that get their positions in one local transaction.
-const NUMBER_COUNT_MAX: usize = 1024;
-/// See [`NUMBER_COUNT_MAX`].
-const NUMBER_BYTES_FULL: u64 = 4 << 20;
+const MAX_ASSIGN_BATCH: usize = 1024;
+/// See [`MAX_ASSIGN_BATCH`].
+const ASSIGN_BYTES_TARGET: u64 = 4 << 20;
 
 /// This process is not told of other processes' commits, so it looks for new messages at intervals. These are the
 /// shortest and the longest interval. The interval doubles each time that there was nothing new.
-const LOOK_MS: (u64, u64) = (2, 256);
+const POLL_INTERVAL_MS: (u64, u64) = (2, 256);
 
 /// What is known of a database's messages in this process.
 #[derive(Debug, Default)]
-pub(in crate::stores) struct Mailbox {
+pub(in crate::stores) struct MessagingState {
     pub(in crate::stores) is_outbox_open: AtomicBool,
     pub(in crate::stores) is_inbox_open: AtomicBool,
     /// A transaction of this process has published, and may commit soon.
@@ -42,7 +43,7 @@ pub(in crate::stores) struct Mailbox {
 }
 
 /// The statement that publishes, and its values.
-pub(in crate::stores) fn publish(now: &str, id: MessageId, message: &Message) -> (String, Vec<Value>) {
+pub(in crate::stores) fn publish(now: &str, id: MessageId, message: &Message) -> (String, Vec<SqlValue>) {
     let (time, is_after_now) = message.time.parts();
     // Far enough in the future, and the sum with the current time still fits into the database's integers.
     let time = time.min(1 << 60);
@@ -66,7 +67,7 @@ pub(in crate::stores) fn publish(now: &str, id: MessageId, message: &Message) ->
 /// last position is repeated.
 ///
 /// The bounds are for PostgreSQL before 17: without statistics it may read a whole queue for the list alone.
-fn is_at(positions: &[Position]) -> (String, Vec<Value>) {
+fn position_filter(positions: &[Position]) -> (String, Vec<SqlValue>) {
     let (first, last) = (positions.iter().min(), positions.iter().max());
     let bounds = [first, last].map(|position| position.copied().unwrap_or_default());
     let count = positions.len().next_power_of_two();
@@ -89,15 +90,15 @@ const COLUMNS: &str = "position, id, sequence, topic, message_key, published_at,
 /// A queue as a table.
 fn source(queue: &str) -> &'static str {
     match queue {
-        ARRIVED => {
+        PENDING_QUEUE => {
             "(SELECT '' AS queue, position, position AS sequence, id, topic, message_key, published_at, deliver_at, headers, body, \
-             0 AS is_dead, 0 AS failed_count, '' AS reason, 0 AS attempted_at FROM synod_outbox_new) AS arrived"
+             0 AS is_dead, 0 AS failed_count, '' AS reason, 0 AS attempted_at FROM synod_outbox_new) AS pending"
         }
         _ => "synod_outbox",
     }
 }
 
-fn queued(row: &[Value]) -> Option<Queued> {
+fn queued(row: &[SqlValue]) -> Option<QueuedMessage> {
     let [
         position,
         id,
@@ -121,10 +122,10 @@ fn queued(row: &[Value]) -> Option<Queued> {
         published_at: UnixMillis(published_at.integer()),
         body_bytes: usize::try_from(body_bytes.integer()).ok()?,
     };
-    Some(Queued {
+    Some(QueuedMessage {
         position: Position(position.integer()),
         message,
-        attempts: Attempts {
+        attempts: DeliveryAttempts {
             is_dead: is_dead.integer() == 1,
             failed_count: u32::try_from(failed_count.integer()).ok()?,
             reason: reason.text().to_owned(),
@@ -133,115 +134,118 @@ fn queued(row: &[Value]) -> Option<Queued> {
     })
 }
 
-fn damaged() -> ResourceError {
-    ResourceError::Invalid("a row of `synod_outbox` is damaged: restore the database".into())
+fn corrupt() -> ResourceError {
+    ResourceError::Invalid("a row of `synod_outbox` is corrupt: restore the database".into())
 }
 
-fn all_queued(answer: &Answer) -> Result<Vec<Queued>, ResourceError> {
-    let rows = answer.rows.iter().map(|row| queued(row));
-    rows.collect::<Option<_>>().ok_or_else(damaged)
+fn all_queued(result: &QueryResult) -> Result<Vec<QueuedMessage>, ResourceError> {
+    let rows = result.rows.iter().map(|row| queued(row));
+    rows.collect::<Option<_>>().ok_or_else(corrupt)
 }
 
-pub(in crate::stores) struct Outbox {
-    database: Arc<dyn Database>,
-    mailbox: Arc<Mailbox>,
+pub(in crate::stores) struct SqlOutboxTables {
+    database: Arc<dyn SystemDatabase>,
+    messaging: Arc<MessagingState>,
     /// The wait before the next look for new messages.
     wait_ms: AtomicU64,
     /// The next free position when this process last found nothing new.
-    numbered_up_to: AtomicU64,
+    assigned_up_to: AtomicU64,
     /// The lock that this process holds while it relays.
-    turn: Mutex<Option<Box<dyn Lock>>>,
+    relay_lock: Mutex<Option<Box<dyn AdvisoryLock>>>,
 }
 
-impl Outbox {
+impl SqlOutboxTables {
     /// `None` while this process has it open.
     pub(in crate::stores) fn open(
-        database: Arc<dyn Database>,
-        mailbox: Arc<Mailbox>,
+        database: Arc<dyn SystemDatabase>,
+        messaging: Arc<MessagingState>,
     ) -> Option<Arc<dyn OutboxTables>> {
-        let was_open = mailbox.is_outbox_open.swap(true, Ordering::AcqRel);
+        let was_open = messaging.is_outbox_open.swap(true, Ordering::AcqRel);
         let outbox = Self {
             database,
-            mailbox,
-            wait_ms: AtomicU64::new(LOOK_MS.0),
-            numbered_up_to: AtomicU64::new(0),
-            turn: Mutex::default(),
+            messaging,
+            wait_ms: AtomicU64::new(POLL_INTERVAL_MS.0),
+            assigned_up_to: AtomicU64::new(0),
+            relay_lock: Mutex::default(),
         };
         (!was_open).then(|| Arc::new(outbox) as _)
     }
 
     #[expect(clippy::needless_pass_by_value, reason = "they are made for this call")]
-    fn fill(&self, statement: &str, values: Vec<Value>) -> String {
+    fn fill(&self, statement: &str, values: Vec<SqlValue>) -> String {
         self.database.dialect().fill(statement, &values)
     }
 
     /// By position: other rows of the table may be locked by branches in doubt.
-    fn delete_arrived(&self, positions: &[Position]) -> Vec<String> {
+    fn delete_pending(&self, positions: &[Position]) -> Vec<String> {
         let delete = |positions: &[Position]| {
-            let (is_there, values) = is_at(positions);
-            self.fill(&format!("DELETE FROM synod_outbox_new WHERE {is_there}"), values)
+            let (condition, values) = position_filter(positions);
+            self.fill(&format!("DELETE FROM synod_outbox_new WHERE {condition}"), values)
         };
-        match self.database.dialect().deletes_lock_neighbours {
+        match self.database.dialect().deletes_lock_neighbors {
             true => positions.chunks(1).map(delete).collect(),
             false => vec![delete(positions)],
         }
     }
 
-    fn record(&self, text: &str) -> [String; 2] {
-        record(&*self.database, text)
+    fn audit_record_sql(&self, text: &str) -> [String; 2] {
+        audit_record_sql(&*self.database, text)
     }
 }
 
-/// The most of an operator's actions that are kept.
-const RECORD_COUNT_MAX: u64 = 10_000;
+/// Maximum number of audit records retained.
+const MAX_AUDIT_RECORDS: u64 = 10_000;
 
-/// The statements that keep what an operator did.
-pub(super) fn record(database: &dyn Database, text: &str) -> [String; 2] {
+/// Returns the statements that append an audit record.
+pub(super) fn audit_record_sql(database: &dyn SystemDatabase, text: &str) -> [String; 2] {
     let dialect = database.dialect();
     let keep = format!(
-        "INSERT INTO synod_record (recorded_at, words) SELECT {}, ?",
+        "INSERT INTO synod_audit_log (recorded_at, message) SELECT {}, ?",
         dialect.now
     );
     // MariaDB cannot read the table from which it deletes, except in a derived table.
-    let forget = "DELETE FROM synod_record WHERE number <= (SELECT last FROM (SELECT max(number) - ? AS last FROM synod_record) AS found)";
+    let forget = "DELETE FROM synod_audit_log WHERE number <= (SELECT last FROM (SELECT max(number) - ? AS last FROM synod_audit_log) AS found)";
     [
         dialect.fill(&keep, &[text.into()]),
-        dialect.fill(forget, &[RECORD_COUNT_MAX.into()]),
+        dialect.fill(forget, &[MAX_AUDIT_RECORDS.into()]),
     ]
 }
 
-/// See [`OutboxTables::records`].
-pub(super) async fn records(
-    database: &dyn Database,
+/// See [`OutboxTables::audit_log`].
+pub(super) async fn audit_log(
+    database: &dyn SystemDatabase,
     before: Option<u64>,
-    count_max: usize,
+    max_count: usize,
 ) -> Result<Vec<(u64, String)>, ResourceError> {
     let select = format!(
-        "SELECT number, recorded_at, words FROM synod_record WHERE number < ? ORDER BY number DESC LIMIT {count_max}"
+        "SELECT number, recorded_at, message FROM synod_audit_log WHERE number < ? ORDER BY number DESC LIMIT {max_count}"
     );
     let before = before.unwrap_or(i64::MAX.cast_unsigned());
     let found = database.run(&select, vec![before.into()]).await?;
     let rows = found.rows.iter().map(|row| match &row[..] {
-        [number, at, words] => (number.integer(), format!("{} ms: {}", at.integer(), words.text())),
+        [number, at, message] => (
+            number.integer(),
+            format!("{} ms: {}", at.integer(), message.text()),
+        ),
         _ => (0, String::new()),
     });
     Ok(rows.collect())
 }
 
 #[tonic::async_trait]
-impl OutboxTables for Outbox {
-    async fn consumers(&self) -> Result<Consumers, ResourceError> {
-        let select = "SELECT n.position, coalesce(c.name, ''), coalesce(c.mark, 0), coalesce(c.confirmed, 0), coalesce(c.acknowledged, 0), \
+impl OutboxTables for SqlOutboxTables {
+    async fn consumers(&self) -> Result<ConsumerRows, ResourceError> {
+        let select = "SELECT n.position, coalesce(c.name, ''), coalesce(c.watermark, 0), coalesce(c.confirmed, 0), coalesce(c.acknowledged, 0), \
                       coalesce(c.resource, ?), coalesce(t.topic, '') FROM synod_outbox_counter n LEFT JOIN synod_outbox_consumer c ON 1 = 1 \
                       LEFT JOIN synod_outbox_topic t ON t.consumer = c.name";
         let found = self.database.run(select, vec![[][..].into()]).await?;
-        let mut consumers = Consumers {
+        let mut consumers = ConsumerRows {
             rows: BTreeMap::new(),
             next_position: Position(0),
         };
         for row in &found.rows {
             let [next, name, up_to, confirmed, acknowledged, resource, topic] = &row[..] else {
-                return Err(damaged());
+                return Err(corrupt());
             };
             consumers.next_position = Position(next.integer());
             if name.text().is_empty() {
@@ -249,7 +253,7 @@ impl OutboxTables for Outbox {
             }
             let new = || ConsumerRow {
                 topics: BTreeSet::new(),
-                reached: Reached {
+                cursor: ConsumerCursor {
                     watermark: Position(up_to.integer()),
                     confirmed: Position(confirmed.integer()),
                     acknowledged: Position(acknowledged.integer()),
@@ -264,21 +268,21 @@ impl OutboxTables for Outbox {
         Ok(consumers)
     }
 
-    async fn subscribe(&self, consumers: BTreeMap<String, Subscription>) -> Result<(), ResourceError> {
+    async fn subscribe(&self, consumers: BTreeMap<String, SubscriptionChange>) -> Result<(), ResourceError> {
         // This statement comes first: it makes other processes wait that subscribe at the same time.
         let mut script = vec!["UPDATE synod_outbox_counter SET run = run".to_owned()];
         for (name, subscription) in &consumers {
-            let name: Value = (&**name).into();
-            if !matches!(subscription, Subscription::Add(_)) {
+            let name: SqlValue = (&**name).into();
+            if !matches!(subscription, SubscriptionChange::Add(_)) {
                 let remove = "DELETE FROM synod_outbox_topic WHERE consumer = ?";
                 script.push(self.fill(remove, vec![name.clone()]));
             }
-            let (Subscription::Add(topics) | Subscription::Set(topics)) = subscription else {
+            let (SubscriptionChange::Add(topics) | SubscriptionChange::Set(topics)) = subscription else {
                 let forget = "DELETE FROM synod_outbox_consumer WHERE name = ?";
                 script.push(self.fill(forget, vec![name]));
                 continue;
             };
-            let add = "INSERT INTO synod_outbox_consumer (name, mark, confirmed, acknowledged, resource) SELECT ?, position, 0, 0, ? \
+            let add = "INSERT INTO synod_outbox_consumer (name, watermark, confirmed, acknowledged, resource) SELECT ?, position, 0, 0, ? \
                        FROM synod_outbox_counter WHERE NOT EXISTS (SELECT 1 FROM synod_outbox_consumer WHERE name = ?)";
             script.push(self.fill(add, vec![name.clone(), [][..].into(), name.clone()]));
             for topic in topics {
@@ -297,15 +301,15 @@ impl OutboxTables for Outbox {
             "SELECT run FROM synod_outbox_counter",
         ];
         let run = self.database.change(&script.map(str::to_owned)).await?;
-        run.value().map(Value::integer).ok_or_else(damaged)
+        run.value().map(SqlValue::integer).ok_or_else(corrupt)
     }
 
-    async fn find(&self, queue: &str, find: &Find) -> Result<Page, ResourceError> {
+    async fn find(&self, queue: &str, find: &QueueFilter) -> Result<QueuePage, ResourceError> {
         let mut select = format!(
             "SELECT {COLUMNS} FROM {} WHERE queue = ? AND position > ?",
             source(queue)
         );
-        let mut values: Vec<Value> = vec![queue.into(), find.after.0.into()];
+        let mut values: Vec<SqlValue> = vec![queue.into(), find.after.0.into()];
         if let Some(topic) = &find.topic {
             select.push_str(" AND topic = ?");
             values.push((&**topic).into());
@@ -322,13 +326,13 @@ impl OutboxTables for Outbox {
             select.push_str(" AND is_dead = 1");
         }
         // Rounded up, so that few statements are prepared.
-        let count = find.count_max.next_power_of_two();
+        let count = find.max_count.next_power_of_two();
         select.push_str(&format!(" ORDER BY position LIMIT {count}"));
         let found = self.database.run(&select, values).await?;
         let mut rows = all_queued(&found)?;
-        let is_end = rows.len() < count && rows.len() <= find.count_max;
-        rows.truncate(find.count_max);
-        Ok(Page {
+        let is_end = rows.len() < count && rows.len() <= find.max_count;
+        rows.truncate(find.max_count);
+        Ok(QueuePage {
             up_to: rows.last().map_or(find.after, |last| last.position),
             rows,
             is_end,
@@ -343,7 +347,7 @@ impl OutboxTables for Outbox {
         let found = self.database.run(&select, vec![queue.into()]).await?;
         match found.rows.first().map(Vec::as_slice) {
             Some([count, dead_count]) => Ok((count.integer(), dead_count.integer())),
-            _ => Err(damaged()),
+            _ => Err(corrupt()),
         }
     }
 
@@ -351,39 +355,39 @@ impl OutboxTables for Outbox {
         &self,
         queue: &str,
         positions: &[Position],
-    ) -> Result<BTreeMap<Position, (Queued, Content)>, ResourceError> {
+    ) -> Result<BTreeMap<Position, (QueuedMessage, MessageContent)>, ResourceError> {
         if positions.is_empty() {
             return Ok(BTreeMap::new());
         }
-        let (is_there, mut values) = is_at(positions);
+        let (condition, mut values) = position_filter(positions);
         values.insert(0, queue.into());
         let select = format!(
-            "SELECT {COLUMNS}, headers, body FROM {} WHERE queue = ? AND {is_there}",
+            "SELECT {COLUMNS}, headers, body FROM {} WHERE queue = ? AND {condition}",
             source(queue)
         );
         let found = self.database.run(&select, values).await?;
         let messages = found.rows.iter().map(|row| {
             let queued = queued(row)?;
             let [headers, body] = row.last_chunk()?;
-            let content = Content {
+            let content = MessageContent {
                 headers: codec::decode(headers.bytes()).ok()?,
                 body: Bytes::copy_from_slice(body.bytes()),
             };
             Some((queued.position, (queued, content)))
         });
-        messages.collect::<Option<_>>().ok_or_else(damaged)
+        messages.collect::<Option<_>>().ok_or_else(corrupt)
     }
 
-    async fn change(&self, change: Change) -> Result<(), ResourceError> {
-        let queue: Value = (&*change.queue).into();
+    async fn change(&self, change: QueueChange) -> Result<(), ResourceError> {
+        let queue: SqlValue = (&*change.queue).into();
         let mut script = Vec::new();
         if !change.settled.is_empty() {
-            if change.queue == ARRIVED {
-                script.extend(self.delete_arrived(&change.settled));
+            if change.queue == PENDING_QUEUE {
+                script.extend(self.delete_pending(&change.settled));
             } else {
-                let (is_there, mut values) = is_at(&change.settled);
+                let (condition, mut values) = position_filter(&change.settled);
                 values.insert(0, queue.clone());
-                let delete = format!("DELETE FROM synod_outbox WHERE queue = ? AND {is_there}");
+                let delete = format!("DELETE FROM synod_outbox WHERE queue = ? AND {condition}");
                 script.push(self.fill(&delete, values));
             }
         }
@@ -401,7 +405,7 @@ impl OutboxTables for Outbox {
             ];
             script.push(self.fill(&note, values));
         }
-        if let Some(reached) = change.reached {
+        if let Some(reached) = change.cursor {
             let values = vec![
                 reached.watermark.0.into(),
                 reached.confirmed.0.into(),
@@ -416,65 +420,65 @@ impl OutboxTables for Outbox {
             ];
             // A process that was suspended may not know that another process relays now. The condition keeps that
             // process's higher watermark.
-            let reach = "UPDATE synod_outbox_consumer SET mark = ?, confirmed = ?, acknowledged = ?, resource = ? WHERE name = ? AND mark <= ?";
+            let reach = "UPDATE synod_outbox_consumer SET watermark = ?, confirmed = ?, acknowledged = ?, resource = ? WHERE name = ? AND watermark <= ?";
             script.push(self.fill(reach, values));
         }
-        if let Some(text) = change.record {
-            script.extend(self.record(&text));
+        if let Some(text) = change.audit_record {
+            script.extend(self.audit_record_sql(&text));
         }
         self.database.change(&script).await.map(drop)
     }
 
-    async fn number(&self) -> Result<Numbered, ResourceError> {
+    async fn assign_positions(&self) -> Result<PositionAssignment, ResourceError> {
         let now = self.database.dialect().now;
         let select = format!(
             "SELECT position, length(body), id, topic, (SELECT count(*) FROM synod_outbox_topic t WHERE t.topic = n.topic) \
-             FROM synod_outbox_new n WHERE deliver_at <= {now} ORDER BY deliver_at, position LIMIT {NUMBER_COUNT_MAX}"
+             FROM synod_outbox_new n WHERE deliver_at <= {now} ORDER BY deliver_at, position LIMIT {MAX_ASSIGN_BATCH}"
         );
         let visible = self.database.run(&select, vec![]).await?;
         if visible.rows.is_empty() {
             // The process that relayed before this one may have given positions in its last moments.
             let select = "SELECT position FROM synod_outbox_counter";
             let found = self.database.run(select, vec![]).await?;
-            let position = found.value().map_or(0, Value::integer);
-            return Ok(Numbered {
-                has_new: self.numbered_up_to.swap(position, Ordering::Relaxed) != position,
+            let position = found.value().map_or(0, SqlValue::integer);
+            return Ok(PositionAssignment {
+                has_new: self.assigned_up_to.swap(position, Ordering::Relaxed) != position,
                 next_due: None,
             });
         }
         let (mut arrived, mut script, mut byte_count) = (Vec::new(), Vec::new(), 0);
         for row in &visible.rows {
-            let [position, body_bytes, id, topic, taker_count] = &row[..] else {
-                return Err(damaged());
+            let [position, body_bytes, id, topic, subscriber_count] = &row[..] else {
+                return Err(corrupt());
             };
             arrived.push(Position(position.integer()));
-            if taker_count.integer() == 0 {
-                let id = id.bytes().try_into().map_err(|_| damaged())?;
-                script.extend(self.record(&dropped(MessageId(id), topic.text())));
+            if subscriber_count.integer() == 0 {
+                let id = id.bytes().try_into().map_err(|_| corrupt())?;
+                script.extend(self.audit_record_sql(&dropped_audit_record(MessageId(id), topic.text())));
             }
             byte_count += body_bytes.integer();
-            if byte_count >= NUMBER_BYTES_FULL {
+            if byte_count >= ASSIGN_BYTES_TARGET {
                 break;
             }
         }
         let count = arrived.len() as u64;
-        let (is_there, values) = is_at(&arrived);
+        let (condition, values) = position_filter(&arrived);
         script.insert(
             0,
             format!("UPDATE synod_outbox_counter SET position = position + {count}"),
         );
-        let place = format!(
+        let enqueue = format!(
             "INSERT INTO synod_outbox (queue, position, sequence, id, topic, message_key, published_at, deliver_at, headers, body, is_dead, \
-             failed_count, reason, attempted_at) SELECT t.consumer, c.position - {count} - 1 + n.place, n.position, n.id, n.topic, \
+             failed_count, reason, attempted_at) SELECT t.consumer, c.position - {count} - 1 + n.ordinal, n.position, n.id, n.topic, \
              n.message_key, n.published_at, n.deliver_at, n.headers, n.body, 0, 0, '', 0 FROM (SELECT a.*, row_number() OVER \
-             (ORDER BY deliver_at, position) AS place FROM synod_outbox_new a WHERE {is_there}) n \
+             (ORDER BY deliver_at, position) AS ordinal FROM synod_outbox_new a WHERE {condition}) n \
              JOIN synod_outbox_topic t ON t.topic = n.topic JOIN synod_outbox_counter c ON 1 = 1"
         );
-        script.push(self.fill(&place, values));
-        script.extend(self.delete_arrived(&arrived));
+        script.push(self.fill(&enqueue, values));
+        script.extend(self.delete_pending(&arrived));
         self.database.change(&script).await?;
-        self.wait_ms.store(LOOK_MS.0, Ordering::Relaxed);
-        Ok(Numbered {
+        self.wait_ms.store(POLL_INTERVAL_MS.0, Ordering::Relaxed);
+        Ok(PositionAssignment {
             has_new: true,
             next_due: None,
         })
@@ -483,29 +487,29 @@ impl OutboxTables for Outbox {
     async fn published(&self) {
         let wait_ms = self.wait_ms.load(Ordering::Relaxed);
         let publishing = async {
-            self.mailbox.publishing.notified().await;
+            self.messaging.publishing.notified().await;
             // Gives that transaction time to commit, and others to join.
-            tokio::time::sleep(Duration::from_millis(LOOK_MS.0)).await;
-            LOOK_MS.0
+            tokio::time::sleep(Duration::from_millis(POLL_INTERVAL_MS.0)).await;
+            POLL_INTERVAL_MS.0
         };
         let waited_ms = tokio::select! {
             () = tokio::time::sleep(Duration::from_millis(wait_ms)) => wait_ms,
             waited_ms = publishing => waited_ms,
         };
         self.wait_ms
-            .store((waited_ms * 2).min(LOOK_MS.1), Ordering::Relaxed);
+            .store((waited_ms * 2).min(POLL_INTERVAL_MS.1), Ordering::Relaxed);
     }
 
     async fn scheduled(
         &self,
         after: Option<(UnixMillis, Sequence)>,
-        count_max: usize,
+        max_count: usize,
     ) -> Result<Vec<MessageHead>, ResourceError> {
         let (UnixMillis(at), Sequence(last)) = after.unwrap_or_default();
         let select = format!(
             "SELECT {COLUMNS} FROM {} WHERE deliver_at > 0 AND (deliver_at > ? OR deliver_at = ? AND position > ?) \
-             ORDER BY deliver_at, position LIMIT {count_max}",
-            source(ARRIVED)
+             ORDER BY deliver_at, position LIMIT {max_count}",
+            source(PENDING_QUEUE)
         );
         let found = self
             .database
@@ -517,12 +521,12 @@ impl OutboxTables for Outbox {
             .collect())
     }
 
-    async fn records(
+    async fn audit_log(
         &self,
         before: Option<u64>,
-        count_max: usize,
+        max_count: usize,
     ) -> Result<Vec<(u64, String)>, ResourceError> {
-        records(&*self.database, before, count_max).await
+        audit_log(&*self.database, before, max_count).await
     }
 
     fn is_shared(&self) -> bool {
@@ -532,23 +536,23 @@ impl OutboxTables for Outbox {
     async fn try_relay(&self) -> Result<bool, ResourceError> {
         let lock = self.database.lock("synod_outbox").await?;
         let has_turn = lock.is_some();
-        *self.turn.lock().await = lock;
+        *self.relay_lock.lock().await = lock;
         Ok(has_turn)
     }
 
     async fn end_relay(&self) -> Result<(), ResourceError> {
-        self.database.end_holder("synod_outbox").await
+        self.database.kill_holder("synod_outbox").await
     }
 
     async fn relay_lost(&self) {
-        let mut turn = self.turn.lock().await;
-        if let Some(lock) = &mut *turn {
+        let mut relay_lock = self.relay_lock.lock().await;
+        if let Some(lock) = &mut *relay_lock {
             lock.lost().await;
         }
-        *turn = None;
+        *relay_lock = None;
     }
 
     fn close(&self) {
-        self.mailbox.is_outbox_open.store(false, Ordering::Release);
+        self.messaging.is_outbox_open.store(false, Ordering::Release);
     }
 }

@@ -1,5 +1,5 @@
-//! The resource's own pool of connections. sqlx's pool would ping each connection when it is taken and when it is given
-//! back, which costs four more round trips for each branch. A connection whose state is not known is closed.
+//! The resource manager's connection pool. sqlx's pool pings each connection on acquire and release, which
+//! would add four round trips to each branch. This pool instead closes any connection whose state is unknown.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,124 +9,132 @@ use sqlx::{Connection, Database};
 use sqlx_core::transaction::TransactionManager;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::{Answer, SqlConnection, Value};
+use super::{QueryResult, SqlConnection, SqlValue};
 use crate::resource::ResourceError;
 
-/// Extra connections for applying outcomes while all others work on branches: a branch may be waiting for a lock that only an outcome frees.
-const FINISHING_COUNT: usize = 2;
+/// Number of connections reserved for phase 2. Active branches may hold all the others while waiting for a
+/// lock that only a commit or rollback releases.
+const RESERVED_CONNECTIONS: usize = 2;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A connection that was idle for so long is closed: a firewall or a load balancer may have dropped it silently.
-const IDLE_MAX: Duration = Duration::from_secs(60);
+/// Idle time after which a connection is closed, because a firewall or load balancer may have dropped it
+/// silently.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a rollback may take before the server is told to end the connection: an earlier statement may still wait
-/// for a lock there.
+/// Time allowed for a rollback before the connection is killed. An earlier statement may still be blocked on
+/// a lock.
 const ROLLBACK_GRACE: Duration = Duration::from_millis(100);
 
-/// How many open transactions sqlx counts on an idle connection, so that a `begin` in the user's work is a savepoint.
-/// If such a `begin` fails, or its future is dropped, sqlx 0.9.1 rolls back one level too many. So it takes this number
-/// of failures to roll back the whole branch, after which further work would take effect at once. Each level costs a
-/// round trip when the connection is opened.
-const DEPTH: usize = 32;
+/// Transaction depth that sqlx is made to assume on an idle connection, so that a `begin` in user code
+/// creates a savepoint.
+///
+/// If such a `begin` fails or its future is dropped, sqlx 0.9.1 rolls back one level too many. It therefore
+/// takes this many failures to roll back the whole branch, after which further statements would commit
+/// immediately. Each level costs a round trip when the connection is opened.
+const BASE_TRANSACTION_DEPTH: usize = 32;
 
 fn depth<C: Connection>(connection: &C) -> usize {
     <C::Database as Database>::TransactionManager::get_transaction_depth(connection)
 }
 
-/// The statements that connections of this database need.
+/// Database-specific SQL for managing connections.
 #[derive(Clone, Debug)]
-pub(in crate::stores) struct Words {
-    /// Makes a new connection ready, and answers its id.
-    pub(in crate::stores) greet: String,
-    /// The statement that ends the connection with this id.
+pub(in crate::stores) struct SessionSql {
+    /// Initializes a new connection and returns its id.
+    pub(in crate::stores) init: String,
+    /// Returns the statement that kills the connection with the given id.
     pub(in crate::stores) kill: fn(u64) -> String,
 }
 
-pub(in crate::stores) struct Connections<C: Connection> {
+pub(in crate::stores) struct ConnectionPool<C: Connection> {
     options: C::Options,
-    words: Words,
-    /// The one that was used last is at the end.
-    idle: Mutex<Vec<Idle<C>>>,
+    session_sql: SessionSql,
+    /// Idle connections, most recently used last.
+    idle: Mutex<Vec<IdleConnection<C>>>,
     working: Arc<Semaphore>,
     finishing: Arc<Semaphore>,
 }
 
-/// The error after a timeout.
-pub(in crate::stores) fn late(what: &str) -> sqlx::Error {
+/// Builds a timeout error.
+pub(in crate::stores) fn timeout_error(what: &str) -> sqlx::Error {
     std::io::Error::new(std::io::ErrorKind::TimedOut, what).into()
 }
 
-/// How long the server may take to answer a statement of the library's own. If the server's machine dies, nothing else ends the wait.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout for the library's own statements. Without it, a wait would never end if the server's machine died.
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Waits for the answer to such a statement. The connection cannot be used after a timeout.
-pub(in crate::stores) async fn in_time<T, E: From<sqlx::Error>>(
-    answer: impl Future<Output = Result<T, E>>,
+/// Applies [`STATEMENT_TIMEOUT`] to a statement. The connection is unusable after a timeout.
+pub(in crate::stores) async fn with_timeout<T, E: From<sqlx::Error>>(
+    result: impl Future<Output = Result<T, E>>,
 ) -> Result<T, E> {
-    let answer = tokio::time::timeout(ANSWER_TIMEOUT, answer).await;
-    answer.unwrap_or_else(|_| Err(late("the server has not answered in time").into()))
+    let result = tokio::time::timeout(STATEMENT_TIMEOUT, result).await;
+    result.unwrap_or_else(|_| Err(timeout_error("the server did not respond in time").into()))
 }
 
-struct Idle<C> {
+struct IdleConnection<C> {
     connection: C,
     id: u64,
     since: Instant,
 }
 
-/// Whether the server has ended the connection, or cannot be reached.
+/// Returns whether the server closed the connection or is unreachable.
 fn is_lost(error: &sqlx::Error) -> bool {
     let Some(error) = error.as_database_error() else {
         return true;
     };
-    // PostgreSQL ends connections with 57P01 to 57P05. MariaDB says 08S01 when it stops, and 70100 for a connection
-    // that was killed.
+    // PostgreSQL terminates connections with 57P01 to 57P05. MariaDB reports 08S01 on shutdown and 70100 for
+    // a killed connection.
     let code = error.code().unwrap_or_default();
     ["57P", "08", "70100"].iter().any(|lost| code.starts_with(lost))
 }
 
-impl<C: Connection + SqlConnection + 'static> Connections<C>
+impl<C: Connection + SqlConnection + 'static> ConnectionPool<C>
 where
     C::Options: Sync,
 {
-    pub(in crate::stores) fn new(options: C::Options, words: Words, working_count_max: usize) -> Arc<Self> {
+    pub(in crate::stores) fn new(
+        options: C::Options,
+        session_sql: SessionSql,
+        max_connections: usize,
+    ) -> Arc<Self> {
         Arc::new(Self {
             options,
-            words,
+            session_sql,
             idle: Mutex::default(),
-            working: Arc::new(Semaphore::new(working_count_max)),
-            finishing: Arc::new(Semaphore::new(FINISHING_COUNT)),
+            working: Arc::new(Semaphore::new(max_connections)),
+            finishing: Arc::new(Semaphore::new(RESERVED_CONNECTIONS)),
         })
     }
 
-    /// The statement that ends the connection with this id.
+    /// Returns the statement that kills the connection with the given id.
     pub(in crate::stores) fn kill(&self, id: u64) -> String {
-        (self.words.kill)(id)
+        (self.session_sql.kill)(id)
     }
 
-    fn idle(&self) -> MutexGuard<'_, Vec<Idle<C>>> {
+    fn idle(&self) -> MutexGuard<'_, Vec<IdleConnection<C>>> {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A connection for work that may wait for locks. Waits while as many as are allowed are in use.
-    pub(in crate::stores) async fn take(self: &Arc<Self>) -> Result<Lent<C>, sqlx::Error> {
+    /// Acquires a connection for work that may block on locks. Waits if the connection limit is reached.
+    pub(in crate::stores) async fn acquire(self: &Arc<Self>) -> Result<PooledConnection<C>, sqlx::Error> {
         let permit = self.working.clone().acquire_owned().await;
-        self.lend(permit.map_err(|_| sqlx::Error::PoolClosed)?).await
+        self.checkout(permit.map_err(|_| sqlx::Error::PoolClosed)?).await
     }
 
-    /// Takes a connection for work and runs this text on it; the text may contain the connection's id. If an idle connection turns out to be
-    /// lost, another one is tried.
+    /// Acquires a connection and runs the SQL that `text` builds from its id. Retries on another connection
+    /// if an idle one turns out to be broken.
     pub(in crate::stores) async fn begin(
         self: &Arc<Self>,
         text: impl Fn(u64) -> String,
-    ) -> Result<(Lent<C>, Answer), ResourceError> {
+    ) -> Result<(PooledConnection<C>, QueryResult), ResourceError> {
         loop {
-            let mut connection = self.take().await?;
+            let mut connection = self.acquire().await?;
             let (text, was_idle) = (text(connection.id), connection.was_idle);
-            match connection.run_text(text).await {
-                Ok(answer) => return Ok((connection, answer)),
+            match connection.run_script(text).await {
+                Ok(result) => return Ok((connection, result)),
                 Err(error) => {
-                    connection.note_broken(&error);
+                    connection.discard(&error);
                     if !(was_idle && is_lost(&error)) {
                         return Err(error.into());
                     }
@@ -135,31 +143,39 @@ where
         }
     }
 
-    /// A connection for statements that wait for no lock.
-    pub(in crate::stores) async fn take_to_finish(self: &Arc<Self>) -> Result<Lent<C>, sqlx::Error> {
+    /// Acquires a connection for statements that do not block on locks, using the reserve if necessary.
+    pub(in crate::stores) async fn acquire_reserved(
+        self: &Arc<Self>,
+    ) -> Result<PooledConnection<C>, sqlx::Error> {
         let permit = match self.working.clone().try_acquire_owned() {
             Ok(permit) => Ok(permit),
             Err(_) => self.finishing.clone().acquire_owned().await,
         };
-        self.lend(permit.map_err(|_| sqlx::Error::PoolClosed)?).await
+        self.checkout(permit.map_err(|_| sqlx::Error::PoolClosed)?).await
     }
 
-    async fn lend(self: &Arc<Self>, permit: OwnedSemaphorePermit) -> Result<Lent<C>, sqlx::Error> {
+    async fn checkout(
+        self: &Arc<Self>,
+        permit: OwnedSemaphorePermit,
+    ) -> Result<PooledConnection<C>, sqlx::Error> {
         let idle = {
             let mut idle = self.idle();
-            if idle.last().is_some_and(|last| last.since.elapsed() > IDLE_MAX) {
+            if idle
+                .last()
+                .is_some_and(|last| last.since.elapsed() > IDLE_TIMEOUT)
+            {
                 idle.clear();
             }
             idle.pop()
         };
         let was_idle = idle.is_some();
         let (connection, id) = match idle {
-            Some(Idle { connection, id, .. }) => (connection, id),
+            Some(IdleConnection { connection, id, .. }) => (connection, id),
             None => tokio::time::timeout(CONNECT_TIMEOUT, self.connect())
                 .await
-                .map_err(|_| late("the server takes no connection"))??,
+                .map_err(|_| timeout_error("timed out connecting to the server"))??,
         };
-        Ok(Lent {
+        Ok(PooledConnection {
             connection: Some(connection),
             id,
             was_idle,
@@ -170,97 +186,105 @@ where
 
     async fn connect(&self) -> Result<(C, u64), sqlx::Error> {
         let mut connection = C::connect_with(&self.options).await?;
-        // Our local transactions are begun and ended by statements that sqlx does not know.
-        while depth(&connection) < DEPTH {
+        // Our transactions are begun and ended with raw SQL, which sqlx does not track; see `BASE_TRANSACTION_DEPTH`.
+        while depth(&connection) < BASE_TRANSACTION_DEPTH {
             std::mem::forget(connection.begin().await?);
         }
-        connection.run_text("ROLLBACK".to_owned()).await?;
-        let id = connection.run_text(self.words.greet.clone()).await?;
-        Ok((connection, id.value().map_or(0, Value::integer)))
+        connection.run_script("ROLLBACK".to_owned()).await?;
+        let id = connection.run_script(self.session_sql.init.clone()).await?;
+        Ok((connection, id.value().map_or(0, SqlValue::integer)))
     }
 
-    /// Closes the idle connections: after a network error they are most likely broken, too.
+    /// Closes all idle connections, which are probably also broken after a network error.
     pub(in crate::stores) fn close_idle(&self) {
         self.idle().clear();
     }
 }
 
-/// A connection in use. Dropping it closes the connection.
-pub(in crate::stores) struct Lent<C: Connection> {
+/// A connection checked out of the pool. Dropping it closes the connection instead of returning it.
+pub(in crate::stores) struct PooledConnection<C: Connection> {
     connection: Option<C>,
-    /// The server's number for it.
+    /// The server-side connection id.
     pub(in crate::stores) id: u64,
     was_idle: bool,
-    connections: Arc<Connections<C>>,
+    connections: Arc<ConnectionPool<C>>,
     permit: Option<OwnedSemaphorePermit>,
 }
 
-impl<C: Connection + SqlConnection + 'static> Lent<C>
+impl<C: Connection + SqlConnection + 'static> PooledConnection<C>
 where
     C::Options: Sync,
 {
-    /// The connection holds a prepared branch or a lock, and no longer counts as working.
+    /// Releases the pool permit of a connection that holds a prepared branch or a lock.
     pub(in crate::stores) fn pin(&mut self) {
         self.permit = None;
     }
 
-    /// Makes the connection idle. It must have no open transaction and no statement under way.
-    pub(in crate::stores) fn give_back(mut self) {
-        let connection = self.connection.take().expect("held until now");
-        if depth(&connection) != DEPTH {
+    /// Returns the connection to the pool. It must have no open transaction or statement in progress.
+    pub(in crate::stores) fn recycle(mut self) {
+        let connection = self
+            .connection
+            .take()
+            .expect("the connection is present until recycled");
+        if depth(&connection) != BASE_TRANSACTION_DEPTH {
             return;
         }
-        self.connections.idle().push(Idle {
+        self.connections.idle().push(IdleConnection {
             connection,
             id: self.id,
             since: Instant::now(),
         });
     }
 
-    /// Rolls back with this statement. If that takes too long, a cancelled caller's statement still runs, and the
-    /// connection is killed.
+    /// Rolls back with the given SQL. Kills the connection if that times out, because a cancelled caller's
+    /// statement is then still running.
     pub(in crate::stores) async fn roll_back(mut self, text: String) {
-        match tokio::time::timeout(ROLLBACK_GRACE, self.run_text(text)).await {
-            Ok(Ok(_)) => self.give_back(),
+        match tokio::time::timeout(ROLLBACK_GRACE, self.run_script(text)).await {
+            Ok(Ok(_)) => self.recycle(),
             Ok(Err(_)) => {}
             Err(_) => {
                 let (connections, kill) = (self.connections.clone(), self.connections.kill(self.id));
-                if let Ok(mut other) = connections.take_to_finish().await
-                    && in_time(other.run_text(kill)).await.is_ok()
+                if let Ok(mut other) = connections.acquire_reserved().await
+                    && with_timeout(other.run_script(kill)).await.is_ok()
                 {
-                    other.give_back();
+                    other.recycle();
                 }
             }
         }
     }
 
-    /// To be called with the answer to the last statement.
-    pub(in crate::stores) fn end<T>(self, answer: Result<T, sqlx::Error>) -> Result<T, sqlx::Error> {
-        match &answer {
-            Ok(_) => self.give_back(),
-            Err(error) => self.note_broken(error),
+    /// Recycles or closes the connection, depending on the result of its last statement.
+    pub(in crate::stores) fn finish<T>(self, result: Result<T, sqlx::Error>) -> Result<T, sqlx::Error> {
+        match &result {
+            Ok(_) => self.recycle(),
+            Err(error) => self.discard(error),
         }
-        answer
+        result
     }
 
-    /// To be called after a failed statement. Closes this connection, and the idle ones if the server was lost.
-    pub(in crate::stores) fn note_broken(self, error: &sqlx::Error) {
+    /// Closes the connection after a failed statement. Also closes the idle connections if the connection to
+    /// the server was lost.
+    pub(in crate::stores) fn discard(self, error: &sqlx::Error) {
         if is_lost(error) {
             self.connections.close_idle();
         }
     }
 }
 
-impl<C: Connection> Deref for Lent<C> {
+impl<C: Connection> Deref for PooledConnection<C> {
     type Target = C;
 
     fn deref(&self) -> &C {
-        self.connection.as_ref().expect("held until it is given back")
+        self.connection
+            .as_ref()
+            .expect("the connection is present until recycled")
     }
 }
 
-impl<C: Connection> DerefMut for Lent<C> {
+impl<C: Connection> DerefMut for PooledConnection<C> {
     fn deref_mut(&mut self) -> &mut C {
-        self.connection.as_mut().expect("held until it is given back")
+        self.connection
+            .as_mut()
+            .expect("the connection is present until recycled")
     }
 }

@@ -1,4 +1,4 @@
-//! Binding a database to another coordinator, step by step, while no other process is connected.
+//! Rebinding of an SQL database. It takes several transactions, so no other process may be connected.
 
 use std::time::Duration;
 
@@ -6,28 +6,28 @@ use synod_proto::ids::BranchId;
 use synod_proto::session::Outcome;
 use tokio::time::{Instant, sleep};
 
-use super::outbox::record;
-use super::{Database, Value};
-use crate::resource::{Effect, ResourceError, ResourceManager};
-use crate::stores::{Rebind, check_lineage};
+use super::outbox::audit_record_sql;
+use super::{SqlValue, SystemDatabase};
+use crate::resource::{FinishResult, ResourceError, ResourceManager};
+use crate::stores::{Rebind, check_cluster_id};
 
-/// How long the server may take to end the connections of programs that have ended.
-const OTHERS_TIMEOUT: Duration = Duration::from_secs(2);
-const OTHERS_INTERVAL: Duration = Duration::from_millis(50);
+/// Time allowed for the server to close the connections of processes that have exited.
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const DISCONNECT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// See [`Rebind`].
 pub(in crate::stores) async fn rebind(
     store: &impl ResourceManager,
-    database: &dyn Database,
+    database: &dyn SystemDatabase,
     rebind: &Rebind,
 ) -> Result<(), ResourceError> {
     rebind.check()?;
-    check_lineage(store.identity(None).await?.lineage, rebind.from)?;
-    nobody_else(database).await?;
+    check_cluster_id(store.identity(None).await?.cluster_id, rebind.from)?;
+    check_no_other_connections(database).await?;
     let in_doubt = store.in_doubt().await?;
     let branches: Vec<BranchId> = in_doubt.iter().map(|one| one.context.branch).collect();
-    if let Some(refused) = rebind.refuse(&branches) {
-        return Err(refused);
+    if let Some(rejected) = rebind.settlement_error(&branches) {
+        return Err(rejected);
     }
     for one in &in_doubt {
         let branch = &one.context.branch;
@@ -35,39 +35,42 @@ pub(in crate::stores) async fn rebind(
             Outcome::Committed => store.commit(branch, one.proof).await?,
             Outcome::Aborted => store.abort(branch).await?,
         };
-        if let Effect::Unknown(detail) = effect {
-            let text = format!("{branch} could not be settled: {detail}");
+        if let FinishResult::Unknown(detail) = effect {
+            let text = format!("cannot settle branch {branch}: {detail}");
             return Err(ResourceError::Invalid(text));
         }
     }
-    let ids = [&rebind.to.0[..], &rebind.from.0[..]].map(Value::from);
-    let bind = "UPDATE synod_resource SET lineage = ? WHERE lineage = ?";
+    let ids = [&rebind.to.0[..], &rebind.from.0[..]].map(SqlValue::from);
+    let bind = "UPDATE synod_resource SET cluster_id = ? WHERE cluster_id = ?";
     let mut script = vec![
         database.dialect().fill(bind, &ids),
-        // The tokens and the number of restores are the old coordinator's.
+        // The fencing tokens and the restore count belong to the old coordinator.
         "UPDATE synod_fence SET token = 0".to_owned(),
     ];
-    script.extend(record(database, &rebind.record()));
+    script.extend(audit_record_sql(database, &rebind.audit_record()));
     database.change(&script).await?;
     store.identity(Some(rebind.to)).await?;
-    rebind.trace();
+    rebind.log();
     Ok(())
 }
 
-/// Refuses while there are other connections: their programs could still prepare branches of the old coordinator.
-async fn nobody_else(database: &dyn Database) -> Result<(), ResourceError> {
+/// Fails if other clients are connected, because they could still prepare branches for the old coordinator.
+async fn check_no_other_connections(database: &dyn SystemDatabase) -> Result<(), ResourceError> {
     let since = Instant::now();
     loop {
-        let others = database.run(database.dialect().others, vec![]).await?;
-        let count = others.value().map_or(0, Value::integer);
+        let others = database
+            .run(database.dialect().count_other_connections, vec![])
+            .await?;
+        let count = others.value().map_or(0, SqlValue::integer);
         if count == 0 {
             return Ok(());
         }
-        if since.elapsed() > OTHERS_TIMEOUT {
+        if since.elapsed() > DISCONNECT_TIMEOUT {
             return Err(ResourceError::Invalid(format!(
-                "there are {count} other connections to the database: end every process of the service, and every other program that uses the database"
+                "there are {count} other connections to the database; stop all processes of the \
+                 service and all other clients of the database"
             )));
         }
-        sleep(OTHERS_INTERVAL).await;
+        sleep(DISCONNECT_POLL_INTERVAL).await;
     }
 }

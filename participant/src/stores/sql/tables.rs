@@ -1,23 +1,23 @@
-//! Synod's own tables: their names, their version, and the row with the database's identity.
+//! Synod's system tables: name qualification, schema migration and the identity row.
 
-use synod_proto::ids::{Lineage, ResourceId};
+use synod_proto::ids::{ClusterId, ResourceId};
 
-use super::{Database, SqlConnection, Value};
+use super::{SqlConnection, SqlValue, SystemDatabase};
 use crate::random::random_id;
-use crate::resource::{Identity, ResourceError};
-use crate::stores::RESTORES;
+use crate::resource::{ResourceError, ResourceIdentity};
+use crate::stores::RESTORE_COUNT_KEY;
 
-/// Synod's tables in one schema. Statements say `synod_…`; the schema's name is put before that when they are run, since the user's transaction
-/// may have another search path.
+/// Synod's system tables in one schema. Statements use unqualified `synod_…` names, which are qualified
+/// before execution because the user's transaction may have a different search path.
 #[derive(Clone, Debug)]
-pub(crate) struct Tables {
+pub(crate) struct SystemTables {
     schema: String,
     /// For example `public.synod_`.
     prefix: String,
 }
 
-impl Tables {
-    /// `quoted` is the schema's name as it stands in statements.
+impl SystemTables {
+    /// `quoted` is the schema name, quoted for use in statements.
     pub(crate) fn new(schema: &str, quoted: &str) -> Self {
         Self {
             schema: schema.to_owned(),
@@ -33,60 +33,65 @@ impl Tables {
         &self,
         connection: &mut dyn SqlConnection,
         statement: &str,
-        values: Vec<Value>,
-    ) -> Result<super::Answer, sqlx::Error> {
+        values: Vec<SqlValue>,
+    ) -> Result<super::QueryResult, sqlx::Error> {
         connection.run(self.sql(statement), values).await
     }
 
-    /// Brings the tables up to date. The caller holds a lock that other processes wait for.
+    /// Applies pending migrations. The caller must hold a lock that excludes other processes.
     ///
     /// # Errors
-    /// The tables are of a newer version than this program knows; the role may not make them.
+    /// Fails if the schema is newer than this library supports, or the role is not allowed to create the
+    /// tables.
     pub(crate) async fn migrate(
         &self,
         connection: &mut dyn SqlConnection,
         migrations: &[&str],
     ) -> Result<(), ResourceError> {
-        let unmade = |error: sqlx::Error| {
-            ResourceError::Open {
-            what: "the tables `synod_…` (the first start makes them, as a role that may create tables; if they are there, this role has no rights on them)".into(),
+        let open_error = |error: sqlx::Error| ResourceError::Open {
+            what: "the `synod_…` tables (on first start the role must be allowed to create tables; if \
+                 they exist, the role lacks privileges on them)"
+                .into(),
             source: error.into(),
-        }
         };
         let (found, known) = (
-            self.version(connection).await.map_err(unmade)?,
+            self.version(connection).await.map_err(open_error)?,
             migrations.len() as u64,
         );
         if found > known {
             return Err(ResourceError::Invalid(format!(
-                "the tables `synod_…` have version {found}, and this program knows {known}: update the program"
+                "the `synod_…` tables have version {found}, but this build supports only up to \
+                 {known}; upgrade the application"
             )));
         }
         for (version, migration) in (1u64..).zip(migrations).filter(|(version, _)| *version > found) {
             let text = format!("{migration}\nUPDATE synod_resource SET version = {version};");
-            connection.run_text(self.sql(&text)).await.map_err(unmade)?;
+            connection.run_script(self.sql(&text)).await.map_err(open_error)?;
         }
         Ok(())
     }
 
-    /// The version of the tables that are there; 0 if there are none.
+    /// Returns the schema version, or 0 if the tables do not exist.
     pub(crate) async fn version(&self, connection: &mut dyn SqlConnection) -> Result<u64, sqlx::Error> {
         let is_there =
             "SELECT count(*) FROM information_schema.tables WHERE table_schema = ? AND table_name = ?";
         let values = vec![(&*self.schema).into(), "synod_resource".into()];
         let found = connection.run(is_there.to_owned(), values).await?;
-        if found.value().map_or(0, Value::integer) == 0 {
+        if found.value().map_or(0, SqlValue::integer) == 0 {
             return Ok(0);
         }
         let found = self
             .run(connection, "SELECT version FROM synod_resource", vec![])
             .await?;
-        Ok(found.value().map_or(0, Value::integer))
+        Ok(found.value().map_or(0, SqlValue::integer))
     }
 
-    /// The database's identity. A new database gets its id here.
-    pub(crate) async fn identity(&self, connection: &mut dyn SqlConnection) -> Result<Identity, sqlx::Error> {
-        let find = "SELECT id, lineage FROM synod_resource WHERE id <> ?";
+    /// Returns the database's identity, generating a resource id for a new database.
+    pub(crate) async fn identity(
+        &self,
+        connection: &mut dyn SqlConnection,
+    ) -> Result<ResourceIdentity, sqlx::Error> {
+        let find = "SELECT id, cluster_id FROM synod_resource WHERE id <> ?";
         let mut found = self.run(connection, find, vec![[][..].into()]).await?;
         if found.rows.is_empty() {
             let id = random_id();
@@ -96,37 +101,37 @@ impl Tables {
             found = self.run(connection, find, vec![[][..].into()]).await?;
         }
         let column = |at: usize| -> Option<[u8; 16]> { found.rows.first()?.get(at)?.bytes().try_into().ok() };
-        Ok(Identity {
+        Ok(ResourceIdentity {
             resource: ResourceId(column(0).unwrap_or_default()),
-            lineage: column(1).map(Lineage),
+            cluster_id: column(1).map(ClusterId),
         })
     }
 
-    /// Binds a database that belongs to no coordinator yet.
+    /// Binds the database to a coordinator if it is unbound.
     pub(crate) async fn bind(
         &self,
         connection: &mut dyn SqlConnection,
-        lineage: Lineage,
-    ) -> Result<Identity, sqlx::Error> {
-        let bind = "UPDATE synod_resource SET lineage = ? WHERE lineage = ?";
-        self.run(connection, bind, vec![lineage.0[..].into(), [][..].into()])
+        cluster_id: ClusterId,
+    ) -> Result<ResourceIdentity, sqlx::Error> {
+        let bind = "UPDATE synod_resource SET cluster_id = ? WHERE cluster_id = ?";
+        self.run(connection, bind, vec![cluster_id.0[..].into(), [][..].into()])
             .await?;
         self.identity(connection).await
     }
 }
 
-/// Stores the number if it is the highest so far, beside the tokens of locks.
-pub(in crate::stores) async fn note_restore(
-    database: &dyn Database,
+/// Raises the restore count, which is stored in the fencing token table, and returns the highest count.
+pub(in crate::stores) async fn record_restore_count(
+    database: &dyn SystemDatabase,
     count: u32,
 ) -> Result<u32, ResourceError> {
     let (dialect, count) = (database.dialect(), u64::from(count));
-    let name = || Value::from(RESTORES.as_bytes());
+    let name = || SqlValue::from(RESTORE_COUNT_KEY.as_bytes());
     let find = dialect.fill("SELECT token FROM synod_fence WHERE name = ?", &[name()]);
-    let number = |answer: &super::Answer| answer.value().map_or(0, Value::integer);
+    let number = |result: &super::QueryResult| result.value().map_or(0, SqlValue::integer);
     let mut known = number(&database.change(std::slice::from_ref(&find)).await?);
     if known < count {
-        let (insert, if_new) = dialect.insert_new;
+        let (insert, if_new) = dialect.insert_if_absent;
         let insert = format!("{insert} synod_fence (name, token) VALUES (?, 0) {if_new}");
         let raise = "UPDATE synod_fence SET token = ? WHERE name = ? AND token < ?";
         let statements = [

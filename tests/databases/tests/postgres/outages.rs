@@ -1,4 +1,4 @@
-//! PostgreSQL servers that wait, stand still or have tables of another version; and work that is tried again.
+//! PostgreSQL servers that block, stall or have another schema version, and transaction retries.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
@@ -6,33 +6,33 @@ use std::time::{Duration, Instant};
 use futures::StreamExt as _;
 use sqlx::Connection as _;
 use synod::outbox::{Consumer, Message, Outbox};
-use synod::resource::{Effect, Remedy, ResourceManager as _};
+use synod::resource::{FinishResult, ResourceManager as _, RetryAdvice};
 use synod::stores::postgres::PostgresResource;
 use synod::{BoxError, RetryOptions};
 use synod_conformance::PrivateServer;
 
-use super::{PostgresTransaction, SELL, SERVER, Shop, connect, open, run, text};
+use super::{PostgresShop, PostgresTransaction, SELL, SERVER, connect, open, run, text};
 use crate::messages::coordinator;
-use crate::soon;
-use crate::wire::{Wire, cut_at_every_message};
+use crate::proxy::{DatabaseProxy, disconnect_at_every_message};
+use crate::retry_until_ok;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_connection_that_is_cut_at_any_message_leaves_no_half() {
-    let mut shop = Shop::new(&SERVER).await;
-    let wire = Wire::to(&shop.url).await;
+async fn branch_is_atomic_when_connection_drops_at_any_message() {
+    let mut shop = PostgresShop::new(&SERVER).await;
+    let proxy = DatabaseProxy::to(&shop.url).await;
     let address = SERVER.url().rsplit_once('@').unwrap().1;
-    let through = open(&shop.url.replace(address, &wire.address)).await.unwrap();
+    let proxied = open(&shop.url.replace(address, &proxy.address)).await.unwrap();
     let work = async |tx: &mut PostgresTransaction| run(tx, SELL).await;
-    let beside = shop.store.clone();
+    let direct = shop.store.clone();
     let sold = async || 3 - shop.count_of("bolt").await.parse::<i64>().unwrap();
-    cut_at_every_message(&wire, &through, &beside, work, sold).await;
+    disconnect_at_every_message(&proxy, &proxied, &direct, work, sold).await;
 }
 
-/// A commit that times out has not failed: the caller asks again, and learns that it was applied.
+/// A commit that times out has not failed: the caller retries and learns that it was applied.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_outcome_that_a_standby_keeps_back_is_applied_in_the_end() {
+async fn commit_blocked_by_standby_is_eventually_applied() {
     let server = PrivateServer::postgres().unwrap();
-    let mut shop = Shop::new(&server).await;
+    let mut shop = PostgresShop::new(&server).await;
     let mut admin = connect(server.url()).await;
     let mut standby = async |name: &str| {
         let set = format!("ALTER SYSTEM SET synchronous_standby_names = '{name}'");
@@ -44,22 +44,25 @@ async fn an_outcome_that_a_standby_keeps_back_is_applied_in_the_end() {
     tokio::time::sleep(Duration::from_millis(200)).await;
     let committing = shop.store.commit(&in_doubt, proof);
     let waits = tokio::time::timeout(Duration::from_millis(300), committing).await;
-    waits.expect_err("the standby has not answered");
-    shop.store.commit(&in_doubt, proof).await.expect_err("it is busy");
+    waits.expect_err("the standby has not acknowledged");
+    shop.store
+        .commit(&in_doubt, proof)
+        .await
+        .expect_err("the branch is busy");
     standby("").await;
-    let effect = soon(async || shop.store.commit(&in_doubt, proof).await).await;
-    assert_eq!(effect, Effect::AlreadyApplied);
+    let effect = retry_until_ok(async || shop.store.commit(&in_doubt, proof).await).await;
+    assert_eq!(effect, FinishResult::AlreadyApplied);
     assert_eq!(shop.count_of("bolt").await, "2");
 }
 
-/// With thousands of branches in doubt, the first checkpoint delays every prepare and every outcome for seconds.
+/// With thousands of prepared branches, the first checkpoint delays every prepare and commit by seconds.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_checkpoint_over_many_branches_in_doubt_is_a_delay() {
+async fn checkpoint_with_many_prepared_branches_only_delays_commits() {
     const COUNT: usize = 1000;
     let server = PrivateServer::postgres().unwrap();
     let slots = [("max_prepared_transactions", "1200")];
     server.start_with(&slots).unwrap();
-    let mut shop = Shop::new(&server).await;
+    let mut shop = PostgresShop::new(&server).await;
     let prepare = async |number: usize| {
         let sql = format!("INSERT INTO items VALUES ('nut-{number}', 1)");
         shop.prepared(&sql).await
@@ -75,8 +78,8 @@ async fn a_checkpoint_over_many_branches_in_doubt_is_a_delay() {
     let outcomes = async {
         let more = prepare(COUNT).await;
         for (branch, proof) in in_doubt.iter().chain([&more]) {
-            let effect = soon(async || shop.store.commit(branch, *proof).await).await;
-            assert_eq!(effect, Effect::Applied);
+            let effect = retry_until_ok(async || shop.store.commit(branch, *proof).await).await;
+            assert_eq!(effect, FinishResult::Applied);
         }
     };
     let (checkpoint, ()) = tokio::join!(checkpoint, outcomes);
@@ -110,24 +113,30 @@ async fn existing_tables_are_kept_and_a_newer_schema_is_rejected() {
     )
     .await
     .unwrap();
-    let refusal = PostgresResource::open(&url).await.expect_err("too new");
-    assert!(refusal.to_string().contains("update the program"), "{refusal}");
-    assert_eq!(refusal.remedy(), Remedy::Fix);
+    let rejection = PostgresResource::open(&url)
+        .await
+        .expect_err("the schema is too new");
+    assert!(
+        rejection.to_string().contains("upgrade the application"),
+        "{rejection}"
+    );
+    assert_eq!(rejection.retry_advice(), RetryAdvice::Permanent);
 }
 
-/// The example of the library's front page: two databases in one transaction. After a conflict in one of them, the work
-/// on both runs again, and no prepared branch is left.
+/// The example from the library's front page: two databases in one transaction. After a conflict in one of
+/// them, the work is retried on both, and no prepared branch remains.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_conflict_in_one_database_runs_the_work_on_both_again() {
+async fn conflict_in_one_database_retries_both() {
     let (_directory, _cluster, participant) = coordinator("retried").await;
-    let (mut orders, mut stock) = (Shop::new(&SERVER).await, Shop::new(&SERVER).await);
+    let (mut orders, mut stock) = (PostgresShop::new(&SERVER).await, PostgresShop::new(&SERVER).await);
     let attach = async |url: &str| {
         let store = PostgresResource::open(url).await.unwrap();
         participant.attach(store).await
     };
     for shop in [&mut orders, &mut stock] {
-        // The database belongs to the lineage that other tests use. Give it to this coordinator.
-        run(&mut shop.admin, "UPDATE synod_resource SET lineage = ''")
+        // The database is bound to the cluster id that the other tests use. Unbind it so that this
+        // coordinator can attach it.
+        run(&mut shop.admin, "UPDATE synod_resource SET cluster_id = ''")
             .await
             .unwrap();
     }
@@ -156,8 +165,8 @@ async fn a_conflict_in_one_database_runs_the_work_on_both_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_publisher_waits_for_a_key_in_doubt_as_long_as_for_any_lock() {
-    let mut shop = Shop::new(&SERVER).await;
+async fn publish_to_in_doubt_key_obeys_lock_timeout() {
+    let mut shop = PostgresShop::new(&SERVER).await;
     let consumer = Consumer::new("billing", "http://127.0.0.1:1").topic("sold");
     let outbox = Outbox::builder(&shop.store).consumer(consumer).open().await;
     let outbox = outbox.unwrap();
@@ -165,13 +174,13 @@ async fn a_publisher_waits_for_a_key_in_doubt_as_long_as_for_any_lock() {
     let message = |body: &'static str| Message::new("sold", "bolt", body);
     outbox.publish(&mut tx, message("1")).await.unwrap();
     shop.store.prepare(&context, tx).await.unwrap();
-    // The default of a new PostgreSQL.
+    // PostgreSQL's default.
     run(&mut shop.admin, "SET lock_timeout = 0").await.unwrap();
     let mut tx = shop.admin.begin().await.unwrap();
     let second = tokio::time::timeout(Duration::from_secs(20), outbox.publish(&mut tx, message("2"))).await;
     second
-        .expect("ends by itself")
-        .expect_err("the first one is not decided");
+        .expect("publish times out without help")
+        .expect_err("the first message's transaction is still in doubt");
     tx.rollback().await.unwrap();
     shop.store.commit(&context.branch, 0).await.unwrap();
     let mut tx = shop.admin.begin().await.unwrap();

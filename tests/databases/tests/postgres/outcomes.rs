@@ -1,87 +1,91 @@
-//! How a branch in doubt gets its outcome, and how the outcome is proven.
+//! Phase 2 of in-doubt branches, and proof of commit.
 
 use std::time::Duration;
 
-use synod::resource::{Effect, ResourceManager as _, Watermark};
+use synod::resource::{FinishResult, ResourceManager as _, Watermark};
 use synod::stores::postgres::{PostgresOptions, PostgresResource};
 use synod_conformance::PrivateServer;
 
-use super::{SELL, SERVER, Shop, connect, open, run, text};
-use crate::{branch, soon};
+use super::{PostgresShop, SELL, SERVER, connect, open, run, text};
+use crate::{branch, retry_until_ok};
 
-fn detail(effect: Effect) -> String {
+fn detail(effect: FinishResult) -> String {
     match effect {
-        Effect::Unknown(detail) => detail,
+        FinishResult::Unknown(detail) => detail,
         effect => panic!("{effect:?}"),
     }
 }
 
-/// D8: an operator has finished the branch in the server.
+/// D8: an operator has finished the branch manually in the server.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_outcome_by_hand_is_proven_by_the_transactions_id() {
-    let mut shop = Shop::new(&SERVER).await;
+async fn d8_manual_outcome_is_proven_by_transaction_id() {
+    let mut shop = PostgresShop::new(&SERVER).await;
     let name = "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()";
 
     let (branch, proof) = shop.prepared(SELL).await;
-    let by_hand = text(&mut shop.admin, name).await;
-    run(&mut shop.admin, &format!("COMMIT PREPARED '{by_hand}'"))
+    let gid = text(&mut shop.admin, name).await;
+    run(&mut shop.admin, &format!("COMMIT PREPARED '{gid}'"))
         .await
         .unwrap();
     for _ in 0..2 {
         assert_eq!(
             shop.store.commit(&branch, proof).await.unwrap(),
-            Effect::AlreadyApplied
+            FinishResult::AlreadyApplied
         );
     }
 
     let (branch, proof) = shop.prepared(SELL).await;
-    let by_hand = text(&mut shop.admin, name).await;
-    run(&mut shop.admin, &format!("ROLLBACK PREPARED '{by_hand}'"))
+    let gid = text(&mut shop.admin, name).await;
+    run(&mut shop.admin, &format!("ROLLBACK PREPARED '{gid}'"))
         .await
         .unwrap();
     let found = detail(shop.store.commit(&branch, proof).await.unwrap());
     assert!(found.contains("`aborted`"), "{found}");
-    // The server no longer knows what became of so old a transaction.
+    // The server no longer has the status of such an old transaction.
     let found = detail(shop.store.commit(&branch, 3).await.unwrap());
     assert!(found.contains("`unknown`"), "{found}");
-    // As after a restore from an older copy: the server has not reached this transaction id yet.
+    // As after a restore from an older backup: the server has not reached this transaction id yet.
     let found = detail(shop.store.commit(&branch, 1 << 40).await.unwrap());
     assert!(found.contains("`still to come`"), "{found}");
     detail(shop.store.commit(&branch, 0).await.unwrap());
 }
 
-/// D8: one branch of the transaction has taken effect, which must not go unnoticed.
+/// D8: a branch of an aborted transaction was committed manually, which must be reported.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_branch_that_was_committed_by_hand_is_not_called_aborted() {
-    let mut shop = Shop::new(&SERVER).await;
+async fn manually_committed_branch_is_not_reported_aborted() {
+    let mut shop = PostgresShop::new(&SERVER).await;
     let name = "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()";
-    for (verb, is_hazard) in [("COMMIT", true), ("ROLLBACK", false)] {
+    for (action, is_hazard) in [("COMMIT", true), ("ROLLBACK", false)] {
         let (branch, _) = shop.prepared(SELL).await;
-        let by_hand = text(&mut shop.admin, name).await;
-        run(&mut shop.admin, &format!("{verb} PREPARED '{by_hand}'"))
+        let gid = text(&mut shop.admin, name).await;
+        run(&mut shop.admin, &format!("{action} PREPARED '{gid}'"))
             .await
             .unwrap();
         assert_eq!(shop.store.in_doubt().await.unwrap(), []);
         let effect = shop.store.abort(&branch).await.unwrap();
-        assert_eq!(matches!(effect, Effect::Unknown { .. }), is_hazard, "{effect:?}");
+        assert_eq!(
+            matches!(effect, FinishResult::Unknown { .. }),
+            is_hazard,
+            "{effect:?}"
+        );
     }
 }
 
-/// Every process finds the row of proof, even if it writes no proofs itself.
+/// Every process finds the commit marker, even one that does not write markers itself.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_outcome_is_proven_by_a_row() {
-    let mut shop = Shop::new(&SERVER).await;
+async fn commit_is_proven_by_marker() {
+    let mut shop = PostgresShop::new(&SERVER).await;
     let other = shop.store;
     shop.store = PostgresOptions::default()
-        .write_proofs()
+        .commit_markers()
         .open(&shop.url)
         .await
         .unwrap();
     let (done, proof) = shop.prepared(SELL).await;
     let commit = async |store: &PostgresResource, branch| store.commit(branch, proof).await.unwrap();
-    assert_eq!(commit(&shop.store, &done).await, Effect::Applied);
-    assert_eq!(commit(&shop.store, &done).await, Effect::AlreadyApplied);
-    assert_eq!(commit(&other, &done).await, Effect::AlreadyApplied);
+    assert_eq!(commit(&shop.store, &done).await, FinishResult::Applied);
+    assert_eq!(commit(&shop.store, &done).await, FinishResult::AlreadyApplied);
+    assert_eq!(commit(&other, &done).await, FinishResult::AlreadyApplied);
 
     let (aborted, _) = shop.prepared(SELL).await;
     shop.store.abort(&aborted).await.unwrap();
@@ -98,14 +102,14 @@ async fn an_outcome_is_proven_by_a_row() {
     watermark.unfinished.clear();
     assert_eq!(shop.store.forget(&watermark).await.unwrap(), 1);
     detail(commit(&shop.store, &done).await);
-    assert_eq!(commit(&other, &in_doubt).await, Effect::Applied);
-    assert_eq!(commit(&shop.store, &in_doubt).await, Effect::AlreadyApplied);
+    assert_eq!(commit(&other, &in_doubt).await, FinishResult::Applied);
+    assert_eq!(commit(&shop.store, &in_doubt).await, FinishResult::AlreadyApplied);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_the_databases_own_branches_are_listed() {
-    let mut shop = Shop::new(&SERVER).await;
-    let other = Shop::new(&SERVER).await;
+    let mut shop = PostgresShop::new(&SERVER).await;
+    let other = PostgresShop::new(&SERVER).await;
     let (ours, _) = shop.prepared(SELL).await;
     let (theirs, _) = other.prepared(SELL).await;
     for name in ["pg_gid_16394_740", "synod_", "synod_0123456789abcdef_1_2_3_4"] {
@@ -123,12 +127,12 @@ async fn only_the_databases_own_branches_are_listed() {
         );
     }
     detail(other.store.commit(&ours, 0).await.unwrap());
-    assert_eq!(shop.store.commit(&ours, 0).await.unwrap(), Effect::Applied);
+    assert_eq!(shop.store.commit(&ours, 0).await.unwrap(), FinishResult::Applied);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn outcomes_are_applied_where_new_work_is_not_allowed() {
-    let mut shop = Shop::new(&SERVER).await;
+async fn outcomes_are_applied_in_read_only_database() {
+    let mut shop = PostgresShop::new(&SERVER).await;
     let (first, _) = shop.prepared(SELL).await;
     let (second, _) = shop.prepared("INSERT INTO items VALUES ('nut', 1)").await;
     let database = text(&mut shop.admin, "SELECT current_database()").await;
@@ -139,30 +143,30 @@ async fn outcomes_are_applied_where_new_work_is_not_allowed() {
     run(&mut shop.admin, &read_only).await.unwrap();
     let restarted = open(&shop.url).await.unwrap();
     assert_eq!(restarted.in_doubt().await.unwrap().len(), 2);
-    assert_eq!(restarted.commit(&first, 0).await.unwrap(), Effect::Applied);
-    soon(async || shop.store.commit(&second, 0).await).await;
+    assert_eq!(restarted.commit(&first, 0).await.unwrap(), FinishResult::Applied);
+    retry_until_ok(async || shop.store.commit(&second, 0).await).await;
     assert_eq!(shop.count_of("bolt").await, "2");
     assert_eq!(shop.count_of("nut").await, "1");
 }
 
-/// D2, D3: the branch survives a crash, and the promotion of a standby.
+/// D2, D3: a prepared branch survives a crash and the promotion of a standby.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_branch_in_doubt_survives_a_crash_and_a_switch_over() {
+async fn d2_d3_prepared_branch_survives_crash_and_failover() {
     let server = PrivateServer::postgres().unwrap();
-    let shop = Shop::new(&server).await;
+    let shop = PostgresShop::new(&server).await;
     let (branch, proof) = shop.prepared(SELL).await;
     server.kill().unwrap();
     shop.store
         .commit(&branch, proof)
         .await
-        .expect_err("nobody answers");
+        .expect_err("the server is down");
     server.start().unwrap();
     let mut admin = connect(&shop.url).await;
     run(&mut admin, &format!("SET lock_timeout = 100; {SELL}"))
         .await
         .expect_err("the row is still locked");
 
-    // The server becomes a standby, which has the prepared branch and does not list it.
+    // Turn the server into a standby, which has the prepared branch but does not list it.
     let signal = text(
         &mut admin,
         "SELECT current_setting('data_directory') || '/standby.signal'",
@@ -173,13 +177,16 @@ async fn a_branch_in_doubt_survives_a_crash_and_a_switch_over() {
         .unwrap();
     server.stop().unwrap();
     server.start().unwrap();
-    soon(async || match shop.store.in_doubt().await {
-        Err(refusal) if refusal.to_string().contains("standby") => Ok(()),
+    retry_until_ok(async || match shop.store.in_doubt().await {
+        Err(rejection) if rejection.to_string().contains("standby") => Ok(()),
         other => Err(other),
     })
     .await;
-    let refusal = open(&shop.url).await.expect_err("it is a standby").to_string();
-    assert!(refusal.contains("connect to the primary"), "{refusal}");
+    let rejection = open(&shop.url)
+        .await
+        .expect_err("the server is a standby")
+        .to_string();
+    assert!(rejection.contains("connect to the primary"), "{rejection}");
 
     let mut admin = connect(&shop.url).await;
     run(&mut admin, "SELECT pg_promote()").await.unwrap();
@@ -188,6 +195,6 @@ async fn a_branch_in_doubt_survives_a_crash_and_a_switch_over() {
         (listed.len(), listed[0].context.branch, listed[0].proof),
         (1, branch, proof)
     );
-    soon(async || shop.store.commit(&branch, proof).await).await;
+    retry_until_ok(async || shop.store.commit(&branch, proof).await).await;
     assert_eq!(text(&mut admin, "SELECT count FROM items").await, "2");
 }

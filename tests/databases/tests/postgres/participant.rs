@@ -1,4 +1,4 @@
-//! A participant with PostgreSQL and a real coordinator.
+//! Tests of a participant with PostgreSQL and a real coordinator.
 
 use std::time::Duration;
 
@@ -8,17 +8,17 @@ use synod::stores::postgres::PostgresOptions;
 use super::{SELL, SERVER, connect, run, text};
 use crate::messages::coordinator;
 
-/// An error names the branch's database, and has the server's own text.
+/// The error names the branch's database and includes the server's own message.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_the_server_refuses_reaches_whoever_asked_for_it() {
-    let (_directory, _cluster, participant) = coordinator("refusals").await;
-    let url = SERVER.create_database("refusals").unwrap();
+async fn server_errors_reach_the_caller() {
+    let (_directory, _cluster, participant) = coordinator("rejections").await;
+    let url = SERVER.create_database("rejections").unwrap();
     let items =
         "CREATE TABLE items (name TEXT PRIMARY KEY, count BIGINT); INSERT INTO items VALUES ('bolt', 3)";
     run(&mut connect(&url).await, items).await.unwrap();
     let store = PostgresOptions::default().open(&url).await.unwrap();
     let shop = participant.attach(store).await.unwrap();
-    for (work, words) in [
+    for (work, expected) in [
         ("INSERT INTO items VALUES ('bolt', 1)", "duplicate key value"),
         ("SELECT * FROM nowhere", "relation \"nowhere\" does not exist"),
         ("LISTEN items", "LISTEN, UNLISTEN, or NOTIFY"),
@@ -36,12 +36,12 @@ async fn what_the_server_refuses_reaches_whoever_asked_for_it() {
             run(&mut tx, SELL).await?;
             Ok(run(&mut tx, work).await?)
         });
-        let refusal = branch.await.expect_err(work).to_string();
-        assert!(refusal.contains(words), "{work}: {refusal}");
-        let refusal = txn.commit().await.expect_err(work).to_string();
+        let rejection = branch.await.expect_err(work).to_string();
+        assert!(rejection.contains(expected), "{work}: {rejection}");
+        let rejection = txn.commit().await.expect_err(work).to_string();
         assert!(
-            refusal.contains(words) && refusal.contains("(refusals)"),
-            "{work}: {refusal}"
+            rejection.contains(expected) && rejection.contains("(rejections)"),
+            "{work}: {rejection}"
         );
     }
     let mut admin = connect(&url).await;
@@ -50,7 +50,7 @@ async fn what_the_server_refuses_reaches_whoever_asked_for_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pool_of_the_users_own_and_a_branch_of_several_calls() {
+async fn shared_branch_works_with_user_supplied_pool() {
     let (_directory, _cluster, participant) = coordinator("pool").await;
     let url = SERVER.create_database("pool").unwrap();
     let pool = PgPool::connect(&url).await.unwrap();
@@ -60,7 +60,7 @@ async fn a_pool_of_the_users_own_and_a_branch_of_several_calls() {
     let shop = participant.attach(store).await.unwrap();
     let txn = participant.begin();
     for work in ["INSERT INTO items VALUES ('bolt', 3)", SELL] {
-        let call = txn.open_branch(&shop, async move |mut tx| Ok(run(&mut tx, work).await?));
+        let call = txn.shared_branch(&shop, async move |mut tx| Ok(run(&mut tx, work).await?));
         call.await.unwrap();
     }
     let committed = txn.commit().await.unwrap();

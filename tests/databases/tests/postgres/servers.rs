@@ -1,16 +1,16 @@
-//! Which servers and which roles are accepted.
+//! Validation of server settings and roles.
 
 use std::time::Duration;
 
-use synod::resource::{Effect, Prepared, Remedy, ResourceManager as _};
+use synod::resource::{FinishResult, PrepareResult, ResourceManager as _, RetryAdvice};
 use synod::stores::postgres::PostgresOptions;
 use synod_conformance::PrivateServer;
 
-use super::{SERVER, Shop, connect, open, run};
+use super::{PostgresShop, SERVER, connect, open, run};
 use crate::branch;
 
-/// Makes a role without any rights, and returns a URL for it.
-async fn role(shop: &mut Shop, name: &str) -> String {
+/// Creates a role without privileges and returns a URL that connects as that role.
+async fn role(shop: &mut PostgresShop, name: &str) -> String {
     run(&mut shop.admin, &format!("CREATE ROLE {name} LOGIN"))
         .await
         .unwrap();
@@ -18,10 +18,10 @@ async fn role(shop: &mut Shop, name: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_would_forget_votes_is_refused() {
+async fn server_without_durable_prepare_is_rejected() {
     let server = PrivateServer::postgres().unwrap();
     let url = server.create_database("shop").unwrap();
-    for (setting, value, mended_by) in [
+    for (setting, value, suggested_fix) in [
         (
             "max_prepared_transactions",
             "0",
@@ -40,8 +40,8 @@ async fn a_server_that_would_forget_votes_is_refused() {
         ),
     ] {
         server.start_with(&[(setting, value)]).unwrap();
-        let refusal = open(&url).await.expect_err(setting).to_string();
-        assert!(refusal.contains(mended_by), "{refusal}");
+        let rejection = open(&url).await.expect_err(setting).to_string();
+        assert!(rejection.contains(suggested_fix), "{rejection}");
     }
     server.start().unwrap();
     open(&url).await.unwrap();
@@ -49,7 +49,7 @@ async fn a_server_that_would_forget_votes_is_refused() {
 
 /// D9: several processes open a new database at the same time.
 #[tokio::test(flavor = "multi_thread")]
-async fn processes_that_start_together_make_one_database() {
+async fn d9_concurrent_opens_share_one_identity() {
     let url = SERVER.create_database("started_together").unwrap();
     let starts: Vec<_> = (0..10)
         .map(|_| {
@@ -67,27 +67,31 @@ async fn processes_that_start_together_make_one_database() {
     assert_eq!(identities.len(), 1, "{identities:?}");
 }
 
-/// D4: the role needs no more rights than the documentation says.
+/// D4: the documented privileges are sufficient.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_role_with_the_documented_rights_will_do() {
-    let mut shop = Shop::new(&SERVER).await;
+async fn d4_documented_privileges_are_sufficient() {
+    let mut shop = PostgresShop::new(&SERVER).await;
     let url = role(&mut shop, "seller").await;
-    let refusal = open(&url).await.expect_err("it may do nothing").to_string();
+    let rejection = open(&url)
+        .await
+        .expect_err("the role has no privileges")
+        .to_string();
     assert!(
-        refusal.contains("GRANT USAGE ON SCHEMA public TO seller"),
-        "{refusal}"
+        rejection.contains("GRANT USAGE ON SCHEMA public TO seller"),
+        "{rejection}"
     );
-    let rights = "GRANT USAGE ON SCHEMA public TO seller; GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO seller; \
+    let grants = "GRANT USAGE ON SCHEMA public TO seller; GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO seller; \
          GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO seller; CREATE ROLE clerk_of_seller; GRANT clerk_of_seller TO seller; \
          GRANT ALL ON items TO clerk_of_seller";
-    run(&mut shop.admin, rights).await.unwrap();
+    run(&mut shop.admin, grants).await.unwrap();
     shop.store = open(&url).await.unwrap();
 
-    // A branch belongs to the role that is set when it votes, and only that role can finish it.
+    // A prepared branch is owned by the role that is current at prepare time, and only that role can finish
+    // it.
     let (ours, _) = shop
         .prepared("SET LOCAL ROLE clerk_of_seller; UPDATE items SET count = 1")
         .await;
-    assert_eq!(shop.store.commit(&ours, 0).await.unwrap(), Effect::Applied);
+    assert_eq!(shop.store.commit(&ours, 0).await.unwrap(), FinishResult::Applied);
     assert_eq!(shop.count_of("bolt").await, "1");
 
     let (_, _) = shop.prepared("UPDATE items SET count = 0").await;
@@ -98,44 +102,47 @@ async fn a_role_with_the_documented_rights_will_do() {
     )
     .await
     .unwrap();
-    let refusal = open(&other)
+    let rejection = open(&other)
         .await
-        .expect_err("it could not finish that branch")
+        .expect_err("the role cannot finish the prepared branch")
         .to_string();
     assert!(
-        refusal.contains("role `buyer` cannot finish") && refusal.contains("role `seller`"),
-        "{refusal}"
+        rejection.contains("role `buyer` cannot finish") && rejection.contains("role `seller`"),
+        "{rejection}"
     );
 }
 
-/// Then only a superuser can finish the branch.
+/// Only a superuser can finish a branch whose role was dropped.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_branch_whose_role_was_dropped_is_named() {
-    let mut shop = Shop::new(&SERVER).await;
+async fn branch_of_dropped_role_is_reported() {
+    let mut shop = PostgresShop::new(&SERVER).await;
     let (gone, other) = (
         role(&mut shop, "gone_soon").await,
         role(&mut shop, "other_role").await,
     );
-    let rights = "GRANT ALL ON ALL TABLES IN SCHEMA public TO gone_soon, other_role; GRANT ALL ON ALL SEQUENCES IN SCHEMA public TO gone_soon, \
+    let grants = "GRANT ALL ON ALL TABLES IN SCHEMA public TO gone_soon, other_role; GRANT ALL ON ALL SEQUENCES IN SCHEMA public TO gone_soon, \
                   other_role";
-    run(&mut shop.admin, rights).await.unwrap();
+    run(&mut shop.admin, grants).await.unwrap();
     shop.store = open(&gone).await.unwrap();
     let (_, _) = shop.prepared("INSERT INTO items VALUES ('nut', 1)").await;
     run(&mut shop.admin, "DROP OWNED BY gone_soon; DROP ROLE gone_soon")
         .await
         .expect("dropped");
-    let refusal = open(&other)
+    let rejection = open(&other)
         .await
-        .expect_err("it could not finish that branch")
+        .expect_err("the role cannot finish the prepared branch")
         .to_string();
-    assert!(refusal.contains("only a superuser can finish it"), "{refusal}");
+    assert!(
+        rejection.contains("only a superuser can finish it"),
+        "{rejection}"
+    );
     open(&shop.url).await.unwrap();
 }
 
-/// D10: the server may have ended idle connections. A new branch does not fail because of that.
+/// D10: a new branch does not fail because the server has terminated idle connections.
 #[tokio::test(flavor = "multi_thread")]
-async fn connections_that_were_ended_while_idle_are_replaced() {
-    let mut shop = Shop::new(&SERVER).await;
+async fn terminated_idle_connections_are_replaced() {
+    let mut shop = PostgresShop::new(&SERVER).await;
     let others = [shop.begin().await, shop.begin().await, shop.begin().await];
     drop(others);
     let end = "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()";
@@ -148,31 +155,31 @@ async fn connections_that_were_ended_while_idle_are_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_url_of_another_database_or_a_wrong_one_is_refused() {
-    for (url, why) in [
+async fn invalid_or_non_postgres_url_is_rejected() {
+    for (url, expected) in [
         ("mysql://root@127.0.0.1/shop", "`postgres://user@host/database`"),
-        ("postgres://shop@127.0.0.1:port/shop", "cannot be read"),
+        ("postgres://shop@127.0.0.1:port/shop", "invalid database URL"),
         (
             &*format!("{}/nowhere", SERVER.url()),
             "database \"nowhere\" does not exist",
         ),
     ] {
-        let refusal = open(url).await.expect_err(url);
-        assert!(refusal.to_string().contains(why), "{url}: {refusal}");
-        assert_eq!(refusal.remedy(), Remedy::Fix, "{url}");
+        let rejection = open(url).await.expect_err(url);
+        assert!(rejection.to_string().contains(expected), "{url}: {rejection}");
+        assert_eq!(rejection.retry_advice(), RetryAdvice::Permanent, "{url}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn our_tables_may_lie_in_a_schema_of_their_own() {
+async fn system_tables_can_use_dedicated_schema() {
     let url = SERVER.create_database("with_schema").unwrap();
     let options = || PostgresOptions::default().schema("Synod's own");
-    let refusal = options()
+    let rejection = options()
         .open(&url)
         .await
-        .expect_err("it is not there")
+        .expect_err("the schema does not exist")
         .to_string();
-    assert!(refusal.contains("CREATE SCHEMA"), "{refusal}");
+    assert!(rejection.contains("CREATE SCHEMA"), "{rejection}");
     let mut admin = connect(&url).await;
     run(
         &mut admin,
@@ -181,14 +188,17 @@ async fn our_tables_may_lie_in_a_schema_of_their_own() {
     .await
     .unwrap();
     let store = options().open(&url).await.unwrap();
-    store.identity(Some(crate::LINEAGE)).await.unwrap();
+    store.identity(Some(crate::CLUSTER_ID)).await.unwrap();
     let context = branch(Duration::from_secs(60));
     let mut tx = store.begin(&context).await.unwrap();
     run(&mut tx, "INSERT INTO items VALUES ('bolt')").await.unwrap();
     let vote = store.prepare(&context, tx).await;
-    assert!(matches!(vote, Ok(Prepared::Durable { .. })), "{vote:?}");
-    assert_eq!(store.commit(&context.branch, 0).await.unwrap(), Effect::Applied);
+    assert!(matches!(vote, Ok(PrepareResult::Durable { .. })), "{vote:?}");
+    assert_eq!(
+        store.commit(&context.branch, 0).await.unwrap(),
+        FinishResult::Applied
+    );
     run(&mut admin, "SELECT id FROM public.synod_resource")
         .await
-        .expect_err("there is none");
+        .expect_err("the table is not in the public schema");
 }

@@ -1,36 +1,40 @@
-//! What the work in a branch may do, and how the branch votes.
+//! Statements allowed in a branch, and their effect on its vote.
 
 use std::time::{Duration, Instant};
 
-use synod::resource::{Prepared, Remedy, ResourceError, ResourceManager as _};
+use synod::resource::{PrepareResult, ResourceError, ResourceManager as _, RetryAdvice};
 use synod::stores::postgres::Isolation;
 
 use synod_conformance::PrivateServer;
 
-use super::{SELL, SERVER, Shop, connect, run, text};
-use crate::{branch, savepoints, soon};
+use super::{PostgresShop, SELL, SERVER, connect, run, text};
+use crate::{branch, retry_until_ok, savepoints};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_in_a_branch_is_a_savepoint() {
-    let mut shop = Shop::new(&SERVER).await;
-    savepoints::a_savepoint_that_nobody_waits_for_ends_no_branch(&shop.store).await;
+async fn nested_transaction_is_savepoint() {
+    let mut shop = PostgresShop::new(&SERVER).await;
+    savepoints::check_cancelled_savepoint_commits_nothing(&shop.store).await;
     assert_eq!(shop.count_of("bolt").await, "3");
-    savepoints::a_transaction_in_a_branch_is_a_savepoint(&shop.store).await;
+    savepoints::check_nested_transaction_is_savepoint(&shop.store).await;
     assert_eq!(shop.count_of("bolt").await, "2");
 }
 
-/// D1: in each case `PREPARE TRANSACTION` itself would report success.
+/// D1: in each of these cases `PREPARE TRANSACTION` itself would report success.
 #[tokio::test(flavor = "multi_thread")]
-async fn work_that_failed_or_ended_its_transaction_itself_is_refused() {
-    let shop = Shop::new(&SERVER).await;
+async fn d1_failed_or_ended_transaction_is_not_prepared() {
+    let shop = PostgresShop::new(&SERVER).await;
     let (context, mut tx) = shop.begin().await;
     run(&mut tx, "INSERT INTO items VALUES ('bolt', 1)")
         .await
-        .expect_err("is there");
-    let refusal = shop.store.prepare(&context, tx).await.expect_err("has failed");
+        .expect_err("the key already exists");
+    let rejection = shop
+        .store
+        .prepare(&context, tx)
+        .await
+        .expect_err("the transaction has failed");
     assert!(
-        refusal.to_string().contains("transaction is aborted"),
-        "{refusal}"
+        rejection.to_string().contains("transaction is aborted"),
+        "{rejection}"
     );
     for end in [
         "COMMIT",
@@ -40,53 +44,53 @@ async fn work_that_failed_or_ended_its_transaction_itself_is_refused() {
         "PREPARE TRANSACTION 'by hand'",
     ] {
         let (_, vote) = shop.branch(&format!("{SELL}; {end}")).await;
-        let refusal = vote.expect_err(end).to_string();
+        let rejection = vote.expect_err(end).to_string();
         assert!(
-            refusal.contains("ended its local transaction itself"),
-            "{end}: {refusal}"
+            rejection.contains("ended its local transaction with COMMIT or ROLLBACK"),
+            "{end}: {rejection}"
         );
     }
     assert_eq!(shop.store.in_doubt().await.unwrap(), []);
     shop.prepared("INSERT INTO items VALUES ('nut', 1)").await;
 }
 
-/// C12: settings of one branch must not reach the next branch on the same connection.
+/// C12: session settings of one branch must not leak into the next branch on the same connection.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_branch_has_set_ends_with_it() {
-    let mut shop = Shop::new(&SERVER).await;
+async fn session_settings_are_reset_after_branch() {
+    let mut shop = PostgresShop::new(&SERVER).await;
     run(&mut shop.admin, "CREATE ROLE clerk; GRANT ALL ON items TO clerk")
         .await
         .unwrap();
-    let ask = "SELECT current_setting('search_path') || ' ' || current_setting('statement_timeout') || ' ' || current_user";
+    let settings_query = "SELECT current_setting('search_path') || ' ' || current_setting('statement_timeout') || ' ' || current_user";
     let (_, mut tx) = shop.begin().await;
-    let before = text(&mut tx, ask).await;
+    let before = text(&mut tx, settings_query).await;
     drop(tx);
 
     let set = "SET search_path = nowhere, public; SET statement_timeout = '7s'; SET ROLE clerk";
     let (branch, _) = shop.prepared(&format!("{set}; {SELL}")).await;
     shop.store.abort(&branch).await.unwrap();
-    // One of these branches has the connection of the first.
+    // One of these branches reuses the first branch's connection.
     let mut others = Vec::new();
     for _ in 0..4 {
         let (_, mut tx) = shop.begin().await;
-        assert_eq!(text(&mut tx, ask).await, before);
+        assert_eq!(text(&mut tx, settings_query).await, before);
         others.push(tx);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_connection_without_its_prepared_statements_is_closed() {
-    let shop = Shop::new(&SERVER).await;
+async fn connection_is_closed_after_deallocate_all() {
+    let shop = PostgresShop::new(&SERVER).await;
     let (_, vote) = shop.branch(&format!("{SELL}; DEALLOCATE ALL")).await;
-    let remedy = vote.expect_err("there is no vote").remedy();
-    assert_eq!(remedy, Remedy::NewTransaction);
+    let advice = vote.expect_err("prepare fails").retry_advice();
+    assert_eq!(advice, RetryAdvice::RetryTransaction);
     shop.prepared(SELL).await;
 }
 
-/// D5: some work cannot be prepared, and the error says why.
+/// D5: some statements make a transaction impossible to prepare, and the error gives the reason.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_cannot_be_prepared_says_why() {
-    let mut shop = Shop::new(&SERVER).await;
+async fn d5_unpreparable_transaction_reports_reason() {
+    let mut shop = PostgresShop::new(&SERVER).await;
     let (host, port) = {
         let server = SERVER.url().rsplit_once('@').unwrap().1;
         server.split_once(':').unwrap()
@@ -96,7 +100,7 @@ async fn what_cannot_be_prepared_says_why() {
          CREATE USER MAPPING FOR postgres SERVER other; CREATE FOREIGN TABLE others (datname NAME) SERVER other OPTIONS (schema_name 'pg_catalog', table_name 'pg_database')"
     );
     run(&mut shop.admin, &foreign).await.unwrap();
-    for (work, why) in [
+    for (work, expected) in [
         ("CREATE TEMPORARY TABLE basket (name TEXT)", "temporary objects"),
         ("LISTEN items", "LISTEN, UNLISTEN, or NOTIFY"),
         ("NOTIFY items", "LISTEN, UNLISTEN, or NOTIFY"),
@@ -107,9 +111,9 @@ async fn what_cannot_be_prepared_says_why() {
         ("SELECT count(*) FROM others", "postgres_fdw"),
     ] {
         let (_, vote) = shop.branch(&format!("{SELL}; {work}")).await;
-        let refusal = vote.expect_err(work);
-        assert!(refusal.to_string().contains(why), "{work}: {refusal}");
-        assert_eq!(refusal.remedy(), Remedy::Fix, "{work}");
+        let rejection = vote.expect_err(work);
+        assert!(rejection.to_string().contains(expected), "{work}: {rejection}");
+        assert_eq!(rejection.retry_advice(), RetryAdvice::Permanent, "{work}");
     }
     let (branch, _) = shop.prepared(SELL).await;
     assert_eq!(shop.store.in_doubt().await.unwrap().len(), 1);
@@ -118,57 +122,58 @@ async fn what_cannot_be_prepared_says_why() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_branch_that_holds_nothing_is_read_only() {
-    let shop = Shop::new(&SERVER).await;
+async fn branch_without_writes_or_locks_is_read_only() {
+    let shop = PostgresShop::new(&SERVER).await;
     for work in [
         "SELECT * FROM items",
         "UPDATE items SET count = 0 WHERE name = 'nut'",
         "INSERT INTO items VALUES ('bolt', 9) ON CONFLICT DO NOTHING",
     ] {
         let (_, vote) = shop.branch(work).await;
-        assert!(matches!(vote, Ok(Prepared::ReadOnly)), "{work}: {vote:?}");
+        assert!(matches!(vote, Ok(PrepareResult::ReadOnly)), "{work}: {vote:?}");
     }
     for lock in ["UPDATE", "NO KEY UPDATE", "SHARE", "KEY SHARE"] {
         let (branch, _) = shop.prepared(&format!("SELECT * FROM items FOR {lock}")).await;
         if lock != "KEY SHARE" {
             let (_, mut tx) = shop.begin().await;
-            let refusal = run(&mut tx, SELL).await.expect_err("the row is locked");
+            let rejection = run(&mut tx, SELL).await.expect_err("the row is locked");
             assert_eq!(
-                shop.store.remedy(&refusal),
-                Some(Remedy::NewTransaction),
-                "{refusal}"
+                shop.store.retry_advice(&rejection),
+                Some(RetryAdvice::RetryTransaction),
+                "{rejection}"
             );
         }
         shop.store.abort(&branch).await.unwrap();
     }
 }
 
-/// H9: an error that may not happen again asks for a new transaction. Others ask the user to fix the cause.
+/// H9: a transient error advises a retry in a new transaction. Other errors are permanent.
 #[tokio::test(flavor = "multi_thread")]
-async fn errors_of_the_moment_ask_for_a_new_transaction() {
-    let shop = Shop::new(&SERVER).await;
-    for (code, remedy) in [
-        ("40001", Remedy::NewTransaction),
-        ("55P03", Remedy::NewTransaction),
-        // Respectively: the statement took too long, no place for another prepared transaction, read-only for a time.
-        ("57014", Remedy::NewTransaction),
-        ("53200", Remedy::NewTransaction),
-        ("25006", Remedy::NewTransaction),
-        ("23505", Remedy::Fix),
-        ("42P01", Remedy::Fix),
+async fn transient_errors_advise_new_transaction() {
+    let shop = PostgresShop::new(&SERVER).await;
+    for (code, advice) in [
+        ("40001", RetryAdvice::RetryTransaction),
+        ("55P03", RetryAdvice::RetryTransaction),
+        // In order: statement timeout, no free prepared-transaction slot, temporarily read-only.
+        ("57014", RetryAdvice::RetryTransaction),
+        ("53200", RetryAdvice::RetryTransaction),
+        ("25006", RetryAdvice::RetryTransaction),
+        ("23505", RetryAdvice::Permanent),
+        ("42P01", RetryAdvice::Permanent),
     ] {
         let (_, mut tx) = shop.begin().await;
         let raise = format!("DO $$ BEGIN RAISE EXCEPTION USING ERRCODE = '{code}'; END $$");
         let error = run(&mut tx, &raise).await.expect_err(code);
-        assert_eq!(shop.store.remedy(&error), Some(remedy), "{code}");
+        assert_eq!(shop.store.retry_advice(&error), Some(advice), "{code}");
     }
 }
 
-/// Fekete, O'Neil, O'Neil: "A Read-Only Transaction Anomaly Under Snapshot Isolation". The reader sees the delivery and
-/// not the sale, so the sale must come after the delivery. But the sale did not see the delivery.
+/// Fekete, O'Neil and O'Neil, "A Read-Only Transaction Anomaly Under Snapshot Isolation". The reader sees the
+/// delivery but not the sale, so the sale must be serialized after the delivery. The sale, however, did not
+/// see the delivery.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_serializable_branch_that_only_reads_counts_as_one_of_the_others() {
-    let mut shop = Shop::new(&SERVER).await;
+async fn serializable_branch_prevents_read_only_anomaly() {
+    let mut shop = PostgresShop::new(&SERVER).await;
     run(&mut shop.admin, "INSERT INTO items VALUES ('nut', 3)")
         .await
         .unwrap();
@@ -182,40 +187,40 @@ async fn a_serializable_branch_that_only_reads_counts_as_one_of_the_others() {
     shop.store.commit(&delivery, 0).await.unwrap();
     let (reader, mut reads) = shop.begin().await;
     assert_eq!(text(&mut reads, "SELECT sum(count) FROM items").await, "15");
-    if let Prepared::Durable { proof } = shop.store.prepare(&reader, reads).await.unwrap() {
+    if let PrepareResult::Durable { proof } = shop.store.prepare(&reader, reads).await.unwrap() {
         shop.store.commit(&reader.branch, proof).await.unwrap();
     }
 
-    let remedy = match run(&mut sells, SELL).await {
+    let advice = match run(&mut sells, SELL).await {
         Ok(()) => shop
             .store
             .prepare(&sale, sells)
             .await
-            .map_err(|error| error.remedy()),
-        Err(error) => Err(shop.store.remedy(&error).expect("a conflict")),
+            .map_err(|error| error.retry_advice()),
+        Err(error) => Err(shop.store.retry_advice(&error).expect("a conflict")),
     };
-    assert_eq!(remedy, Err(Remedy::NewTransaction));
+    assert_eq!(advice, Err(RetryAdvice::RetryTransaction));
 }
 
-/// D11: if the caller goes away at any moment, no transaction stays open.
+/// D11: cancelling the caller at any point leaves no transaction open.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_branch_that_nobody_waits_for_holds_nothing_for_long() {
-    let mut shop = Shop::new(&SERVER).await;
-    for patience in (0..2000).step_by(20) {
+async fn d11_cancelled_branch_releases_its_locks() {
+    let mut shop = PostgresShop::new(&SERVER).await;
+    for cancel_after in (0..2000).step_by(20) {
         let context = branch(Duration::from_secs(60));
-        let patience = async {
-            for _ in 0..patience {
+        let cancel_after = async {
+            for _ in 0..cancel_after {
                 tokio::task::yield_now().await;
             }
         };
         tokio::select! {
-            () = patience => {}
+            () = cancel_after => {}
             begun = shop.store.begin(&context) => drop(begun.unwrap()),
         }
     }
     let open =
         "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND state LIKE 'idle in%'";
-    soon(async || match &*text(&mut shop.admin, open).await {
+    retry_until_ok(async || match &*text(&mut shop.admin, open).await {
         "0" => Ok(()),
         count => Err(count.to_owned()),
     })
@@ -224,23 +229,24 @@ async fn a_branch_that_nobody_waits_for_holds_nothing_for_long() {
     let (_, mut tx) = shop.begin().await;
     run(&mut tx, SELL).await.unwrap();
     let waits = tokio::time::timeout(Duration::from_millis(50), run(&mut tx, "SELECT pg_sleep(60)"));
-    waits.await.expect_err("it sleeps");
+    waits.await.expect_err("the statement is still sleeping");
     drop(tx);
     let since = Instant::now();
     run(&mut shop.admin, SELL).await.unwrap();
     assert!(
         since.elapsed() < Duration::from_secs(5),
-        "after {:?}",
+        "the lock was released only after {:?}",
         since.elapsed()
     );
     assert_eq!(shop.count_of("bolt").await, "2");
 }
 
-/// The server's own time limits do not end a `PREPARE` that waits for a standby, so the library does.
+/// The server's own timeouts do not interrupt a `PREPARE` that waits for a synchronous standby, so the
+/// library enforces the deadline.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_vote_that_a_standby_keeps_back_ends_at_the_deadline() {
+async fn prepare_blocked_by_standby_fails_at_deadline() {
     let server = PrivateServer::postgres().unwrap();
-    let shop = Shop::new(&server).await;
+    let shop = PostgresShop::new(&server).await;
     let mut admin = connect(server.url()).await;
     let mut standby = async |name: &str| {
         run(
@@ -257,12 +263,12 @@ async fn a_vote_that_a_standby_keeps_back_ends_at_the_deadline() {
     standby("nobody").await;
     tokio::time::sleep(Duration::from_millis(200)).await;
     let vote = tokio::time::timeout(Duration::from_secs(10), shop.store.prepare(&context, tx)).await;
-    vote.expect("ends at its deadline")
-        .expect_err("not known to be on two disks");
+    vote.expect("prepare returns at the deadline")
+        .expect_err("the standby has not acknowledged the prepare");
 
     standby("").await;
-    // The branch is prepared all the same, and can be aborted.
-    soon(async || match shop.store.in_doubt().await {
+    // The branch is nevertheless prepared, and can be aborted.
+    retry_until_ok(async || match shop.store.in_doubt().await {
         Ok(listed) if listed.len() == 1 => shop.store.abort(&context.branch).await,
         Ok(_) => Err(ResourceError::Closed),
         Err(error) => Err(error),

@@ -1,18 +1,19 @@
-//! Operators cancel scheduled messages, and remove consumers and senders that are gone.
+//! Operator commands that cancel scheduled messages and remove retired consumers and senders.
 
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 use synod_processes::eventually;
-use synod_processes::program::Signal;
-use synod_processes::station::{RECEIVER, Station, TOPIC, stations};
+use synod_processes::message_service::{MessageService, RECEIVER, TOPIC, start_message_services};
+use synod_processes::process::Signal;
 
-use super::{BY, fields, json_of, outbox, rows_of, synod, words};
+use super::{AUDIT_ARGS, fields, json_of, outbox, rows_of, split_table, synod};
 
-/// J7: an operator cancels a scheduled message, and it is never sent. A stored message cannot be cancelled.
+/// J7: a scheduled message that an operator cancels is never sent. A message already queued for delivery
+/// cannot be cancelled.
 #[tokio::test]
-async fn an_operator_cancels_a_scheduled_message() {
-    let (_directory, mut receiver, [sender]) = stations(["orders"], 1).await;
+async fn operator_cancels_scheduled_message() {
+    let (_directory, mut receiver, [sender]) = start_message_services(["orders"], 1).await;
     receiver.kill().await;
     for text in ["1", "late-2", "3"] {
         sender.send("a", text).await;
@@ -21,19 +22,23 @@ async fn an_operator_cancels_a_scheduled_message() {
     status(&service, &receiver).await;
     let listed = rows_of("scheduled", &service, &[]).await;
     let id = listed[0]["id"].as_str().unwrap().to_owned();
-    let arguments = [&[id.as_str()], &BY[..]].concat();
+    let arguments = [&[id.as_str()], &AUDIT_ARGS[..]].concat();
     let (code, stdout, stderr) = outbox("cancel", &service, &arguments).await;
-    let said = format!("{id}: cancelled\n");
-    assert_eq!((code, stdout, stderr.as_str()), (Some(0), said, ""));
+    let expected_stdout = format!("{id}: cancelled\n");
+    assert_eq!((code, stdout, stderr.as_str()), (Some(0), expected_stdout, ""));
     assert_eq!(rows_of("scheduled", &service, &[]).await, json!([]));
     let stored = rows_of("list", &service, &[]).await;
     for id in [&id, stored[0]["id"].as_str().unwrap()] {
-        let (code, _, stderr) = outbox("cancel", &service, &[&[id], &BY[..]].concat()).await;
-        let says = "only such a message can be cancelled";
-        assert_eq!((code, stderr.contains(says)), (Some(1), true), "{stderr}");
+        let (code, _, stderr) = outbox("cancel", &service, &[&[id], &AUDIT_ARGS[..]].concat()).await;
+        let expected_error = "only such a message can be cancelled";
+        assert_eq!(
+            (code, stderr.contains(expected_error)),
+            (Some(1), true),
+            "{stderr}"
+        );
     }
 
-    let records = rows_of("records", &service, &[]).await;
+    let records = rows_of("audit", &service, &[]).await;
     assert_eq!(
         fields(&records[0]),
         BTreeSet::from(["number", "recorded_at_unix_ms", "text"])
@@ -44,16 +49,16 @@ async fn an_operator_cancels_a_scheduled_message() {
     sender.send("a", "late-4").await;
     let listed = rows_of("scheduled", &service, &[]).await;
     let other = listed[0]["id"].as_str().unwrap().to_owned();
-    let cancelled = json_of("cancel", &service, &[&[other.as_str()], &BY[..]].concat()).await;
+    let cancelled = json_of("cancel", &service, &[&[other.as_str()], &AUDIT_ARGS[..]].concat()).await;
     assert_eq!(cancelled, json!({ "id": other, "action": "cancelled" }));
     // The output without `--json`.
-    let (code, stdout, stderr) = outbox("records", &service, &["--count", "1"]).await;
+    let (code, stdout, stderr) = outbox("audit", &service, &["--count", "1"]).await;
     assert_eq!(
-        (code, stderr.contains("there are more than these")),
+        (code, stderr.contains("the list is truncated")),
         (Some(0), true),
         "{stderr}"
     );
-    let lines = words(&stdout);
+    let lines = split_table(&stdout);
     assert_eq!(
         (lines.len(), &lines[0][..]),
         (2, &["NUMBER", "RECORDED", "TEXT"][..]),
@@ -65,88 +70,100 @@ async fn an_operator_cancels_a_scheduled_message() {
         "{stdout}"
     );
     receiver.start().await;
-    sender.is_through().await;
-    receiver.has(&sender, "a", "1 3").await;
+    sender.wait_until_drained().await;
+    receiver.wait_for_texts(&sender, "a", "1 3").await;
 }
 
-/// J7: an operator drops the messages for a consumer that the program no longer names, after `synod` has said how many
-/// they are. A consumer that is still named, or never was, is refused.
+/// J7: an operator drops the messages of a consumer that the application no longer configures, after `synod`
+/// has reported their number. The command is rejected for a consumer that is still configured or is unknown.
 #[tokio::test]
-async fn an_operator_unsubscribes_a_consumer_that_is_gone() {
-    let (_directory, mut receiver, [mut sender]) = stations(["orders"], 1).await;
+async fn operator_unsubscribes_retired_consumer() {
+    let (_directory, mut receiver, [mut sender]) = start_message_services(["orders"], 1).await;
     receiver.kill().await;
     for (key, text) in [("a", "1"), ("a", "2"), ("b", "1")] {
         sender.send(key, text).await;
     }
     let service = sender.address();
-    let refused = async |arguments: &[&str], says: &str| {
-        let arguments = [arguments, &BY].concat();
+    let assert_rejected = async |arguments: &[&str], expected_error: &str| {
+        let arguments = [arguments, &AUDIT_ARGS].concat();
         let (code, stdout, stderr) = outbox("unsubscribe", &service, &arguments).await;
         assert_eq!((code, stdout.as_str()), (Some(1), ""), "{arguments:?}: {stderr}");
-        assert!(stderr.contains(says), "{arguments:?}: {stderr}");
+        assert!(stderr.contains(expected_error), "{arguments:?}: {stderr}");
     };
-    refused(
+    assert_rejected(
         &[RECEIVER, "--yes"],
         "is named where the outbox is opened: take it away there first",
     )
     .await;
-    refused(&["nobody", "--yes"], "it has: `receiver`").await;
+    assert_rejected(&["nobody", "--yes"], "it has: `receiver`").await;
     let (code, _, stderr) = outbox("unsubscribe", &service, &[RECEIVER, "--yes"]).await;
-    assert_eq!(code, Some(2), "on whose word? {stderr}");
+    assert_eq!(code, Some(2), "the author and reason are required: {stderr}");
 
     sender.terminate().await;
     sender.rename_consumer("archive");
     sender.start().await;
     sender.send("a", "3").await;
-    // Later messages are kept for the old consumer as well, until an operator drops them.
-    refused(
+    // New messages are also retained for the old consumer until an operator drops them.
+    assert_rejected(
         &[RECEIVER],
-        "4 messages that `receiver` has not got would be dropped for good, and so would messages that still wait for their time or \
-         their transaction's outcome, if no other consumer takes their topic",
+        "4 messages not yet delivered to `receiver` would be dropped permanently, as would scheduled messages and \
+         those awaiting their transaction's outcome, unless their topic has another consumer",
     )
     .await;
     let (code, stdout, stderr) = outbox("unsubscribe", &service, &[RECEIVER, "--json"]).await;
     assert_eq!((code, stderr.as_str()), (Some(1), ""));
-    let told: serde_json::Value = serde_json::from_str(&stdout).unwrap();
+    let response: serde_json::Value = serde_json::from_str(&stdout).unwrap();
     assert_eq!(
-        told,
+        response,
         json!({ "action": null, "consumer": RECEIVER, "topic": null, "count": 4 })
     );
-    assert_eq!(sender.outbox().await.unwrap().stored_count, 5, "nothing was done");
-    let unsubscribed = json_of("unsubscribe", &service, &[&[RECEIVER, "--yes"], &BY[..]].concat()).await;
+    assert_eq!(
+        sender.outbox().await.unwrap().stored_count,
+        5,
+        "no message was dropped"
+    );
+    let unsubscribed = json_of(
+        "unsubscribe",
+        &service,
+        &[&[RECEIVER, "--yes"], &AUDIT_ARGS[..]].concat(),
+    )
+    .await;
     assert_eq!(
         unsubscribed,
         json!({ "action": "unsubscribed", "consumer": RECEIVER, "topic": null, "count": 4 })
     );
-    refused(&[RECEIVER, "--yes"], "it has: `archive`").await;
+    assert_rejected(&[RECEIVER, "--yes"], "it has: `archive`").await;
 
     receiver.start().await;
-    receiver.has(&sender, "a", "3").await;
-    sender.is_through().await;
-    // The output without `--json`, for a consumer that has got all messages.
+    receiver.wait_for_texts(&sender, "a", "3").await;
+    sender.wait_until_drained().await;
+    // The output without `--json`, for a consumer that has received all messages.
     sender.terminate().await;
     sender.rename_consumer(RECEIVER);
     sender.start().await;
-    let arguments = [&["archive", "--yes"], &BY[..]].concat();
+    let arguments = [&["archive", "--yes"], &AUDIT_ARGS[..]].concat();
     let (code, stdout, stderr) = outbox("unsubscribe", &service, &arguments).await;
-    let said = "archive: unsubscribed, and 0 messages that it had not got were dropped\n";
-    assert_eq!((code, stdout.as_str(), stderr.as_str()), (Some(0), said, ""));
+    let expected_stdout = "archive: unsubscribed; 0 undelivered messages were dropped\n";
+    assert_eq!(
+        (code, stdout.as_str(), stderr.as_str()),
+        (Some(0), expected_stdout, "")
+    );
 }
 
-/// J7: an operator makes a receiver forget a sender that is gone. While the sender is connected this is refused. The
-/// receiver notices by itself that a sender's machine is gone.
+/// J7: an operator makes a receiver forget a retired sender. The command is rejected while the sender is
+/// connected. The receiver detects automatically that a sender's machine is gone.
 #[tokio::test]
-async fn an_operator_has_a_retired_sender_forgotten() {
-    let (_directory, receiver, [mut sender]) = stations(["orders"], 1).await;
+async fn operator_forgets_retired_sender() {
+    let (_directory, receiver, [mut sender]) = start_message_services(["orders"], 1).await;
     sender.send("a", "1").await;
-    receiver.has(&sender, "a", "1").await;
+    receiver.wait_for_texts(&sender, "a", "1").await;
     let service = receiver.address();
     let origins = async || {
-        let (code, stdout, stderr) = synod("inbox", "origins", &service, &["--json"]).await;
+        let (code, stdout, stderr) = synod("inbox", "senders", &service, &["--json"]).await;
         assert_eq!((code, stderr.as_str()), (Some(0), ""), "{stdout}");
         serde_json::from_str::<Value>(&stdout).unwrap()
     };
-    let listed = eventually("the sender has said that it is done with it", async || {
+    let listed = eventually("the sender's watermark has passed the message", async || {
         let listed = origins().await;
         (listed[0]["watermark"] == json!(2)).then_some(listed)
     })
@@ -161,7 +178,7 @@ async fn an_operator_has_a_retired_sender_forgotten() {
         "connected": true,
     });
     assert_eq!(listed, json!([origin]));
-    let (_, stdout, _) = synod("inbox", "origins", &service, &[]).await;
+    let (_, stdout, _) = synod("inbox", "senders", &service, &[]).await;
     let header = [
         "SOURCE",
         "CONSUMER",
@@ -172,32 +189,36 @@ async fn an_operator_has_a_retired_sender_forgotten() {
         "CONNECTED",
     ];
     assert_eq!(
-        words(&stdout),
+        split_table(&stdout),
         [&header[..], &[&source, RECEIVER, "2", "0", "1", "yes"]]
     );
-    let (code, _, stderr) = synod("inbox", "origins", &sender.address(), &[]).await;
-    let says = "does not serve its inbox's admin service";
-    assert_eq!((code, stderr.contains(says)), (Some(1), true), "{stderr}");
+    let (code, _, stderr) = synod("inbox", "senders", &sender.address(), &[]).await;
+    let expected_error = "does not expose its inbox's admin service";
+    assert_eq!(
+        (code, stderr.contains(expected_error)),
+        (Some(1), true),
+        "{stderr}"
+    );
 
-    let arguments = [&[source.as_str(), "--consumer", RECEIVER], &BY[..]].concat();
+    let arguments = [&[source.as_str(), "--consumer", RECEIVER], &AUDIT_ARGS[..]].concat();
     let (code, _, stderr) = synod("inbox", "forget", &service, &arguments).await;
     assert_eq!(
         (code, stderr.contains("it is not gone")),
         (Some(1), true),
         "{stderr}"
     );
-    // A stopped process is like a lost machine: nobody closes its connections.
+    // A paused process behaves like a lost machine: its connections are never closed.
     sender.signal(Signal::STOP);
-    eventually("the receiver has noticed", async || {
+    eventually("the receiver detects the disconnect", async || {
         (origins().await[0]["connected"] == json!(false)).then_some(())
     })
     .await;
     let with_json = [&arguments[..], &["--json"]].concat();
     let (code, stdout, stderr) = synod("inbox", "forget", &service, &with_json).await;
     assert_eq!((code, stderr.as_str()), (Some(0), ""));
-    let told: Value = serde_json::from_str(&stdout).unwrap();
+    let response: Value = serde_json::from_str(&stdout).unwrap();
     assert_eq!(
-        told,
+        response,
         json!({ "action": "forgotten", "source": source, "consumer": RECEIVER, "count": 0 })
     );
     assert_eq!(origins().await, json!([]));
@@ -207,20 +228,24 @@ async fn an_operator_has_a_retired_sender_forgotten() {
         (Some(1), true),
         "{stderr}"
     );
-    let (code, stdout, _) = synod("inbox", "records", &service, &[]).await;
-    let word = format!("from outbox {source} for consumer {RECEIVER}: looked at it");
-    assert_eq!((code, stdout.contains(&word)), (Some(0), true), "{stdout}");
+    let (code, stdout, _) = synod("inbox", "audit", &service, &[]).await;
+    let audit_text = format!("from outbox {source} for consumer {RECEIVER}: looked at it");
+    assert_eq!((code, stdout.contains(&audit_text)), (Some(0), true), "{stdout}");
 }
 
-/// The status of an outbox with two messages for a consumer that is away, and a scheduled one.
-async fn status(service: &str, receiver: &Station) {
-    let mut status = eventually("the relay has noticed that it is away", async || {
+/// Checks the status of an outbox that has two messages for an unavailable consumer and one scheduled
+/// message.
+async fn status(service: &str, receiver: &MessageService) {
+    let mut status = eventually("the relay reports a delivery error", async || {
         let mut status = json_of("status", service, &[]).await;
         let last_error = status["consumers"][0]["last_error"].take();
         last_error.is_string().then_some(status)
     })
     .await;
-    assert!(status["source"].take().is_string(), "an id: {status}");
+    assert!(
+        status["source"].take().is_string(),
+        "the source is an id: {status}"
+    );
     let consumer = json!({
         "consumer": RECEIVER,
         "endpoint": format!("http://{}", receiver.address()),
@@ -243,7 +268,7 @@ async fn status(service: &str, receiver: &Station) {
     assert_eq!((code, stderr.as_str()), (Some(0), ""), "{stdout}");
     let first = "outbox orders: 2 messages stored (once for each consumer), 1 scheduled, next position 4\n";
     assert!(stdout.starts_with(first), "{stdout}");
-    let lines = words(&stdout);
+    let lines = split_table(&stdout);
     let header = [
         "CONSUMER",
         "ENDPOINT",
@@ -258,5 +283,8 @@ async fn status(service: &str, receiver: &Station) {
     let endpoint = format!("http://{}", receiver.address());
     let row = [RECEIVER, &endpoint, TOPIC, "1", "2", "0"];
     assert_eq!(lines[2][..6], row, "{stdout}");
-    assert!(lines[2].len() > 7, "the last error is told in words: {stdout}");
+    assert!(
+        lines[2].len() > 7,
+        "the last error is shown as a message: {stdout}"
+    );
 }

@@ -1,15 +1,15 @@
-//! Messages that their handler always refuses, and an operator who requeues or discards them.
+//! Poison messages, and the operator commands that requeue or discard them.
 
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 use synod_processes::eventually;
-use synod_processes::station::{ATTEMPTS, RECEIVER, Station, stations};
+use synod_processes::message_service::{ATTEMPTS, MessageService, RECEIVER, start_message_services};
 
-use super::{BY, fields, json_of, outbox, rows_of, words};
+use super::{AUDIT_ARGS, fields, json_of, outbox, rows_of, split_table};
 
-/// Waits for the only dead letter.
-async fn dead_letter(sender: &Station) -> Value {
+/// Waits for a dead letter and checks that it is the only one.
+async fn dead_letter(sender: &MessageService) -> Value {
     eventually("a dead letter", async || {
         let letters = rows_of("dead", &sender.address(), &[]).await;
         let letters = letters.as_array().unwrap();
@@ -19,24 +19,24 @@ async fn dead_letter(sender: &Station) -> Value {
     .await
 }
 
-/// H9, J7: a poisoned message becomes a dead letter after its attempts, and holds up only its own key. The operator
-/// sees it, also after a crash of the service. Requeued, it arrives in its old place; discarded, its key goes on
-/// without it.
+/// H9, J7: a poison message is dead-lettered when its attempts are exhausted, and blocks only its own key. It
+/// stays visible to the operator after the service crashes. If requeued, it is delivered in its original
+/// order. If discarded, its key continues without it.
 #[tokio::test]
-async fn an_operator_requeues_and_discards_dead_letters() {
-    let (_directory, receiver, [mut sender]) = stations(["orders"], 1).await;
+async fn operator_requeues_and_discards_dead_letters() {
+    let (_directory, receiver, [mut sender]) = start_message_services(["orders"], 1).await;
     let service = sender.address();
     for (key, text) in [("a", "1"), ("a", "poison-2"), ("b", "1"), ("a", "3"), ("b", "2")] {
         sender.send(key, text).await;
     }
     let letter = dead_letter(&sender).await;
-    receiver.has(&sender, "b", "1 2").await;
-    receiver.has(&sender, "a", "1").await;
+    receiver.wait_for_texts(&sender, "b", "1 2").await;
+    receiver.wait_for_texts(&sender, "a", "1").await;
     let expected = [
         "attempt_count",
         "body_bytes",
         "consumer",
-        "died_at_unix_ms",
+        "dead_lettered_at_unix_ms",
         "id",
         "key",
         "key_hex",
@@ -48,7 +48,7 @@ async fn an_operator_requeues_and_discards_dead_letters() {
         "topic",
     ];
     assert_eq!(fields(&letter), BTreeSet::from(expected));
-    let told = [
+    let checked_fields = [
         "consumer",
         "key",
         "key_hex",
@@ -58,7 +58,7 @@ async fn an_operator_requeues_and_discards_dead_letters() {
         "position",
     ];
     assert_eq!(
-        told.map(|field| letter[field].clone()),
+        checked_fields.map(|field| letter[field].clone()),
         [
             json!(RECEIVER),
             json!("a"),
@@ -69,18 +69,22 @@ async fn an_operator_requeues_and_discards_dead_letters() {
             json!(2),
         ]
     );
-    assert!(letter["died_at_unix_ms"].as_u64() >= letter["published_at_unix_ms"].as_u64());
+    assert!(letter["dead_lettered_at_unix_ms"].as_u64() >= letter["published_at_unix_ms"].as_u64());
     let id = letter["id"].as_str().unwrap().to_owned();
 
     sender.kill().await;
     let (code, _, stderr) = outbox("dead", &service, &[]).await;
-    assert_eq!(code, Some(6), "nobody is there: {stderr}");
-    assert!(stderr.contains("no service answers"), "{stderr}");
+    assert_eq!(code, Some(6), "the service is down: {stderr}");
+    assert!(stderr.contains("cannot connect to a service"), "{stderr}");
     sender.start().await;
-    assert_eq!(dead_letter(&sender).await, letter, "it outlives its process");
+    assert_eq!(
+        dead_letter(&sender).await,
+        letter,
+        "the dead letter survives a restart"
+    );
 
-    // Only the dead letter is left, and the message behind it.
-    let listed = eventually("the other key's messages are gone", async || {
+    // Only the dead letter and the message queued behind it remain.
+    let listed = eventually("the other key's messages are delivered", async || {
         let listed = rows_of("list", &service, &[]).await;
         (listed.as_array().map(Vec::len) == Some(2)).then_some(listed)
     })
@@ -107,13 +111,13 @@ async fn an_operator_requeues_and_discards_dead_letters() {
     .await;
     assert_eq!((&one[0], one.as_array().map(Vec::len)), (&listed[1], Some(1)));
     assert_eq!(rows_of("list", &service, &["--after", "1000"]).await, json!([]));
-    for verb in ["list", "dead"] {
-        let (code, stdout, stderr) = outbox(verb, &service, &["--consumer", "nobody"]).await;
+    for subcommand in ["list", "dead"] {
+        let (code, stdout, stderr) = outbox(subcommand, &service, &["--consumer", "nobody"]).await;
         assert_eq!((code, stdout.as_str()), (Some(1), ""), "{stderr}");
         assert!(stderr.contains("it has: `receiver`"), "{stderr}");
     }
 
-    tables(&service, &id).await;
+    check_tables(&service, &id).await;
     let shown = outbox("show", &service, &[&id]).await;
     assert_eq!(
         shown,
@@ -122,34 +126,34 @@ async fn an_operator_requeues_and_discards_dead_letters() {
     let shown = json_of("show", &service, &[&id]).await;
     let expected = json!({ "id": id, "headers": { "sender": "orders" }, "body": "poison-2", "body_hex": "706f69736f6e2d32" });
     assert_eq!(shown, expected);
-    refusals(&service, &id, &receiver).await;
+    check_rejections(&service, &id, &receiver).await;
 
-    receiver.mend(true).await;
-    let requeued = json_of("requeue", &service, &[&[id.as_str()], &BY[..]].concat()).await;
+    receiver.accept_poison(true).await;
+    let requeued = json_of("requeue", &service, &[&[id.as_str()], &AUDIT_ARGS[..]].concat()).await;
     assert_eq!(
         requeued,
         json!({ "id": id, "action": "requeued", "consumers": [RECEIVER] })
     );
-    receiver.has(&sender, "a", "1 poison-2 3").await;
+    receiver.wait_for_texts(&sender, "a", "1 poison-2 3").await;
 
-    receiver.mend(false).await;
+    receiver.accept_poison(false).await;
     sender.send("a", "poison-4").await;
     sender.send("a", "5").await;
     let id = dead_letter(&sender).await["id"].as_str().unwrap().to_owned();
-    let arguments = [&[id.as_str(), "--consumer", RECEIVER], &BY[..]].concat();
+    let arguments = [&[id.as_str(), "--consumer", RECEIVER], &AUDIT_ARGS[..]].concat();
     let (code, stdout, stderr) = outbox("discard", &service, &arguments).await;
-    let said = format!("{id}: discarded for {RECEIVER}\n");
-    assert_eq!((code, stdout, stderr.as_str()), (Some(0), said, ""));
-    receiver.has(&sender, "a", "1 poison-2 3 5").await;
-    in_bulk(&service, &receiver, &mut sender).await;
-    sender.is_through().await;
+    let expected_stdout = format!("{id}: discarded for {RECEIVER}\n");
+    assert_eq!((code, stdout, stderr.as_str()), (Some(0), expected_stdout, ""));
+    receiver.wait_for_texts(&sender, "a", "1 poison-2 3 5").await;
+    check_bulk_commands(&service, &receiver, &mut sender).await;
+    sender.wait_until_drained().await;
     assert_eq!(rows_of("dead", &service, &[]).await, json!([]));
     let (code, _, stderr) = outbox("discard", &service, &arguments).await;
-    assert_eq!(code, Some(1), "it is none any more: {stderr}");
+    assert_eq!(code, Some(1), "the message is no longer a dead letter: {stderr}");
 }
 
 /// Requeues all dead letters at once, and readmits a consumer.
-async fn in_bulk(service: &str, receiver: &Station, sender: &mut Station) {
+async fn check_bulk_commands(service: &str, receiver: &MessageService, sender: &mut MessageService) {
     for key in ["c", "d"] {
         sender.send(key, &format!("poison-{key}")).await;
     }
@@ -158,39 +162,41 @@ async fn in_bulk(service: &str, receiver: &Station, sender: &mut Station) {
         (letters.as_array().map(Vec::len) == Some(2)).then_some(())
     })
     .await;
-    let (code, _, stderr) = outbox("requeue", service, &[&["--all"], &BY[..]].concat()).await;
+    let (code, _, stderr) = outbox("requeue", service, &[&["--all"], &AUDIT_ARGS[..]].concat()).await;
     assert_eq!(code, Some(2), "whose? {stderr}");
-    receiver.mend(true).await;
+    receiver.accept_poison(true).await;
     let all = ["--all", "--consumer", RECEIVER];
     let other = json_of(
         "requeue",
         service,
-        &[&all[..], &["--topic", "none"], &BY].concat(),
+        &[&all[..], &["--topic", "none"], &AUDIT_ARGS].concat(),
     )
     .await;
     assert_eq!(other["count"], json!(0));
-    let requeued = json_of("requeue", service, &[&all[..], &BY].concat()).await;
+    let requeued = json_of("requeue", service, &[&all[..], &AUDIT_ARGS].concat()).await;
     assert_eq!(
         requeued,
         json!({ "action": "requeued", "consumer": RECEIVER, "count": 2 })
     );
     for key in ["c", "d"] {
-        receiver.has(sender, key, &format!("poison-{key}")).await;
+        receiver
+            .wait_for_texts(sender, key, &format!("poison-{key}"))
+            .await;
     }
-    let readmitted = json_of("readmit", service, &[&[RECEIVER], &BY[..]].concat()).await;
+    let readmitted = json_of("readmit", service, &[&[RECEIVER], &AUDIT_ARGS[..]].concat()).await;
     assert_eq!(
         readmitted,
         json!({ "consumer": RECEIVER, "action": "readmitted" })
     );
-    let (code, _, stderr) = outbox("readmit", service, &[&["nobody"], &BY[..]].concat()).await;
+    let (code, _, stderr) = outbox("readmit", service, &[&["nobody"], &AUDIT_ARGS[..]].concat()).await;
     assert_eq!((code, stderr.contains("nobody")), (Some(1), true), "{stderr}");
 }
 
-/// The tables that are printed without `--json`.
-async fn tables(service: &str, id: &str) {
+/// Checks the tables that are printed without `--json`.
+async fn check_tables(service: &str, id: &str) {
     let (code, stdout, stderr) = outbox("list", service, &[]).await;
     assert_eq!((code, stderr.as_str()), (Some(0), ""), "{stdout}");
-    let lines = words(&stdout);
+    let lines = split_table(&stdout);
     let header = [
         "POSITION",
         "ID",
@@ -211,9 +217,16 @@ async fn tables(service: &str, id: &str) {
 
     let (code, stdout, stderr) = outbox("dead", service, &[]).await;
     assert_eq!((code, stderr.as_str()), (Some(0), ""), "{stdout}");
-    let lines = words(&stdout);
+    let lines = split_table(&stdout);
     let header = [
-        "ID", "CONSUMER", "TOPIC", "KEY", "SEQUENCE", "DIED", "ATTEMPTS", "REASON",
+        "ID",
+        "CONSUMER",
+        "TOPIC",
+        "KEY",
+        "SEQUENCE",
+        "DEAD-LETTERED",
+        "ATTEMPTS",
+        "REASON",
     ];
     assert_eq!((lines.len(), &lines[0][..]), (2, &header[..]), "{stdout}");
     assert_eq!(lines[1][..4], [id, RECEIVER, "texts", "a"]);
@@ -223,32 +236,36 @@ async fn tables(service: &str, id: &str) {
     );
 }
 
-/// Commands that are refused, with their exit codes. They change nothing.
-async fn refusals(service: &str, id: &str, receiver: &Station) {
+/// Checks the exit codes of rejected commands, which change nothing.
+async fn check_rejections(service: &str, id: &str, receiver: &MessageService) {
     let unknown = "00000000-0000-0000-0000-000000000001";
     let blank = ["--author", "ada", "--reason", " "];
     let elsewhere = ["--consumer", "nobody"];
-    for (arguments, expected, says) in [
-        ([&[id], &blank[..]].concat(), 1, "the reason has 1 to"),
-        ([&[unknown], &BY[..]].concat(), 1, "is no dead letter"),
-        ([&[id], &BY[..], &elsewhere[..]].concat(), 1, "it has: `receiver`"),
-        ([&["17"], &BY[..]].concat(), 2, "not a message id"),
+    for (arguments, expected, expected_error) in [
+        ([&[id], &blank[..]].concat(), 1, "the reason must be 1 to"),
+        ([&[unknown], &AUDIT_ARGS[..]].concat(), 1, "is no dead letter"),
+        (
+            [&[id], &AUDIT_ARGS[..], &elsewhere[..]].concat(),
+            1,
+            "it has: `receiver`",
+        ),
+        ([&["17"], &AUDIT_ARGS[..]].concat(), 2, "not a message id"),
         (vec![id, "--author", "ada"], 2, "--reason"),
     ] {
-        for verb in ["requeue", "discard"] {
-            let (code, stdout, stderr) = outbox(verb, service, &arguments).await;
+        for subcommand in ["requeue", "discard"] {
+            let (code, stdout, stderr) = outbox(subcommand, service, &arguments).await;
             assert_eq!(
                 (code, stdout.as_str()),
                 (Some(expected), ""),
                 "{arguments:?}: {stderr}"
             );
-            assert!(stderr.contains(says), "{arguments:?}: {stderr}");
+            assert!(stderr.contains(expected_error), "{arguments:?}: {stderr}");
         }
     }
     let (code, _, stderr) = outbox("list", &receiver.address(), &[]).await;
-    assert_eq!(code, Some(1), "an inbox has no outbox: {stderr}");
+    assert_eq!(code, Some(1), "the receiver has no outbox: {stderr}");
     assert!(
-        stderr.contains("does not serve its outbox's admin service"),
+        stderr.contains("does not expose its outbox's admin service"),
         "{stderr}"
     );
     let (code, _, stderr) = outbox("list", "not an address", &[]).await;

@@ -1,4 +1,4 @@
-//! `synod outbox` and `synod inbox` with real services: what the commands change and print.
+//! Tests of the effects and output of `synod outbox` and `synod inbox` against real services.
 
 mod consumers;
 mod dead_letters;
@@ -8,18 +8,20 @@ use std::process::Output;
 
 use serde_json::{Value, json};
 use synod_processes::cluster::Cluster;
-use synod_processes::program::{Signal, command, run};
-use synod_processes::station::stations;
+use synod_processes::message_service::start_message_services;
+use synod_processes::process::{Signal, command, run};
 
-/// Exit code, stdout and stderr of a verb of `synod outbox` or `synod inbox`.
+/// Runs a subcommand of `synod outbox` or `synod inbox` and returns its exit code, stdout and stderr.
 pub(crate) async fn synod(
-    part: &str,
-    verb: &str,
+    group: &str,
+    subcommand: &str,
     service: &str,
     arguments: &[&str],
 ) -> (Option<i32>, String, String) {
     let mut synod = command("synod");
-    synod.args([part, verb, "--service", service]).args(arguments);
+    synod
+        .args([group, subcommand, "--service", service])
+        .args(arguments);
     let Output {
         status,
         stdout,
@@ -29,28 +31,32 @@ pub(crate) async fn synod(
     (status.code(), text(stdout), text(stderr))
 }
 
-pub(crate) async fn outbox(verb: &str, service: &str, arguments: &[&str]) -> (Option<i32>, String, String) {
-    synod("outbox", verb, service, arguments).await
+pub(crate) async fn outbox(
+    subcommand: &str,
+    service: &str,
+    arguments: &[&str],
+) -> (Option<i32>, String, String) {
+    synod("outbox", subcommand, service, arguments).await
 }
 
-pub(crate) async fn json_of(verb: &str, service: &str, arguments: &[&str]) -> Value {
+pub(crate) async fn json_of(subcommand: &str, service: &str, arguments: &[&str]) -> Value {
     let arguments = [arguments, &["--json"]].concat();
-    let (code, stdout, stderr) = outbox(verb, service, &arguments).await;
+    let (code, stdout, stderr) = outbox(subcommand, service, &arguments).await;
     assert_eq!(
         (code, stderr.as_str()),
         (Some(0), ""),
-        "{verb} {arguments:?}: {stdout}"
+        "{subcommand} {arguments:?}: {stdout}"
     );
-    serde_json::from_str(&stdout).unwrap_or_else(|error| panic!("{verb}: {error}: {stdout}"))
+    serde_json::from_str(&stdout).unwrap_or_else(|error| panic!("{subcommand}: {error}: {stdout}"))
 }
 
-/// All rows of a command that lists something.
-pub(crate) async fn rows_of(verb: &str, service: &str, arguments: &[&str]) -> Value {
-    let mut listed = json_of(verb, service, arguments).await;
+/// Runs a listing subcommand and returns all its rows.
+pub(crate) async fn rows_of(subcommand: &str, service: &str, arguments: &[&str]) -> Value {
+    let mut listed = json_of(subcommand, service, arguments).await;
     assert_eq!(listed["more"], json!(false), "{listed}");
-    let name = match verb {
-        "dead" => "letters",
-        "records" => "records",
+    let name = match subcommand {
+        "dead" => "dead_letters",
+        "audit" => "records",
         _ => "messages",
     };
     listed[name].take()
@@ -61,22 +67,23 @@ pub(crate) fn fields(value: &Value) -> BTreeSet<&str> {
     fields.map(String::as_str).collect()
 }
 
-/// The words of each line of a table.
-pub(crate) fn words(table: &str) -> Vec<Vec<&str>> {
+/// Splits each line of a table at whitespace.
+pub(crate) fn split_table(table: &str) -> Vec<Vec<&str>> {
     let lines = table.lines();
     lines.map(|line| line.split_whitespace().collect()).collect()
 }
 
-pub(crate) const BY: [&str; 4] = ["--author", "ada", "--reason", "looked at it"];
+pub(crate) const AUDIT_ARGS: [&str; 4] = ["--author", "ada", "--reason", "looked at it"];
 
-/// `synod` tells a stopped service, which takes connections but does not answer, from a replica without an outbox.
+/// `synod` distinguishes a paused service, which accepts connections but does not respond, from a replica,
+/// which has no outbox.
 #[tokio::test]
-async fn a_service_that_does_not_answer_is_told_from_one_without_an_outbox() {
-    let (directory, _receiver, [mut sender]) = stations(["orders"], 1).await;
+async fn unresponsive_service_is_distinguished_from_missing_outbox() {
+    let (directory, _receiver, [mut sender]) = start_message_services(["orders"], 1).await;
     sender.signal(Signal::STOP);
     let (code, stdout, stderr) = outbox("list", &sender.address(), &[]).await;
     assert_eq!((code, stdout.as_str()), (Some(6), ""), "{stderr}");
-    assert!(stderr.contains("no answer from"), "{stderr}");
+    assert!(stderr.contains("no response from"), "{stderr}");
     sender.signal(Signal::CONT);
     assert_eq!(rows_of("list", &sender.address(), &[]).await, json!([]));
 
@@ -84,7 +91,7 @@ async fn a_service_that_does_not_answer_is_told_from_one_without_an_outbox() {
     let (code, _, stderr) = outbox("dead", &cluster.address(1), &[]).await;
     assert_eq!(code, Some(1), "{stderr}");
     assert!(
-        stderr.contains("is a replica of the coordinator, which has no outbox"),
+        stderr.contains("is a coordinator replica, which has no outbox"),
         "{stderr}"
     );
 }

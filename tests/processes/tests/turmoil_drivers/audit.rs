@@ -1,4 +1,4 @@
-//! The auditor: a host that, after healing, asks all others until nothing is left to do. That must happen in time.
+//! The auditor: a host that polls all others after faults stop and checks that the system converges in time.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -6,51 +6,52 @@ use std::time::Duration;
 
 use synod::{Gtid, Participant, TransactionStatus};
 use synod_processes::bank::bank_client::BankClient;
-use synod_processes::bank::{LookRequest, Verdict};
+use synod_processes::bank::{InspectRequest, Verdict};
 use synod_proto::environment::WallClock;
 use synod_proto::v1;
 use synod_proto::v1::coordinator_client::CoordinatorClient;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::{Channel, Endpoint};
 
-use crate::ledger::{Ledger, account};
-use crate::plan::{CLOCK_OFFSET_MS_MAX, Call, DEADLINE_MS_MAX};
+use crate::history::{TransferHistory, account};
+use crate::plan::{MAX_CLOCK_OFFSET_MS, MAX_DEADLINE_MS, PlannedTransfer};
 use crate::replica::COORDINATORS;
-use crate::{clerk, net, office};
+use crate::{bank_service, client, net};
 
-/// Dead connections are noticed within a keep-alive's time. Then everything is resolved in a few round trips.
-const REST_TIMEOUT: Duration = Duration::from_secs(60);
-/// The most time for a single question.
-const STEP: Duration = Duration::from_secs(2);
-const PAUSE: Duration = Duration::from_millis(100);
+/// Maximum time to converge. Dead connections are detected within one keep-alive period, and the rest takes a
+/// few round trips.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout of a single request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What the auditor has found. Read when the simulation has ended.
+/// Shared slot for the auditor's result, read after the simulation has ended.
 #[derive(Clone, Debug, Default)]
-pub struct Findings(Arc<Mutex<Found>>);
+pub struct SharedAuditResult(Arc<Mutex<AuditResult>>);
 
-/// See [`Findings`].
+/// The auditor's result. See [`SharedAuditResult`].
 #[derive(Clone, Debug, Default)]
-pub struct Found {
+pub struct AuditResult {
     pub outcomes: BTreeMap<Gtid, TransactionStatus>,
-    /// How long after healing nothing was left to do.
-    pub rest_ms: u128,
-    /// The round of the leader's ballot: how often a replica has tried to become leader.
+    /// Time from the end of faults to convergence, in milliseconds.
+    pub convergence_ms: u128,
+    /// Round of the leader's ballot, which counts election attempts.
     pub round: u64,
 }
 
-impl Findings {
-    pub fn take(&self) -> Found {
+impl SharedAuditResult {
+    pub fn take(&self) -> AuditResult {
         std::mem::take(&mut self.0.lock().unwrap())
     }
 }
 
 struct Auditor {
     replicas: Vec<CoordinatorClient<Channel>>,
-    offices: [BankClient<Channel>; 2],
+    services: [BankClient<Channel>; 2],
 }
 
-/// Waits for rest, makes one more transfer at each office, waits again, and asks for every outcome.
-pub async fn run(ledger: Ledger, clock: WallClock, findings: Findings) -> turmoil::Result {
+/// Waits for convergence, runs one more transfer at each service, waits again, and queries every outcome.
+pub async fn run(history: TransferHistory, clock: WallClock, findings: SharedAuditResult) -> turmoil::Result {
     let replicas = COORDINATORS.map(|address| {
         let endpoint = Endpoint::from_static(address)
             .connect_timeout(Duration::from_secs(1))
@@ -60,20 +61,24 @@ pub async fn run(ledger: Ledger, clock: WallClock, findings: Findings) -> turmoi
     });
     let auditor = Auditor {
         replicas: replicas.into(),
-        offices: [1, 2].map(|number| BankClient::new(office::channel(number))),
+        services: [1, 2].map(|number| BankClient::new(bank_service::channel(number))),
     };
     let started = Instant::now();
-    // After this time all work without a vote has ended, too, by any clock (T14).
-    let longest_ms = DEADLINE_MS_MAX + u64::try_from(2 * CLOCK_OFFSET_MS_MAX)?;
-    let rest = auditor.rest(started + REST_TIMEOUT).await?;
-    let rest_ms = started.elapsed().as_millis();
+    // After this time, all unprepared work has also expired on every clock (T14).
+    let longest_ms = MAX_DEADLINE_MS + u64::try_from(2 * MAX_CLOCK_OFFSET_MS)?;
+    let rest = auditor
+        .wait_for_convergence(started + CONVERGENCE_TIMEOUT)
+        .await?;
+    let convergence_ms = started.elapsed().as_millis();
     sleep(Duration::from_millis(longest_ms)).await;
     for number in [1, 2] {
-        auditor.transfer(number, &ledger).await?;
+        auditor.transfer(number, &history).await?;
     }
-    let round = auditor.rest(Instant::now() + REST_TIMEOUT).await?;
+    let round = auditor
+        .wait_for_convergence(Instant::now() + CONVERGENCE_TIMEOUT)
+        .await?;
     if round != rest {
-        return Err(format!("an election without a fault: round {rest} became {round}").into());
+        return Err(format!("an election occurred without a fault: round {rest} became {round}").into());
     }
 
     let participant = Participant::builder()
@@ -82,84 +87,92 @@ pub async fn run(ledger: Ledger, clock: WallClock, findings: Findings) -> turmoi
         .connector(net::connector())
         .connect()
         .await?;
-    let gtids: Vec<Gtid> = ledger.entries().attempts.keys().copied().collect();
+    let gtids: Vec<Gtid> = history.entries().attempts.keys().copied().collect();
     let mut outcomes = BTreeMap::new();
     for gtid in gtids {
         outcomes.insert(gtid, participant.outcome(gtid).await?);
     }
     participant.shutdown().await;
-    *findings.0.lock().unwrap() = Found {
+    *findings.0.lock().unwrap() = AuditResult {
         outcomes,
-        rest_ms,
+        convergence_ms,
         round: rest,
     };
     Ok(())
 }
 
 impl Auditor {
-    /// Makes a transfer, which must commit. It may take a few tries, since the first may use a dead connection.
-    async fn transfer(&self, number: usize, ledger: &Ledger) -> turmoil::Result {
-        let call = Call {
+    /// Runs a transfer that must commit. It may need several attempts, because the first can use a dead
+    /// connection.
+    async fn transfer(&self, number: usize, history: &TransferHistory) -> turmoil::Result {
+        let call = PlannedTransfer {
             at_ms: 0,
-            office: number,
+            service: number,
             transfer: format!("transfer-last-{number}"),
             account: account(number),
-            // Possible with any balance.
+            // Succeeds with any balance.
             amount: 0,
-            deadline_ms: DEADLINE_MS_MAX,
-            is_open: false,
-            patience_ms: DEADLINE_MS_MAX,
-            try_count_max: 10,
+            deadline_ms: MAX_DEADLINE_MS,
+            is_shared: false,
+            timeout_ms: MAX_DEADLINE_MS,
+            max_attempts: 10,
         };
-        let heard = clerk::ask(self.offices[number - 1].clone(), &call, ledger).await;
-        if heard == Some(Verdict::Committed) {
+        let last_response = client::request_transfer(self.services[number - 1].clone(), &call, history).await;
+        if last_response == Some(Verdict::Committed) {
             Ok(())
         } else {
-            Err(format!("after healing, office {number} commits nothing; last heard: {heard:?}").into())
+            Err(format!(
+                "service {number} cannot commit after faults stopped; last response: {last_response:?}"
+            )
+            .into())
         }
     }
 
-    /// Waits until no replica and no office has anything left to do. Returns the leader's round.
-    async fn rest(&self, deadline: Instant) -> turmoil::Result<u64> {
+    /// Waits until all replicas and services are idle. Returns the leader's round.
+    async fn wait_for_convergence(&self, deadline: Instant) -> turmoil::Result<u64> {
         loop {
-            let restless = match self.look().await {
+            let pending = match self.check_converged().await {
                 Ok(round) => return Ok(round),
-                Err(restless) => restless,
+                Err(pending) => pending,
             };
-            tracing::debug!(%restless, "not at rest");
+            tracing::debug!(%pending, "not converged yet");
             if Instant::now() >= deadline {
-                return Err(format!("{} s after healing: {restless}", REST_TIMEOUT.as_secs()).into());
+                return Err(format!(
+                    "not converged {} s after faults stopped: {pending}",
+                    CONVERGENCE_TIMEOUT.as_secs()
+                )
+                .into());
             }
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// The leader's round, or a text that says what is left to do.
-    async fn look(&self) -> Result<u64, String> {
+    /// Returns the leader's round if the system has converged, or else a description of the pending work.
+    async fn check_converged(&self) -> Result<u64, String> {
         let mut statuses = Vec::new();
         for (number, mut replica) in (1..).zip(self.replicas.iter().cloned()) {
-            let reply = timeout(STEP, replica.status(v1::StatusRequest {})).await;
-            let reply = reply.map_err(|_| format!("replica {number} does not answer"))?;
+            let reply = timeout(REQUEST_TIMEOUT, replica.status(v1::StatusRequest {})).await;
+            let reply = reply.map_err(|_| format!("replica {number} does not respond"))?;
             let reply = reply.map_err(|status| format!("replica {number}: {status}"))?;
             statuses.push(reply.into_inner());
         }
-        let round = at_rest(&statuses)?;
-        for (number, mut office) in (1..).zip(self.offices.iter().cloned()) {
-            let reply = timeout(STEP, office.look(LookRequest {})).await;
-            let reply = reply.map_err(|_| format!("office {number} does not answer"))?;
-            let reply = reply.map_err(|status| format!("office {number}: {status}"))?;
+        let round = check_replicas_converged(&statuses)?;
+        for (number, mut service) in (1..).zip(self.services.iter().cloned()) {
+            let reply = timeout(REQUEST_TIMEOUT, service.inspect(InspectRequest {})).await;
+            let reply = reply.map_err(|_| format!("service {number} does not respond"))?;
+            let reply = reply.map_err(|status| format!("service {number}: {status}"))?;
             let count = reply.into_inner().in_doubt_count;
             if count > 0 {
-                return Err(format!("office {number} has {count} branches in doubt"));
+                return Err(format!("service {number} has {count} branches in doubt"));
             }
         }
         Ok(round)
     }
 }
 
-fn at_rest(statuses: &[v1::StatusReply]) -> Result<u64, String> {
+fn check_replicas_converged(statuses: &[v1::StatusResponse]) -> Result<u64, String> {
     let seen = || {
-        let one = |status: &v1::StatusReply| {
+        let one = |status: &v1::StatusResponse| {
             format!(
                 "replica {} is {}, follows {}, applied {}, admission {}, {} unfinished",
                 status.replica,
@@ -176,11 +189,11 @@ fn at_rest(statuses: &[v1::StatusReply]) -> Result<u64, String> {
     let [leader] = leaders[..] else {
         return Err(format!("{} leaders: {}", leaders.len(), seen()));
     };
-    let agrees = |status: &v1::StatusReply| {
+    let agrees = |status: &v1::StatusResponse| {
         status.leader == leader.replica
             && status.applied_up_to == leader.applied_up_to
             && status.outcome_count == leader.outcome_count
-            && status.lineage == leader.lineage
+            && status.cluster_id == leader.cluster_id
             && status.admission == "admitted"
             && status.unfinished_count == 0
             && status.hazard_count == 0

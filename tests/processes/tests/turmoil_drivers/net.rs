@@ -1,4 +1,4 @@
-//! turmoil's TCP in place of tokio's.
+//! Adapters that substitute turmoil's TCP for tokio's.
 
 use std::io;
 use std::pin::Pin;
@@ -13,11 +13,11 @@ use tonic::transport::server::{Connected, TcpConnectInfo};
 use tonic::transport::{Channel, Endpoint};
 use turmoil::net::{TcpListener, TcpStream};
 
-/// A simulated connection, as tonic wants it.
+/// A simulated connection that implements the traits tonic requires.
 #[derive(Debug)]
-pub struct Connection(TcpStream);
+pub struct TurmoilConnection(TcpStream);
 
-impl AsyncRead for Connection {
+impl AsyncRead for TurmoilConnection {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -27,7 +27,7 @@ impl AsyncRead for Connection {
     }
 }
 
-impl AsyncWrite for Connection {
+impl AsyncWrite for TurmoilConnection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0).poll_write(cx, bytes)
     }
@@ -41,7 +41,7 @@ impl AsyncWrite for Connection {
     }
 }
 
-impl Connected for Connection {
+impl Connected for TurmoilConnection {
     type ConnectInfo = TcpConnectInfo;
 
     fn connect_info(&self) -> TcpConnectInfo {
@@ -53,11 +53,13 @@ impl Connected for Connection {
 }
 
 /// Listens on every address of the current host.
-pub async fn listen(port: u16) -> io::Result<impl Stream<Item = io::Result<Connection>> + Send + 'static> {
+pub async fn listen(
+    port: u16,
+) -> io::Result<impl Stream<Item = io::Result<TurmoilConnection>> + Send + 'static> {
     let listener = TcpListener::bind(("0.0.0.0", port)).await?;
     Ok(futures::stream::unfold(listener, async |listener| {
         let accepted = listener.accept().await;
-        Some((accepted.map(|(stream, _)| Connection(stream)), listener))
+        Some((accepted.map(|(stream, _)| TurmoilConnection(stream)), listener))
     }))
 }
 
@@ -66,12 +68,12 @@ async fn connect(address: Uri) -> io::Result<TcpStream> {
     TcpStream::connect(authority).await
 }
 
-/// Makes the product's connections go through turmoil.
+/// Returns a connector that routes Synod's connections through turmoil.
 pub fn connector() -> Connector {
     Connector::new(connect)
 }
 
-/// A channel of the tests' own services.
+/// Returns a lazily connected channel to one of the test's own services.
 pub fn lazy_channel(endpoint: &Endpoint) -> Channel {
     endpoint.connect_with_connector_lazy(tower::service_fn(async |address| {
         connect(address).await.map(TokioIo::new)

@@ -1,4 +1,5 @@
-//! Records the panics of the thread that runs a seed. Most happen in a task of tokio, which would hide them.
+//! Records panics on the thread that runs a seed. Most occur inside tokio tasks, which would otherwise
+//! swallow them.
 
 use std::cell::RefCell;
 use std::sync::Once;
@@ -7,7 +8,7 @@ thread_local! {
     static PANICS: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
 }
 
-/// The panics since the last call.
+/// Returns the panics recorded since the last call.
 pub fn take() -> Vec<String> {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {

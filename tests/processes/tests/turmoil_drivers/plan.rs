@@ -1,4 +1,4 @@
-//! The transfers and faults of a seed, with their times. All are drawn before the run, from the seed alone.
+//! The schedule of transfers and faults for a seed. It is generated before the run, from the seed alone.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,70 +7,71 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
-use crate::ledger::{ACCOUNT_COUNT, account};
-use crate::{office, replica};
+use crate::history::{ACCOUNT_COUNT, account};
+use crate::{bank_service, replica};
 
-/// Faults and transfers begin before this time. Then all faults are healed.
-pub const TURBULENCE: Duration = Duration::from_secs(8);
+/// Length of the period in which faults and transfers start. All faults are healed at its end.
+pub const FAULT_PERIOD: Duration = Duration::from_secs(8);
 
-/// The longest deadline of a transaction in milliseconds. Short, so that abandoned ones end within a run (T6).
-pub const DEADLINE_MS_MAX: u64 = 4_000;
+/// Maximum transaction deadline, in milliseconds. Kept short, so that abandoned transactions abort within a
+/// run (T6).
+pub const MAX_DEADLINE_MS: u64 = 4_000;
 
-/// How far a host's wall clock may be off, in milliseconds; both ways.
-pub const CLOCK_OFFSET_MS_MAX: i64 = 1_500;
+/// Maximum skew of a host's wall clock in either direction, in milliseconds.
+pub const MAX_CLOCK_OFFSET_MS: i64 = 1_500;
 
-/// One request to an office to begin a transfer.
+/// A scheduled transfer request to a service.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Call {
+pub struct PlannedTransfer {
     pub at_ms: u64,
-    pub office: usize,
+    pub service: usize,
     pub transfer: String,
     pub account: String,
     pub amount: u64,
     pub deadline_ms: u64,
-    /// The other office's branch stays open until the commit asks for its vote.
-    pub is_open: bool,
-    /// After this time the caller goes away, which cancels its request wherever it is.
-    pub patience_ms: u64,
-    /// How often the caller asks, under the same name, while it gets no answer or no commit.
-    pub try_count_max: u32,
+    /// Whether the other service uses a shared branch, which is prepared only at commit.
+    pub is_shared: bool,
+    /// Client timeout, after which the request is cancelled wherever it is.
+    pub timeout_ms: u64,
+    /// Maximum number of attempts under the same transfer name, until one commits.
+    pub max_attempts: u32,
 }
 
-/// One fault, from its begin to its end.
+/// A fault with its start time and duration.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Fault {
+pub struct PlannedFault {
     pub at_ms: u64,
-    pub for_ms: u64,
-    pub what: What,
+    pub duration_ms: u64,
+    pub fault_type: HostFault,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub enum What {
-    /// The process dies and its kernel closes its connections; started again at the end.
+pub enum HostFault {
+    /// The process is killed and the kernel closes its connections. It restarts when the fault ends.
     Kill(String),
-    /// The machine vanishes without a word; started again at the end.
+    /// The machine loses power without closing its connections. It restarts when the fault ends.
     PowerLoss(String),
-    /// A replica is stopped in good order; started again at the end.
+    /// A replica is stopped gracefully. It restarts when the fault ends.
     Stop(u8),
-    /// Messages between the two are lost, those under way too.
+    /// Messages between the two hosts are dropped, including those in flight.
     Partition(String, String),
-    /// Messages from the first host to the second are lost.
+    /// Messages from the first host to the second are dropped.
     OneWay(String, String),
-    /// Cut off from everybody.
+    /// The host is partitioned from all other replicas and services.
     Isolate(String),
-    /// Messages between the two wait until the end, then arrive all at once.
+    /// Messages between the two hosts are held until the fault ends, then delivered at once.
     Hold(String, String),
-    /// Messages between the two take up to so many milliseconds.
+    /// Messages between the two hosts are delayed by up to this many milliseconds.
     Slow(String, String, u64),
 }
 
-impl What {
-    /// The kind, for counting.
+impl HostFault {
+    /// Returns a label for statistics.
     pub fn kind(&self) -> &'static str {
         match self {
-            Self::Kill(host) if host.starts_with("office") => "office killed",
+            Self::Kill(host) if host.starts_with("service") => "service killed",
             Self::Kill(_) => "replica killed",
-            Self::PowerLoss(host) if host.starts_with("office") => "office lost power",
+            Self::PowerLoss(host) if host.starts_with("service") => "service lost power",
             Self::PowerLoss(_) => "replica lost power",
             Self::Stop(_) => "replica stopped",
             Self::Partition(..) => "partition",
@@ -81,7 +82,7 @@ impl What {
         }
     }
 
-    /// The process that is down meanwhile.
+    /// Returns the host whose process is down during the fault, if any.
     fn process(&self) -> Option<String> {
         match self {
             Self::Kill(host) | Self::PowerLoss(host) => Some(host.clone()),
@@ -90,7 +91,7 @@ impl What {
         }
     }
 
-    /// The links that are not as usual meanwhile.
+    /// Returns the network links affected by the fault.
     pub fn links(&self) -> Vec<(String, String)> {
         match self {
             Self::Partition(a, b) | Self::OneWay(a, b) | Self::Hold(a, b) | Self::Slow(a, b, _) => {
@@ -106,44 +107,44 @@ impl What {
     }
 }
 
-/// A pair of hosts, the same whichever comes first.
+/// Returns a pair of hosts in canonical order.
 pub fn ordered(a: &str, b: &str) -> (String, String) {
     let (low, high) = if a < b { (a, b) } else { (b, a) };
     (low.to_owned(), high.to_owned())
 }
 
-/// The hosts that faults strike.
+/// Returns the hosts that are subject to faults.
 pub fn hosts() -> [String; 5] {
     [
         replica::host(1),
         replica::host(2),
         replica::host(3),
-        office::host(1),
-        office::host(2),
+        bank_service::host(1),
+        bank_service::host(2),
     ]
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub struct Plan {
+pub struct TurmoilPlan {
     pub seed: u64,
-    pub latency_ms_max: u64,
+    pub max_latency_ms: u64,
     pub sync_latency_us: u64,
-    /// How far each host's wall clock is off.
+    /// Wall clock skew of each host, in milliseconds.
     pub clock_offsets_ms: BTreeMap<String, i64>,
-    pub calls: Vec<Call>,
-    pub faults: Vec<Fault>,
+    pub calls: Vec<PlannedTransfer>,
+    pub faults: Vec<PlannedFault>,
 }
 
-impl Plan {
-    pub fn draw(seed: u64) -> Self {
-        // Each concern has its own random stream, so that a new kind of fault does not change the transfers.
+impl TurmoilPlan {
+    pub fn generate(seed: u64) -> Self {
+        // Each concern has its own random stream, so that adding a fault kind does not change the transfers.
         let stream = |concern: u64| StdRng::seed_from_u64(seed.wrapping_mul(16) + concern);
         let mut random = stream(0);
-        let offset = |_| random.random_range(-CLOCK_OFFSET_MS_MAX..=CLOCK_OFFSET_MS_MAX);
+        let offset = |_| random.random_range(-MAX_CLOCK_OFFSET_MS..=MAX_CLOCK_OFFSET_MS);
         let offsets = [(); 5].map(offset);
         Self {
             seed,
-            latency_ms_max: random.random_range(1..=20),
+            max_latency_ms: random.random_range(1..=20),
             sync_latency_us: random.random_range(100..=8_000),
             clock_offsets_ms: hosts().into_iter().zip(offsets).collect(),
             calls: calls(&mut stream(1), &mut stream(3)),
@@ -152,67 +153,68 @@ impl Plan {
     }
 }
 
-fn turbulence_ms() -> u64 {
-    u64::try_from(TURBULENCE.as_millis()).expect("seconds")
+fn fault_period_ms() -> u64 {
+    u64::try_from(FAULT_PERIOD.as_millis()).expect("seconds")
 }
 
-fn calls(random: &mut StdRng, open: &mut StdRng) -> Vec<Call> {
+fn calls(random: &mut StdRng, open: &mut StdRng) -> Vec<PlannedTransfer> {
     let count = random.random_range(20..40);
-    let call = |index| Call {
-        // The cluster needs a moment to elect its first leader. Then transfers never stop.
-        at_ms: random.random_range(800..turbulence_ms()),
-        office: random.random_range(1..=2),
+    let call = |index| PlannedTransfer {
+        // Leave time for the first election. After that, transfers arrive continuously.
+        at_ms: random.random_range(800..fault_period_ms()),
+        service: random.random_range(1..=2),
         transfer: format!("transfer-{index:02}"),
         account: account(random.random_range(0..ACCOUNT_COUNT)),
         amount: random.random_range(1..300),
-        deadline_ms: random.random_range(300..=DEADLINE_MS_MAX),
-        is_open: open.random_ratio(1, 3),
-        patience_ms: if random.random_bool(0.15) {
+        deadline_ms: random.random_range(300..=MAX_DEADLINE_MS),
+        is_shared: open.random_ratio(1, 3),
+        timeout_ms: if random.random_bool(0.15) {
             random.random_range(5..200)
         } else {
             8_000
         },
-        try_count_max: random.random_range(1..=3),
+        max_attempts: random.random_range(1..=3),
     };
     (0..count).map(call).collect()
 }
 
-fn faults(random: &mut StdRng) -> Vec<Fault> {
+fn faults(random: &mut StdRng) -> Vec<PlannedFault> {
     let hosts = hosts();
-    // Swarm testing: each seed has its own selection of kinds, and about one in ten has no faults.
+    // Swarm testing: each seed uses its own subset of fault kinds, and about one in ten has no faults.
     let kinds: Vec<u32> = (0..8).filter(|_| random.random_bool(0.5)).collect();
     let wanted_count = if random.random_bool(0.1) {
         0
     } else {
         random.random_range(3..10)
     };
-    let mut faults: Vec<Fault> = Vec::new();
+    let mut faults: Vec<PlannedFault> = Vec::new();
     for _ in 0..wanted_count {
         let Some(kind) = kinds.choose(random) else { break };
         let pair: Vec<_> = hosts.choose_multiple(random, 2).cloned().collect();
         let (a, b) = (pair[0].clone(), pair[1].clone());
-        let what = match kind {
-            0 => What::Kill(a),
-            1 => What::PowerLoss(a),
-            2 => What::Stop(random.random_range(1..=3)),
-            3 => What::Partition(a, b),
-            4 => What::OneWay(a, b),
-            5 => What::Isolate(a),
-            6 => What::Hold(a, b),
-            _ => What::Slow(a, b, random.random_range(50..400)),
+        let fault_type = match kind {
+            0 => HostFault::Kill(a),
+            1 => HostFault::PowerLoss(a),
+            2 => HostFault::Stop(random.random_range(1..=3)),
+            3 => HostFault::Partition(a, b),
+            4 => HostFault::OneWay(a, b),
+            5 => HostFault::Isolate(a),
+            6 => HostFault::Hold(a, b),
+            _ => HostFault::Slow(a, b, random.random_range(50..400)),
         };
-        let fault = Fault {
-            at_ms: random.random_range(500..turbulence_ms() - 500),
-            for_ms: random.random_range(20..3_000),
-            what,
+        let fault = PlannedFault {
+            at_ms: random.random_range(500..fault_period_ms() - 500),
+            duration_ms: random.random_range(20..3_000),
+            fault_type,
         };
-        // Two faults of one link or one process at a time would undo each other.
-        let clashes = |other: &Fault| {
-            let overlaps =
-                other.at_ms <= fault.at_ms + fault.for_ms && fault.at_ms <= other.at_ms + other.for_ms;
-            let same_process = fault.what.process().is_some() && fault.what.process() == other.what.process();
-            let links = fault.what.links();
-            overlaps && (same_process || other.what.links().iter().any(|link| links.contains(link)))
+        // Overlapping faults on the same link or process would undo each other.
+        let clashes = |other: &PlannedFault| {
+            let overlaps = other.at_ms <= fault.at_ms + fault.duration_ms
+                && fault.at_ms <= other.at_ms + other.duration_ms;
+            let same_process = fault.fault_type.process().is_some()
+                && fault.fault_type.process() == other.fault_type.process();
+            let links = fault.fault_type.links();
+            overlaps && (same_process || other.fault_type.links().iter().any(|link| links.contains(link)))
         };
         if !faults.iter().any(clashes) {
             faults.push(fault);

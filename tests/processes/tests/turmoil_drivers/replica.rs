@@ -1,11 +1,12 @@
-//! A replica of the coordinator: the product's driver, links and services, with the log on a disk in memory.
+//! A simulated coordinator replica: the production driver, peer transport and services, with the log on an
+//! in-memory disk.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use synod_coordinator::config::Settings;
-use synod_coordinator::connection_limit::Places;
-use synod_coordinator::log::{Disk as _, Identity, Log, MemoryDisk, Options, Storage};
+use synod_coordinator::config::ReplicaSettings;
+use synod_coordinator::connection_limit::ConnectionLimiter;
+use synod_coordinator::log::{Disk as _, Log, LogIdentity, LogOptions, MemoryDisk, Storage};
 use synod_coordinator::server::{Platform, load, run_on};
 use synod_proto::environment::WallClock;
 use synod_proto::ids::{Incarnation, ProcessNonce, ReplicaId};
@@ -15,106 +16,106 @@ use crate::net;
 
 pub const PORT: u16 = 7_400;
 
-/// Where participants look for the coordinator.
+/// The coordinator addresses that participants use.
 pub const COORDINATORS: [&str; 3] = [
     "http://replica-1:7400",
     "http://replica-2:7400",
     "http://replica-3:7400",
 ];
 
-/// Small, so that segments change during a run.
+/// Kept small, so that segments roll over during a run.
 const SEGMENT_BYTES: u64 = 64 << 10;
 
-/// More connections than a run has.
-const FILE_COUNT_MAX: usize = 10_000;
+/// File descriptor limit; more than the connections of any run.
+const MAX_FILES: usize = 10_000;
 
 pub fn host(replica: u8) -> String {
     format!("replica-{replica}")
 }
 
-/// What stays when a replica's process ends.
+/// The state that survives a replica's process.
 #[derive(Debug, Default)]
-pub struct Machine {
+pub struct ReplicaHostState {
     disk: MemoryDisk,
-    /// The disk as it was when the process started: a disk that forgets returns to it.
+    /// Snapshot of the disk at process start, to which a faulty disk rolls back.
     disk_at_start: MemoryDisk,
-    forgets: bool,
+    rolls_back: bool,
     shutdown: CancellationToken,
     start_count: u64,
 }
 
-/// What a replica is started with, also after a crash.
+/// Startup parameters of a replica, reused after each crash.
 #[derive(Clone, Debug)]
-pub struct Start {
+pub struct ReplicaHostConfig {
     pub replica: u8,
     pub seed: u64,
     pub clock: WallClock,
     pub sync_latency: Duration,
-    machine: Arc<Mutex<Machine>>,
+    host_state: Arc<Mutex<ReplicaHostState>>,
 }
 
-impl Start {
+impl ReplicaHostConfig {
     pub fn new(replica: u8, seed: u64, clock: WallClock, sync_latency: Duration) -> Self {
         Self {
             replica,
             seed,
             clock,
             sync_latency,
-            machine: Arc::default(),
+            host_state: Arc::default(),
         }
     }
 
-    fn machine(&self) -> MutexGuard<'_, Machine> {
-        self.machine.lock().unwrap()
+    fn host_state(&self) -> MutexGuard<'_, ReplicaHostState> {
+        self.host_state.lock().unwrap()
     }
 
-    /// What the disk holds after a loss of power.
+    /// Applies the effect of a power failure to the disk.
     pub fn crash(&self, choose: impl FnMut(usize) -> usize) {
-        let mut machine = self.machine();
-        machine.disk = if machine.forgets {
-            machine.disk_at_start.fork()
+        let mut host_state = self.host_state();
+        host_state.disk = if host_state.rolls_back {
+            host_state.disk_at_start.fork()
         } else {
-            machine.disk.crash(choose)
+            host_state.disk.crash(choose)
         };
     }
 
-    /// From now on, a crash returns the disk to its state at the process's start.
-    pub fn forget(&self) {
-        self.machine().forgets = true;
+    /// Makes every later crash roll the disk back to its state at process start.
+    pub fn enable_rollback(&self) {
+        self.host_state().rolls_back = true;
     }
 
-    /// Lets the process end in good order.
+    /// Requests a graceful shutdown.
     pub fn stop(&self) {
-        self.machine().shutdown.cancel();
+        self.host_state().shutdown.cancel();
     }
 }
 
-/// The replica's process, until it is stopped.
-pub async fn run(start: Start) -> turmoil::Result {
+/// Runs the replica's process until it is stopped.
+pub async fn run(start: ReplicaHostConfig) -> turmoil::Result {
     let (disk, shutdown, start_count) = {
-        let mut machine = start.machine();
-        machine.start_count += 1;
-        machine.shutdown = CancellationToken::new();
-        machine.disk_at_start = machine.disk.fork();
+        let mut host_state = start.host_state();
+        host_state.start_count += 1;
+        host_state.shutdown = CancellationToken::new();
+        host_state.disk_at_start = host_state.disk.fork();
         (
-            Arc::new(machine.disk.clone()),
-            machine.shutdown.clone(),
-            machine.start_count,
+            Arc::new(host_state.disk.clone()),
+            host_state.shutdown.clone(),
+            host_state.start_count,
         )
     };
     let own = ReplicaId(start.replica);
     let mut incarnation = [7; 16];
     incarnation[15] = start.replica;
-    let identity = Identity {
+    let identity = LogIdentity {
         cluster: "turmoil".parse()?,
         replica: own,
         incarnation: Incarnation(incarnation),
     };
     let peers = (1..=3).map(|peer| (ReplicaId(peer), format!("{}:{PORT}", host(peer))));
-    let settings = Settings::new(identity.cluster.clone(), own, peers.collect(), "/".into());
-    let options = Options {
+    let settings = ReplicaSettings::new(identity.cluster.clone(), own, peers.collect(), "/".into());
+    let options = LogOptions {
         segment_bytes: SEGMENT_BYTES,
-        ..Options::default()
+        ..LogOptions::default()
     };
     if disk.list()?.is_empty() {
         Log::create(&disk, &identity, options)?;
@@ -130,7 +131,7 @@ pub async fn run(start: Start) -> turmoil::Result {
         clock: start.clock,
         connector: net::connector(),
         incoming: net::listen(PORT).await?,
-        places: Places::under(FILE_COUNT_MAX),
+        limiter: ConnectionLimiter::with_file_limit(MAX_FILES),
         routes: tonic::service::Routes::default(),
     };
     run_on(platform, &settings, replica, shutdown).await?;

@@ -1,19 +1,19 @@
-//! redb under virtual time. The store has its own writer thread, and virtual time must not run ahead of that thread. So
-//! this store blocks the reactor until the writer thread is done.
+//! redb under virtual time. The resource manager has its own writer thread, and virtual time must not run
+//! ahead of it, so this wrapper blocks the reactor until the writer thread is done.
 
 use futures::executor::block_on;
 use synod::resource::{
-    BranchContext, BranchState, Effect, Identity, InDoubtBranch, Prepared, ResourceError, ResourceManager,
-    Watermark,
+    BranchContext, BranchState, FinishResult, InDoubtBranch, PrepareResult, ResourceError, ResourceIdentity,
+    ResourceManager, Watermark,
 };
 use synod::stores::redb::{RedbOptions, RedbResource, RedbTransaction};
-use synod::{BranchId, Lineage};
+use synod::{BranchId, ClusterId};
 use synod_conformance::MemoryDisk as Disk;
 use synod_proto::environment::WallClock;
 
-use crate::ledger::{ACCOUNT_COUNT, ACCOUNTS, OPENING_BALANCE, account};
+use crate::history::{ACCOUNT_COUNT, ACCOUNTS, OPENING_BALANCE, account};
 
-/// Opens the file, as a starting process does, and opens the accounts if the file is new.
+/// Opens the database as a starting process would, and creates the accounts if it is new.
 pub fn open(disk: &Disk, clock: WallClock) -> Result<RedbResource, ResourceError> {
     let disk = disk.clone();
     let redb = RedbOptions::default()
@@ -33,7 +33,7 @@ pub fn open(disk: &Disk, clock: WallClock) -> Result<RedbResource, ResourceError
     Ok(redb)
 }
 
-/// Passes every operation on to redb, and blocks until it is done.
+/// A resource manager that delegates to redb and blocks until each operation completes.
 #[derive(Debug)]
 pub struct BlockingStore(pub RedbResource);
 
@@ -48,15 +48,15 @@ impl ResourceManager for BlockingStore {
         &self,
         context: &BranchContext,
         tx: Box<RedbTransaction>,
-    ) -> Result<Prepared, ResourceError> {
+    ) -> Result<PrepareResult, ResourceError> {
         block_on(self.0.prepare(context, tx))
     }
 
-    async fn commit(&self, branch: &BranchId, proof: u64) -> Result<Effect, ResourceError> {
+    async fn commit(&self, branch: &BranchId, proof: u64) -> Result<FinishResult, ResourceError> {
         block_on(self.0.commit(branch, proof))
     }
 
-    async fn abort(&self, branch: &BranchId) -> Result<Effect, ResourceError> {
+    async fn abort(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {
         block_on(self.0.abort(branch))
     }
 
@@ -68,7 +68,7 @@ impl ResourceManager for BlockingStore {
         block_on(self.0.in_doubt())
     }
 
-    async fn identity(&self, bind: Option<Lineage>) -> Result<Identity, ResourceError> {
+    async fn identity(&self, bind: Option<ClusterId>) -> Result<ResourceIdentity, ResourceError> {
         block_on(self.0.identity(bind))
     }
 

@@ -1,5 +1,5 @@
-//! What must hold at the end. The checks compare what was asked and answered with the coordinator's outcomes and with
-//! the databases. They do not depend on how the run went.
+//! Invariants of the final state. The checks compare the recorded history with the coordinator's outcomes and
+//! with the databases, and are independent of how the run unfolded.
 
 use std::collections::BTreeMap;
 
@@ -8,18 +8,20 @@ use synod::stores::redb::Snapshot;
 use synod::{Gtid, TransactionStatus};
 use synod_processes::bank::Verdict;
 
-use crate::ledger::{ACCOUNT_COUNT, ACCOUNTS, Attempt, Entries, OPENING_BALANCE, TRANSFERS, account};
+use crate::history::{
+    ACCOUNT_COUNT, ACCOUNTS, OPENING_BALANCE, TRANSFERS, TransferAttempt, TransferHistoryState, account,
+};
 
-/// What an office's database holds.
+/// The contents of a service's database.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Book {
+pub struct BankContents {
     pub balances: BTreeMap<String, u64>,
-    /// The amount under each transfer's name.
+    /// Amounts by transfer name.
     pub transfers: BTreeMap<String, i64>,
     pub prepared_count: usize,
 }
 
-impl Book {
+impl BankContents {
     fn opening() -> Self {
         let balances = (0..ACCOUNT_COUNT).map(|index| (account(index), OPENING_BALANCE));
         Self {
@@ -29,19 +31,19 @@ impl Book {
     }
 
     pub fn read(snapshot: &Snapshot) -> Result<Self, ResourceError> {
-        let mut book = Self {
+        let mut database = Self {
             prepared_count: snapshot.in_doubt()?.len(),
             ..Self::default()
         };
         for (key, value) in snapshot.scan(ACCOUNTS, "")? {
             let bytes = value.as_ref().try_into().expect("balances are 8 bytes");
-            book.balances.insert(text(&key), u64::from_be_bytes(bytes));
+            database.balances.insert(text(&key), u64::from_be_bytes(bytes));
         }
         for (key, value) in snapshot.scan(TRANSFERS, "")? {
             let bytes = value.as_ref().try_into().expect("amounts are 8 bytes");
-            book.transfers.insert(text(&key), i64::from_be_bytes(bytes));
+            database.transfers.insert(text(&key), i64::from_be_bytes(bytes));
         }
-        Ok(book)
+        Ok(database)
     }
 }
 
@@ -49,29 +51,30 @@ fn text(key: &[u8]) -> String {
     String::from_utf8_lossy(key).into_owned()
 }
 
-/// Everything that does not hold, one sentence each.
+/// Returns a description of each violated invariant.
 pub fn violations(
-    entries: &Entries,
+    entries: &TransferHistoryState,
     outcomes: &BTreeMap<Gtid, TransactionStatus>,
-    books: &[Book; 2],
+    databases: &[BankContents; 2],
 ) -> Vec<String> {
     let mut found = Vec::new();
-    told(entries, outcomes, &mut found);
-    effects(entries, outcomes, books, &mut found);
-    for (office, book) in (1..).zip(books) {
-        if book.prepared_count > 0 {
+    check_responses(entries, outcomes, &mut found);
+    check_effects(entries, outcomes, databases, &mut found);
+    for (service, database) in (1..).zip(databases) {
+        if database.prepared_count > 0 {
             found.push(format!(
-                "office {office} still holds {} prepared branches (T8)",
-                book.prepared_count
+                "service {service} still holds {} prepared branches (T8)",
+                database.prepared_count
             ));
         }
     }
-    let total: u64 = books.iter().flat_map(|book| book.balances.values()).sum();
+    let total: u64 = databases
+        .iter()
+        .flat_map(|database| database.balances.values())
+        .sum();
     let opening = 2 * ACCOUNT_COUNT as u64 * OPENING_BALANCE;
     if total != opening {
-        found.push(format!(
-            "there are {total} in all accounts, and there were {opening}"
-        ));
+        found.push(format!("the total balance is {total} instead of {opening}"));
     }
     found
 }
@@ -80,24 +83,28 @@ pub fn is_committed(status: Option<&TransactionStatus>) -> bool {
     matches!(status, Some(TransactionStatus::Committed { .. }))
 }
 
-/// Checks that every answer agrees with the outcome in the log (T6, T7).
-fn told(entries: &Entries, outcomes: &BTreeMap<Gtid, TransactionStatus>, found: &mut Vec<String>) {
-    let mut check = |gtid: &str, verdict: Verdict, status: Option<&TransactionStatus>, who: &str| {
+/// Checks that every response agrees with the outcome in the log (T6, T7).
+fn check_responses(
+    entries: &TransferHistoryState,
+    outcomes: &BTreeMap<Gtid, TransactionStatus>,
+    found: &mut Vec<String>,
+) {
+    let mut check = |gtid: &str, verdict: Verdict, status: Option<&TransactionStatus>, receiver: &str| {
         let holds = match verdict {
             Verdict::Committed => is_committed(status),
             Verdict::Aborted => matches!(status, Some(TransactionStatus::Aborted(_))),
-            Verdict::Refused => !is_committed(status),
-            // The library gives this answer only after a bug.
+            Verdict::Rejected => !is_committed(status),
+            // The library returns this only if there is a bug.
             Verdict::Unspecified => false,
         };
         if !holds {
             found.push(format!(
-                "{who} of {gtid} was told {verdict:?}, and the register says {status:?}"
+                "{receiver} of {gtid} received {verdict:?}, but the outcome table has {status:?}"
             ));
         }
     };
     for (gtid, attempt) in &entries.attempts {
-        if let Some(verdict) = attempt.told {
+        if let Some(verdict) = attempt.reported {
             check(&gtid.to_string(), verdict, outcomes.get(gtid), "the initiator");
         }
     }
@@ -107,47 +114,47 @@ fn told(entries: &Entries, outcomes: &BTreeMap<Gtid, TransactionStatus>, found: 
     }
 }
 
-/// Checks that the databases hold exactly the committed transfers, once (T2), at both offices (T4).
-fn effects(
-    entries: &Entries,
+/// Checks that the databases hold exactly the committed transfers, each once (T2) and in both services (T4).
+fn check_effects(
+    entries: &TransferHistoryState,
     outcomes: &BTreeMap<Gtid, TransactionStatus>,
-    books: &[Book; 2],
+    databases: &[BankContents; 2],
     found: &mut Vec<String>,
 ) {
-    let mut wanted = [Book::opening(), Book::opening()];
+    let mut wanted = [BankContents::opening(), BankContents::opening()];
     for (gtid, attempt) in &entries.attempts {
         if !is_committed(outcomes.get(gtid)) {
             continue;
         }
-        let Attempt {
+        let TransferAttempt {
             transfer,
-            office,
+            service,
             account,
             amount,
             ..
         } = attempt;
-        for (number, book) in (1..).zip(&mut wanted) {
-            let amount = if number == *office { -amount } else { *amount };
-            if book.transfers.insert(transfer.clone(), amount).is_some() {
+        for (number, database) in (1..).zip(&mut wanted) {
+            let amount = if number == *service { -amount } else { *amount };
+            if database.transfers.insert(transfer.clone(), amount).is_some() {
                 found.push(format!(
                     "{transfer} was committed twice, the second time as {gtid} (T2)"
                 ));
             }
-            let balance = book.balances.entry(account.clone()).or_default();
+            let balance = database.balances.entry(account.clone()).or_default();
             *balance = balance.wrapping_add_signed(amount);
         }
     }
-    for (office, (wanted, book)) in (1..).zip(wanted.iter().zip(books)) {
-        if wanted.transfers != book.transfers {
+    for (service, (wanted, database)) in (1..).zip(wanted.iter().zip(databases)) {
+        if wanted.transfers != database.transfers {
             found.push(format!(
-                "office {office} holds the transfers {:?}, and these were committed: {:?}",
-                book.transfers, wanted.transfers
+                "service {service} holds the transfers {:?}, but these were committed: {:?}",
+                database.transfers, wanted.transfers
             ));
         }
-        if wanted.balances != book.balances {
+        if wanted.balances != database.balances {
             found.push(format!(
-                "office {office} has the balances {:?} instead of {:?}",
-                book.balances, wanted.balances
+                "service {service} has the balances {:?} instead of {:?}",
+                database.balances, wanted.balances
             ));
         }
     }
@@ -162,16 +169,20 @@ mod tests {
         Gtid::new(UnixMillis(1), [number; 10])
     }
 
-    /// One transfer that was committed, and everybody says so.
-    fn sound() -> (Entries, BTreeMap<Gtid, TransactionStatus>, [Book; 2]) {
-        let mut entries = Entries::default();
-        let attempt = Attempt {
+    /// Returns a consistent final state with one committed transfer.
+    fn consistent_state() -> (
+        TransferHistoryState,
+        BTreeMap<Gtid, TransactionStatus>,
+        [BankContents; 2],
+    ) {
+        let mut entries = TransferHistoryState::default();
+        let attempt = TransferAttempt {
             transfer: "t".to_owned(),
-            office: 1,
+            service: 1,
             account: account(0),
             amount: 10,
-            is_open: false,
-            told: Some(Verdict::Committed),
+            is_shared: false,
+            reported: Some(Verdict::Committed),
             was_in_doubt: false,
         };
         entries.attempts.insert(gtid(1), attempt);
@@ -180,31 +191,32 @@ mod tests {
             branches: Vec::new(),
             read_only_count: 0,
         };
-        let books = [-10, 10].map(|amount| {
-            let mut book = Book::opening();
-            book.balances
+        let databases = [-10, 10].map(|amount| {
+            let mut database = BankContents::opening();
+            database
+                .balances
                 .insert(account(0), OPENING_BALANCE.wrapping_add_signed(amount));
-            book.transfers.insert("t".to_owned(), amount);
-            book
+            database.transfers.insert("t".to_owned(), amount);
+            database
         });
-        (entries, [(gtid(1), status)].into(), books)
+        (entries, [(gtid(1), status)].into(), databases)
     }
 
     #[test]
-    fn a_sound_end_has_no_violations() {
-        let (entries, outcomes, books) = sound();
-        assert_eq!(violations(&entries, &outcomes, &books), Vec::<String>::new());
+    fn consistent_state_has_no_violations() {
+        let (entries, outcomes, databases) = consistent_state();
+        assert_eq!(violations(&entries, &outcomes, &databases), Vec::<String>::new());
     }
 
     #[test]
-    fn every_kind_of_unsound_end_is_found() {
+    fn every_kind_of_violation_is_detected() {
         let aborted = TransactionStatus::Aborted(AbortCause {
             kind: AbortKind::Deadline,
             branch: None,
             text: String::new(),
         });
-        let (entries, _, books) = sound();
-        let found = violations(&entries, &[(gtid(1), aborted)].into(), &books);
+        let (entries, _, databases) = consistent_state();
+        let found = violations(&entries, &[(gtid(1), aborted)].into(), &databases);
         assert!(
             found.iter().any(|text| text.contains("the initiator of")),
             "{found:?}"
@@ -218,31 +230,34 @@ mod tests {
             "{found:?}"
         );
 
-        let (entries, outcomes, mut books) = sound();
-        books[1].transfers.clear();
-        let found = violations(&entries, &outcomes, &books);
+        let (entries, outcomes, mut databases) = consistent_state();
+        databases[1].transfers.clear();
+        let found = violations(&entries, &outcomes, &databases);
         assert!(
-            found[0].starts_with("office 2 holds the transfers {}"),
+            found[0].starts_with("service 2 holds the transfers {}"),
             "{found:?}"
         );
 
-        let (entries, outcomes, mut books) = sound();
-        books[0].balances.insert(account(1), 0);
-        let found = violations(&entries, &outcomes, &books);
-        assert!(found[0].starts_with("office 1 has the balances"), "{found:?}");
-        assert!(found[1].starts_with("there are 9000 in all"), "{found:?}");
+        let (entries, outcomes, mut databases) = consistent_state();
+        databases[0].balances.insert(account(1), 0);
+        let found = violations(&entries, &outcomes, &databases);
+        assert!(found[0].starts_with("service 1 has the balances"), "{found:?}");
+        assert!(
+            found[1].starts_with("the total balance is 9000 instead"),
+            "{found:?}"
+        );
 
-        let (entries, outcomes, mut books) = sound();
-        books[0].prepared_count = 1;
-        let found = violations(&entries, &outcomes, &books);
-        assert_eq!(found, ["office 1 still holds 1 prepared branches (T8)"]);
+        let (entries, outcomes, mut databases) = consistent_state();
+        databases[0].prepared_count = 1;
+        let found = violations(&entries, &outcomes, &databases);
+        assert_eq!(found, ["service 1 still holds 1 prepared branches (T8)"]);
 
-        let (mut entries, mut outcomes, books) = sound();
+        let (mut entries, mut outcomes, databases) = consistent_state();
         entries
             .attempts
             .insert(gtid(2), entries.attempts[&gtid(1)].clone());
         outcomes.insert(gtid(2), outcomes[&gtid(1)].clone());
-        let found = violations(&entries, &outcomes, &books);
+        let found = violations(&entries, &outcomes, &databases);
         assert!(found[0].contains("committed twice"), "{found:?}");
     }
 }

@@ -1,4 +1,5 @@
-//! Runs one seed: starts the hosts, makes the plan's faults, heals them, lets the auditor ask, and reads the databases.
+//! Runs one seed: starts the hosts, injects and heals the plan's faults, runs the auditor and reads the
+//! databases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,66 +16,66 @@ use synod_proto::environment::WallClock;
 use synod_proto::ids::UnixMillis;
 use turmoil::{Builder, Sim};
 
-use crate::audit::{self, Findings};
-use crate::ledger::Ledger;
-use crate::plan::{Fault, Plan, TURBULENCE, What, hosts, ordered};
-use crate::verify::{Book, is_committed, violations};
-use crate::{clerk, office, panics, replica, store};
+use crate::audit::{self, SharedAuditResult};
+use crate::history::TransferHistory;
+use crate::plan::{FAULT_PERIOD, HostFault, PlannedFault, TurmoilPlan, hosts, ordered};
+use crate::verify::{BankContents, is_committed, violations};
+use crate::{bank_service, client, panics, replica, store};
 
 const TICK: Duration = Duration::from_millis(1);
-/// The first moment of every run: some day in 2026.
+/// Wall-clock start time of every run, a day in 2026.
 const EPOCH_MS: u64 = 1_770_000_000_000;
-/// The longest run, in virtual time.
-const DURATION_MAX: Duration = Duration::from_secs(300);
+/// Maximum duration of a run, in virtual time.
+const MAX_DURATION: Duration = Duration::from_secs(300);
 
-/// A fault that is made on purpose, to see that the checks find it.
+/// A deliberate bug, injected to verify that the checks detect it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Sabotage {
+pub enum InjectedBug {
     None,
-    /// An office's disk says that it synced, and did not.
-    OfficeDiskLies,
-    /// A replica's disk goes back to where it was when the process started.
-    ReplicaForgets,
-    /// An initiator says "committed" when it does not know.
+    /// A service's disk ignores fsync.
+    ServiceDiskIgnoresFsync,
+    /// A replica's disk rolls back to its state at process start.
+    ReplicaDiskRollsBack,
+    /// An initiator reports an in-doubt commit as committed.
     InitiatorGuesses,
 }
 
-/// The figures of a run without violations.
+/// Statistics of a run without violations.
 #[derive(Clone, Debug, Default)]
-pub struct Report {
+pub struct TurmoilStats {
     pub attempt_count: u64,
     pub committed_count: u64,
     pub aborted_count: u64,
-    /// How many of the aborted ones an inquiry aborted after the deadline (T6).
+    /// Number of transactions aborted by an inquiry after their deadline (T6).
     pub deadline_count: u64,
     pub in_doubt_count: u64,
-    /// How many transactions were given up, and begun again as another one.
-    pub repeated_count: u64,
-    /// How many of the committed ones had a branch that was open until the commit.
-    pub open_count: u64,
-    /// How many initiators died, or lost their caller, before they heard the outcome.
-    pub untold_count: u64,
+    /// Number of transactions that were abandoned and retried as a new one.
+    pub retried_count: u64,
+    /// Number of committed transactions that had a shared branch.
+    pub shared_count: u64,
+    /// Number of transactions whose initiator crashed or was cancelled before it learned the outcome.
+    pub unreported_count: u64,
     pub failed_call_count: u64,
-    pub round_max: u64,
-    /// The longest time from healing to rest, and its seed.
-    pub rest_ms_max: (u128, u64),
+    pub max_round: u64,
+    /// Longest convergence time after faults stopped, and its seed.
+    pub max_convergence_ms: (u128, u64),
     pub virtual_ms: u128,
     pub faults: BTreeMap<&'static str, u64>,
 }
 
-impl Report {
+impl TurmoilStats {
     pub fn add(&mut self, other: &Self) {
         self.attempt_count += other.attempt_count;
         self.committed_count += other.committed_count;
         self.aborted_count += other.aborted_count;
         self.deadline_count += other.deadline_count;
         self.in_doubt_count += other.in_doubt_count;
-        self.repeated_count += other.repeated_count;
-        self.open_count += other.open_count;
-        self.untold_count += other.untold_count;
+        self.retried_count += other.retried_count;
+        self.shared_count += other.shared_count;
+        self.unreported_count += other.unreported_count;
         self.failed_call_count += other.failed_call_count;
-        self.round_max = self.round_max.max(other.round_max);
-        self.rest_ms_max = self.rest_ms_max.max(other.rest_ms_max);
+        self.max_round = self.max_round.max(other.max_round);
+        self.max_convergence_ms = self.max_convergence_ms.max(other.max_convergence_ms);
         self.virtual_ms += other.virtual_ms;
         for (kind, count) in &other.faults {
             *self.faults.entry(kind).or_default() += count;
@@ -82,35 +83,36 @@ impl Report {
     }
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for TurmoilStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} transactions: {} committed ({} with an open branch), {} aborted ({} by an inquiry), {} were in doubt, {} begun again, {} untold; \
-             {} calls failed; at most {} rounds; at rest within {} ms (seed {}); {} s of virtual time; faults: {:?}",
+            "{} transactions: {} committed ({} with a shared branch), {} aborted ({} by an inquiry), \
+             {} were in doubt, {} retried, {} unreported; {} calls failed; at most {} rounds; \
+             converged within {} ms (seed {}); {} s of virtual time; faults: {:?}",
             self.attempt_count,
             self.committed_count,
-            self.open_count,
+            self.shared_count,
             self.aborted_count,
             self.deadline_count,
             self.in_doubt_count,
-            self.repeated_count,
-            self.untold_count,
+            self.retried_count,
+            self.unreported_count,
             self.failed_call_count,
-            self.round_max,
-            self.rest_ms_max.0,
-            self.rest_ms_max.1,
+            self.max_round,
+            self.max_convergence_ms.0,
+            self.max_convergence_ms.1,
             self.virtual_ms / 1_000,
             self.faults
         )
     }
 }
 
-/// The simulation's time, for the hosts' wall clocks. Other threads read it, too.
+/// The simulated time behind the hosts' wall clocks. Other threads read it too.
 #[derive(Clone, Debug, Default)]
-struct Time(Arc<AtomicU64>);
+struct SimulatedTime(Arc<AtomicU64>);
 
-impl Time {
+impl SimulatedTime {
     fn wall(&self, offset_ms: i64) -> WallClock {
         let now = self.0.clone();
         WallClock::new(move || {
@@ -119,24 +121,24 @@ impl Time {
     }
 }
 
-/// The begin or the end of a fault.
+/// The start or end of a fault.
 #[derive(Clone, Debug)]
-struct Change {
+struct FaultTransition {
     at_ms: u64,
-    what: What,
+    fault_type: HostFault,
     is_end: bool,
 }
 
-fn changes(faults: &[Fault]) -> Vec<Change> {
-    let both = |fault: &Fault| {
-        let change = |at_ms, is_end| Change {
+fn changes(faults: &[PlannedFault]) -> Vec<FaultTransition> {
+    let both = |fault: &PlannedFault| {
+        let change = |at_ms, is_end| FaultTransition {
             at_ms,
-            what: fault.what.clone(),
+            fault_type: fault.fault_type.clone(),
             is_end,
         };
         [
             change(fault.at_ms, false),
-            change(fault.at_ms + fault.for_ms, true),
+            change(fault.at_ms + fault.duration_ms, true),
         ]
     };
     let mut changes: Vec<_> = faults.iter().flat_map(both).collect();
@@ -144,39 +146,40 @@ fn changes(faults: &[Fault]) -> Vec<Change> {
     changes
 }
 
-struct World<'a> {
+struct TurmoilWorld<'a> {
     sim: Sim<'a>,
-    time: Time,
+    time: SimulatedTime,
     random: StdRng,
-    replicas: BTreeMap<String, replica::Start>,
+    replicas: BTreeMap<String, replica::ReplicaHostConfig>,
     disks: BTreeMap<String, Disk>,
-    /// The links that a fault disturbs now.
+    /// The links currently affected by a fault.
     disturbed: BTreeSet<(String, String)>,
-    latency_max: Duration,
+    max_latency: Duration,
 }
 
-/// Runs a seed.
+/// Runs the plan of one seed.
 ///
 /// # Errors
-/// The text says what does not hold.
-pub fn run(plan: &Plan, sabotage: Sabotage) -> Result<Report, String> {
+///
+/// Returns a description of the violated invariants.
+pub fn run(plan: &TurmoilPlan, bug: InjectedBug) -> Result<TurmoilStats, String> {
     panics::take();
-    let ledger = Ledger::default();
-    let mut world = World::new(plan, &ledger, sabotage);
+    let history = TransferHistory::default();
+    let mut world = TurmoilWorld::new(plan, &history, bug);
     let is_over = Arc::new(AtomicBool::new(false));
-    let clerk_is_over = is_over.clone();
-    let (calls, clerk_ledger) = (plan.calls.clone(), ledger.clone());
-    world.sim.host("clerk", move || {
-        let (calls, ledger, is_over) = (calls.clone(), clerk_ledger.clone(), clerk_is_over.clone());
+    let client_is_over = is_over.clone();
+    let (calls, client_history) = (plan.calls.clone(), history.clone());
+    world.sim.host("client", move || {
+        let (calls, history, is_over) = (calls.clone(), client_history.clone(), client_is_over.clone());
         async move {
-            clerk::run(calls, ledger).await;
+            client::run(calls, history).await;
             is_over.store(true, Ordering::Relaxed);
             Ok(())
         }
     });
-    let turbulence_ms = u64::try_from(TURBULENCE.as_millis()).expect("seconds");
+    let fault_period_ms = u64::try_from(FAULT_PERIOD.as_millis()).expect("seconds");
     let mut changes = changes(&plan.faults).into_iter().peekable();
-    for now_ms in 0..turbulence_ms {
+    for now_ms in 0..fault_period_ms {
         while let Some(change) = changes.next_if(|change| change.at_ms <= now_ms) {
             world.apply(&change);
         }
@@ -185,22 +188,22 @@ pub fn run(plan: &Plan, sabotage: Sabotage) -> Result<Report, String> {
     for change in changes.filter(|change| change.is_end) {
         world.apply(&change);
     }
-    // Callers keep asking for a while after the healing. The run goes on until they have ended.
+    // Clients keep retrying for a while after faults stop. Continue until they have finished.
     while !is_over.load(Ordering::Relaxed) {
         world.step()?;
     }
-    let findings = Findings::default();
-    let auditor = audit::run(ledger.clone(), world.time.wall(0), findings.clone());
+    let findings = SharedAuditResult::default();
+    let auditor = audit::run(history.clone(), world.time.wall(0), findings.clone());
     world.sim.client("auditor", auditor);
     while !world.step()? {}
     let virtual_ms = world.sim.elapsed().as_millis();
-    let books = world.books()?;
+    let books = world.read_databases()?;
     let panicked = panics::take();
     if !panicked.is_empty() {
         return Err(format!("panics: {}", panicked.join("; ")));
     }
 
-    let entries = ledger.entries().clone();
+    let entries = history.entries().clone();
     let found = findings.take();
     let violations = violations(&entries, &found.outcomes, &books);
     if !violations.is_empty() {
@@ -211,15 +214,15 @@ pub fn run(plan: &Plan, sabotage: Sabotage) -> Result<Report, String> {
     };
     let mut faults = BTreeMap::new();
     for fault in &plan.faults {
-        *faults.entry(fault.what.kind()).or_default() += 1;
+        *faults.entry(fault.fault_type.kind()).or_default() += 1;
     }
-    let open = entries
+    let shared = entries
         .attempts
         .iter()
-        .filter(|(gtid, attempt)| attempt.is_open && is_committed(found.outcomes.get(gtid)));
-    let open_count = open.count() as u64;
+        .filter(|(gtid, attempt)| attempt.is_shared && is_committed(found.outcomes.get(gtid)));
+    let shared_count = shared.count() as u64;
     let attempts = entries.attempts.values();
-    Ok(Report {
+    Ok(TurmoilStats {
         attempt_count: attempts.len() as u64,
         committed_count: outcome_count(|status| is_committed(Some(status))),
         aborted_count: outcome_count(|status| matches!(status, TransactionStatus::Aborted(_))),
@@ -228,60 +231,60 @@ pub fn run(plan: &Plan, sabotage: Sabotage) -> Result<Report, String> {
         ),
         in_doubt_count: attempts
             .clone()
-            .filter(|attempt| attempt.was_in_doubt && attempt.told != Some(Verdict::Unspecified))
+            .filter(|attempt| attempt.was_in_doubt && attempt.reported != Some(Verdict::Unspecified))
             .count() as u64,
-        repeated_count: entries.repeated_count,
-        open_count,
-        untold_count: attempts.filter(|attempt| attempt.told.is_none()).count() as u64,
+        retried_count: entries.retried_count,
+        shared_count,
+        unreported_count: attempts.filter(|attempt| attempt.reported.is_none()).count() as u64,
         failed_call_count: entries.failed_call_count,
-        round_max: found.round,
-        rest_ms_max: (found.rest_ms, plan.seed),
+        max_round: found.round,
+        max_convergence_ms: (found.convergence_ms, plan.seed),
         virtual_ms,
         faults,
     })
 }
 
-impl<'a> World<'a> {
-    fn new(plan: &Plan, ledger: &Ledger, sabotage: Sabotage) -> Self {
-        let latency_max = Duration::from_millis(plan.latency_ms_max);
+impl<'a> TurmoilWorld<'a> {
+    fn new(plan: &TurmoilPlan, history: &TransferHistory, bug: InjectedBug) -> Self {
+        let max_latency = Duration::from_millis(plan.max_latency_ms);
         let mut sim = Builder::new()
             .rng_seed(plan.seed)
             .epoch(SystemTime::UNIX_EPOCH + Duration::from_millis(EPOCH_MS))
             .tick_duration(TICK)
             .min_message_latency(Duration::ZERO)
-            .max_message_latency(latency_max)
-            .simulation_duration(DURATION_MAX)
+            .max_message_latency(max_latency)
+            .simulation_duration(MAX_DURATION)
             .tcp_capacity(4_096)
             .enable_random_order()
             .build();
-        let time = Time::default();
+        let time = SimulatedTime::default();
         let mut replicas = BTreeMap::new();
         for number in 1..=3 {
             let host = replica::host(number);
             let clock = time.wall(plan.clock_offsets_ms[&host]);
             let latency = Duration::from_micros(plan.sync_latency_us);
-            let start = replica::Start::new(number, plan.seed, clock, latency);
-            if sabotage == Sabotage::ReplicaForgets {
-                start.forget();
+            let start = replica::ReplicaHostConfig::new(number, plan.seed, clock, latency);
+            if bug == InjectedBug::ReplicaDiskRollsBack {
+                start.enable_rollback();
             }
             replicas.insert(host.clone(), start.clone());
             sim.host(host, move || replica::run(start.clone()));
         }
         let mut disks = BTreeMap::new();
         for number in 1..=2 {
-            let host = office::host(number);
-            let start = office::Start {
-                office: number,
+            let host = bank_service::host(number);
+            let start = bank_service::BankHostConfig {
+                service: number,
                 disk: Disk::default(),
                 clock: time.wall(plan.clock_offsets_ms[&host]),
-                ledger: ledger.clone(),
-                guesses: sabotage == Sabotage::InitiatorGuesses,
+                history: history.clone(),
+                guesses: bug == InjectedBug::InitiatorGuesses,
             };
-            if sabotage == Sabotage::OfficeDiskLies {
-                start.disk.lie();
+            if bug == InjectedBug::ServiceDiskIgnoresFsync {
+                start.disk.ignore_syncs();
             }
             disks.insert(host.clone(), start.disk.clone());
-            sim.host(host, move || office::run(start.clone()));
+            sim.host(host, move || bank_service::run(start.clone()));
         }
         Self {
             sim,
@@ -290,11 +293,11 @@ impl<'a> World<'a> {
             replicas,
             disks,
             disturbed: BTreeSet::new(),
-            latency_max,
+            max_latency,
         }
     }
 
-    /// Runs one tick. Returns whether the auditor has ended.
+    /// Advances the simulation by one tick. Returns whether the auditor has finished.
     fn step(&mut self) -> Result<bool, String> {
         let ended = self.sim.step().map_err(|error| error.to_string())?;
         let now_ms = u64::try_from(self.sim.elapsed().as_millis()).unwrap_or(u64::MAX);
@@ -302,29 +305,29 @@ impl<'a> World<'a> {
         Ok(ended)
     }
 
-    fn apply(&mut self, change: &Change) {
-        tracing::info!(at_ms = change.at_ms, what = ?change.what, is_end = change.is_end, "fault");
-        let links = change.what.links();
+    fn apply(&mut self, change: &FaultTransition) {
+        tracing::info!(at_ms = change.at_ms, fault_type = ?change.fault_type, is_end = change.is_end, "fault");
+        let links = change.fault_type.links();
         if change.is_end {
-            self.end(&change.what);
+            self.end(&change.fault_type);
             for link in &links {
                 self.disturbed.remove(link);
             }
         } else {
-            self.begin(&change.what);
+            self.begin(&change.fault_type);
             self.disturbed.extend(links);
         }
     }
 
-    fn begin(&mut self, what: &What) {
-        match what {
-            What::Kill(host) => self.crash(host),
-            What::PowerLoss(host) => {
-                // Nothing from the dying process arrives, not even the end of its connections.
+    fn begin(&mut self, fault_type: &HostFault) {
+        match fault_type {
+            HostFault::Kill(host) => self.crash(host),
+            HostFault::PowerLoss(host) => {
+                // Drop everything that the crashing process sends, including the resets of its connections.
                 let quiet: Vec<_> = hosts()
                     .iter()
                     .map(String::as_str)
-                    .chain(["clerk"])
+                    .chain(["client"])
                     .filter(|other| other != host && !self.disturbed.contains(&ordered(host, other)))
                     .map(str::to_owned)
                     .collect();
@@ -336,16 +339,16 @@ impl<'a> World<'a> {
                     self.sim.repair(host.as_str(), other.as_str());
                 }
             }
-            What::Stop(number) => self.replicas[&replica::host(*number)].stop(),
-            What::Partition(a, b) => self.sim.partition(a.as_str(), b.as_str()),
-            What::OneWay(from, to) => self.sim.partition_oneway(from.as_str(), to.as_str()),
-            What::Isolate(_) => {
-                for (a, b) in what.links() {
+            HostFault::Stop(number) => self.replicas[&replica::host(*number)].stop(),
+            HostFault::Partition(a, b) => self.sim.partition(a.as_str(), b.as_str()),
+            HostFault::OneWay(from, to) => self.sim.partition_oneway(from.as_str(), to.as_str()),
+            HostFault::Isolate(_) => {
+                for (a, b) in fault_type.links() {
                     self.sim.partition(a, b);
                 }
             }
-            What::Hold(a, b) => self.sim.hold(a.as_str(), b.as_str()),
-            What::Slow(a, b, latency_ms) => {
+            HostFault::Hold(a, b) => self.sim.hold(a.as_str(), b.as_str()),
+            HostFault::Slow(a, b, latency_ms) => {
                 let latency = Duration::from_millis(*latency_ms);
                 self.sim
                     .set_link_max_message_latency(a.as_str(), b.as_str(), latency);
@@ -353,25 +356,25 @@ impl<'a> World<'a> {
         }
     }
 
-    fn end(&mut self, what: &What) {
-        match what {
-            What::Kill(host) | What::PowerLoss(host) => self.sim.bounce(host.as_str()),
-            What::Stop(number) => {
-                // A replica that has not ended in time is killed.
+    fn end(&mut self, fault_type: &HostFault) {
+        match fault_type {
+            HostFault::Kill(host) | HostFault::PowerLoss(host) => self.sim.bounce(host.as_str()),
+            HostFault::Stop(number) => {
+                // Kill the replica if it has not shut down in time.
                 let host = replica::host(*number);
                 self.crash(&host);
                 self.sim.bounce(host);
             }
-            What::Partition(a, b) => self.sim.repair(a.as_str(), b.as_str()),
-            What::OneWay(from, to) => self.sim.repair_oneway(from.as_str(), to.as_str()),
-            What::Isolate(_) => {
-                for (a, b) in what.links() {
+            HostFault::Partition(a, b) => self.sim.repair(a.as_str(), b.as_str()),
+            HostFault::OneWay(from, to) => self.sim.repair_oneway(from.as_str(), to.as_str()),
+            HostFault::Isolate(_) => {
+                for (a, b) in fault_type.links() {
                     self.sim.repair(a, b);
                 }
             }
-            What::Hold(a, b) => self.sim.release(a.as_str(), b.as_str()),
-            What::Slow(a, b, _) => {
-                let latency = self.latency_max;
+            HostFault::Hold(a, b) => self.sim.release(a.as_str(), b.as_str()),
+            HostFault::Slow(a, b, _) => {
+                let latency = self.max_latency;
                 self.sim
                     .set_link_max_message_latency(a.as_str(), b.as_str(), latency);
             }
@@ -389,14 +392,15 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Ends the offices and reads their files.
-    fn books(&mut self) -> Result<[Book; 2], String> {
-        let mut books = [Book::default(), Book::default()];
+    /// Stops the services and reads their databases.
+    fn read_databases(&mut self) -> Result<[BankContents; 2], String> {
+        let mut books = [BankContents::default(), BankContents::default()];
         for (number, book) in (1..).zip(&mut books) {
-            let host = office::host(number);
+            let host = bank_service::host(number);
             self.crash(&host);
-            let read = || Book::read(&store::open(&self.disks[&host], self.time.wall(0))?.snapshot()?);
-            *book = read().map_err(|error| format!("the file of {host}: {error}"))?;
+            let read =
+                || BankContents::read(&store::open(&self.disks[&host], self.time.wall(0))?.snapshot()?);
+            *book = read().map_err(|error| format!("cannot read the database of {host}: {error}"))?;
         }
         Ok(books)
     }

@@ -1,11 +1,13 @@
-//! Participants' databases: prepared branches survive their process, outcomes are applied once.
+//! Model of the participants' databases: prepared branches survive process crashes, and outcomes are applied
+//! exactly once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use synod::resource::BranchContext;
-use synod_proto::ids::{BranchId, ExecutionId, Gtid, Lineage, ResourceId, UnixMillis};
+use synod_proto::ids::{BranchId, ClusterId, ExecutionId, Gtid, ResourceId, UnixMillis};
 use synod_proto::session::Outcome;
 
-/// The number that a branch votes with, and that must come back with its commit. One branch of three needs none.
+/// Returns the proof that a branch includes in its vote and that must come back with its commit. One branch
+/// in three has none.
 pub const fn proof_of(execution: ExecutionId) -> u64 {
     match execution.0 % 3 {
         0 => 0,
@@ -16,48 +18,52 @@ pub const fn proof_of(execution: ExecutionId) -> u64 {
 /// The state of a branch in its database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RowState {
-    /// Able to commit, whatever crashes.
+    /// Durable, and able to commit after any crash.
     Prepared,
-    /// Its effect is there; the marker row proves it (T8).
+    /// Committed, as the commit marker proves (T8).
     Committed,
     Aborted,
 }
 
-/// One branch in its database, with what recovery needs (T12).
+/// A branch in its database, with the data that recovery needs (T12).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Row {
+pub struct BranchRow {
     pub state: RowState,
-    /// The lineage it was prepared under.
-    pub lineage: Lineage,
+    /// The cluster id under which the branch was prepared.
+    pub cluster_id: ClusterId,
     pub deadline: UnixMillis,
 }
 
 #[derive(Debug, Default)]
-pub struct Databases {
-    rows: BTreeMap<(ResourceId, BranchId), Row>,
-    lineages: BTreeMap<ResourceId, Lineage>,
+pub struct ModelDatabases {
+    rows: BTreeMap<(ResourceId, BranchId), BranchRow>,
+    cluster_ids: BTreeMap<ResourceId, ClusterId>,
     settled: BTreeSet<BranchId>,
-    /// Transactions of which a branch has committed in some database.
+    /// Transactions with a committed branch in some database.
     committed: BTreeSet<Gtid>,
     effects: Vec<(BranchId, Outcome)>,
-    /// Prepared branches that somebody rolled back by hand, unknown to the library.
-    by_hand: BTreeSet<BranchId>,
+    /// Prepared branches that were rolled back manually, outside the library.
+    manual_rollbacks: BTreeSet<BranchId>,
     violations: Vec<String>,
 }
 
-impl Databases {
-    /// The lineage that the database knows.
-    pub fn lineage(&self, resource: ResourceId) -> Option<Lineage> {
-        self.lineages.get(&resource).copied()
+impl ModelDatabases {
+    /// Returns the cluster id to which the database is bound.
+    pub fn cluster_id(&self, resource: ResourceId) -> Option<ClusterId> {
+        self.cluster_ids.get(&resource).copied()
     }
 
-    /// The database meets its coordinator.
+    /// Binds the database to a cluster id.
     ///
     /// # Panics
-    /// It knows another one (T11).
-    pub fn set_lineage(&mut self, resource: ResourceId, lineage: Lineage) {
-        let known = *self.lineages.entry(resource).or_insert(lineage);
-        assert_eq!(known, lineage, "a database meets one coordinator for ever");
+    ///
+    /// Panics if the database is already bound to a different one (T11).
+    pub fn set_cluster_id(&mut self, resource: ResourceId, cluster_id: ClusterId) {
+        let known = *self.cluster_ids.entry(resource).or_insert(cluster_id);
+        assert_eq!(
+            known, cluster_id,
+            "a database is bound to one cluster id permanently"
+        );
     }
 
     /// Makes a branch durable and able to commit.
@@ -65,20 +71,19 @@ impl Databases {
         &mut self,
         resource: ResourceId,
         branch: BranchId,
-        lineage: Lineage,
+        cluster_id: ClusterId,
         deadline: UnixMillis,
     ) {
-        let row = Row {
+        let row = BranchRow {
             state: RowState::Prepared,
-            lineage,
+            cluster_id,
             deadline,
         };
         let replaced = self.rows.insert((resource, branch), row);
         assert!(replaced.is_none(), "T2: an execution runs once");
     }
 
-    /// Applies an outcome to a prepared branch; applied before, it changes nothing (F5). Returns what the database
-    /// holds then.
+    /// Applies an outcome to a prepared branch; idempotent (F5). Returns the branch's resulting state.
     pub fn finish(&mut self, resource: ResourceId, branch: BranchId, outcome: Outcome) -> Option<RowState> {
         let row = self.rows.get_mut(&(resource, branch))?;
         let was_prepared = row.state == RowState::Prepared;
@@ -95,9 +100,11 @@ impl Databases {
         Some(state)
     }
 
-    /// What the real tables of a database hold of a branch by now, as they were read. `context`: where it is known.
+    /// Records the state of a branch as read from a database's real tables. `context` is given if it is
+    /// known.
     ///
-    /// A prepared branch stays until it has its outcome, and then keeps that, whatever crashes.
+    /// A prepared branch must stay prepared until it has an outcome, and must then keep that outcome across
+    /// crashes.
     pub fn observe(
         &mut self,
         resource: ResourceId,
@@ -105,7 +112,7 @@ impl Databases {
         context: Option<&BranchContext>,
         observed: Option<RowState>,
     ) {
-        let is_by_hand = self.by_hand.contains(&branch);
+        let is_manual_rollback = self.manual_rollbacks.contains(&branch);
         let known = self.rows.get(&(resource, branch)).copied();
         match (known.map(|row| row.state), observed) {
             (None, None | Some(RowState::Aborted)) => return,
@@ -114,26 +121,26 @@ impl Databases {
             (Some(RowState::Prepared), Some(RowState::Committed | RowState::Aborted)) => {}
             (known, observed) => {
                 let text =
-                    format!("branch {branch} of {resource} was {known:?}, and its tables say {observed:?}");
+                    format!("branch {branch} of {resource} was {known:?}, but its tables show {observed:?}");
                 return self.note_violation(text);
             }
         }
         let Some(state) = observed else { return };
-        let (lineage, deadline) = match (known, context) {
-            (Some(row), _) => (row.lineage, row.deadline),
-            (None, Some(context)) => (context.lineage, context.deadline),
-            (None, None) => (Lineage([0; 16]), UnixMillis(0)),
+        let (cluster_id, deadline) = match (known, context) {
+            (Some(row), _) => (row.cluster_id, row.deadline),
+            (None, Some(context)) => (context.cluster_id, context.deadline),
+            (None, None) => (ClusterId([0; 16]), UnixMillis(0)),
         };
-        let row = Row {
+        let row = BranchRow {
             state,
-            lineage,
+            cluster_id,
             deadline,
         };
         self.rows.insert((resource, branch), row);
         match state {
             RowState::Prepared => {}
             RowState::Committed => self.note_effect(branch, Outcome::Committed),
-            RowState::Aborted if is_by_hand => {}
+            RowState::Aborted if is_manual_rollback => {}
             RowState::Aborted => self.note_effect(branch, Outcome::Aborted),
         }
     }
@@ -145,37 +152,37 @@ impl Databases {
         }
     }
 
-    /// Whether a branch of the transaction has committed in some database.
+    /// Returns whether a branch of the transaction has committed in some database.
     pub fn has_committed(&self, gtid: Gtid) -> bool {
         self.committed.contains(&gtid)
     }
 
-    /// Every branch that was seen in a database.
+    /// Returns every branch that was observed in a database.
     pub fn branches(&self, resource: ResourceId) -> Vec<BranchId> {
         let of_resource = self.rows.keys().filter(|(one, _)| *one == resource);
         of_resource.map(|(_, branch)| *branch).collect()
     }
 
-    /// An operator is about to roll a prepared branch back in its database.
-    pub fn note_hand(&mut self, branch: BranchId) {
-        self.by_hand.insert(branch);
+    /// Records that an operator is about to roll back a prepared branch manually.
+    pub fn note_manual_rollback(&mut self, branch: BranchId) {
+        self.manual_rollbacks.insert(branch);
     }
 
-    pub fn is_by_hand(&self, branch: BranchId) -> bool {
-        self.by_hand.contains(&branch)
+    pub fn is_manual_rollback(&self, branch: BranchId) -> bool {
+        self.manual_rollbacks.contains(&branch)
     }
 
-    /// The branches that were rolled back by hand.
-    pub fn by_hand(&self) -> impl Iterator<Item = BranchId> + '_ {
-        self.by_hand.iter().copied()
+    /// Returns the branches that were rolled back manually.
+    pub fn manual_rollbacks(&self) -> impl Iterator<Item = BranchId> + '_ {
+        self.manual_rollbacks.iter().copied()
     }
 
-    /// Keeps a violation that a look at the databases has found.
+    /// Records a violation that was found while inspecting the databases.
     pub fn note_violation(&mut self, text: String) {
         self.violations.push(text);
     }
 
-    /// The violations since the last look.
+    /// Removes and returns the recorded violations.
     pub fn take_violations(&mut self) -> Vec<String> {
         std::mem::take(&mut self.violations)
     }
@@ -184,8 +191,8 @@ impl Databases {
         self.rows.get(&(resource, branch)).map(|row| row.state)
     }
 
-    /// The prepared branches of one database: its own list (T12).
-    pub fn in_doubt(&self, resource: ResourceId) -> Vec<(BranchId, Row)> {
+    /// Returns the prepared branches of one database, as its own list reports them (T12).
+    pub fn in_doubt(&self, resource: ResourceId) -> Vec<(BranchId, BranchRow)> {
         let rows = self
             .rows
             .iter()
@@ -193,8 +200,8 @@ impl Databases {
         rows.map(|((_, branch), row)| (*branch, *row)).collect()
     }
 
-    /// Every branch, with what its database holds of it.
-    pub fn rows(&self) -> impl Iterator<Item = (ResourceId, BranchId, Row)> {
+    /// Returns every branch with its database and state.
+    pub fn rows(&self) -> impl Iterator<Item = (ResourceId, BranchId, BranchRow)> {
         self.rows
             .iter()
             .map(|((resource, branch), row)| (*resource, *branch, *row))
@@ -214,17 +221,17 @@ impl Databases {
             .count()
     }
 
-    /// An operator has taken the branch's delivery as settled.
+    /// Records that an operator has settled the branch's delivery.
     pub fn note_settled(&mut self, branch: BranchId) {
         self.settled.insert(branch);
     }
 
-    /// Whether an operator has taken the branch's delivery as settled.
+    /// Returns whether an operator has settled the branch's delivery.
     pub fn is_settled(&self, branch: BranchId) -> bool {
         self.settled.contains(&branch)
     }
 
-    /// The outcomes applied since the last look.
+    /// Removes and returns the outcomes applied since the last call.
     pub fn take_effects(&mut self) -> Vec<(BranchId, Outcome)> {
         std::mem::take(&mut self.effects)
     }

@@ -1,163 +1,170 @@
-//! Services that use the coordinator. Each is an [`Actor`]: a value that is told what happens and says what to do, so
-//! that a new workload joins by a new file.
+//! Simulated services that use the coordinator. Each is an [`Actor`]: a state machine that receives events
+//! and issues commands, so that a new workload needs only a new file.
 
 pub mod databases;
+pub mod dead_letter_operator;
 pub mod initiator;
-pub mod letters;
-pub mod link;
-pub mod locker;
+pub mod leader_session;
+pub mod lock_client;
+pub mod observer;
 pub mod operator;
 pub mod participant;
 pub mod service;
-pub mod stranger;
 
 use crate::schedule::Micros;
-use databases::Databases;
+use databases::ModelDatabases;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use synod_coordinator_core::random::Random;
-use synod_participant_core::session::Queues;
-use synod_proto::command::NamedBranch;
-use synod_proto::ids::{CallId, Gtid, Lineage, ReplicaId, SessionId, UnixMillis};
-use synod_proto::session::{Request, Response};
+use synod_participant_core::session::SessionQueueSizes;
+use synod_proto::command::BranchRef;
+use synod_proto::ids::{CallId, ClusterId, Gtid, ReplicaId, SessionId, UnixMillis};
+use synod_proto::session::{SessionRequest, SessionResponse};
 
-/// The number of a service process.
+/// Identifier of a service process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ActorId(pub u32);
 
-/// What services say to each other: business calls, with votes in the replies (T3).
+/// A message between services: business calls, with votes in the responses (T3).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Speech {
-    /// Do a piece of work.
+pub enum ActorMessage {
+    /// A request to perform work in a transaction.
     Call {
         gtid: Gtid,
         call: CallId,
         deadline: UnixMillis,
-        lineage: Lineage,
+        cluster_id: ClusterId,
     },
-    /// The work was done or refused.
+    /// The work was done or rejected.
     Reply {
         gtid: Gtid,
         call: CallId,
         vote: CallVote,
     },
-    /// Between services over the library.
-    Service(Box<service::Message>),
+    /// A message between services that use the participant library.
+    Service(Box<service::ServiceMessage>),
 }
 
-/// A vote as it returns with a reply.
+/// A vote as it is returned in a call's response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CallVote {
-    Commit(NamedBranch),
+    Commit(BranchRef),
     /// Nothing was written.
     ReadOnly,
     Abort,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Carriage {
-    /// Each item on its own: items overtake each other and are lost one by one. Worse than any real transport.
-    Loose,
-    /// In order and whole until the stream breaks, as the library's transport does it.
+pub(crate) enum SessionTransport {
+    /// Unordered: messages are reordered and lost individually. Worse than any real transport.
+    Unordered,
+    /// Ordered and lossless until the stream breaks, like the library's transport.
     Stream,
 }
 
-/// What an actor asks of the world.
+/// A command that an actor issues to the world.
 #[derive(Clone, Debug)]
-pub(crate) enum Command {
-    Open(SessionId, ReplicaId, Carriage),
+pub(crate) enum ActorCommand {
+    Open(SessionId, ReplicaId, SessionTransport),
     Close(SessionId),
-    Ask(SessionId, Request),
-    Say(ActorId, Speech),
+    Request(SessionId, SessionRequest),
+    Send(ActorId, ActorMessage),
     Wake(Micros, u64),
 }
 
-/// What an actor sees of the world for one turn.
+/// An actor's view of the world during one step.
 #[derive(Debug)]
-pub struct Scene<'a> {
+pub struct ActorContext<'a> {
     pub own: ActorId,
     pub now: Micros,
     pub wall: UnixMillis,
-    /// Its stream of chance.
+    /// The actor's source of randomness.
     pub random: &'a mut Random,
-    /// The databases: durable, and shared by all actors that can reach them.
-    pub databases: &'a mut Databases,
+    /// The databases, which are durable and shared by all actors that can reach them.
+    pub databases: &'a mut ModelDatabases,
     pub(crate) next_session: &'a mut u64,
-    pub(crate) commands: Vec<Command>,
+    pub(crate) commands: Vec<ActorCommand>,
 }
 
-impl Scene<'_> {
-    /// Opens a session with a replica. Nobody says whether the replica is there.
+impl ActorContext<'_> {
+    /// Opens a session to a replica, without any indication of whether the replica is up.
     pub fn open(&mut self, replica: ReplicaId) -> SessionId {
-        self.open_as(replica, Carriage::Loose)
+        self.open_as(replica, SessionTransport::Unordered)
     }
 
-    /// Opens a session on a stream: what is said comes in order, or the stream breaks.
+    /// Opens a session over a stream, which delivers messages in order or breaks.
     pub fn open_stream(&mut self, replica: ReplicaId) -> SessionId {
-        self.open_as(replica, Carriage::Stream)
+        self.open_as(replica, SessionTransport::Stream)
     }
 
-    fn open_as(&mut self, replica: ReplicaId, carriage: Carriage) -> SessionId {
+    fn open_as(&mut self, replica: ReplicaId, transport: SessionTransport) -> SessionId {
         *self.next_session += 1;
         let session = SessionId(*self.next_session);
-        self.commands.push(Command::Open(session, replica, carriage));
+        self.commands
+            .push(ActorCommand::Open(session, replica, transport));
         session
     }
 
     pub fn close(&mut self, session: SessionId) {
-        self.commands.push(Command::Close(session));
+        self.commands.push(ActorCommand::Close(session));
     }
 
-    pub fn ask(&mut self, session: SessionId, request: Request) {
-        self.commands.push(Command::Ask(session, request));
+    pub fn send_request(&mut self, session: SessionId, request: SessionRequest) {
+        self.commands.push(ActorCommand::Request(session, request));
     }
 
-    pub fn say(&mut self, to: ActorId, speech: Speech) {
-        self.commands.push(Command::Say(to, speech));
+    pub fn send(&mut self, to: ActorId, message: ActorMessage) {
+        self.commands.push(ActorCommand::Send(to, message));
     }
 
-    /// Asks to be woken after a while, with a token that comes back then.
+    /// Schedules a wakeup after `delay` that carries `token`.
     pub fn wake_after(&mut self, delay: Micros, token: u64) {
-        self.commands.push(Command::Wake(delay, token));
+        self.commands.push(ActorCommand::Wake(delay, token));
     }
 
-    /// Whether something of this chance in a million happens.
+    /// Returns `true` with a probability of `ppm` in a million.
     pub fn happens(&mut self, ppm: u64) -> bool {
         self.random.between(0, 999_999) < ppm
     }
 }
 
-/// A service process. What it holds itself is lost in a crash; what lies in the [`Databases`] is not.
+/// A simulated service process. Its own state is lost in a crash; the contents of the [`ModelDatabases`] are not.
 pub trait Actor: fmt::Debug {
-    /// The process starts, at first or after a crash: forget everything.
-    fn on_start(&mut self, scene: &mut Scene<'_>);
+    /// Called when the process starts, initially or after a crash. Must discard all volatile state.
+    fn on_start(&mut self, context: &mut ActorContext<'_>);
 
-    /// The coordinator says something on a session.
-    fn on_response(&mut self, _scene: &mut Scene<'_>, _session: SessionId, _response: Response) {}
+    /// Called for a response from the coordinator.
+    fn on_response(
+        &mut self,
+        _context: &mut ActorContext<'_>,
+        _session: SessionId,
+        _response: SessionResponse,
+    ) {
+    }
 
-    /// A session has ended or was found broken.
-    fn on_session_lost(&mut self, _scene: &mut Scene<'_>, _session: SessionId) {}
+    /// Called when a session has closed or is detected as broken.
+    fn on_session_lost(&mut self, _context: &mut ActorContext<'_>, _session: SessionId) {}
 
-    fn on_speech(&mut self, _scene: &mut Scene<'_>, _from: ActorId, _speech: Speech) {}
+    fn on_message(&mut self, _context: &mut ActorContext<'_>, _from: ActorId, _message: ActorMessage) {}
 
-    /// The time asked for has come.
-    fn on_wake(&mut self, scene: &mut Scene<'_>, token: u64);
+    /// Called when a requested timer fires.
+    fn on_wake(&mut self, context: &mut ActorContext<'_>, token: u64);
 
-    /// Something goes wrong in the machine of a service over the library.
-    fn on_service_fault(&mut self, _scene: &mut Scene<'_>, _fault: service::ServiceFault) {}
+    /// Called to inject a fault into the machine of a service that uses the participant library.
+    fn on_service_fault(&mut self, _context: &mut ActorContext<'_>, _fault: service::ServiceFault) {}
 
-    /// No new work from now on; finish what has begun.
-    fn on_rest(&mut self) {}
+    /// Stops starting new work; work in progress is finished.
+    fn on_quiesce(&mut self) {}
 
-    /// Nothing is wrong any more: do one more piece of work, which must succeed.
-    fn on_called_upon(&mut self, _scene: &mut Scene<'_>) {}
+    /// Called after all faults have stopped, to perform one more operation that must succeed.
+    fn on_probe(&mut self, _context: &mut ActorContext<'_>) {}
 
-    /// What its session over the real core holds, and the most that it may.
-    fn session_queues(&self) -> Option<(Queues, Queues)> {
+    /// Returns the queue lengths of the actor's real session core, and their limits.
+    fn session_queues(&self) -> Option<(SessionQueueSizes, SessionQueueSizes)> {
         None
     }
 
-    /// What is left to do, if anything.
+    /// Describes the remaining work, if any.
     fn unfinished(&self) -> Option<&'static str> {
         None
     }

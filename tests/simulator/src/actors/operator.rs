@@ -1,86 +1,87 @@
-//! An operator lists what is in doubt, and aborts what began under a clock far ahead, since its locks would be kept
-//! until that time has come (T14). The operator also looks for commits whose delivery has met a hazard, and takes them
-//! as settled, by name, after looking at the database (J7).
+//! A simulated operator. It lists in-doubt transactions and aborts those that began under a clock that was
+//! far ahead, since they would otherwise hold their locks until that time (T14). It also finds commits whose
+//! delivery reported a heuristic hazard, and settles them under its name after checking the database (J7).
 
-use super::link::{Heard, Link};
-use super::{Actor, Scene};
+use super::leader_session::{LeaderSession, LeaderSessionEvent};
+use super::{Actor, ActorContext};
 use crate::schedule::Micros;
 use synod_proto::command::{Decide, Proposal};
-use synod_proto::ids::{BranchId, Gtid, Lineage, ReplicaId, SessionId};
+use synod_proto::ids::{BranchId, ClusterId, Gtid, ReplicaId, SessionId};
 use synod_proto::session::{
-    AbortCause, AbortKind, DeliveryStatus, InDoubt, InDoubtState, Intervention, Request, Response, Selection,
-    TransactionStatus,
+    AbortCause, AbortKind, DeliveryStatus, InDoubtState, InDoubtTransaction, OperatorAction, SessionRequest,
+    SessionResponse, TransactionFilter, TransactionStatus,
 };
-use synod_proto::text::Signature;
+use synod_proto::text::AuditInfo;
 
-const LOOK_US: Micros = 4_000_000;
-const LOOK: u64 = 1;
+const POLL_INTERVAL_US: Micros = 4_000_000;
+const POLL: u64 = 1;
 
-/// So short are the pages of what is in doubt that there are several.
-const IN_DOUBT_COUNT_MAX: u32 = 4;
+/// Page size for listing in-doubt transactions; small, so that there are several pages.
+const MAX_IN_DOUBT: u32 = 4;
 
-/// A transaction that began so many milliseconds later than now began under a wrong clock.
+/// A transaction whose begin time is this many milliseconds in the future began under a wrong clock.
 const AHEAD_MS: u64 = 60_000;
 
 #[derive(Debug)]
-pub struct Operator {
-    link: Link,
-    lineage: Option<Lineage>,
+pub struct OperatorActor {
+    link: LeaderSession,
+    cluster_id: Option<ClusterId>,
 }
 
-impl Operator {
+impl OperatorActor {
     pub fn new(replicas: Vec<ReplicaId>) -> Self {
         Self {
-            link: Link::new(replicas, Vec::new()),
-            lineage: None,
+            link: LeaderSession::new(replicas, Vec::new()),
+            cluster_id: None,
         }
     }
 
-    fn look(&mut self, scene: &mut Scene<'_>) {
-        if self.link.is_silent(scene.now) {
-            return self.link.move_on(scene, None);
+    fn poll(&mut self, context: &mut ActorContext<'_>) {
+        if self.link.is_unresponsive(context.now) {
+            return self.link.reconnect(context, None);
         }
         if let Some(session) = self.link.ready() {
-            self.list_in_doubt(scene, session, None);
+            self.list_in_doubt(context, session, None);
         }
-        // If nobody has rolled back a branch by hand, there is no hazard to find.
-        if scene.databases.by_hand().next().is_none() {
+        // Without a manual rollback there is no hazard to find.
+        if context.databases.manual_rollbacks().next().is_none() {
             return;
         }
         if let Some(session) = self.link.ready() {
-            let request = self.link.number(scene.now);
-            scene.ask(
+            let request = self.link.next_request_id(context.now);
+            context.send_request(
                 session,
-                Request::List {
+                SessionRequest::List {
                     request,
                     after: None,
-                    selection: Selection::Unfinished,
-                    count_max: 1_000,
+                    filter: TransactionFilter::Unfinished,
+                    max_count: 1_000,
                 },
             );
         }
     }
 
-    fn list_in_doubt(&mut self, scene: &mut Scene<'_>, session: SessionId, after: Option<Gtid>) {
-        let request = self.link.number(scene.now);
-        scene.ask(
+    fn list_in_doubt(&mut self, context: &mut ActorContext<'_>, session: SessionId, after: Option<Gtid>) {
+        let request = self.link.next_request_id(context.now);
+        context.send_request(
             session,
-            Request::ListInDoubt {
+            SessionRequest::ListInDoubt {
                 request,
                 after,
-                count_max: IN_DOUBT_COUNT_MAX,
+                max_count: MAX_IN_DOUBT,
             },
         );
     }
 
-    /// As `synod txn resolve --abort`.
-    fn abort(&mut self, scene: &mut Scene<'_>, session: SessionId, one: &InDoubt) {
-        let (Some(lineage), InDoubtState::Undecided { deadline, .. }) = (self.lineage, &one.state) else {
+    /// Aborts a transaction, like `synod txn resolve --abort`.
+    fn abort(&mut self, context: &mut ActorContext<'_>, session: SessionId, one: &InDoubtTransaction) {
+        let (Some(cluster_id), InDoubtState::Undecided { deadline, .. }) = (self.cluster_id, &one.state)
+        else {
             return;
         };
-        let cause = AbortCause::new(AbortKind::Operator, "it began under a clock far ahead");
+        let cause = AbortCause::new(AbortKind::Operator, "began under a clock that was far ahead");
         let decide = Decide {
-            lineage,
+            cluster_id,
             gtid: one.gtid,
             deadline: *deadline,
             proposal: Proposal::Abort {
@@ -89,49 +90,49 @@ impl Operator {
             },
             guards: Vec::new(),
         };
-        let request = self.link.number(scene.now);
+        let request = self.link.next_request_id(context.now);
         let command = decide.encode();
-        scene.ask(session, Request::Decide { request, command });
+        context.send_request(session, SessionRequest::Decide { request, command });
     }
 
-    fn settle(&mut self, scene: &mut Scene<'_>, session: SessionId, branch: BranchId, found: &str) {
-        scene.databases.note_settled(branch);
-        let request = self.link.number(scene.now);
-        scene.ask(
+    fn settle(&mut self, context: &mut ActorContext<'_>, session: SessionId, branch: BranchId, found: &str) {
+        context.databases.note_settled(branch);
+        let request = self.link.next_request_id(context.now);
+        context.send_request(
             session,
-            Request::Intervene {
+            SessionRequest::Intervene {
                 request,
-                intervention: Intervention::Settle(branch),
-                signature: Signature::new("the operator", format!("rolled back by hand: {found}")),
+                action: OperatorAction::Settle(branch),
+                audit_info: AuditInfo::new("the operator", format!("rolled back manually: {found}")),
             },
         );
     }
 }
 
-impl Actor for Operator {
-    fn on_start(&mut self, scene: &mut Scene<'_>) {
-        self.link.start(scene);
-        scene.wake_after(LOOK_US, LOOK);
+impl Actor for OperatorActor {
+    fn on_start(&mut self, context: &mut ActorContext<'_>) {
+        self.link.start(context);
+        context.wake_after(POLL_INTERVAL_US, POLL);
     }
 
-    fn on_response(&mut self, scene: &mut Scene<'_>, session: SessionId, response: Response) {
-        let transactions = match self.link.on_response(scene, session, response) {
-            Heard::Response(Response::Listed { transactions, .. }) => transactions,
-            Heard::Attached(lineage) => {
-                self.lineage = Some(lineage);
+    fn on_response(&mut self, context: &mut ActorContext<'_>, session: SessionId, response: SessionResponse) {
+        let transactions = match self.link.on_response(context, session, response) {
+            LeaderSessionEvent::Response(SessionResponse::Listed { transactions, .. }) => transactions,
+            LeaderSessionEvent::Attached(cluster_id) => {
+                self.cluster_id = Some(cluster_id);
                 return;
             }
-            Heard::Response(Response::ListedInDoubt { page, .. }) => {
-                let latest = scene.wall.plus(AHEAD_MS);
+            LeaderSessionEvent::Response(SessionResponse::ListedInDoubt { page, .. }) => {
+                let latest = context.wall.plus(AHEAD_MS);
                 for one in page
                     .transactions
                     .iter()
                     .filter(|one| one.gtid.began_at() > latest)
                 {
-                    self.abort(scene, session, one);
+                    self.abort(context, session, one);
                 }
                 if let Some(last) = page.transactions.last() {
-                    self.list_in_doubt(scene, session, Some(last.gtid));
+                    self.list_in_doubt(context, session, Some(last.gtid));
                 }
                 return;
             }
@@ -151,21 +152,21 @@ impl Actor for Operator {
                         call,
                         execution,
                     };
-                    self.settle(scene, session, branch, found);
+                    self.settle(context, session, branch, found);
                 }
             }
         }
     }
 
-    fn on_session_lost(&mut self, scene: &mut Scene<'_>, session: SessionId) {
-        self.link.on_lost(scene, session);
+    fn on_session_lost(&mut self, context: &mut ActorContext<'_>, session: SessionId) {
+        self.link.on_lost(context, session);
     }
 
-    fn on_wake(&mut self, scene: &mut Scene<'_>, token: u64) {
-        if token >= Link::TOKEN_FLOOR {
-            return self.link.on_wake(scene, token);
+    fn on_wake(&mut self, context: &mut ActorContext<'_>, token: u64) {
+        if token >= LeaderSession::TOKEN_FLOOR {
+            return self.link.on_wake(context, token);
         }
-        self.look(scene);
-        scene.wake_after(LOOK_US, LOOK);
+        self.poll(context);
+        context.wake_after(POLL_INTERVAL_US, POLL);
     }
 }

@@ -1,39 +1,42 @@
-//! A service with a database: it prepares branches, votes, applies outcomes and asks for those that do not come.
+//! A scripted participant: it prepares branches, votes, applies outcomes and inquires about those that do not
+//! arrive.
 //!
-//! Steps 2, 3 and 5 of a transaction, by the rules T8 (a branch that voted waits and asks), T11 (lineage) and T14
-//! (refuses work past its deadline or too far ahead).
+//! Implements steps 2, 3 and 5 of a transaction, following T8 (a branch that voted waits and inquires), T11
+//! (cluster id) and T14 (work past its deadline or too far in the future is rejected).
 
 use super::databases::{RowState, proof_of};
-use super::link::{Heard, Link};
-use super::{Actor, ActorId, CallVote, Scene, Speech};
+use super::leader_session::{LeaderSession, LeaderSessionEvent};
+use super::{Actor, ActorContext, ActorId, ActorMessage, CallVote};
 use crate::schedule::Micros;
-use synod_proto::command::NamedBranch;
-use synod_proto::ids::{BranchId, ExecutionId, Gtid, Lineage, ReplicaId, ResourceId, SessionId, UnixMillis};
-use synod_proto::limits::CLOCK_SKEW_MS_MAX;
-use synod_proto::session::{Answer, Outcome, Request, Response};
+use synod_proto::command::BranchRef;
+use synod_proto::ids::{
+    BranchId, ClusterId, ExecutionId, Gtid, ReplicaId, ResourceId, SessionId, UnixMillis,
+};
+use synod_proto::limits::MAX_CLOCK_SKEW_MS;
+use synod_proto::session::{InquiryResult, Outcome, SessionRequest, SessionResponse};
 
-/// How often prepared branches are looked through for those past their deadline.
+/// Interval between scans for prepared branches that are past their deadline.
 const INQUIRY_US: Micros = 700_000;
 
-/// What a participant does of its own accord.
+/// Probabilities of a participant's behaviors.
 #[derive(Clone, Copy, Debug)]
-pub struct Habits {
-    /// How many of a million calls are read-only.
+pub struct ParticipantProfile {
+    /// Share of calls that are read-only, in parts per million.
     pub read_only_ppm: u64,
-    /// How many of a million calls are voted down.
+    /// Share of calls that vote to abort, in parts per million.
     pub abort_ppm: u64,
-    /// How many of a million acknowledgements are forgotten.
+    /// Share of acknowledgements that are omitted, in parts per million.
     pub forget_ppm: u64,
 }
 
-impl Habits {
-    /// Commits everything, acknowledges everything.
+impl ParticipantProfile {
+    /// Votes to commit and acknowledges everything.
     pub const PLAIN: Self = Self {
         read_only_ppm: 0,
         abort_ppm: 0,
         forget_ppm: 0,
     };
-    /// A little of everything.
+    /// A mix of all behaviors.
     pub const MIXED: Self = Self {
         read_only_ppm: 100_000,
         abort_ppm: 50_000,
@@ -41,49 +44,51 @@ impl Habits {
     };
 }
 
-const LOOK: u64 = 1;
+const POLL: u64 = 1;
 
 #[derive(Debug)]
-pub struct Participant {
+pub struct ScriptedParticipant {
     resource: ResourceId,
-    habits: Habits,
-    link: Link,
-    /// A fresh process asks for everything it finds prepared, whatever its deadline.
+    profile: ParticipantProfile,
+    link: LeaderSession,
+    /// A newly started process inquires about every prepared branch, regardless of its deadline.
     is_fresh: bool,
 }
 
-impl Participant {
-    pub fn new(resource: ResourceId, replicas: Vec<ReplicaId>, habits: Habits) -> Self {
+impl ScriptedParticipant {
+    pub fn new(resource: ResourceId, replicas: Vec<ReplicaId>, profile: ParticipantProfile) -> Self {
         Self {
             resource,
-            habits,
-            link: Link::new(replicas, vec![resource]),
+            profile,
+            link: LeaderSession::new(replicas, vec![resource]),
             is_fresh: true,
         }
     }
 
     fn on_call(
         &mut self,
-        scene: &mut Scene<'_>,
+        context: &mut ActorContext<'_>,
         branch: BranchId,
-        lineage: Lineage,
+        cluster_id: ClusterId,
         deadline: UnixMillis,
     ) -> CallVote {
-        let known = scene.databases.lineage(self.resource);
-        let is_ahead = branch.gtid.began_at() > scene.wall.plus(CLOCK_SKEW_MS_MAX);
-        if known != Some(lineage)
+        let known = context.databases.cluster_id(self.resource);
+        let is_ahead = branch.gtid.began_at() > context.wall.plus(MAX_CLOCK_SKEW_MS);
+        if known != Some(cluster_id)
             || is_ahead
-            || scene.wall >= deadline
-            || scene.happens(self.habits.abort_ppm)
+            || context.wall >= deadline
+            || context.happens(self.profile.abort_ppm)
         {
             return CallVote::Abort;
         }
-        if scene.happens(self.habits.read_only_ppm) {
+        if context.happens(self.profile.read_only_ppm) {
             return CallVote::ReadOnly;
         }
-        scene.databases.prepare(self.resource, branch, lineage, deadline);
+        context
+            .databases
+            .prepare(self.resource, branch, cluster_id, deadline);
         let BranchId { call, execution, .. } = branch;
-        CallVote::Commit(NamedBranch {
+        CallVote::Commit(BranchRef {
             call,
             execution,
             resource: self.resource,
@@ -91,17 +96,17 @@ impl Participant {
         })
     }
 
-    fn inquire(&mut self, scene: &mut Scene<'_>) {
+    fn inquire(&mut self, context: &mut ActorContext<'_>) {
         let Some(session) = self.link.ready() else { return };
-        for (branch, row) in scene.databases.in_doubt(self.resource) {
-            if self.is_fresh || scene.wall >= row.deadline {
-                let (resource, lineage, deadline) = (self.resource, row.lineage, row.deadline);
-                scene.ask(
+        for (branch, row) in context.databases.in_doubt(self.resource) {
+            if self.is_fresh || context.wall >= row.deadline {
+                let (resource, cluster_id, deadline) = (self.resource, row.cluster_id, row.deadline);
+                context.send_request(
                     session,
-                    Request::Inquire {
+                    SessionRequest::Inquire {
                         branch,
                         resource,
-                        lineage,
+                        cluster_id,
                         deadline,
                     },
                 );
@@ -110,23 +115,29 @@ impl Participant {
         self.is_fresh = false;
     }
 
-    fn prove(&self, scene: &mut Scene<'_>, session: SessionId, question: u64, gtids: &[Gtid]) {
+    fn prove(&self, context: &mut ActorContext<'_>, session: SessionId, query_id: u64, gtids: &[Gtid]) {
         let resource = self.resource;
-        for branch in scene.databases.branches(resource) {
-            let is_committed = scene.databases.state(resource, branch) == Some(RowState::Committed);
+        for branch in context.databases.branches(resource) {
+            let is_committed = context.databases.state(resource, branch) == Some(RowState::Committed);
             if is_committed && gtids.contains(&branch.gtid) {
-                scene.ask(session, Request::Acknowledge { branch, resource });
+                context.send_request(session, SessionRequest::Acknowledge { branch, resource });
             }
         }
-        scene.ask(session, Request::Proved { resource, question });
+        context.send_request(session, SessionRequest::Proved { resource, query_id });
     }
 
-    fn on_outcome(&mut self, scene: &mut Scene<'_>, session: SessionId, branch: BranchId, outcome: Outcome) {
-        scene.databases.finish(self.resource, branch, outcome);
-        if outcome == Outcome::Committed && !scene.happens(self.habits.forget_ppm) {
-            scene.ask(
+    fn on_outcome(
+        &mut self,
+        context: &mut ActorContext<'_>,
+        session: SessionId,
+        branch: BranchId,
+        outcome: Outcome,
+    ) {
+        context.databases.finish(self.resource, branch, outcome);
+        if outcome == Outcome::Committed && !context.happens(self.profile.forget_ppm) {
+            context.send_request(
                 session,
-                Request::Acknowledge {
+                SessionRequest::Acknowledge {
                     branch,
                     resource: self.resource,
                 },
@@ -135,59 +146,60 @@ impl Participant {
     }
 }
 
-impl Actor for Participant {
-    fn on_start(&mut self, scene: &mut Scene<'_>) {
+impl Actor for ScriptedParticipant {
+    fn on_start(&mut self, context: &mut ActorContext<'_>) {
         self.is_fresh = true;
-        self.link.start(scene);
-        scene.wake_after(INQUIRY_US, LOOK);
+        self.link.start(context);
+        context.wake_after(INQUIRY_US, POLL);
     }
 
-    fn on_response(&mut self, scene: &mut Scene<'_>, session: SessionId, response: Response) {
-        match self.link.on_response(scene, session, response) {
-            Heard::Attached(_) => self.inquire(scene),
-            Heard::Response(Response::Deliver { branch, outcome, .. }) => {
-                self.on_outcome(scene, session, branch, outcome);
+    fn on_response(&mut self, context: &mut ActorContext<'_>, session: SessionId, response: SessionResponse) {
+        match self.link.on_response(context, session, response) {
+            LeaderSessionEvent::Attached(_) => self.inquire(context),
+            LeaderSessionEvent::Response(SessionResponse::Deliver { branch, outcome, .. }) => {
+                self.on_outcome(context, session, branch, outcome);
             }
-            Heard::Response(Response::Answered { branch, answer }) => match answer {
-                Answer::Committed => self.on_outcome(scene, session, branch, Outcome::Committed),
-                Answer::Aborted => self.on_outcome(scene, session, branch, Outcome::Aborted),
-                Answer::Undecided => {}
+            LeaderSessionEvent::Response(SessionResponse::InquiryResponse { branch, result }) => match result
+            {
+                InquiryResult::Committed => self.on_outcome(context, session, branch, Outcome::Committed),
+                InquiryResult::Aborted => self.on_outcome(context, session, branch, Outcome::Aborted),
+                InquiryResult::Undecided => {}
             },
-            Heard::Response(Response::Prove { question, gtids, .. }) => {
-                self.prove(scene, session, question, &gtids);
+            LeaderSessionEvent::Response(SessionResponse::Prove { query_id, gtids, .. }) => {
+                self.prove(context, session, query_id, &gtids);
             }
-            Heard::Response(_) | Heard::Nothing => {}
+            LeaderSessionEvent::Response(_) | LeaderSessionEvent::Nothing => {}
         }
     }
 
-    fn on_session_lost(&mut self, scene: &mut Scene<'_>, session: SessionId) {
-        self.link.on_lost(scene, session);
+    fn on_session_lost(&mut self, context: &mut ActorContext<'_>, session: SessionId) {
+        self.link.on_lost(context, session);
     }
 
-    fn on_speech(&mut self, scene: &mut Scene<'_>, from: ActorId, speech: Speech) {
-        if let Speech::Call {
+    fn on_message(&mut self, context: &mut ActorContext<'_>, from: ActorId, message: ActorMessage) {
+        if let ActorMessage::Call {
             gtid,
             call,
             deadline,
-            lineage,
-        } = speech
+            cluster_id,
+        } = message
         {
             let branch = BranchId {
                 gtid,
                 call,
-                execution: ExecutionId(scene.random.next_u64()),
+                execution: ExecutionId(context.random.next_u64()),
             };
-            let vote = self.on_call(scene, branch, lineage, deadline);
-            scene.say(from, Speech::Reply { gtid, call, vote });
+            let vote = self.on_call(context, branch, cluster_id, deadline);
+            context.send(from, ActorMessage::Reply { gtid, call, vote });
         }
     }
 
-    fn on_wake(&mut self, scene: &mut Scene<'_>, token: u64) {
-        if token >= Link::TOKEN_FLOOR {
-            return self.link.on_wake(scene, token);
+    fn on_wake(&mut self, context: &mut ActorContext<'_>, token: u64) {
+        if token >= LeaderSession::TOKEN_FLOOR {
+            return self.link.on_wake(context, token);
         }
-        self.inquire(scene);
-        let pause = INQUIRY_US + scene.random.between(0, INQUIRY_US);
-        scene.wake_after(pause, LOOK);
+        self.inquire(context);
+        let pause = INQUIRY_US + context.random.between(0, INQUIRY_US);
+        context.wake_after(pause, POLL);
     }
 }

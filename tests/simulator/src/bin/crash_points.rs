@@ -1,38 +1,38 @@
-//! `crash_points`: stops a machine at every operation of its log's disk, or of the disk under its redb file, and
-//! damages a log at every kind of place.
+//! `crash_points`: crashes a machine at every operation on its log's disk or on the disk of its redb file,
+//! and corrupts a log at every kind of site.
 //!
-//! Exit code 1 if a case failed, each with the line that replays it.
+//! Exits with code 1 if a case fails, and prints a replay command for each failed case.
 
 use clap::Parser;
 use std::process::ExitCode;
 use std::time::Instant;
-use synod_simulator::exhaustive::{Case, crashes, damages, reference, second_crashes, sweep};
+use synod_simulator::crash_points::{CrashCase, baseline, corruptions, crashes, second_crashes, sweep};
 use synod_simulator::plan::seed::commit;
 
-/// Every crash point of a scripted run, and every kind of damage to a log.
+/// Tests every crash point of a scripted run, and every kind of log corruption.
 #[derive(Debug, Parser)]
 #[command(name = "crash_points")]
-struct Arguments {
-    /// Run only this case: a failure prints the whole command.
-    #[arg(long, value_parser = |text: &str| serde_json::from_str::<Case>(text))]
-    only: Option<Case>,
-    /// How many variants of the script are run.
+struct CrashPointsArgs {
+    /// Run only this case; a failure prints the full command.
+    #[arg(long, value_parser = |text: &str| serde_json::from_str::<CrashCase>(text))]
+    only: Option<CrashCase>,
+    /// Number of script variants to run.
     #[arg(long, default_value_t = 3)]
     variants: u8,
-    /// Run only every Nth crash point, and every fifth damaged place, for a quick look. N is odd, or some of the four
-    /// images of a crash would never come up.
+    /// Run only every Nth crash point and at least every fifth corruption site, for a quick check. N must be
+    /// odd, or some of the four crash images are never tested.
     #[arg(long, default_value_t = 1)]
     every: usize,
 }
 
-/// One in so many first crashes is followed by second ones.
+/// One in this many first crashes is followed by second crashes.
 const SECOND_EVERY: usize = 49;
 
 fn main() -> ExitCode {
-    let arguments = Arguments::parse();
+    let arguments = CrashPointsArgs::parse();
     let began_at = Instant::now();
     let mut failed = Vec::new();
-    let mut play = |what: &str, cases: &[Case]| {
+    let mut play = |what: &str, cases: &[CrashCase]| {
         let mut swept = sweep(cases);
         println!(
             "{:>6.1} s  {:>6} {what}, {} failed",
@@ -47,31 +47,31 @@ fn main() -> ExitCode {
         play("case", &[case]);
     } else {
         for variant in 0..arguments.variants {
-            let reference = match reference(variant) {
+            let reference = match baseline(variant) {
                 Ok(reference) => reference,
                 Err(violation) => {
-                    println!("variant {variant} fails with nothing done to it: {violation}");
+                    println!("variant {variant} fails without an injected crash: {violation}");
                     return ExitCode::FAILURE;
                 }
             };
             println!(
-                "variant {variant}, operations of each disk: {:?}",
+                "variant {variant}, operations per disk: {:?}",
                 reference.operation_counts
             );
             let all = crashes(&reference);
-            let some: Vec<Case> = all.into_iter().step_by(arguments.every.max(1)).collect();
+            let some: Vec<CrashCase> = all.into_iter().step_by(arguments.every.max(1)).collect();
             let passed = play("crash points", &some);
             play(
-                "second crashes, during the repair",
+                "second crashes during recovery",
                 &second_crashes(&passed, SECOND_EVERY),
             );
-            let places = damages(&reference).into_iter();
-            let some: Vec<Case> = places.step_by(arguments.every.clamp(1, 5)).collect();
-            play("damaged places", &some);
+            let all_sites = corruptions(&reference).into_iter();
+            let some: Vec<CrashCase> = all_sites.step_by(arguments.every.clamp(1, 5)).collect();
+            play("corruption sites", &some);
         }
     }
     for (case, text) in &failed {
-        let case = serde_json::to_string(case).expect("a case has a form");
+        let case = serde_json::to_string(case).expect("a case is serializable");
         let commit = commit().unwrap_or_default();
         println!("{text}\ncargo run --profile test --bin crash_points -- --only '{case}' # commit {commit}");
     }

@@ -1,8 +1,8 @@
-//! `cargo sim`: seeded runs of whole clusters in virtual time, on all cores.
+//! `cargo sim`: deterministic simulation of whole clusters in virtual time, on all cores.
 //!
-//! A run that fails leaves its plan as a file, and one line on standard output that replays it. Figures go to standard
-//! output, progress to standard error. Exit code 0: nothing was found. 1: something was, or a point that so many seeds
-//! have to reach was not. 2: the command line or a plan cannot be used.
+//! A failed run saves its plan to a file and prints a replay command on standard output. Statistics go to
+//! standard output, progress to standard error. Exit code 0: no violation. 1: a violation, or a coverage
+//! point that this many seeds must reach was missed. 2: invalid command line or plan.
 
 use clap::Parser;
 use std::path::PathBuf;
@@ -11,62 +11,63 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use synod_simulator::checkers::Violation;
 use synod_simulator::plan::Plan;
-use synod_simulator::plan::figures::Figures;
-use synod_simulator::plan::play::run;
+use synod_simulator::plan::runner::run;
 use synod_simulator::plan::seed::{commit, parse_seed, replay_line};
 use synod_simulator::plan::shrink::shrink;
-use synod_simulator::threads::{core_count, count_up};
-use synod_simulator::trace::Detail;
+use synod_simulator::plan::stats::SimStats;
+use synod_simulator::threads::{core_count, parallel_map};
+use synod_simulator::trace::TraceDetail;
 
-/// The longest time that shrinking one plan may take: a long run takes seconds.
-const SHRINK_TIME_MAX: Duration = Duration::from_secs(90);
+/// Time limit for shrinking one plan; a long run takes seconds.
+const MAX_SHRINK_TIME: Duration = Duration::from_secs(90);
 
-/// A hunt ends after so many failures.
-const FAILURES_MAX: usize = 10;
+/// A search stops after this many failures.
+const MAX_FAILURES: usize = 10;
 
-/// How many failures of one hunt are shrunk; most are the same bug.
-const SHRUNK_COUNT_MAX: usize = 2;
+/// Maximum number of failures to shrink per search; most are the same bug.
+const MAX_SHRUNK: usize = 2;
 
-/// Where plans of failures are written.
+/// Directory for the plans of failed runs.
 const PLANS: &str = "target/sim";
 
-/// Seeded runs of whole clusters in virtual time.
+/// Deterministic simulation of whole clusters in virtual time.
 #[derive(Debug, Parser)]
 #[command(name = "cargo sim", bin_name = "cargo sim")]
-struct Arguments {
-    /// The seed, or the first of several: a number, or a commit hash (its first 16 hexadecimal digits count).
+struct SimArgs {
+    /// The seed, or the first of several: a number or a commit hash (its first 16 hexadecimal digits are
+    /// used).
     #[arg(long, value_name = "N|HASH", value_parser = parse_seed)]
     seed: Option<u64>,
-    /// How many seeds, from --seed on, or from 1.
+    /// Number of seeds to run, starting at --seed or at 1.
     #[arg(long, value_name = "N", conflicts_with_all = ["minutes", "plan"])]
     seeds: Option<u64>,
-    /// Run seeds for so many minutes, from --seed on, or from a random one.
+    /// Run seeds for N minutes, starting at --seed or at a random seed.
     #[arg(long, value_name = "N", conflicts_with = "plan")]
     minutes: Option<u64>,
-    /// Run this plan instead of what a seed draws.
+    /// Run this plan instead of generating one from a seed.
     #[arg(long, value_name = "FILE", conflicts_with = "seed")]
     plan: Option<PathBuf>,
-    /// Shrink the plans of failures, as far as they still fail.
+    /// Shrink the plans of failed runs for as long as they still fail.
     #[arg(long)]
     shrink: bool,
-    /// How many of the last events of a single run are shown, whether or not it fails.
+    /// Print the last N events of a single run, whether or not it fails.
     #[arg(long, value_name = "N", default_value_t = 0)]
     trace: usize,
 }
 
-/// The figures and the failures of a set of runs.
-type Caught = (Figures, Vec<(Plan, Violation)>);
+/// Statistics and failures of a set of runs.
+type SearchResults = (SimStats, Vec<(Plan, Violation)>);
 
 fn main() -> ExitCode {
-    let arguments = Arguments::parse();
-    // Panics of other threads are findings, and are shown as such.
+    let arguments = SimArgs::parse();
+    // Panics on other threads are reported as violations.
     let show = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         if std::thread::current().name() == Some("main") {
             show(panic);
         }
     }));
-    let (figures, failures) = match (&arguments.plan, arguments.seed) {
+    let (stats, failures) = match (&arguments.plan, arguments.seed) {
         (Some(file), _) => {
             let text = std::fs::read_to_string(file).map_err(|error| error.to_string());
             match text.and_then(|text| Plan::parse(&text).map_err(|error| error.to_string())) {
@@ -78,26 +79,26 @@ fn main() -> ExitCode {
             }
         }
         (None, Some(seed)) if arguments.seeds.is_none() && arguments.minutes.is_none() => {
-            run_one(&Plan::of_seed(seed), arguments.trace)
+            run_one(&Plan::from_seed(seed), arguments.trace)
         }
-        _ => hunt(&arguments),
+        _ => search_seeds(&arguments),
     };
-    print!("{}", figures.to_text());
-    let gaps = figures.gaps();
+    print!("{}", stats.to_text());
+    let gaps = stats.coverage_gaps();
     gaps.iter().for_each(|gap| eprintln!("{gap}"));
     let is_good = failures.is_empty() && gaps.is_empty();
-    for (place, (plan, failure)) in failures.iter().enumerate() {
-        let is_shrunk = arguments.shrink && place < SHRUNK_COUNT_MAX;
+    for (index, (plan, failure)) in failures.iter().enumerate() {
+        let is_shrunk = arguments.shrink && index < MAX_SHRUNK;
         report(&arguments, plan.clone(), failure, is_shrunk);
     }
     ExitCode::from(u8::from(!is_good))
 }
 
-/// One run in full detail.
-fn run_one(plan: &Plan, event_count: usize) -> Caught {
+/// Runs one plan with detailed output.
+fn run_one(plan: &Plan, event_count: usize) -> SearchResults {
     let detail = match event_count {
-        0 => Detail::Hash,
-        _ => Detail::Lines,
+        0 => TraceDetail::Hash,
+        _ => TraceDetail::Lines,
     };
     let ending = run(plan, detail);
     if let Some(world) = &ending.world {
@@ -109,61 +110,61 @@ fn run_one(plan: &Plan, event_count: usize) -> Caught {
             eprintln!("replica {id}: {status:?}");
         }
     }
-    let mut figures = Figures::default();
-    figures.add(plan, &ending);
+    let mut stats = SimStats::default();
+    stats.add(plan, &ending);
     let failure = ending.result.err().map(|failure| (plan.clone(), failure));
-    (figures, failure.into_iter().collect())
+    (stats, failure.into_iter().collect())
 }
 
-fn hunt(arguments: &Arguments) -> Caught {
+fn search_seeds(arguments: &SimArgs) -> SearchResults {
     let first = match (arguments.seed, arguments.minutes) {
         (Some(seed), _) => seed,
         (None, None) => 1,
-        (None, Some(_)) => getrandom::u64().expect("the system has random numbers"),
+        (None, Some(_)) => getrandom::u64().expect("cannot obtain a random seed from the operating system"),
     };
-    eprintln!("from seed {first} on");
+    eprintln!("starting at seed {first}");
     let began_at = Instant::now();
     let length = arguments.minutes.map(|minutes| Duration::from_secs(60 * minutes));
     let count = match length {
         None => arguments.seeds.unwrap_or(200),
         Some(_) => u64::MAX,
     };
-    let caught: Mutex<(Caught, Instant)> = Mutex::new((Caught::default(), began_at));
+    let caught: Mutex<(SearchResults, Instant)> = Mutex::new((SearchResults::default(), began_at));
     let work = |number: u64| {
-        let look = || caught.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock_caught = || caught.lock().unwrap_or_else(PoisonError::into_inner);
         let is_over = number >= count
             || length.is_some_and(|length| began_at.elapsed() >= length)
-            || look().0.1.len() >= FAILURES_MAX;
+            || lock_caught().0.1.len() >= MAX_FAILURES;
         if is_over {
             return None;
         }
         let seed = first.wrapping_add(number);
-        let plan = Plan::of_seed(seed);
-        let ending = run(&plan, Detail::Hash);
-        let mut caught = look();
-        let ((figures, failures), told_at) = &mut *caught;
-        figures.add(&plan, &ending);
+        let plan = Plan::from_seed(seed);
+        let ending = run(&plan, TraceDetail::Hash);
+        let mut caught = lock_caught();
+        let ((stats, failures), reported_at) = &mut *caught;
+        stats.add(&plan, &ending);
         if let Err(failure) = ending.result {
-            // At once: nobody needs to wait for the end of a long hunt.
+            // Report immediately instead of at the end of a long search.
             eprintln!("seed {seed}: {}", failure.0);
             failures.push((plan, failure));
         }
-        if told_at.elapsed() > Duration::from_secs(5) {
-            *told_at = Instant::now();
-            eprintln!("{:>6} s  {}", began_at.elapsed().as_secs(), figures.progress());
+        if reported_at.elapsed() > Duration::from_secs(5) {
+            *reported_at = Instant::now();
+            eprintln!("{:>6} s  {}", began_at.elapsed().as_secs(), stats.progress());
         }
         Some(())
     };
-    count_up(core_count(), work);
-    let ((figures, mut failures), _) = caught.into_inner().unwrap_or_else(PoisonError::into_inner);
-    // The quickest to replay comes first.
-    failures.sort_by_key(|(plan, _)| plan.draw.faults_us);
-    (figures, failures)
+    parallel_map(core_count(), work);
+    let ((stats, mut failures), _) = caught.into_inner().unwrap_or_else(PoisonError::into_inner);
+    // Put the failure that is fastest to replay first.
+    failures.sort_by_key(|(plan, _)| plan.spec.faults_us);
+    (stats, failures)
 }
 
-/// Says how to replay a failure, and writes its plan; a smaller one, too, if that is asked for.
-fn report(arguments: &Arguments, mut plan: Plan, failure: &Violation, is_shrunk: bool) {
-    let seed = plan.draw.setup.seed;
+/// Prints the replay command for a failure and saves its plan, plus a shrunk plan if requested.
+fn report(arguments: &SimArgs, mut plan: Plan, failure: &Violation, is_shrunk: bool) {
+    let seed = plan.spec.setup.seed;
     println!("\n{}", failure.0);
     plan.commit = commit().or(plan.commit);
     plan.violation = Some(failure.0.clone());
@@ -177,18 +178,20 @@ fn report(arguments: &Arguments, mut plan: Plan, failure: &Violation, is_shrunk:
     if !is_shrunk {
         return;
     }
-    eprintln!("shrinking, for up to {} s", SHRINK_TIME_MAX.as_secs());
+    eprintln!("shrinking for up to {} s", MAX_SHRINK_TIME.as_secs());
     let began_at = Instant::now();
     let fails = |plan: &Plan| {
-        let is_in_time = began_at.elapsed() < SHRINK_TIME_MAX;
-        is_in_time.then(|| run(plan, Detail::Hash).result.err()).flatten()
+        let is_in_time = began_at.elapsed() < MAX_SHRINK_TIME;
+        is_in_time
+            .then(|| run(plan, TraceDetail::Hash).result.err())
+            .flatten()
     };
-    // On another thread, so that expected panics are not shown.
-    let mut shrunk = count_up(1, |number| {
+    // Run on another thread so that expected panics are not printed.
+    let mut shrunk = parallel_map(1, |number| {
         (number == 0).then(|| shrink(plan.clone(), failure.clone(), fails))
     });
     let (mut plan, failure) = shrunk.remove(0);
-    plan.about = format!("seed {seed}, shrunk");
+    plan.description = format!("seed {seed}, shrunk");
     plan.violation = Some(failure.0);
     write(&format!("seed-{seed}.shrunk.plan"), &plan);
 }
@@ -200,7 +203,7 @@ fn write(name: &str, plan: &Plan) {
         Ok(()) => println!(
             "cargo sim --plan {} # {} faults",
             file.display(),
-            plan.draw.plan.len()
+            plan.spec.schedule.len()
         ),
         Err(error) => eprintln!("{}: {error}", file.display()),
     }

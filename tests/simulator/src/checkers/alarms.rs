@@ -1,30 +1,31 @@
-//! The core's own alarms. The core raises them where only a broken disk or another program can be the cause, and
-//! refuses the input: so the other checkers may find nothing wrong. In a simulated cluster every replica runs the same
-//! program, and the simulator knows what disks lose: there, an alarm is a bug.
+//! Checks the core's own alarms. The core raises them when only a broken disk or a different binary can be
+//! the cause, and rejects the input, so the other checkers may see nothing wrong. In a simulated cluster
+//! every replica runs the same code and the simulator knows what disks lose, so any alarm is a bug.
 
-use super::{Check, require};
-use crate::host::Output;
+use super::{CheckKind, require};
+use crate::host::HostOutput;
 use synod_coordinator_core::effects::Notice;
-use synod_coordinator_core::replica::Ignored;
+use synod_coordinator_core::replica::IgnoreReason;
 use synod_proto::ids::ReplicaId;
 
-/// The reasons for which no leader of a simulated cluster steps down.
+/// Step-down reasons that must never occur in a simulated cluster.
 const FORBIDDEN: [&str; 2] = [
     "a decided entry cannot be applied",
-    "its own acceptor is bound to another ballot or value",
+    "the local acceptor is bound to another ballot or value",
 ];
 
-/// Checks a turn, and the inputs that the replica ignored in it.
+/// Checks one turn of a replica and the inputs that it ignored.
 ///
 /// # Errors
-/// The replica met a second value for a slot (P2c, L1), or decided what it cannot read (A8), or stepped down for
-/// either, or was sent what no replica that follows the protocol sends.
-pub(super) fn after_turn(id: ReplicaId, output: &Output, ignored: &[Ignored]) -> Check {
-    require(!ignored.contains(&Ignored::Malformed), || {
-        format!("replica {id} was sent what no replica sends")
+///
+/// Fails if the replica saw a second value for a slot (P2c, L1), decided an entry that it cannot decode (A8),
+/// stepped down for either reason, or received a message that no correct replica sends.
+pub(super) fn after_turn(id: ReplicaId, output: &HostOutput, ignored: &[IgnoreReason]) -> CheckKind {
+    require(!ignored.contains(&IgnoreReason::Malformed), || {
+        format!("replica {id} received a malformed message")
     })?;
     let is_alarm = |notice: &&Notice| match notice {
-        Notice::Conflict { .. } | Notice::CannotApply { .. } | Notice::PeerDiffers { .. } => true,
+        Notice::Conflict { .. } | Notice::CannotApply { .. } | Notice::PeerDiverged { .. } => true,
         Notice::SteppedDown { reason } => FORBIDDEN.contains(reason),
         _ => false,
     };

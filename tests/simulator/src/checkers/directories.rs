@@ -1,81 +1,92 @@
-//! L10: a directory that has lost votes, or replaces another one that has voted, takes no part, and is told so.
+//! L10: a data directory that has lost votes, or that replaces one that has voted, must not participate, and
+//! must be notified of its rejection.
 //!
-//! The fault that makes a directory lose something tells this checker whether the directory must be refused, since only
-//! the fault knows what was lost: see the module `known` of the world. The checker then watches the directory for the
-//! rest of the run, and so also finds one that is refused in one start and votes in another.
+//! Only the fault that causes a loss knows what was lost, so it informs this checker whether the directory
+//! must be rejected; see the world's `survivable_loss` module. The checker then watches the directory for the
+//! rest of the run, and therefore also detects one that is rejected after one start and votes after another.
 
-use super::{Check, Violation, require};
-use crate::host::{Host, Output};
+use super::{CheckKind, Violation, require};
+use crate::host::{Host, HostOutput};
 use std::collections::BTreeMap;
-use synod_coordinator_core::paxos::members::Members;
-use synod_coordinator_core::paxos::{Message, Slot};
-use synod_coordinator_core::replica::Admission;
+use synod_coordinator_core::paxos::members::Membership;
+use synod_coordinator_core::paxos::{PeerMessage, Slot};
+use synod_coordinator_core::replica::AdmissionState;
 use synod_proto::ids::{Incarnation, ReplicaId};
 
-/// Watches which directories take part.
+/// Checks which data directories participate in the protocol.
 #[derive(Debug, Default)]
 pub struct DirectoryChecker {
-    /// The directory on which each replica takes part: the first that did, or the last that the log admitted.
+    /// The incarnation with which each replica may participate: the first that did, or the last that the log
+    /// admitted.
     expected: BTreeMap<ReplicaId, Incarnation>,
-    /// Where each directory was first admitted: one that is added again before it knows of its removal forgot nothing.
+    /// The slot at which each incarnation was first admitted. One that is re-added before it learns of its
+    /// removal has lost nothing.
     admitted_at: BTreeMap<(ReplicaId, Incarnation), Slot>,
     members_at: Slot,
-    /// What each directory went by after its replica's last turn.
-    went_by: BTreeMap<ReplicaId, Incarnation>,
-    /// Directories that hold less than they acknowledged, if enough peers know it, and what happened to them.
+    /// The effective incarnation of each replica after its last turn.
+    last_incarnation: BTreeMap<ReplicaId, Incarnation>,
+    /// Data directories that hold less than they acknowledged, where enough peers can detect it, with the
+    /// cause.
     lost: BTreeMap<(ReplicaId, Incarnation), &'static str>,
-    /// Some directory has lost more than L10 promises to survive.
-    has_forgotten: bool,
+    /// Whether some data directory has lost more than L10 guarantees to survive.
+    has_undetectable_loss: bool,
 }
 
 impl DirectoryChecker {
-    /// The directory holds less from now on than was acknowledged for it, and too few peers take it for whole. `what`
-    /// happened to it.
+    /// Records that a data directory now holds less than it acknowledged, and that too few peers consider it
+    /// intact. `what` describes the cause.
     pub fn on_lost(&mut self, id: ReplicaId, incarnation: Incarnation, what: &'static str) {
         self.lost.insert((id, incarnation), what);
     }
 
-    /// Too few peers know any more that the directory lost something: it need not be refused.
-    pub fn on_forgotten(&mut self, id: ReplicaId, incarnation: Incarnation) {
+    /// Records that too few peers can still detect the directory's loss, so that it need not be rejected.
+    pub fn on_undetectable_loss(&mut self, id: ReplicaId, incarnation: Incarnation) {
         self.lost.remove(&(id, incarnation));
-        self.has_forgotten = true;
+        self.has_undetectable_loss = true;
     }
 
-    /// Whether votes may have been given twice in this run, and nobody could know.
-    pub fn has_forgotten(&self) -> bool {
-        self.has_forgotten
+    /// Returns whether this run may contain double votes that no replica could detect.
+    pub fn has_undetectable_loss(&self) -> bool {
+        self.has_undetectable_loss
     }
 
-    /// What happened to a directory that must not take part.
-    pub fn what(&self, id: ReplicaId, incarnation: Incarnation) -> Option<&'static str> {
+    /// Returns the cause of the loss if this data directory must not participate.
+    pub fn loss_cause(&self, id: ReplicaId, incarnation: Incarnation) -> Option<&'static str> {
         self.lost.get(&(id, incarnation)).copied()
     }
 
-    /// Looks at a turn.
+    /// Checks one turn of a replica.
     ///
     /// # Errors
-    /// A replica stands, votes or confirms a leader on a directory on which it must not, or was admitted with it; or
-    /// before it has applied the slot that readmits it.
-    pub fn after_turn(&mut self, host: &Host, output: &Output, members: &Members) -> Check {
-        // Once it was refused, a directory goes by another incarnation: it may take part under that one, if at all.
-        let (id, incarnation) = (host.id(), host.store.goes_by());
-        if let (Some(what), Some(replica)) = (self.what(id, incarnation), host.replica()) {
-            let is_admitted = replica.status().admission == Admission::Admitted;
+    ///
+    /// Fails if a replica runs for election, votes or confirms a leader with a data directory that must not
+    /// participate, is admitted with such a directory, or is admitted before it has applied the slot that
+    /// readmits it.
+    pub fn after_turn(&mut self, host: &Host, output: &HostOutput, members: &Membership) -> CheckKind {
+        // A rejected data directory takes a new incarnation, and can participate only under that one.
+        let (id, incarnation) = (host.id(), host.store.effective_incarnation());
+        if let (Some(what), Some(replica)) = (self.loss_cause(id, incarnation), host.replica()) {
+            let is_admitted = replica.status().admission == AdmissionState::Admitted;
             require(!is_admitted, || {
-                format!("replica {id} was admitted, though its directory {incarnation} was {what}")
+                format!("replica {id} was admitted although its data directory {incarnation} was {what}")
             })?;
         }
-        // What the replica sends now may have waited for the write that gave the directory another incarnation.
-        let went_by = self.went_by.insert(id, incarnation).unwrap_or(incarnation);
+        // Messages sent now may have been gated on the write that changed the incarnation.
+        let last_incarnation = self
+            .last_incarnation
+            .insert(id, incarnation)
+            .unwrap_or(incarnation);
         self.follow(members);
         let admitted_at = self.admitted_at.get(&(id, incarnation));
         if let (Some(admitted_at), Some(replica)) = (admitted_at, host.replica()) {
-            // Before that slot the replica counts by the old members, and hears processes that the log has replaced.
+            // Before that slot, the replica uses the old membership and accepts processes that the log has
+            // replaced.
             let status = replica.status();
-            let is_early = status.admission == Admission::Admitted && status.applied_up_to < *admitted_at;
+            let is_early =
+                status.admission == AdmissionState::Admitted && status.applied_up_to < *admitted_at;
             require(!is_early, || {
                 format!(
-                    "replica {id} was admitted at slot {}, and slot {admitted_at} readmits it",
+                    "replica {id} was admitted at slot {}, but is readmitted only by slot {admitted_at}",
                     status.applied_up_to
                 )
             })?;
@@ -84,22 +95,23 @@ impl DirectoryChecker {
             .envelopes
             .iter()
             .map(|one| &one.message)
-            .find(|one| is_part(one))
+            .find(|one| requires_admission(one))
         else {
             return Ok(());
         };
         let expected = *self.expected.entry(id).or_insert(incarnation);
-        require([went_by, incarnation].contains(&expected), || {
-            format!("replica {id} takes part on directory {incarnation}, and not on {expected}: {part:?}")
+        require([last_incarnation, incarnation].contains(&expected), || {
+            format!("replica {id} participates with incarnation {incarnation}, expected {expected}: {part:?}")
         })?;
-        self.what(id, incarnation).map_or(Ok(()), |what| {
+        self.loss_cause(id, incarnation).map_or(Ok(()), |what| {
             Err(Violation(format!(
-                "replica {id} takes part on directory {incarnation}, though it was {what}: {part:?}"
+                "replica {id} participates with incarnation {incarnation} although it was {what}: \
+                 {part:?}"
             )))
         })
     }
 
-    fn follow(&mut self, members: &Members) {
+    fn follow(&mut self, members: &Membership) {
         if std::mem::replace(&mut self.members_at, members.changed_at()) == members.changed_at() {
             return;
         }
@@ -107,51 +119,56 @@ impl DirectoryChecker {
             if let Some(member) = members.admitted(*id) {
                 let directory = (*id, member.incarnation);
                 self.admitted_at.entry(directory).or_insert(member.since);
-                // Already now, since the replica's first vote may be for its own removal.
+                // Update this now, since the replica's first vote may be for its own removal.
                 self.expected.insert(*id, member.incarnation);
             }
         }
     }
 
-    /// In a healed world, every directory that must be refused was refused, if its process runs. It is not enough that
-    /// the replica waits for ever: nobody would learn that the directory must be given up.
-    pub fn check_refused<'a>(&self, hosts: impl IntoIterator<Item = &'a Host>) -> Check {
+    /// Checks that in a healed world every running data directory that must be rejected has been. Waiting
+    /// forever is not enough, since the operator would never learn that the directory must be replaced.
+    pub fn check_rejected<'a>(&self, hosts: impl IntoIterator<Item = &'a Host>) -> CheckKind {
         hosts.into_iter().try_for_each(|host| {
-            let what = self.what(host.id(), host.store.goes_by());
+            let what = self.loss_cause(host.id(), host.store.effective_incarnation());
             let admission = host.replica().map(|replica| replica.status().admission);
-            let is_missed =
-                what.is_some() && matches!(admission, Some(Admission::Admitted | Admission::Pending { .. }));
+            let is_missed = what.is_some()
+                && matches!(
+                    admission,
+                    Some(AdmissionState::Admitted | AdmissionState::Pending { .. })
+                );
             require(!is_missed, || {
                 format!(
-                    "replica {} was not refused, though its directory was {what:?}; it is {admission:?}",
+                    "replica {} was not rejected although its data directory was {what:?}; it is \
+                     {admission:?}",
                     host.id()
                 )
             })
         })
     }
 
-    /// In a healed world: no directory that lost nothing was refused. Its replica would follow and learn, and nobody
-    /// would notice that it never votes again.
-    pub fn check_whole<'a>(whole: impl IntoIterator<Item = &'a Host>) -> Check {
+    /// Checks that in a healed world no intact data directory is rejected. Its replica would keep following
+    /// and learning, so it would go unnoticed that it never votes again.
+    pub fn check_intact<'a>(whole: impl IntoIterator<Item = &'a Host>) -> CheckKind {
         whole.into_iter().try_for_each(|host| {
             let admission = host.replica().map(|replica| replica.status().admission);
-            require(!matches!(admission, Some(Admission::Refused { .. })), || {
-                format!("replica {} lost nothing, and is {admission:?}", host.id())
-            })
+            require(
+                !matches!(admission, Some(AdmissionState::Rejected { .. })),
+                || format!("replica {} lost no data, but is {admission:?}", host.id()),
+            )
         })
     }
 }
 
-/// Whether only an admitted replica may say this.
-pub(crate) fn is_part(message: &Message) -> bool {
+/// Returns whether only an admitted replica may send this message.
+pub(crate) fn requires_admission(message: &PeerMessage) -> bool {
     matches!(
         message,
-        Message::Prepare { .. }
-            | Message::Promise { .. }
-            | Message::Accept { .. }
-            | Message::Accepted { .. }
-            | Message::Heartbeat { .. }
-            | Message::HeartbeatAnswer { .. }
-            | Message::Recalled { .. }
+        PeerMessage::Prepare { .. }
+            | PeerMessage::Promise { .. }
+            | PeerMessage::Accept { .. }
+            | PeerMessage::Accepted { .. }
+            | PeerMessage::Heartbeat { .. }
+            | PeerMessage::HeartbeatResponse { .. }
+            | PeerMessage::RepairResponse { .. }
     )
 }

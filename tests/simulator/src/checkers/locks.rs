@@ -1,32 +1,33 @@
-//! Who holds which lock, by a second machine that reads the log.
+//! Checks lock ownership against an independent model that reads the replicated log.
 //!
-//! This is the coordinator's rule once more, on purpose and as simple as possible: a list of claims, searched from its
-//! beginning until nothing more can be granted. No tokens are made here, but those of a name must rise.
+//! The model deliberately reimplements the coordinator's rules as simply as possible: a list of claims,
+//! scanned from the start until nothing more can be granted. It generates no fencing tokens, but checks that
+//! those of each lock increase.
 
-use super::{Check, Violation, require};
+use super::{CheckKind, Violation, require};
 use std::collections::{BTreeMap, BTreeSet};
-use synod_coordinator_core::machine::locks::Locks;
-use synod_coordinator_core::machine::{Applied, Machine};
-use synod_proto::command::{Command, Decide, Guard};
+use synod_coordinator_core::state_machine::locks::LockTable;
+use synod_coordinator_core::state_machine::{ApplyResult, StateMachine};
+use synod_proto::command::{Command, Decide, RequiredLock};
 use synod_proto::ids::{ClaimId, FencingToken, Gtid, LeaseId, Version};
-use synod_proto::locks::{Change, Claim, Mode, Name};
+use synod_proto::locks::{LockClaim, LockCommand, LockMode, LockName};
 use synod_proto::session::Decision;
 
-type Id = (LeaseId, ClaimId);
+type ClaimKey = (LeaseId, ClaimId);
 
 #[derive(Clone, Debug)]
-struct Hold {
-    name: Name,
-    mode: Mode,
-    /// `None` once the claim is over.
-    owner: Option<Id>,
+struct ExpectedHolder {
+    name: LockName,
+    mode: LockMode,
+    /// `None` once the claim has ended.
+    owner: Option<ClaimKey>,
     token: Option<FencingToken>,
     pinned_by: BTreeSet<Gtid>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Lease {
-    /// `None` until the entry that made it is over.
+struct ModelLease {
+    /// `None` until the entry that created the lease has been fully applied.
     version: Option<Version>,
     has_delay: bool,
     is_over: bool,
@@ -34,21 +35,21 @@ struct Lease {
 
 #[derive(Debug, Default)]
 pub struct LockChecker {
-    leases: BTreeMap<LeaseId, Lease>,
-    waiting: Vec<Claim>,
-    holds: Vec<Hold>,
-    /// Claims that hold, or whose locks an operator has taken.
-    known: BTreeSet<Id>,
-    highest: BTreeMap<Name, FencingToken>,
+    leases: BTreeMap<LeaseId, ModelLease>,
+    waiting: Vec<LockClaim>,
+    holds: Vec<ExpectedHolder>,
+    /// Claims that hold their locks, or whose locks an operator has force-released.
+    known: BTreeSet<ClaimKey>,
+    highest: BTreeMap<LockName, FencingToken>,
 }
 
-fn may_join(mode: Mode, held: &[Mode]) -> bool {
+fn may_join(mode: LockMode, held: &[LockMode]) -> bool {
     match mode {
-        Mode::Exclusive => held.is_empty(),
-        Mode::Shared => held.iter().all(|one| *one == Mode::Shared),
-        Mode::Permit { of } => {
+        LockMode::Exclusive => held.is_empty(),
+        LockMode::Shared => held.iter().all(|one| *one == LockMode::Shared),
+        LockMode::Permit { of } => {
             let limits = held.iter().map(|one| match one {
-                Mode::Permit { of } => *of,
+                LockMode::Permit { of } => *of,
                 _ => 0,
             });
             held.len() < limits.chain([of]).min().unwrap_or(0) as usize
@@ -57,16 +58,22 @@ fn may_join(mode: Mode, held: &[Mode]) -> bool {
 }
 
 impl LockChecker {
-    /// Looks at an entry that the reference machine has applied.
+    /// Checks an entry that the reference state machine has applied.
     ///
     /// # Errors
-    /// The machine says something else of a lock than the log.
-    pub fn on_entry(&mut self, commands: Vec<Command>, applied: &[Applied], machine: &Machine) -> Check {
+    ///
+    /// Fails if the state machine and the model disagree about a lock.
+    pub fn on_entry(
+        &mut self,
+        commands: Vec<Command>,
+        applied: &[ApplyResult],
+        machine: &StateMachine,
+    ) -> CheckKind {
         let mut is_touched = false;
         for (command, applied) in commands.into_iter().zip(applied) {
             match command {
                 Command::Locks(change) => self.on_change(change),
-                // A new leader: ends of leases that an earlier one proposed count no more.
+                // A new leader: lease expirations proposed by a previous one no longer apply.
                 Command::Establish(_) => {}
                 Command::Delivered(gtids) if self.holds.iter().any(|hold| !hold.pinned_by.is_empty()) => {
                     for hold in &mut self.holds {
@@ -88,17 +95,17 @@ impl LockChecker {
         }
     }
 
-    fn on_change(&mut self, change: Change) {
+    fn on_change(&mut self, change: LockCommand) {
         match change {
-            Change::Grant(grant) => {
-                self.leases.entry(grant.lease).or_insert(Lease {
+            LockCommand::Grant(grant) => {
+                self.leases.entry(grant.lease).or_insert(ModelLease {
                     version: None,
                     has_delay: grant.lock_delay_ms > 0,
                     is_over: false,
                 });
             }
-            Change::End(lease) => self.end(lease),
-            Change::Expire(id, version) => {
+            LockCommand::Revoke(lease) => self.end(lease),
+            LockCommand::Expire(id, version) => {
                 let holds = self
                     .holds
                     .iter()
@@ -112,38 +119,38 @@ impl LockChecker {
                     _ => self.end(id),
                 }
             }
-            Change::Claim(claim) => {
+            LockCommand::Claim(claim) => {
                 let id = (claim.lease, claim.id);
-                let lives = self.leases.get(&claim.lease).is_some_and(|lease| !lease.is_over);
+                let is_live = self.leases.get(&claim.lease).is_some_and(|lease| !lease.is_over);
                 let is_repeated =
                     self.known.contains(&id) || self.waiting.iter().any(|one| (one.lease, one.id) == id);
-                if lives && !is_repeated {
+                if is_live && !is_repeated {
                     self.waiting.push(claim);
                     self.grant();
                     self.waiting.retain(|claim| claim.waits);
                 }
             }
-            Change::Release(lease, claim) => self.release((lease, claim)),
-            Change::ForceRelease(take) => {
+            LockCommand::Release(lease, claim) => self.release((lease, claim)),
+            LockCommand::ForceRelease(take) => {
                 let holds = self.holds.iter().filter(|hold| hold.name == take.name);
-                let owners: BTreeSet<Id> = holds.filter_map(|hold| hold.owner).collect();
+                let owners: BTreeSet<ClaimKey> = holds.filter_map(|hold| hold.owner).collect();
                 for owner in owners {
                     self.release(owner);
                     self.known.insert(owner);
                 }
             }
-            Change::Put(_) => {}
+            LockCommand::Put(_) => {}
         }
     }
 
     fn end(&mut self, lease: LeaseId) {
         self.leases.remove(&lease);
-        let claims: Vec<Id> = self.known.iter().filter(|id| id.0 == lease).copied().collect();
+        let claims: Vec<ClaimKey> = self.known.iter().filter(|id| id.0 == lease).copied().collect();
         claims.into_iter().for_each(|id| self.release(id));
         self.waiting.retain(|claim| claim.lease != lease);
     }
 
-    fn release(&mut self, id: Id) {
+    fn release(&mut self, id: ClaimKey) {
         self.known.remove(&id);
         self.waiting.retain(|claim| (claim.lease, claim.id) != id);
         for hold in self.holds.iter_mut().filter(|hold| hold.owner == Some(id)) {
@@ -151,10 +158,11 @@ impl LockChecker {
         }
     }
 
-    /// A transaction commits exactly if the locks that it requires are held, and then keeps them until it is delivered.
-    fn on_decided(&mut self, decide: &Decide, applied: &Applied) -> Check {
+    /// Checks that a transaction commits if and only if the locks that guard it are held. It then pins them
+    /// until it is delivered.
+    fn on_decided(&mut self, decide: &Decide, applied: &ApplyResult) -> CheckKind {
         let (gtid, guards) = (decide.gtid, &decide.guards);
-        let Applied::Outcome {
+        let ApplyResult::Outcome {
             decision,
             first: true,
             ..
@@ -163,21 +171,21 @@ impl LockChecker {
             return Ok(());
         };
         let leases = &self.leases;
-        let is_held = |hold: &Hold, guard: &Guard| {
-            let lives = hold
+        let is_held = |hold: &ExpectedHolder, guard: &RequiredLock| {
+            let is_live = hold
                 .owner
                 .is_some_and(|owner| leases.get(&owner.0).is_some_and(|lease| !lease.is_over));
-            lives && hold.name == guard.name && hold.token == Some(guard.token)
+            is_live && hold.name == guard.name && hold.token == Some(guard.token)
         };
         let holds = guards
             .iter()
             .all(|guard| self.holds.iter().any(|hold| is_held(hold, guard)));
         require(holds == (*decision == Decision::Committed), || {
-            format!("{gtid} required {guards:?}, which were held: {holds}; and its outcome is {decision:?}")
+            format!("{gtid} required {guards:?} (held: {holds}), but its outcome is {decision:?}")
         })?;
         if holds && !decide.branches().is_empty() {
             for hold in &mut self.holds {
-                let names = |guard: &Guard| hold.name == guard.name && hold.token == Some(guard.token);
+                let names = |guard: &RequiredLock| hold.name == guard.name && hold.token == Some(guard.token);
                 if guards.iter().any(names) {
                     hold.pinned_by.insert(gtid);
                 }
@@ -190,11 +198,11 @@ impl LockChecker {
         loop {
             self.holds
                 .retain(|hold| hold.owner.is_some() || !hold.pinned_by.is_empty());
-            let mut seen: BTreeSet<&Name> = BTreeSet::new();
+            let mut seen: BTreeSet<&LockName> = BTreeSet::new();
             let next = self.waiting.iter().position(|claim| {
                 let is_next = claim.names.iter().all(|name| {
                     let held = self.holds.iter().filter(|hold| hold.name == *name);
-                    let held: Vec<Mode> = held.map(|hold| hold.mode).collect();
+                    let held: Vec<LockMode> = held.map(|hold| hold.mode).collect();
                     !seen.contains(name) && may_join(claim.mode, &held)
                 });
                 seen.extend(&claim.names);
@@ -204,21 +212,22 @@ impl LockChecker {
             let claim = self.waiting.remove(next);
             let owner = (claim.lease, claim.id);
             self.known.insert(owner);
-            self.holds.extend(claim.names.into_iter().map(|name| Hold {
-                name,
-                mode: claim.mode,
-                owner: Some(owner),
-                token: None,
-                pinned_by: BTreeSet::new(),
-            }));
+            self.holds
+                .extend(claim.names.into_iter().map(|name| ExpectedHolder {
+                    name,
+                    mode: claim.mode,
+                    owner: Some(owner),
+                    token: None,
+                    pinned_by: BTreeSet::new(),
+                }));
         }
     }
 
-    fn compare(&mut self, locks: &Locks) -> Check {
+    fn compare(&mut self, locks: &LockTable) -> CheckKind {
         for (id, lease) in &mut self.leases {
             let version = locks.version_of(*id);
             require(version.is_some(), || {
-                format!("lease {id} has ended, and the log does not say so")
+                format!("lease {id} has ended, but not according to the log")
             })?;
             lease.version = version;
         }
@@ -232,14 +241,14 @@ impl LockChecker {
             let highest = self.highest.entry(hold.name.clone()).or_default();
             require(token > *highest, || {
                 format!(
-                    "the lock `{}` was granted under token {token}, after {highest}",
+                    "lock `{}` was granted with token {token} after token {highest}",
                     hold.name
                 )
             })?;
             (*highest, hold.token) = (token, Some(token));
         }
         for name in self.highest.keys() {
-            let (held, line) = (locks.held(name), locks.line(name));
+            let (held, line) = (locks.holds_of(name), locks.wait_queue(name));
             let mut expected: Vec<_> = self.holds.iter().filter(|hold| hold.name == *name).collect();
             expected.sort_by_key(|hold| hold.token);
             let expected = expected
@@ -247,12 +256,12 @@ impl LockChecker {
                 .map(|hold| (hold.token.unwrap_or_default(), hold.mode));
             let expected: Vec<_> = expected.collect();
             require(held == expected, || {
-                format!("the lock `{name}` is held by {held:?}, and by the log {expected:?}")
+                format!("lock `{name}` is held by {held:?}, but the log implies {expected:?}")
             })?;
             let waiting = self.waiting.iter().filter(|claim| claim.names.contains(name));
-            let waiting: Vec<Id> = waiting.map(|claim| (claim.lease, claim.id)).collect();
+            let waiting: Vec<ClaimKey> = waiting.map(|claim| (claim.lease, claim.id)).collect();
             require(line == waiting, || {
-                format!("{line:?} wait for the lock `{name}`, and by the log {waiting:?}")
+                format!("lock `{name}` has the waiters {line:?}, but the log implies {waiting:?}")
             })?;
         }
         Ok(())

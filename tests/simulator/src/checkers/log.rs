@@ -1,4 +1,5 @@
-//! Agreement per slot, for all replicas and all time; a gap-free applied prefix; equal state at equal slots.
+//! Replicated log invariants: agreement per slot across all replicas and all time, a gap-free applied prefix,
+//! and equal state at equal slots.
 
 use super::ballots::BallotChecker;
 use super::locks::LockChecker;
@@ -8,55 +9,56 @@ use crate::world::TEST_VERSION;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_coordinator_core::entry;
-use synod_coordinator_core::machine::outcomes::{Record, Verdict};
-use synod_coordinator_core::machine::{Applied, Machine};
-use synod_coordinator_core::paxos::members::Members;
+use synod_coordinator_core::paxos::members::Membership;
 use synod_coordinator_core::paxos::{Ballot, Slot};
 use synod_coordinator_core::replica::RoleName;
+use synod_coordinator_core::state_machine::outcomes::{OutcomeRecord, RecordedOutcome};
+use synod_coordinator_core::state_machine::{ApplyResult, StateMachine};
 use synod_proto::command::{Command, Decide, Proposal};
 use synod_proto::ids::{Gtid, ReplicaId};
 use synod_proto::session::Decision;
 
-/// Every so many slots the checker keeps a copy of its state, and compares replicas that stop there with the copy.
+/// Interval in slots at which the checker saves a copy of its state, for comparison with replicas that stop
+/// at that slot.
 const CHECKPOINT_SLOTS: u64 = 16;
 
-/// How many copies are kept.
-const CHECKPOINT_COUNT_MAX: usize = 16;
+/// Maximum number of saved copies.
+const MAX_CHECKPOINTS: usize = 16;
 
-/// What a replica has shown so far.
+/// The progress observed so far for one replica.
 #[derive(Clone, Debug, Default)]
-struct Seen {
-    life: u64,
+struct ReplicaProgress {
+    start_count: u64,
     decided_up_to: Slot,
-    /// In which ballot it led at the end of its last turn.
+    /// The ballot in which the replica was leader at the end of its last turn.
     led: Option<Ballot>,
-    /// Decided, but not compared yet: the value left memory before it was on disk.
+    /// Slots that are decided but not yet compared, because the value left memory before it reached the disk.
     open: BTreeSet<Slot>,
 }
 
-/// The one log that every replica must hold a prefix of, and the state that follows from it.
+/// The canonical log, of which every replica must hold a prefix, and the state that results from it.
 #[derive(Debug, Default)]
 pub struct LogChecker {
     values: BTreeMap<Slot, Bytes>,
     /// The members that decide the next slot.
-    members: Members,
-    reference: Machine,
-    checkpoints: BTreeMap<Slot, Machine>,
-    seen: BTreeMap<ReplicaId, Seen>,
+    members: Membership,
+    reference: StateMachine,
+    checkpoints: BTreeMap<Slot, StateMachine>,
+    seen: BTreeMap<ReplicaId, ReplicaProgress>,
     locks: LockChecker,
 }
 
 impl LogChecker {
-    /// The checker of a coordinator with these replicas.
+    /// Creates a checker for a cluster with these initial replicas.
     pub fn new(founders: BTreeSet<ReplicaId>) -> Self {
         Self {
-            members: Members::new(founders),
+            members: Membership::new(founders),
             ..Self::default()
         }
     }
 
-    /// The checker of a coordinator that goes on from this state.
-    pub fn restored(machine: Machine) -> Self {
+    /// Creates a checker for a cluster that was restored to this state.
+    pub fn restored(machine: StateMachine) -> Self {
         Self {
             members: machine.members().clone(),
             reference: machine,
@@ -64,77 +66,80 @@ impl LogChecker {
         }
     }
 
-    /// The state after every slot that any replica has decided.
-    pub fn reference(&self) -> &Machine {
+    /// Returns the state after every slot that any replica has decided.
+    pub fn reference(&self) -> &StateMachine {
         &self.reference
     }
 
-    /// The members that decide the next slot.
-    pub fn members(&self) -> &Members {
+    /// Returns the members that decide the next slot.
+    pub fn members(&self) -> &Membership {
         &self.members
     }
 
-    /// The value of a slot, once any replica has decided it.
+    /// Returns the value of a slot if any replica has decided it.
     pub fn value(&self, slot: Slot) -> Option<&Bytes> {
         self.values.get(&slot)
     }
 
-    /// The last slot that any replica has decided.
+    /// Returns the last slot that any replica has decided.
     pub fn decided_up_to(&self) -> Slot {
         self.reference.applied_up_to()
     }
 
-    /// Looks at what the replica has decided since the last look. Returns the outcomes that are new to the world.
+    /// Checks the slots that the replica has decided since the last call. Returns the outcomes that no
+    /// replica had decided before.
     ///
     /// # Errors
-    /// Two values for one slot, a decided value without a quorum of disks, a prefix that shrank, or another state than
-    /// the log gives.
+    ///
+    /// Fails on two values for one slot, a decided value that is not on a quorum of disks, a decided prefix
+    /// that shrank, or a state that differs from the log's.
     pub fn after_turn(
         &mut self,
         hosts: &BTreeMap<ReplicaId, Host>,
         host: &Host,
         ballots: &BallotChecker,
-    ) -> Result<Vec<(Gtid, Record)>, Violation> {
+    ) -> Result<Vec<(Gtid, OutcomeRecord)>, Violation> {
         let Some(replica) = host.replica() else {
             return Ok(Vec::new());
         };
         if replica.machine().restore_count() != self.reference.restore_count() {
-            // The directory belongs to the cluster that was lost before the restore.
+            // The data directory belongs to the cluster that was lost before the restore.
             return Ok(Vec::new());
         }
         let id = host.id();
         let mut seen = self.seen.remove(&id).unwrap_or_default();
-        if seen.life != host.life {
-            seen = Seen {
-                life: host.life,
-                ..Seen::default()
+        if seen.start_count != host.start_count {
+            seen = ReplicaProgress {
+                start_count: host.start_count,
+                ..ReplicaProgress::default()
             };
         }
         let from = seen.decided_up_to;
         let status = replica.status();
         require(status.decided_up_to >= from, || {
             format!(
-                "replica {id}: the decided prefix fell from {from} to {}",
+                "replica {id}: the decided prefix shrank from {from} to {}",
                 status.decided_up_to
             )
         })?;
         seen.decided_up_to = status.decided_up_to;
         let is_leader = matches!(status.role, RoleName::Leading | RoleName::Serving);
-        // One turn may bring the last acceptance, and then a higher ballot: the slot was still decided by a leader.
+        // One turn can bring the final acceptance and then a higher ballot; the slot was still decided by a
+        // leader.
         let led = seen.led;
         seen.led = is_leader.then_some(status.ballot);
         let mut fresh = Vec::new();
-        // What a checkpoint covers is compared as a state.
-        let first = from.max(host.store.forgotten_up_to()).next();
+        // Slots that a checkpoint covers are compared through the state.
+        let first = from.max(host.store.compacted_up_to()).next();
         seen.open.extend((first.0..=status.decided_up_to.0).map(Slot));
         for slot in seen.open.clone() {
-            // A value that has left the memory is on disk, once the disk has caught up. The checker saw what a leader
-            // proposed when it left.
+            // A value evicted from memory is on disk once the disk has caught up. The checker also saw a
+            // leader's proposal when it was sent.
             let proposed = || ballots.proposed(status.ballot, slot).filter(|_| is_leader);
             let held = replica.decided_value(slot).or_else(proposed);
             let on_disk = || {
-                // A leader decides what it has accepted itself, so no other value can be on its way to this slot. The
-                // only voter of a cluster tells nobody.
+                // A leader decides a value that it accepted itself, so no other value can be in flight for
+                // this slot. A sole voter sends no messages.
                 let is_final = |ballot: Ballot| host.is_synced() || is_leader && ballot == status.ballot;
                 let record = host.store.record(slot);
                 record
@@ -142,14 +147,15 @@ impl LogChecker {
                     .map(|(_, value)| value)
             };
             let proposed_before = || {
-                // The checker knows the members only for the first slot that is new.
+                // The checker knows the membership only for the first new slot.
                 let ballot = led.filter(|_| !self.values.contains_key(&slot))?;
-                let told_count = ballots.accepted_count(ballot, slot, self.members.voters()) + 1;
-                let is_decided = told_count >= self.quorum_count();
+                let acceptance_count = ballots.accepted_count(ballot, slot, self.members.voters()) + 1;
+                let is_decided = acceptance_count >= self.quorum_count();
                 ballots.proposed(ballot, slot).filter(|_| is_decided)
             };
             let Some(value) = held.or_else(on_disk).or_else(proposed_before) else {
-                // If another replica decided it, the slot is compared later. Else nothing behind it can be taken yet.
+                // If another replica has decided the slot, compare it later. Otherwise no later slot can be
+                // processed yet.
                 if self.values.contains_key(&slot) {
                     continue;
                 } else {
@@ -159,25 +165,30 @@ impl LogChecker {
             seen.open.remove(&slot);
             match self.values.get(&slot) {
                 Some(known) => require(known == value, || {
-                    format!("slot {slot}: replica {id} decided another value than was decided before")
+                    format!(
+                        "slot {slot}: replica {id} decided a value that differs from the one decided \
+                         earlier"
+                    )
                 })?,
                 None => {
                     self.check_quorum(hosts, host, slot, value)?;
-                    // P2b: a leader that decides first has been told by enough others that they accepted in its ballot.
-                    let told_count = ballots.accepted_count(status.ballot, slot, self.members.voters()) + 1;
-                    require(!is_leader || told_count >= self.quorum_count(), || {
+                    // P2b: a leader that decides first has received enough acceptances in its own ballot.
+                    let acceptance_count =
+                        ballots.accepted_count(status.ballot, slot, self.members.voters()) + 1;
+                    require(!is_leader || acceptance_count >= self.quorum_count(), || {
                         format!(
-                            "slot {slot}: replica {id} decided in ballot {} on the word of {told_count}",
+                            "slot {slot}: replica {id} decided in ballot {} with only {acceptance_count} \
+                             acceptances",
                             status.ballot
                         )
                     })?;
                     let value = value.clone();
-                    fresh.extend(self.take(slot, &value)?);
+                    fresh.extend(self.apply_decided(slot, &value)?);
                     self.values.insert(slot, value);
                 }
             }
         }
-        seen.open = seen.open.split_off(&host.store.forgotten_up_to().next());
+        seen.open = seen.open.split_off(&host.store.compacted_up_to().next());
         self.seen.insert(id, seen);
         let machine = replica.machine();
         require(
@@ -190,13 +201,13 @@ impl LogChecker {
                 )
             },
         )?;
-        // Comparing takes time: once per slot at which the replica stops.
+        // Comparing states is expensive, so do it once per slot at which the replica stops.
         if status.decided_up_to > from
             && let Some(expected) = self.checkpoints.get(&machine.applied_up_to())
         {
             require(machine == expected, || {
                 format!(
-                    "replica {id}: another state after slot {}",
+                    "replica {id}: state diverged after slot {}",
                     machine.applied_up_to()
                 )
             })?;
@@ -205,13 +216,13 @@ impl LogChecker {
     }
 
     /// Compares the replica's state with the state after the whole log.
-    pub fn check_final(&self, host: &Host) -> super::Check {
+    pub fn check_final(&self, host: &Host) -> super::CheckKind {
         let Some(replica) = host.replica() else {
             return Ok(());
         };
         require(replica.machine() == &self.reference, || {
             format!(
-                "replica {} ended at slot {} with another state than the log gives at slot {}",
+                "replica {} ended at slot {} with a state that differs from the log's at slot {}",
                 host.id(),
                 replica.machine().applied_up_to(),
                 self.reference.applied_up_to()
@@ -219,7 +230,7 @@ impl LogChecker {
         })
     }
 
-    /// Traps B1: when a value is first taken as decided, a quorum holds it on disk, or held it until a fault took it.
+    /// B1: when a value is first decided, a quorum has it on disk, or had it until a fault destroyed it.
     fn check_quorum(
         &self,
         hosts: &BTreeMap<ReplicaId, Host>,
@@ -233,27 +244,27 @@ impl LogChecker {
         let count = voters.filter(|one| one.has_synced(slot, value)).count();
         require(count >= self.quorum_count(), || {
             format!(
-                "slot {slot}: replica {} decided a value that {count} disks hold",
+                "slot {slot}: replica {} decided a value that is on only {count} disks",
                 host.id()
             )
         })
     }
 
-    /// By the members that the log names, and not by what a replica says.
+    /// Returns the quorum size according to the log's membership, not to any replica's view.
     pub fn quorum_count(&self) -> usize {
         self.members.voters().len() / 2 + 1
     }
 
-    fn take(&mut self, slot: Slot, value: &Bytes) -> Result<Vec<(Gtid, Record)>, Violation> {
+    fn apply_decided(&mut self, slot: Slot, value: &Bytes) -> Result<Vec<(Gtid, OutcomeRecord)>, Violation> {
         let aborted_before = self.reference.outcomes().aborted_before();
         let applied = self.reference.apply_with_version(slot, value, TEST_VERSION);
         let applied = applied.map_err(|error| {
             Violation(format!(
-                "slot {slot}: a value that is no entry was decided: {error}"
+                "slot {slot}: the decided value is not a valid entry: {error}"
             ))
         })?;
         if self.reference.members().changed_at() == slot {
-            self.members = self.reference.members().or_founders(self.members.voters());
+            self.members = self.reference.members().or_initial_members(self.members.voters());
         }
         let commands = entry::decode(value).ok().flatten().map(|entry| entry.commands);
         let commands = commands.unwrap_or_default();
@@ -263,34 +274,34 @@ impl LogChecker {
         locks.map_err(|violation| Violation(format!("slot {slot}: {violation}")).by("locks"))?;
         let mut fresh = Vec::new();
         for (one, (branches, read_only_count)) in applied.into_iter().zip(named) {
-            // A record may be finished, and gone below the watermark, within the entry that made it.
-            if let Applied::Outcome {
+            // A record can be finished and discarded below the watermark within the entry that created it.
+            if let ApplyResult::Outcome {
                 gtid,
                 first: true,
                 decision,
             } = one
                 && self.reference.outcomes().record(gtid).is_some()
             {
-                // T9: found where `AbortWithoutRecordForgotten` is planted.
+                // T9: this check detects the mutation `AbortWithoutRecordForgotten`.
                 require(gtid.began_at() >= aborted_before, || {
                     format!("slot {slot}: {gtid} got an outcome after it had been aborted without a record")
                 })?;
-                // The register itself forgets most of a commit once that is delivered.
+                // The outcome table drops most of a commit record once it is delivered.
                 let verdict = match decision {
-                    Decision::Aborted(cause) => Verdict::Aborted(cause),
-                    _ => Verdict::Committed {
+                    Decision::Aborted(cause) => RecordedOutcome::Aborted(cause),
+                    _ => RecordedOutcome::Committed {
                         branches,
                         read_only_count,
                         settled: BTreeSet::new(),
                     },
                 };
-                let recorded_at = self.reference.stamp();
-                fresh.push((gtid, Record { verdict, recorded_at }));
+                let recorded_at = self.reference.timestamp();
+                fresh.push((gtid, OutcomeRecord { verdict, recorded_at }));
             }
         }
         if slot.0.is_multiple_of(CHECKPOINT_SLOTS) {
             self.checkpoints.insert(slot, self.reference.clone());
-            while self.checkpoints.len() > CHECKPOINT_COUNT_MAX {
+            while self.checkpoints.len() > MAX_CHECKPOINTS {
                 self.checkpoints.pop_first();
             }
         }

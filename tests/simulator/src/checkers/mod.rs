@@ -1,34 +1,34 @@
-//! Checks what must hold, whatever happens. The checkers are separate from the system: they see what is decided, what a
-//! replica sends, what is on its disk and what services are told, and compare.
+//! Invariant checkers. They are independent of the system under test: they observe the decided values, the
+//! messages that replicas send, the contents of their disks and the responses to services, and compare them.
 
 mod alarms;
 pub mod ballots;
 pub mod clocks;
+pub mod coverage;
 pub mod directories;
 pub mod gate;
 pub mod locks;
 pub mod log;
-pub mod open;
 pub mod outcomes;
-pub mod points;
 pub mod queues;
 pub mod reads;
+pub mod shared_branch;
 
-use crate::actors::databases::Databases;
-use crate::host::{Host, Output};
+use crate::actors::databases::ModelDatabases;
+use crate::host::{Host, HostOutput};
 use crate::schedule::Micros;
 use std::collections::BTreeMap;
 use std::fmt;
 use synod_coordinator_core::replica::{Replica, RoleName};
 use synod_proto::ids::{ReplicaId, SessionId};
-use synod_proto::session::Request;
+use synod_proto::session::SessionRequest;
 
-/// A property that does not hold.
+/// A violated invariant, with its description.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation(pub String);
 
 impl Violation {
-    /// Adds the name of the checker, unless the text begins with one.
+    /// Prefixes the message with the checker's name, unless it already has one.
     pub fn by(self, checker: &str) -> Self {
         if self.0.starts_with('[') {
             return self;
@@ -45,11 +45,11 @@ impl fmt::Display for Violation {
 
 impl std::error::Error for Violation {}
 
-/// The result of a check: an error if a checker found something.
-pub type Check = Result<(), Violation>;
+/// Result of a check; an error if an invariant is violated.
+pub type CheckKind = Result<(), Violation>;
 
-/// Fails with a text unless the condition holds.
-pub(crate) fn require(holds: bool, text: impl FnOnce() -> String) -> Check {
+/// Fails with the given message unless the condition holds.
+pub(crate) fn require(holds: bool, text: impl FnOnce() -> String) -> CheckKind {
     if holds { Ok(()) } else { Err(Violation(text())) }
 }
 
@@ -65,31 +65,31 @@ pub struct Checkers {
     pub gate: gate::GateChecker,
     /// Ballots and their leaders.
     pub ballots: ballots::BallotChecker,
-    /// The log's time, against the true one.
+    /// Log time, compared with the true time.
     pub clocks: clocks::ClockChecker,
-    /// Whose directories take part.
+    /// Admission of data directories.
     pub directories: directories::DirectoryChecker,
-    /// What services are told, against what the log says.
+    /// Responses to services, compared with the log.
     pub outcomes: outcomes::OutcomeChecker,
-    /// Whether "no outcome yet" is told only after a quorum has confirmed the leader.
+    /// Linearizable reads: "undecided" is reported only after a quorum has confirmed the leader.
     pub reads: reads::ReadChecker,
     pub queues: queues::QueueChecker,
-    /// How often the run came past each named point.
-    pub points: points::Points,
+    /// Coverage counters.
+    pub coverage: coverage::Coverage,
 }
 
 impl Checkers {
-    /// After every turn of a replica, before what it asked for is done.
+    /// Runs all checkers after a replica's turn, before its effects are executed.
     pub fn after_turn(
         &mut self,
         now: Micros,
         hosts: &BTreeMap<ReplicaId, Host>,
         id: ReplicaId,
-        output: &Output,
-        databases: &Databases,
-    ) -> Check {
+        output: &HostOutput,
+        databases: &ModelDatabases,
+    ) -> CheckKind {
         let host = &hosts[&id];
-        self.points.after_turn(host, output);
+        self.coverage.after_turn(host, output);
         let decided = self.log.after_turn(hosts, host, &self.ballots);
         for (gtid, record) in decided.map_err(by("agreement"))? {
             self.outcomes.on_decided(gtid, record).map_err(by("outcomes"))?;
@@ -114,38 +114,39 @@ impl Checkers {
             .map_err(by("directories"))?;
         self.reads.after_turn(host, output).map_err(by("reads"))?;
         self.queues.after_turn(host, output).map_err(by("queues"))?;
-        if !self.directories.has_forgotten() {
+        if !self.directories.has_undetectable_loss() {
             let ignored = host.replica().map_or(&[][..], |replica| replica.ignored());
             alarms::after_turn(id, output, ignored).map_err(by("alarms"))?;
         }
-        for told in &output.told {
+        for response in &output.responses {
             self.outcomes
-                .on_told(now, told, &self.log, databases)
+                .on_response(now, response, &self.log, databases)
                 .map_err(by("outcomes"))?;
         }
         Ok(())
     }
 
-    pub fn on_asked(&mut self, now: Micros, session: SessionId, request: &Request) {
-        if let Request::Acknowledge { branch, .. } = request {
+    pub fn on_request(&mut self, now: Micros, session: SessionId, request: &SessionRequest) {
+        if let SessionRequest::Acknowledge { branch, .. } = request {
             let reference = self.log.reference();
             let is_kept = reference.outcomes().record(branch.gtid).is_some();
             if is_kept && reference.outcomes().is_below_watermark(branch.gtid) {
-                self.points.pass("asked", "acknowledged behind the watermark");
+                self.coverage
+                    .hit("request", "acknowledgement below the watermark");
             }
         }
-        self.reads.on_asked(session, request);
-        self.outcomes.on_asked(now, session, request);
+        self.reads.on_request(session, request);
+        self.outcomes.on_request(now, session, request);
     }
 
-    /// A service says something of its databases, which is compared with them.
-    pub fn on_service_asks(&mut self, request: &Request, databases: &Databases) -> Check {
-        let asked = self.outcomes.on_service_asks(request, databases);
-        asked.map_err(by("outcomes"))
+    /// Checks a service's request against the contents of its databases.
+    pub fn on_service_request(&mut self, request: &SessionRequest, databases: &ModelDatabases) -> CheckKind {
+        let result = self.outcomes.on_service_request(request, databases);
+        result.map_err(by("outcomes"))
     }
 
-    /// A database applied outcomes to branches.
-    pub fn on_databases(&mut self, databases: &mut Databases) -> Check {
+    /// Checks the outcomes that databases have applied to branches.
+    pub fn on_databases(&mut self, databases: &mut ModelDatabases) -> CheckKind {
         if let Some(text) = databases.take_violations().into_iter().next() {
             return Err(Violation(text).by("services"));
         }

@@ -1,64 +1,66 @@
-//! One outcome per transaction: what anybody is told, and what any database does, is what the log says, for ever.
+//! Atomicity: each transaction has one outcome. Every response and every database's action must agree with
+//! the log, forever.
 //!
-//! The outcome is a register that is written once. The history is linearizable if every answer names the recorded
-//! outcome, and nobody is told "no outcome yet" who asks after the first such answer.
+//! The outcome is a write-once register. The history is linearizable if every response contains the recorded
+//! outcome, and no request that starts after the first such response returns "undecided".
 
 use super::log::LogChecker;
-use super::open::{OpenVotes, decision_of};
-use super::{Check, Violation, require};
-use crate::actors::databases::{Databases, RowState, proof_of};
+use super::shared_branch::{SharedBranchVotes, decision_of};
+use super::{CheckKind, Violation, require};
+use crate::actors::databases::{ModelDatabases, RowState, proof_of};
 use crate::schedule::Micros;
 use std::collections::{BTreeMap, BTreeSet};
-use synod_coordinator_core::effects::Told;
-use synod_coordinator_core::machine::Machine;
-use synod_coordinator_core::machine::outcomes::{Record, Verdict};
-use synod_proto::command::{Decide, NamedBranch, Proposal};
+use synod_coordinator_core::effects::OutgoingResponse;
+use synod_coordinator_core::state_machine::StateMachine;
+use synod_coordinator_core::state_machine::outcomes::{OutcomeRecord, RecordedOutcome};
+use synod_proto::command::{BranchRef, Decide, Proposal};
 use synod_proto::ids::{BranchId, Gtid, RequestId, ResourceId, SessionId, UnixMillis};
 use synod_proto::session::{
-    Answer, BranchStatus, Decision, DeliveryStatus, InDoubt, InDoubtState, Intervention, OpenBranch, Outcome,
-    Refusal, Request, Response, TransactionStatus,
+    BranchStatus, Decision, DeliveryStatus, InDoubtState, InDoubtTransaction, InquiryResult, OperatorAction,
+    Outcome, Rejection, SessionRequest, SessionResponse, SharedBranch, TransactionStatus,
 };
 
-/// Compares with the log's outcomes, which it remembers longer than the register does.
+/// Checks responses and database effects against the log's outcomes, which it retains longer than the outcome
+/// table does.
 #[derive(Debug, Default)]
 pub struct OutcomeChecker {
-    records: BTreeMap<Gtid, Record>,
-    /// Transactions that began before this time, and have no record, are aborted.
+    records: BTreeMap<Gtid, OutcomeRecord>,
+    /// Transactions that began before this time and have no record are aborted.
     aborted_before: UnixMillis,
-    asked: BTreeMap<(SessionId, RequestId), (Micros, Request)>,
-    /// Transactions whose commit somebody has asked for.
+    requests: BTreeMap<(SessionId, RequestId), (Micros, SessionRequest)>,
+    /// Transactions for which a commit was requested.
     to_commit: BTreeSet<Gtid>,
-    open_votes: OpenVotes,
-    /// When anybody was first told the outcome.
-    told_at: BTreeMap<Gtid, Micros>,
-    told_count: u64,
+    shared_branch_votes: SharedBranchVotes,
+    /// Time at which each outcome was first reported.
+    reported_at: BTreeMap<Gtid, Micros>,
+    response_count: u64,
 }
 
 impl OutcomeChecker {
-    /// The outcomes of the log, those included that fell below the watermark.
-    pub fn records(&self) -> &BTreeMap<Gtid, Record> {
+    /// Returns the log's outcomes, including those below the watermark.
+    pub fn records(&self) -> &BTreeMap<Gtid, OutcomeRecord> {
         &self.records
     }
 
-    /// How many answers and deliveries were compared.
-    pub fn told_count(&self) -> u64 {
-        self.told_count
+    /// Returns the number of responses and deliveries checked.
+    pub fn response_count(&self) -> u64 {
+        self.response_count
     }
 
-    /// T9: the first outcome of a gtid is its only one. No transaction commits unless somebody asked for that.
-    pub(super) fn on_decided(&mut self, gtid: Gtid, record: Record) -> Check {
+    /// T9: the first outcome of a gtid is its only one. No transaction commits without a commit request.
+    pub(super) fn on_decided(&mut self, gtid: Gtid, record: OutcomeRecord) -> CheckKind {
         let is_wanted = !record.is_committed() || self.to_commit.contains(&gtid);
         require(is_wanted, || {
-            format!("{gtid} was committed, and nobody asked for that")
+            format!("{gtid} was committed without a commit request")
         })?;
         let replaced = self.records.insert(gtid, record);
         require(replaced.is_none(), || {
             let second = self.records.get(&gtid);
-            format!("{gtid} was decided a second time, as {second:?}; before, the log said {replaced:?}")
+            format!("{gtid} was decided a second time, as {second:?}; the log previously had {replaced:?}")
         })
     }
 
-    /// The log has aborted all that began before `time` and had no outcome.
+    /// Records that the log has aborted every transaction that began before `time` and had no outcome.
     pub(super) fn on_aborted_before(&mut self, time: UnixMillis) {
         self.aborted_before = self.aborted_before.max(time);
     }
@@ -67,173 +69,201 @@ impl OutcomeChecker {
         gtid.began_at() < self.aborted_before && !self.records.contains_key(&gtid)
     }
 
-    pub(super) fn on_asked(&mut self, now: Micros, session: SessionId, request: &Request) {
+    pub(super) fn on_request(&mut self, now: Micros, session: SessionId, request: &SessionRequest) {
         let to_commit = match request {
-            Request::Decide { command, .. } | Request::PrepareAndDecide { command, .. } => {
+            SessionRequest::Decide { command, .. } | SessionRequest::PrepareAndDecide { command, .. } => {
                 let decide = Decide::decode(command).ok();
                 let commit = decide.filter(|decide| matches!(decide.proposal, Proposal::Commit { .. }));
                 commit.map(|decide| decide.gtid)
             }
-            Request::Intervene {
-                intervention: Intervention::CommitLost(gtid),
+            SessionRequest::Intervene {
+                action: OperatorAction::CommitLost(gtid),
                 ..
             } => Some(*gtid),
             _ => None,
         };
         self.to_commit.extend(to_commit);
-        if let Request::Voted(voted) = request {
-            self.open_votes.on_voted(voted);
+        if let SessionRequest::Voted(voted) = request {
+            self.shared_branch_votes.on_voted(voted);
         }
-        let Some(number) = request.number() else {
+        let Some(number) = request.id() else {
             return;
         };
-        self.asked.insert((session, number), (now, request.clone()));
+        self.requests.insert((session, number), (now, request.clone()));
     }
 
-    /// T8: a commit is acknowledged only when the tables hold it, and a hazard is reported only if somebody has settled
-    /// the branch by hand.
-    pub(super) fn on_service_asks(&self, request: &Request, databases: &Databases) -> Check {
+    /// T8: a commit is acknowledged only once the tables contain it, and a hazard is reported only for a
+    /// branch that was rolled back manually.
+    pub(super) fn on_service_request(
+        &self,
+        request: &SessionRequest,
+        databases: &ModelDatabases,
+    ) -> CheckKind {
         match request {
-            Request::Acknowledge { branch, resource } => {
+            SessionRequest::Acknowledge { branch, resource } => {
                 let state = databases.state(*resource, *branch);
                 require(state == Some(RowState::Committed), || {
-                    format!("branch {branch} was acknowledged, and {resource} says {state:?}")
+                    format!("branch {branch} was acknowledged, but its state in {resource} is {state:?}")
                 })
             }
-            Request::Hazard { branch, text, .. } => require(databases.is_by_hand(*branch), || {
-                format!("a false alarm for branch {branch}: {text}")
-            }),
+            SessionRequest::Hazard { branch, text, .. } => {
+                require(databases.is_manual_rollback(*branch), || {
+                    format!("spurious hazard for branch {branch}: {text}")
+                })
+            }
             _ => Ok(()),
         }
     }
 
-    fn question(&self, session: SessionId, request: RequestId) -> Result<(Micros, Request), Violation> {
-        let asked = self.asked.get(&(session, request)).cloned();
-        asked.ok_or_else(|| {
+    fn original_request(
+        &self,
+        session: SessionId,
+        request: RequestId,
+    ) -> Result<(Micros, SessionRequest), Violation> {
+        let requests = self.requests.get(&(session, request)).cloned();
+        requests.ok_or_else(|| {
             Violation(format!(
-                "session {session} was told an answer to request {request}, never asked"
+                "session {session} received a response to request {request}, which was never sent"
             ))
         })
     }
 
-    /// Compares one answer or delivery with the log.
-    pub(super) fn on_told(
+    /// Checks one response or delivery against the log.
+    pub(super) fn on_response(
         &mut self,
         now: Micros,
-        told: &Told,
+        sent: &OutgoingResponse,
         log: &LogChecker,
-        databases: &Databases,
-    ) -> Check {
-        self.told_count += 1;
+        databases: &ModelDatabases,
+    ) -> CheckKind {
+        self.response_count += 1;
         let reference = log.reference();
-        match &told.response {
-            Response::Recorded { request, decision } => {
-                let (_, question) = self.question(told.session, *request)?;
-                let (command, open) = match question {
-                    Request::Decide { command, .. } => (command, Vec::new()),
-                    Request::PrepareAndDecide { command, open, .. } => (command, open),
-                    Request::Intervene {
-                        intervention: Intervention::CommitLost(gtid),
+        match &sent.response {
+            SessionResponse::Recorded { request, decision } => {
+                let (_, original) = self.original_request(sent.session, *request)?;
+                let (command, shared) = match original {
+                    SessionRequest::Decide { command, .. } => (command, Vec::new()),
+                    SessionRequest::PrepareAndDecide { command, shared, .. } => (command, shared),
+                    SessionRequest::Intervene {
+                        action: OperatorAction::CommitLost(gtid),
                         ..
                     } => {
                         let record = reference.outcomes().record(gtid);
                         let is_commit = record.is_some_and(|record| record.is_committed());
                         return require(is_commit == (*decision == Decision::Committed), || {
-                            format!("a commit of what was lost, {gtid}, was answered {decision:?}")
+                            format!(
+                                "an operator's commit of the lost transaction {gtid} got the response \
+                                 {decision:?}"
+                            )
                         });
                     }
                     _ => {
                         return require(*decision == Decision::Done, || {
-                            format!("a settlement was answered {decision:?}")
+                            format!("a settlement got the response {decision:?}")
                         });
                     }
                 };
-                let decide =
-                    Decide::decode(&command).map_err(|error| Violation(format!("decided: {error}")))?;
-                self.told_at.entry(decide.gtid).or_insert(now);
-                require(self.is_decision(&decide, &open, decision, reference), || {
+                let decide = Decide::decode(&command)
+                    .map_err(|error| Violation(format!("cannot decode a decided proposal: {error}")))?;
+                self.reported_at.entry(decide.gtid).or_insert(now);
+                require(self.is_decision(&decide, &shared, decision, reference), || {
                     format!(
-                        "{} was answered {decision:?}; the log says {:?}",
+                        "{} got the response {decision:?}; the log has {:?}",
                         decide.gtid,
                         self.records.get(&decide.gtid)
                     )
                 })?;
                 match self.records.get(&decide.gtid) {
-                    Some(record) if *decision == Decision::Committed => {
-                        self.open_votes.check_committed(decide.gtid, record, &open)
-                    }
+                    Some(record) if *decision == Decision::Committed => self
+                        .shared_branch_votes
+                        .check_committed(decide.gtid, record, &shared),
                     _ => Ok(()),
                 }
             }
-            Response::Answered { branch, answer } => {
-                self.check_answer(now, *branch, *answer, reference, databases)
+            SessionResponse::InquiryResponse { branch, result } => {
+                self.check_inquiry_response(now, *branch, *result, reference, databases)
             }
-            Response::Deliver {
+            SessionResponse::Deliver {
                 branch,
                 outcome,
                 proof,
                 ..
             } => {
-                self.told_at.entry(branch.gtid).or_insert(now);
-                let (is_so, voted) = match outcome {
+                self.reported_at.entry(branch.gtid).or_insert(now);
+                let (is_valid, voted) = match outcome {
                     Outcome::Committed => (self.names(*branch), proof_of(branch.execution)),
                     Outcome::Aborted => (self.is_aborted(branch.gtid), 0),
                 };
-                require(is_so, || {
-                    format!("branch {branch} was delivered {outcome}; the log says otherwise")
+                require(is_valid, || {
+                    format!("branch {branch} was delivered {outcome}; the log disagrees")
                 })?;
                 require(*proof == voted, || {
                     format!(
-                        "branch {branch} voted with proof {voted}, and was delivered {outcome} with {proof}"
+                        "branch {branch} voted with proof {voted}, but was delivered {outcome} with \
+                         {proof}"
                     )
                 })
             }
-            Response::Status { request, status } => {
-                let (asked_at, question) = self.question(told.session, *request)?;
-                let Request::Outcome { gtid, .. } = question else {
-                    return Err(Violation("a status for another question".to_string()));
+            SessionResponse::Status { request, status } => {
+                let (requested_at, original) = self.original_request(sent.session, *request)?;
+                let SessionRequest::Outcome { gtid, .. } = original else {
+                    return Err(Violation(
+                        "a status response to a different kind of request".to_string(),
+                    ));
                 };
-                self.check_status(now, gtid, asked_at, status, reference)
+                self.check_status(now, gtid, requested_at, status, reference)
             }
-            Response::Watermark {
+            SessionResponse::Watermark {
                 resource,
                 up_to: watermark,
                 unfinished,
             } => self.check_watermark(*resource, *watermark, unfinished, reference, databases),
-            Response::Delivered { gtid, .. } => self.check_delivered(*gtid, databases),
-            Response::Listed { transactions, .. } => transactions
+            SessionResponse::Delivered { gtid, .. } => self.check_delivered(*gtid, databases),
+            SessionResponse::Listed { transactions, .. } => transactions
                 .iter()
                 .try_for_each(|one| self.check_status(now, one.gtid, now, &one.status, reference)),
-            Response::ListedInDoubt { request, page } => {
-                let (asked_at, _) = self.question(told.session, *request)?;
+            SessionResponse::ListedInDoubt { request, page } => {
+                let (requested_at, _) = self.original_request(sent.session, *request)?;
                 page.transactions
                     .iter()
-                    .try_for_each(|one| self.check_in_doubt(now, one, asked_at, reference))
+                    .try_for_each(|one| self.check_in_doubt(now, one, requested_at, reference))
             }
-            // The checker of locks looks at the log, and the workload at what holders believe.
-            Response::Locks { .. } => Ok(()),
-            Response::Attached { lineage, .. } => require(Some(*lineage) == reference.lineage(), || {
-                format!("session {} was told lineage {lineage}", told.session)
-            }),
-            Response::Refused {
+            // The lock checker verifies the log, and the lock workload verifies the holders' view.
+            SessionResponse::Locks { .. } => Ok(()),
+            SessionResponse::Attached { cluster_id, .. } => {
+                require(Some(*cluster_id) == reference.cluster_id(), || {
+                    format!(
+                        "session {} received the wrong cluster id {cluster_id}",
+                        sent.session
+                    )
+                })
+            }
+            SessionResponse::Rejected {
                 request,
-                refusal: Refusal::NotFound { .. },
-            } => match self.question(told.session, *request)? {
-                (asked_at, Request::AwaitDelivery { gtid, .. }) => {
-                    self.check_not_found(gtid, asked_at, reference, databases)
+                rejection: Rejection::NotFound { .. },
+            } => match self.original_request(sent.session, *request)? {
+                (requested_at, SessionRequest::AwaitDelivery { gtid, .. }) => {
+                    self.check_not_found(gtid, requested_at, reference, databases)
                 }
                 _ => Ok(()),
             },
-            // These responses tell no outcome. What a service answers to them shows in the outcome.
-            Response::Refused { .. }
-            | Response::Prepare { .. }
-            | Response::Prove { .. }
-            | Response::MembersChanged { .. } => Ok(()),
+            // These responses carry no outcome. A service's reaction to them is checked through the outcome.
+            SessionResponse::Rejected { .. }
+            | SessionResponse::Prepare { .. }
+            | SessionResponse::Prove { .. }
+            | SessionResponse::MembersChanged { .. } => Ok(()),
         }
     }
 
-    /// What waits for an acknowledgement is in the log, and what waits for an outcome is not (T10).
-    fn check_in_doubt(&mut self, now: Micros, one: &InDoubt, asked_at: Micros, reference: &Machine) -> Check {
+    /// Checks that a transaction listed as unacknowledged is in the log, and that one listed as undecided is
+    /// not (T10).
+    fn check_in_doubt(
+        &mut self,
+        now: Micros,
+        one: &InDoubtTransaction,
+        requested_at: Micros,
+        reference: &StateMachine,
+    ) -> CheckKind {
         match &one.state {
             InDoubtState::Unfinished { branches, .. } => require(
                 branches.iter().all(|branch| {
@@ -248,50 +278,56 @@ impl OutcomeChecker {
                 }),
                 || {
                     format!(
-                        "{} was listed as an unfinished commit; the log says otherwise",
+                        "{} was listed as an unfinished commit; the log disagrees",
                         one.gtid
                     )
                 },
             ),
-            InDoubtState::Undecided { .. } => {
-                self.check_status(now, one.gtid, asked_at, &TransactionStatus::Undecided, reference)
-            }
+            InDoubtState::Undecided { .. } => self.check_status(
+                now,
+                one.gtid,
+                requested_at,
+                &TransactionStatus::Undecided,
+                reference,
+            ),
         }
     }
 
-    /// T5, T9: whether the answer follows from the record; it is Expired if that is gone, or was not made in time.
+    /// T5, T9: returns whether the response follows from the record. It is `Expired` if the record was
+    /// discarded or was not created in time.
     fn is_decision(
         &self,
         decide: &Decide,
-        open: &[OpenBranch],
+        shared: &[SharedBranch],
         decision: &Decision,
-        reference: &Machine,
+        reference: &StateMachine,
     ) -> bool {
-        // Never by the coordinator's own rule: a fault in it would be compared with itself.
+        // Do not reuse the coordinator's rule, or a bug in it would be compared with itself.
         let recorded = self
             .records
             .get(&decide.gtid)
-            .map(|record| decision_of(record, &decide.proposal, open));
+            .map(|record| decision_of(record, &decide.proposal, shared));
         recorded.as_ref() == Some(decision)
             || (matches!(decision, Decision::Aborted(_)) && self.is_aborted_without_record(decide.gtid))
-            || (*decision == Decision::Expired && is_gone(decide.gtid, reference))
+            || (*decision == Decision::Expired && is_expired(decide.gtid, reference))
     }
 
-    fn check_answer(
+    fn check_inquiry_response(
         &mut self,
         now: Micros,
         branch: BranchId,
-        answer: Answer,
-        reference: &Machine,
-        databases: &Databases,
-    ) -> Check {
-        let is_so = match answer {
-            Answer::Undecided => true,
-            Answer::Committed => self.names(branch),
-            // Below the watermark, a branch without a record is told Aborted: a commit is kept until its branches have
-            // acknowledged (T9). If the acknowledgement overtook the inquiry, the branch is no longer in doubt.
-            Answer::Aborted => {
-                let is_forgotten = is_gone(branch.gtid, reference);
+        result: InquiryResult,
+        reference: &StateMachine,
+        databases: &ModelDatabases,
+    ) -> CheckKind {
+        let is_valid = match result {
+            InquiryResult::Undecided => true,
+            InquiryResult::Committed => self.names(branch),
+            // Below the watermark, a branch without a record receives `Aborted`, because a commit is kept
+            // until its branches have acknowledged (T9). If the acknowledgement overtook the inquiry, the
+            // branch is no longer in doubt.
+            InquiryResult::Aborted => {
+                let is_forgotten = is_expired(branch.gtid, reference);
                 match self.named(branch) {
                     None => is_forgotten || self.has_outcome(branch.gtid),
                     Some(named) => {
@@ -300,12 +336,12 @@ impl OutcomeChecker {
                 }
             }
         };
-        if answer != Answer::Undecided {
-            self.told_at.entry(branch.gtid).or_insert(now);
+        if result != InquiryResult::Undecided {
+            self.reported_at.entry(branch.gtid).or_insert(now);
         }
-        require(is_so, || {
+        require(is_valid, || {
             format!(
-                "branch {branch} was answered {answer:?}; the log says {:?}",
+                "branch {branch} received {result:?}; the log has {:?}",
                 self.records.get(&branch.gtid)
             )
         })
@@ -315,55 +351,57 @@ impl OutcomeChecker {
         &mut self,
         now: Micros,
         gtid: Gtid,
-        asked_at: Micros,
+        requested_at: Micros,
         status: &TransactionStatus,
-        reference: &Machine,
-    ) -> Check {
+        reference: &StateMachine,
+    ) -> CheckKind {
         let record = self.records.get(&gtid);
-        let is_so = match (status, record.map(|record| &record.verdict)) {
-            // T10: nobody had been told an outcome when the question was asked.
-            (TransactionStatus::Undecided, _) => {
-                self.told_at.get(&gtid).is_none_or(|told_at| *told_at > asked_at)
-            }
-            (TransactionStatus::Aborted(told), Some(Verdict::Aborted(cause))) => told == cause,
+        let is_valid = match (status, record.map(|record| &record.verdict)) {
+            // T10: no outcome had been reported when the request was sent.
+            (TransactionStatus::Undecided, _) => self
+                .reported_at
+                .get(&gtid)
+                .is_none_or(|reported_at| *reported_at > requested_at),
+            (TransactionStatus::Aborted(sent), Some(RecordedOutcome::Aborted(cause))) => sent == cause,
             (TransactionStatus::Aborted(_), None) => self.is_aborted_without_record(gtid),
-            (TransactionStatus::Expired, _) => is_gone(gtid, reference),
+            (TransactionStatus::Expired, _) => is_expired(gtid, reference),
             (
                 TransactionStatus::Committed {
-                    branches: told,
-                    read_only_count: told_count,
+                    branches: sent,
+                    read_only_count: sent_read_only_count,
                 },
-                Some(Verdict::Committed {
+                Some(RecordedOutcome::Committed {
                     branches,
                     read_only_count,
                     ..
                 }),
             ) => {
-                shows(told, branches)
-                    && told_count == read_only_count
-                    && told
+                shows(sent, branches)
+                    && sent_read_only_count == read_only_count
+                    && sent
                         .iter()
                         .all(|one| !matches!(&one.delivery, DeliveryStatus::Hazard(text) if text.is_empty()))
             }
             _ => false,
         };
         if *status != TransactionStatus::Undecided {
-            self.told_at.entry(gtid).or_insert(now);
+            self.reported_at.entry(gtid).or_insert(now);
         }
-        require(is_so, || {
-            format!("the status of {gtid} was told as {status:?}; the log says {record:?}")
+        require(is_valid, || {
+            format!("the status of {gtid} was reported as {status:?}; the log has {record:?}")
         })
     }
 
-    /// T13: a database may drop its proof of transactions that are not listed: they must have taken effect.
+    /// T13: a database may delete the commit markers of transactions that are not listed, so those must have
+    /// committed.
     fn check_watermark(
         &self,
         resource: ResourceId,
         watermark: UnixMillis,
         unfinished: &[Gtid],
-        reference: &Machine,
-        databases: &Databases,
-    ) -> Check {
+        reference: &StateMachine,
+        databases: &ModelDatabases,
+    ) -> CheckKind {
         require(watermark <= reference.watermark(), || {
             format!(
                 "the watermark {watermark:?} is above the log's {:?}",
@@ -375,7 +413,7 @@ impl OutcomeChecker {
             .iter()
             .take_while(|(gtid, _)| gtid.began_at() < watermark);
         for (gtid, record) in below.filter(|(gtid, _)| !unfinished.contains(gtid)) {
-            let Verdict::Committed { branches, .. } = &record.verdict else {
+            let RecordedOutcome::Committed { branches, .. } = &record.verdict else {
                 continue;
             };
             for named in branches.iter().filter(|named| named.resource == resource) {
@@ -383,19 +421,20 @@ impl OutcomeChecker {
                 let is_done = databases.is_settled(branch)
                     || databases.state(resource, branch) == Some(RowState::Committed);
                 require(is_done, || {
-                    format!("the watermark passed {gtid}, but branch {branch} has no effect")
+                    format!("the watermark passed {gtid}, but branch {branch} has not committed")
                 })?;
             }
         }
         Ok(())
     }
 
-    /// T16: "delivered" means that every named branch has taken effect, or was settled by an operator.
-    fn check_delivered(&self, gtid: Gtid, databases: &Databases) -> Check {
-        let Some(Verdict::Committed { branches, .. }) = self.records.get(&gtid).map(|record| &record.verdict)
+    /// T16: "delivered" means that every named branch has committed or was settled by an operator.
+    fn check_delivered(&self, gtid: Gtid, databases: &ModelDatabases) -> CheckKind {
+        let Some(RecordedOutcome::Committed { branches, .. }) =
+            self.records.get(&gtid).map(|record| &record.verdict)
         else {
             return Err(Violation(format!(
-                "{gtid} was called delivered, but it is not committed"
+                "{gtid} was reported as delivered, but is not committed"
             )));
         };
         for named in branches {
@@ -403,39 +442,47 @@ impl OutcomeChecker {
             let is_done = databases.is_settled(branch)
                 || databases.state(named.resource, branch) == Some(RowState::Committed);
             require(is_done, || {
-                format!("{gtid} was called delivered, but branch {branch} has no effect")
+                format!("{gtid} was reported as delivered, but branch {branch} has not committed")
             })?;
         }
         Ok(())
     }
 
-    /// T10, T16: a service that knows of a commit, and is told that there is none, takes it for delivered.
+    /// T10, T16: checks a "not found" response, which a service that knows of a commit interprets as
+    /// delivered.
     fn check_not_found(
         &self,
         gtid: Gtid,
-        asked_at: Micros,
-        reference: &Machine,
-        databases: &Databases,
-    ) -> Check {
-        if is_gone(gtid, reference) {
+        requested_at: Micros,
+        reference: &StateMachine,
+        databases: &ModelDatabases,
+    ) -> CheckKind {
+        if is_expired(gtid, reference) {
             return match self.records.get(&gtid).map(|record| &record.verdict) {
-                Some(Verdict::Committed { .. }) => self.check_delivered(gtid, databases),
+                Some(RecordedOutcome::Committed { .. }) => self.check_delivered(gtid, databases),
                 _ => Ok(()),
             };
         }
-        let told_at = self.told_at.get(&gtid);
-        require(told_at.is_none_or(|told_at| *told_at > asked_at), || {
-            format!(
-                "{gtid} was not found, whose outcome was told before; the log says {:?}",
-                self.records.get(&gtid)
-            )
-        })
+        let reported_at = self.reported_at.get(&gtid);
+        require(
+            reported_at.is_none_or(|reported_at| *reported_at > requested_at),
+            || {
+                format!(
+                    "{gtid} was not found although its outcome was reported earlier; the log has {:?}",
+                    self.records.get(&gtid)
+                )
+            },
+        )
     }
 
-    /// T5: a branch takes effect only if the record names it, and a named branch is never rolled back.
-    pub(super) fn on_effects(&mut self, databases: &mut Databases, reference: &Machine) -> Check {
+    /// T5: a branch commits only if the record names it, and a named branch is never rolled back.
+    pub(super) fn on_effects(
+        &mut self,
+        databases: &mut ModelDatabases,
+        reference: &StateMachine,
+    ) -> CheckKind {
         for (branch, outcome) in databases.take_effects() {
-            let is_so = match outcome {
+            let is_valid = match outcome {
                 Outcome::Committed => self.names(branch),
                 Outcome::Aborted => {
                     !self.names(branch)
@@ -443,24 +490,24 @@ impl OutcomeChecker {
                             || reference.outcomes().is_below_watermark(branch.gtid))
                 }
             };
-            require(is_so, || {
-                format!("branch {branch} was {outcome} in its database; the log says otherwise")
+            require(is_valid, || {
+                format!("branch {branch} was {outcome} in its database; the log disagrees")
             })?;
-            // Also where a restored log knows nothing of the commit.
+            // This applies even if a restored log has no record of the commit.
             let is_split = outcome == Outcome::Aborted
                 && databases.has_committed(branch.gtid)
                 && self.committed_branches(branch.gtid).is_none();
             require(!is_split, || {
-                format!("branch {branch} was aborted, and another database has committed its transaction")
+                format!("branch {branch} was aborted, but another database has committed its transaction")
             })?;
         }
         Ok(())
     }
 
-    /// At the end: every branch that a record names has taken effect, and nothing is left prepared.
-    pub fn check_final(&self, databases: &Databases) -> Check {
+    /// Final check: every branch that a record names has committed, and no branch is still prepared.
+    pub fn check_final(&self, databases: &ModelDatabases) -> CheckKind {
         for (gtid, record) in &self.records {
-            if matches!(record.verdict, Verdict::Committed { .. }) {
+            if matches!(record.verdict, RecordedOutcome::Committed { .. }) {
                 self.check_delivered(*gtid, databases)?;
             }
         }
@@ -475,10 +522,10 @@ impl OutcomeChecker {
         self.named(branch).is_some()
     }
 
-    /// The branch as its transaction's commit names it.
-    fn named(&self, branch: BranchId) -> Option<&NamedBranch> {
+    /// Returns the branch's entry in its transaction's commit record.
+    fn named(&self, branch: BranchId) -> Option<&BranchRef> {
         match self.records.get(&branch.gtid).map(|record| &record.verdict) {
-            Some(Verdict::Committed { branches, .. }) => branches
+            Some(RecordedOutcome::Committed { branches, .. }) => branches
                 .iter()
                 .find(|named| (named.call, named.execution) == (branch.call, branch.execution)),
             _ => None,
@@ -491,20 +538,20 @@ impl OutcomeChecker {
 
     fn is_aborted(&self, gtid: Gtid) -> bool {
         let record = self.records.get(&gtid);
-        let is_recorded = record.is_some_and(|record| matches!(record.verdict, Verdict::Aborted(_)));
+        let is_recorded = record.is_some_and(|record| matches!(record.verdict, RecordedOutcome::Aborted(_)));
         is_recorded || self.is_aborted_without_record(gtid)
     }
 
-    pub fn committed_branches(&self, gtid: Gtid) -> Option<&[NamedBranch]> {
+    pub fn committed_branches(&self, gtid: Gtid) -> Option<&[BranchRef]> {
         match self.records.get(&gtid).map(|record| &record.verdict) {
-            Some(Verdict::Committed { branches, .. }) => Some(branches),
+            Some(RecordedOutcome::Committed { branches, .. }) => Some(branches),
             _ => None,
         }
     }
 }
 
-/// The id of a branch that a record names.
-pub fn branch_of(gtid: Gtid, named: &NamedBranch) -> BranchId {
+/// Returns the id of a branch that a record names.
+pub fn branch_of(gtid: Gtid, named: &BranchRef) -> BranchId {
     BranchId {
         gtid,
         call: named.call,
@@ -512,25 +559,24 @@ pub fn branch_of(gtid: Gtid, named: &NamedBranch) -> BranchId {
     }
 }
 
-/// Whether a status shows these branches: in their order or, once all have acknowledged, only their databases.
-fn shows(told: &[BranchStatus], branches: &[NamedBranch]) -> bool {
+/// Returns whether a status lists these branches: in order or, once all have acknowledged, by database only.
+fn shows(sent: &[BranchStatus], branches: &[BranchRef]) -> bool {
     let whole = branches
         .iter()
         .map(|one| (Some((one.call, one.execution)), one.resource));
-    if told.iter().map(|one| (one.id, one.resource.id)).eq(whole) {
+    if sent.iter().map(|one| (one.id, one.resource.id)).eq(whole) {
         return true;
     }
     let is_left = |one: &BranchStatus| one.id.is_none() && one.delivery == DeliveryStatus::Acknowledged;
-    let mut shown: Vec<ResourceId> = told.iter().map(|one| one.resource.id).collect();
+    let mut shown: Vec<ResourceId> = sent.iter().map(|one| one.resource.id).collect();
     let mut named: Vec<ResourceId> = branches.iter().map(|one| one.resource).collect();
     shown.sort_unstable();
     named.sort_unstable();
-    told.iter().all(is_left) && shown == named
+    sent.iter().all(is_left) && shown == named
 }
 
-/// T9: whether a transaction has expired. Some records are kept although the watermark has passed them, and then
-/// nothing has expired.
-fn is_gone(gtid: Gtid, reference: &Machine) -> bool {
+/// T9: returns whether a transaction has expired. A record that is retained below the watermark has not.
+fn is_expired(gtid: Gtid, reference: &StateMachine) -> bool {
     reference.outcomes().record(gtid).is_none() && reference.outcomes().is_below_watermark(gtid)
 }
 
@@ -538,19 +584,20 @@ fn is_gone(gtid: Gtid, reference: &Machine) -> bool {
 mod tests {
     use super::OutcomeChecker;
     use synod_coordinator_core::entry;
-    use synod_coordinator_core::machine::Machine;
     use synod_coordinator_core::paxos::Slot;
-    use synod_proto::command::{Command, Decide, NamedBranch, Proposal};
-    use synod_proto::ids::{CallId, ExecutionId, Gtid, Lineage, ResourceId, UnixMillis};
+    use synod_coordinator_core::state_machine::StateMachine;
+    use synod_proto::command::{BranchRef, Command, Decide, Proposal};
+    use synod_proto::ids::{CallId, ClusterId, ExecutionId, Gtid, ResourceId, UnixMillis};
     use synod_proto::session::TransactionStatus;
 
     const BEGAN_AT: UnixMillis = UnixMillis(1_000);
 
-    /// Two transactions of one moment, long below the watermark: a commit that no branch acknowledged, and an abort.
-    fn unfinished_and_over() -> (Machine, Gtid, Gtid) {
-        let lineage = Lineage([7; 16]);
+    /// Returns two transactions with the same begin time, far below the watermark: an unacknowledged commit
+    /// and a finished read-only one.
+    fn unfinished_and_over() -> (StateMachine, Gtid, Gtid) {
+        let cluster_id = ClusterId([7; 16]);
         let (unfinished, over) = (Gtid::new(BEGAN_AT, [1; 10]), Gtid::new(BEGAN_AT, [2; 10]));
-        let named = NamedBranch {
+        let named = BranchRef {
             call: CallId(1),
             execution: ExecutionId(2),
             resource: ResourceId([3; 16]),
@@ -562,7 +609,7 @@ mod tests {
                 read_only_count,
             };
             let decide = Decide {
-                lineage,
+                cluster_id,
                 gtid,
                 deadline: BEGAN_AT.plus(1),
                 proposal,
@@ -571,31 +618,31 @@ mod tests {
             Command::Decide(decide).encode()
         };
         let commands = [
-            Command::Establish(lineage).encode(),
+            Command::Establish(cluster_id).encode(),
             decide(unfinished, vec![named], 0),
             decide(over, Vec::new(), 1),
         ];
-        let mut machine = Machine::default();
+        let mut machine = StateMachine::default();
         for (slot, watermark, commands) in [(1, UnixMillis(0), &commands[..]), (2, BEGAN_AT.plus(1_000), &[])]
         {
             let value = entry::encode(BEGAN_AT.max(watermark), watermark, commands);
-            machine.apply(Slot(slot), &value).expect("an entry");
+            machine.apply(Slot(slot), &value).expect("the entry is valid");
         }
         (machine, unfinished, over)
     }
 
-    /// T9: a status "expired" was taken for true of anything below the watermark, though a commit with an
-    /// unacknowledged branch is kept for ever.
+    /// T9: the checker used to accept "expired" for anything below the watermark, although a commit with an
+    /// unacknowledged branch is kept forever.
     #[test]
-    fn t9_what_is_kept_below_the_watermark_has_not_expired() {
+    fn t9_record_retained_below_watermark_has_not_expired() {
         let (reference, unfinished, over) = unfinished_and_over();
         let mut checker = OutcomeChecker::default();
-        let mut look = |gtid| checker.check_status(0, gtid, 0, &TransactionStatus::Expired, &reference);
-        assert!(look(over).is_ok());
-        assert!(look(unfinished).is_err());
+        let mut check = |gtid| checker.check_status(0, gtid, 0, &TransactionStatus::Expired, &reference);
+        assert!(check(over).is_ok());
+        assert!(check(unfinished).is_err());
     }
 
-    /// T9: the checker panicked, and its words named no checker.
+    /// T9: a second outcome used to cause a panic whose message named no checker.
     #[test]
     fn t9_a_second_outcome_is_a_violation() {
         let (reference, unfinished, _) = unfinished_and_over();
@@ -607,7 +654,7 @@ mod tests {
         let mut checker = OutcomeChecker::default();
         assert!(
             checker.on_decided(unfinished, record.clone()).is_err(),
-            "nobody asked"
+            "no commit was requested"
         );
         checker.to_commit.insert(unfinished);
         assert!(checker.on_decided(unfinished, record.clone()).is_ok());
@@ -615,13 +662,14 @@ mod tests {
     }
 
     #[test]
-    fn t10_no_outcome_after_one_was_told_is_found() {
+    fn t10_undecided_after_reported_outcome_is_detected() {
         let (reference, unfinished, _) = unfinished_and_over();
         let mut checker = OutcomeChecker::default();
-        checker.told_at.insert(unfinished, 5);
+        checker.reported_at.insert(unfinished, 5);
         let undecided = TransactionStatus::Undecided;
-        let mut look = |asked_at| checker.check_status(9, unfinished, asked_at, &undecided, &reference);
-        assert!(look(4).is_ok(), "there may have been none when it was asked");
-        assert!(look(6).is_err());
+        let mut check =
+            |requested_at| checker.check_status(9, unfinished, requested_at, &undecided, &reference);
+        assert!(check(4).is_ok(), "the request may have preceded the outcome");
+        assert!(check(6).is_err());
     }
 }

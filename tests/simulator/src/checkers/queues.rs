@@ -1,122 +1,130 @@
-//! Every queue has a limit, and keeps it.
+//! Checks that every queue stays within its limit.
 //!
-//! Entries in flight have two limits. A leader proposes nothing new beyond the depth of its pipeline; but it begins
-//! with the entries that phase 1 brought, and its barrier. Phase 1 can bring no more than was ever proposed above what
-//! the leader knows as decided. The inputs that wait for a process are the simulator's own queue, without a limit in
-//! the system. The limit here is far above what arrives during any pause, so that an avalanche of envelopes is found.
+//! Entries in flight have two limits. A leader proposes nothing new beyond its pipeline depth, but it starts
+//! with the entries recovered in phase 1, plus its barrier. Phase 1 cannot recover more than was ever
+//! proposed above the leader's decided prefix. The inputs waiting for a process are in the simulator's own
+//! queue, which has no limit in the real system. The limit here is far above what arrives during any pause,
+//! so that it detects a message storm.
 
-use super::{Check, require};
+use super::{CheckKind, require};
 use crate::actors::ActorId;
-use crate::host::{Host, Output};
+use crate::host::{Host, HostOutput};
 use std::collections::BTreeMap;
-use synod_coordinator_core::paxos::{Ballot, Message, Slot};
-use synod_coordinator_core::replica::{Limits, PARKED_COUNT_MAX, Queues, RoleName};
+use synod_coordinator_core::paxos::{Ballot, PeerMessage, Slot};
+use synod_coordinator_core::replica::{LeaderQueueLengths, Limits, MAX_PARKED, RoleName};
 use synod_participant_core::session;
 use synod_proto::ids::ReplicaId;
 
-/// More inputs than any process finds after a pause.
-pub const MAIL_COUNT_MAX: usize = 100_000;
+/// Limit on a process's queued inputs; more than accumulate during any pause.
+pub const MAX_QUEUED_INPUTS: usize = 100_000;
 
 #[derive(Debug, Default)]
 pub struct QueueChecker {
-    /// The most inputs that ever waited for a process: what arrived while it was paused.
-    mail_count_max: usize,
-    /// The highest slot that anybody ever proposed in.
+    /// Largest number of inputs ever queued for one process, typically after a pause.
+    peak_queued_inputs: usize,
+    /// The highest slot in which any replica has proposed.
     proposed_up_to: Slot,
-    /// Each leader's ballot, and the most that may be in flight while it leads.
+    /// Each leader's ballot, and its limit on entries in flight.
     leading: BTreeMap<ReplicaId, (Ballot, usize)>,
 }
 
 impl QueueChecker {
-    /// Mail waits for a process. More than any pause explains is found at the next turn.
-    pub fn on_mail(&mut self, count: usize) {
-        self.mail_count_max = self.mail_count_max.max(count);
+    /// Records the length of a process's input queue. An excess is reported at the next turn.
+    pub fn on_input_queued(&mut self, count: usize) {
+        self.peak_queued_inputs = self.peak_queued_inputs.max(count);
     }
 
-    /// Looks at a replica after its turn.
-    pub fn after_turn(&mut self, host: &Host, output: &Output) -> Check {
-        // The only voter of a cluster asks nobody to accept.
+    /// Checks a replica's queues after its turn.
+    pub fn after_turn(&mut self, host: &Host, output: &HostOutput) -> CheckKind {
+        // A sole voter sends no accept requests.
         self.proposed_up_to = self.proposed_up_to.max(host.store.meta().accepted_up_to);
         if let Some(replica) = host.replica() {
             let status = replica.status();
             let leads = matches!(status.role, RoleName::Leading | RoleName::Serving);
             let leading = leads.then_some((status.ballot, status.decided_up_to));
-            self.look(host.id(), leading, replica.queues(), &host.config.limits)?;
+            self.check(host.id(), leading, replica.queues(), &host.config.limits)?;
         }
         for envelope in &output.envelopes {
-            if let Message::Accept { slot, .. } = &envelope.message {
+            if let PeerMessage::Accept { slot, .. } = &envelope.message {
                 self.proposed_up_to = self.proposed_up_to.max(*slot);
             }
         }
         Ok(())
     }
 
-    /// `leading`: in which ballot, and what is decided, as the leader knows.
-    fn look(
+    /// Checks the queue lengths. For a leader, `leading` holds its ballot and decided prefix.
+    fn check(
         &mut self,
         id: ReplicaId,
         leading: Option<(Ballot, Slot)>,
-        queues: Queues,
+        queues: LeaderQueueLengths,
         limits: &Limits,
-    ) -> Check {
-        let mail_count = self.mail_count_max;
-        require(mail_count <= MAIL_COUNT_MAX, || {
-            format!("{mail_count} inputs waited for one process")
+    ) -> CheckKind {
+        let input_count = self.peak_queued_inputs;
+        require(input_count <= MAX_QUEUED_INPUTS, || {
+            format!("{input_count} inputs were queued for one process")
         })?;
-        let in_flight_count_max = match leading {
-            Some((ballot, decided_up_to)) => {
-                self.in_flight_count_max(id, ballot, decided_up_to, queues, limits)
-            }
+        let max_in_flight = match leading {
+            Some((ballot, decided_up_to)) => self.max_in_flight(id, ballot, decided_up_to, queues, limits),
             None => 0,
         };
-        let is_bounded = queues.command_count <= limits.queue_count_max
-            && queues.command_bytes <= limits.queue_bytes_max
-            && queues.parked_count <= PARKED_COUNT_MAX
-            && queues.in_flight_count <= in_flight_count_max;
+        let is_bounded = queues.command_count <= limits.max_queued_commands
+            && queues.command_bytes <= limits.max_queue_bytes
+            && queues.parked_count <= MAX_PARKED
+            && queues.in_flight_count <= max_in_flight;
         require(is_bounded, || {
             format!(
-                "replica {id}: more waits than may: {queues:?}, {limits:?}; at most {in_flight_count_max} in flight"
+                "replica {id}: a queue exceeds its limit: {queues:?}, {limits:?}; at most \
+                 {max_in_flight} in flight"
             )
         })
     }
 
-    /// The first look at a ballot says what phase 1 brought.
-    fn in_flight_count_max(
+    /// Returns the limit on entries in flight. The first observation of a ballot shows how many phase 1
+    /// recovered.
+    fn max_in_flight(
         &mut self,
         id: ReplicaId,
         ballot: Ballot,
         decided_up_to: Slot,
-        queues: Queues,
+        queues: LeaderQueueLengths,
         limits: &Limits,
     ) -> usize {
-        if let Some((known, count_max)) = self.leading.get(&id)
+        if let Some((known, max_count)) = self.leading.get(&id)
             && *known == ballot
         {
-            return *count_max;
+            return *max_count;
         }
         let proposed_count = self.proposed_up_to.0.saturating_sub(decided_up_to.0);
-        let brought_max = usize::try_from(proposed_count)
+        let max_recovered = usize::try_from(proposed_count)
             .unwrap_or(usize::MAX)
             .saturating_add(1);
-        let count_max = queues.in_flight_count.min(brought_max).max(limits.pipeline_depth);
-        self.leading.insert(id, (ballot, count_max));
-        count_max
+        let max_count = queues
+            .in_flight_count
+            .min(max_recovered)
+            .max(limits.pipeline_depth);
+        self.leading.insert(id, (ballot, max_count));
+        max_count
     }
 }
 
-/// Looks at a service's session after the service's turn.
-pub fn check_session(id: ActorId, queues: session::Queues, most: session::Queues) -> Check {
-    let session::Queues {
-        question_count,
+/// Checks the queues of a service's session after the service's turn.
+pub fn check_session(
+    id: ActorId,
+    queues: session::SessionQueueSizes,
+    most: session::SessionQueueSizes,
+) -> CheckKind {
+    let session::SessionQueueSizes {
+        request_count,
         branch_count,
-        settled_count,
+        decided_count,
     } = queues;
-    let is_bounded = question_count <= most.question_count
+    let is_bounded = request_count <= most.request_count
         && branch_count <= most.branch_count
-        && settled_count <= most.settled_count;
+        && decided_count <= most.decided_count;
     require(is_bounded, || {
         format!(
-            "service {}: its session holds more than it may: {queues:?}, {most:?}",
+            "service {}: a session queue exceeds its limit: {queues:?}, {most:?}",
             id.0
         )
     })
@@ -124,10 +132,10 @@ pub fn check_session(id: ActorId, queues: session::Queues, most: session::Queues
 
 #[cfg(test)]
 mod tests {
-    use super::{MAIL_COUNT_MAX, QueueChecker, check_session};
+    use super::{MAX_QUEUED_INPUTS, QueueChecker, check_session};
     use crate::actors::ActorId;
     use synod_coordinator_core::paxos::{Ballot, Slot};
-    use synod_coordinator_core::replica::{Limits, PARKED_COUNT_MAX, Queues};
+    use synod_coordinator_core::replica::{LeaderQueueLengths, Limits, MAX_PARKED};
     use synod_participant_core::session;
     use synod_proto::ids::ReplicaId;
 
@@ -148,114 +156,114 @@ mod tests {
         }
     }
 
-    /// Looks at a leader that knows everything up to slot 10 as decided.
-    fn look(checker: &mut QueueChecker, queues: Queues) -> bool {
+    /// Checks a leader whose decided prefix ends at slot 10.
+    fn check(checker: &mut QueueChecker, queues: LeaderQueueLengths) -> bool {
         let leading = Some((ballot(1), Slot(10)));
-        checker.look(ID, leading, queues, &limits()).is_ok()
+        checker.check(ID, leading, queues, &limits()).is_ok()
     }
 
-    fn in_flight(in_flight_count: usize) -> Queues {
-        Queues {
+    fn in_flight(in_flight_count: usize) -> LeaderQueueLengths {
+        LeaderQueueLengths {
             in_flight_count,
-            ..Queues::default()
+            ..LeaderQueueLengths::default()
         }
     }
 
     #[test]
-    fn a20_each_queue_is_held_to_its_bound() {
+    fn a20_each_queue_limit_is_checked() {
         let Limits {
-            queue_count_max,
-            queue_bytes_max,
+            max_queued_commands,
+            max_queue_bytes,
             ..
         } = limits();
-        let full = Queues {
-            command_count: queue_count_max,
-            command_bytes: queue_bytes_max,
-            parked_count: PARKED_COUNT_MAX,
+        let full = LeaderQueueLengths {
+            command_count: max_queued_commands,
+            command_bytes: max_queue_bytes,
+            parked_count: MAX_PARKED,
             in_flight_count: 4,
         };
-        assert!(look(&mut QueueChecker::default(), full));
+        assert!(check(&mut QueueChecker::default(), full));
         for beyond in [
-            Queues {
-                command_count: queue_count_max + 1,
+            LeaderQueueLengths {
+                command_count: max_queued_commands + 1,
                 ..full
             },
-            Queues {
-                command_bytes: queue_bytes_max + 1,
+            LeaderQueueLengths {
+                command_bytes: max_queue_bytes + 1,
                 ..full
             },
-            Queues {
-                parked_count: PARKED_COUNT_MAX + 1,
+            LeaderQueueLengths {
+                parked_count: MAX_PARKED + 1,
                 ..full
             },
             in_flight(5),
         ] {
-            assert!(!look(&mut QueueChecker::default(), beyond), "{beyond:?}");
+            assert!(!check(&mut QueueChecker::default(), beyond), "{beyond:?}");
         }
     }
 
-    /// What phase 1 brought may be more than the pipeline's depth, but nothing joins it.
+    /// The entries recovered in phase 1 may exceed the pipeline depth, but no new ones are added to them.
     #[test]
-    fn a20_a_leader_adds_nothing_to_what_phase_one_brought() {
+    fn a20_leader_adds_nothing_to_recovered_entries_beyond_pipeline_depth() {
         let mut checker = QueueChecker {
             proposed_up_to: Slot(16),
             ..QueueChecker::default()
         };
-        assert!(look(&mut checker, in_flight(7)));
-        assert!(look(&mut checker, in_flight(6)));
-        assert!(!look(&mut checker, in_flight(8)));
+        assert!(check(&mut checker, in_flight(7)));
+        assert!(check(&mut checker, in_flight(6)));
+        assert!(!check(&mut checker, in_flight(8)));
     }
 
-    /// Phase 1 brings nothing that was never proposed: six slots and the barrier.
+    /// Phase 1 recovers nothing that was never proposed: at most six slots, plus the barrier.
     #[test]
-    fn a20_a_leader_that_begins_with_more_than_was_proposed_is_found() {
+    fn a20_more_recovered_entries_than_proposed_is_detected() {
         let mut checker = QueueChecker {
             proposed_up_to: Slot(16),
             ..QueueChecker::default()
         };
-        assert!(!look(&mut checker, in_flight(8)));
+        assert!(!check(&mut checker, in_flight(8)));
     }
 
     #[test]
-    fn a20_who_does_not_lead_has_nothing_in_flight() {
+    fn a20_non_leader_has_nothing_in_flight() {
         let mut checker = QueueChecker::default();
-        assert!(checker.look(ID, None, in_flight(1), &limits()).is_err());
+        assert!(checker.check(ID, None, in_flight(1), &limits()).is_err());
     }
 
     #[test]
-    fn a20_a_service_s_session_is_held_to_its_bounds() {
-        let most = session::Queues {
-            question_count: 3,
+    fn a20_session_queue_limits_are_checked() {
+        let most = session::SessionQueueSizes {
+            request_count: 3,
             branch_count: 5,
-            settled_count: 7,
+            decided_count: 7,
         };
-        let look = |queues| check_session(ActorId(1), queues, most);
-        assert_eq!(look(most), Ok(()));
+        let check = |queues| check_session(ActorId(1), queues, most);
+        assert_eq!(check(most), Ok(()));
         let beyond = [
-            session::Queues {
-                question_count: 4,
+            session::SessionQueueSizes {
+                request_count: 4,
                 ..most
             },
-            session::Queues {
+            session::SessionQueueSizes {
                 branch_count: 6,
                 ..most
             },
-            session::Queues {
-                settled_count: 8,
+            session::SessionQueueSizes {
+                decided_count: 8,
                 ..most
             },
         ];
         for queues in beyond {
-            assert!(look(queues).is_err(), "{queues:?}");
+            assert!(check(queues).is_err(), "{queues:?}");
         }
     }
 
     #[test]
-    fn a20_an_avalanche_of_messages_is_found() {
+    fn a20_message_storm_is_detected() {
         let mut checker = QueueChecker::default();
-        checker.on_mail(MAIL_COUNT_MAX);
-        assert!(look(&mut checker, in_flight(1)));
-        checker.on_mail(MAIL_COUNT_MAX + 1);
-        assert!(!look(&mut checker, in_flight(1)));
+        checker.on_input_queued(MAX_QUEUED_INPUTS);
+        assert!(check(&mut checker, in_flight(1)));
+        checker.on_input_queued(MAX_QUEUED_INPUTS + 1);
+        assert!(!check(&mut checker, in_flight(1)));
     }
 }

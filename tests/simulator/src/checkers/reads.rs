@@ -1,115 +1,126 @@
-//! T10: a leader says "there is no outcome" only after a quorum has answered a round of heartbeats that began after the
-//! question. By then no other replica can have decided what this leader does not know.
+//! T10, linearizable reads: a leader reports "undecided" only after a quorum has responded to a heartbeat
+//! round that started after the request. At that point no other replica can have decided anything that this
+//! leader does not know.
 
-use super::{Check, require};
-use crate::host::{Host, Output};
+use super::{CheckKind, require};
+use crate::host::{Host, HostOutput};
 use std::collections::BTreeMap;
-use synod_coordinator_core::effects::Told;
-use synod_coordinator_core::paxos::members::Members;
-use synod_coordinator_core::paxos::{Ballot, Message};
+use synod_coordinator_core::effects::OutgoingResponse;
+use synod_coordinator_core::paxos::members::Membership;
+use synod_coordinator_core::paxos::{Ballot, PeerMessage};
 use synod_proto::ids::{ReplicaId, RequestId, SessionId};
 use synod_proto::locks;
-use synod_proto::session::{Request, Response, TransactionStatus};
+use synod_proto::session::{SessionRequest, SessionResponse, TransactionStatus};
 
-/// How many rounds of a ballot are remembered. A question waits for two at most.
-const ROUND_COUNT_MAX: usize = 4_096;
+/// Number of heartbeat rounds retained per ballot. A request waits for at most two.
+const MAX_ROUNDS: usize = 4_096;
 
 #[derive(Debug, Default)]
-struct Rounds {
-    /// When each was begun.
+struct HeartbeatRounds {
+    /// Logical time at which each round started.
     begun: BTreeMap<u64, u64>,
-    /// The highest that each follower has answered.
-    answered: BTreeMap<ReplicaId, u64>,
+    /// The highest round to which each follower has responded.
+    acknowledged: BTreeMap<ReplicaId, u64>,
 }
 
 #[derive(Debug, Default)]
 pub struct ReadChecker {
-    /// Numbers everything that happens, since several things happen at one moment of the clock.
+    /// Logical clock that orders events, since several can happen at the same virtual time.
     count: u64,
-    asked: BTreeMap<(SessionId, RequestId), u64>,
-    rounds: BTreeMap<Ballot, Rounds>,
-    /// The ballot in which each replica led last.
+    requested_at: BTreeMap<(SessionId, RequestId), u64>,
+    rounds: BTreeMap<Ballot, HeartbeatRounds>,
+    /// The ballot in which each replica was last leader.
     led: BTreeMap<ReplicaId, Ballot>,
 }
 
 impl ReadChecker {
-    pub fn on_asked(&mut self, session: SessionId, request: &Request) {
+    pub fn on_request(&mut self, session: SessionId, request: &SessionRequest) {
         self.count += 1;
-        if let Request::Outcome { request, .. }
-        | Request::ListInDoubt { request, .. }
-        | Request::Locks { request, .. } = request
+        if let SessionRequest::Outcome { request, .. }
+        | SessionRequest::ListInDoubt { request, .. }
+        | SessionRequest::Locks { request, .. } = request
         {
-            // The answer to a question that is repeated may be the answer to the first.
-            self.asked.entry((session, *request)).or_insert(self.count);
+            // The response to a retried request may be the response to the first attempt.
+            self.requested_at.entry((session, *request)).or_insert(self.count);
         }
     }
 
-    /// Looks at a turn.
+    /// Checks one turn of a replica.
     ///
     /// # Errors
-    /// Somebody was told that there is no outcome, and no quorum was heard since the question.
-    pub fn after_turn(&mut self, host: &Host, output: &Output) -> Check {
+    ///
+    /// Fails if the absence of an outcome was reported without a quorum round since the request.
+    pub fn after_turn(&mut self, host: &Host, output: &HostOutput) -> CheckKind {
         self.count += 1;
         let id = host.id();
         for envelope in &output.envelopes {
             match &envelope.message {
-                Message::Heartbeat { ballot, sequence, .. } => self.on_round(id, *ballot, *sequence),
-                Message::HeartbeatAnswer { ballot, sequence, .. } => {
+                PeerMessage::Heartbeat { ballot, sequence, .. } => self.on_round(id, *ballot, *sequence),
+                PeerMessage::HeartbeatResponse { ballot, sequence, .. } => {
                     let rounds = self.rounds.entry(*ballot).or_default();
-                    let highest = rounds.answered.entry(id).or_default();
+                    let highest = rounds.acknowledged.entry(id).or_default();
                     *highest = (*highest).max(*sequence);
                 }
                 _ => {}
             }
         }
-        output.told.iter().try_for_each(|told| self.on_told(host, told))
+        output
+            .responses
+            .iter()
+            .try_for_each(|sent| self.on_response(host, sent))
     }
 
     fn on_round(&mut self, id: ReplicaId, ballot: Ballot, sequence: u64) {
         if self.led.insert(id, ballot) != Some(ballot) {
-            // A replica that leads in a new ballot tells nothing any more in its lower ones.
+            // A replica that leads in a new ballot no longer responds in its lower ones.
             self.rounds.retain(|one, _| one.replica != id || *one >= ballot);
         }
         let begun = &mut self.rounds.entry(ballot).or_default().begun;
         begun.entry(sequence).or_insert(self.count);
-        if begun.len() > ROUND_COUNT_MAX {
+        if begun.len() > MAX_ROUNDS {
             begun.pop_first();
         }
     }
 
-    fn on_told(&self, host: &Host, told: &Told) -> Check {
-        let (request, is_absence) = match &told.response {
-            Response::Status { request, status } => (request, *status == TransactionStatus::Undecided),
-            Response::ListedInDoubt { request, .. } => (request, true),
-            // A lease that goes on is also a lease that nobody has ended.
-            Response::Locks {
+    fn on_response(&self, host: &Host, sent: &OutgoingResponse) -> CheckKind {
+        let (request, is_absence) = match &sent.response {
+            SessionResponse::Status { request, status } => (request, *status == TransactionStatus::Undecided),
+            SessionResponse::ListedInDoubt { request, .. } => (request, true),
+            // Confirming a lease also asserts an absence: that it has not been ended.
+            SessionResponse::Locks {
                 request,
-                answer: locks::Answer::Kept { .. },
+                body: locks::LockServiceResponse::Renewed { .. },
             } => (request, true),
             _ => return Ok(()),
         };
-        let asked_at = self.asked.get(&(told.session, *request)).copied();
-        let Some(asked_at) = asked_at.filter(|_| is_absence) else {
+        let request_time = self.requested_at.get(&(sent.session, *request)).copied();
+        let Some(request_time) = request_time.filter(|_| is_absence) else {
             return Ok(());
         };
         let id = host.id();
-        // The voters that this replica knows. If it lags, the others can have decided nothing without one of these.
-        let members = host
-            .replica()
-            .map(|one| one.machine().members().or_founders(&host.config.founders));
-        let members = members.unwrap_or_else(|| Members::new(host.config.founders.clone()));
+        // Use the voters that this replica knows. Even if it lags, the others cannot have decided anything
+        // without one of them.
+        let members = host.replica().map(|one| {
+            one.machine()
+                .members()
+                .or_initial_members(&host.config.initial_members)
+        });
+        let members = members.unwrap_or_else(|| Membership::new(host.config.initial_members.clone()));
         let voters = members.voters();
         let rounds = self.led.get(&id).and_then(|ballot| self.rounds.get(ballot));
-        let answered_count = rounds.map_or(0, |rounds| {
-            let since = rounds.begun.iter().find(|(_, begun_at)| **begun_at > asked_at);
-            let answers = rounds.answered.iter().filter(|(one, _)| voters.contains(one));
-            since.map_or(0, |(first, _)| answers.filter(|(_, one)| *one >= first).count())
+        let responded_count = rounds.map_or(0, |rounds| {
+            let since = rounds
+                .begun
+                .iter()
+                .find(|(_, begun_at)| **begun_at > request_time);
+            let acks = rounds.acknowledged.iter().filter(|(one, _)| voters.contains(one));
+            since.map_or(0, |(first, _)| acks.filter(|(_, one)| *one >= first).count())
         });
-        require(answered_count + 1 > voters.len() / 2, || {
+        require(responded_count + 1 > voters.len() / 2, || {
             format!(
-                "replica {id} told session {} in answer to request {request} what is not in the log, and \
-                 {answered_count} others answered a round that began after the question: {:?}",
-                told.session, told.response
+                "replica {id} reported an absence to session {} for request {request}, but only \
+                 {responded_count} peers responded to a round that started after the request: {:?}",
+                sent.session, sent.response
             )
         })
     }

@@ -1,13 +1,13 @@
-//! 128 bits for a state of one process, 64 bits for a state of the world.
+//! State fingerprints: 128 bits for the state of one process, 64 bits for a global state.
 //!
-//! Two different states with one fingerprint would hide one of them. For the processes (well under a million states)
-//! 128 bits make that impossible in practice; for a world of ten million states 64 bits leave a chance of about 3 in a
-//! million that a single state is missed, which is what hash compaction costs (Holzmann, *An Analysis of Bitstate
-//! Hashing*).
+//! A collision would hide one of the two states. For process states (well under a million), 128 bits make
+//! that practically impossible. For a model with ten million global states, 64 bits leave a probability of
+//! about 3 in a million that any state is missed, which is the cost of hash compaction (Holzmann, *An
+//! Analysis of Bitstate Hashing*).
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-/// A fingerprint of whatever is fed to it.
+/// A hasher that produces a 128-bit fingerprint.
 #[derive(Clone, Debug)]
 pub struct Fingerprint {
     left: DefaultHasher,
@@ -30,7 +30,7 @@ impl Fingerprint {
         fingerprint.value()
     }
 
-    /// All 128 bits.
+    /// Returns all 128 bits.
     pub fn value(&self) -> u128 {
         (u128::from(self.left.finish()) << 64) | u128::from(self.right.finish())
     }
@@ -53,7 +53,7 @@ impl Hasher for Fingerprint {
     }
 }
 
-/// The fingerprint of a state of the world, which is a short list of numbers.
+/// Returns the fingerprint of a global state, which is a short list of words.
 pub fn of_words(words: &[u32]) -> u64 {
     let mut mixed = 0x9e37_79b9_7f4a_7c15 ^ words.len() as u64;
     for word in words {
@@ -62,7 +62,7 @@ pub fn of_words(words: &[u32]) -> u64 {
     scramble(mixed)
 }
 
-/// The finalizer of SplitMix64 (Steele, Lea and Flood, 2014): every bit of the input reaches every bit of the output.
+/// The SplitMix64 finalizer (Steele, Lea and Flood, 2014): every input bit affects every output bit.
 pub const fn scramble(value: u64) -> u64 {
     let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

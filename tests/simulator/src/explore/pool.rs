@@ -1,25 +1,23 @@
-//! Everything is stored once and then named by a number, and the real cores run once for each pair of a process's state
-//! and an event: a world's state is then a handful of numbers, and most of its steps are look-ups (the *collapse*
-//! compression of the SPIN model checker, with the steps remembered as well).
-#![allow(
-    clippy::disallowed_types,
-    reason = "nothing is ever read in the order of these maps"
-)]
+//! Interning of process states and events. Each value is stored once and identified by a number, and the real
+//! cores run once per pair of process state and event. A global state is then a handful of numbers, and most
+//! transitions are table lookups (the *collapse* compression of the SPIN model checker, with memoized
+//! transitions).
+#![allow(clippy::disallowed_types, reason = "these maps are never iterated")]
 
 use super::fingerprint::Fingerprint;
-use super::search::Broken;
-use crate::panics::caught;
+use super::search::ActionViolation;
+use crate::panics::catch_panic;
 use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
 
-/// Values by number, each once.
+/// An interning table that stores each value once, under a numeric id.
 #[derive(Clone, Debug)]
-pub struct Pool<T> {
+pub struct Interner<T> {
     items: Vec<T>,
     numbers: BTreeMap<u128, u32>,
 }
 
-impl<T> Pool<T> {
+impl<T> Interner<T> {
     pub fn new() -> Self {
         Self {
             items: Vec::new(),
@@ -27,9 +25,9 @@ impl<T> Pool<T> {
         }
     }
 
-    /// The number of the value with this fingerprint; the value is kept if it is the first one.
-    pub fn number(&mut self, fingerprint: u128, value: impl FnOnce() -> T) -> u32 {
-        let next = u32::try_from(self.items.len()).expect("a small world has far fewer than 2^32 values");
+    /// Returns the id of the value with this fingerprint, storing the value if it is new.
+    pub fn intern(&mut self, fingerprint: u128, value: impl FnOnce() -> T) -> u32 {
+        let next = u32::try_from(self.items.len()).expect("a bounded model has far fewer than 2^32 values");
         *self.numbers.entry(fingerprint).or_insert_with(|| {
             self.items.push(value());
             next
@@ -49,72 +47,72 @@ impl<T> Pool<T> {
     }
 }
 
-impl<T> Default for Pool<T> {
+impl<T> Default for Interner<T> {
     fn default() -> Self {
         Self::new()
     }
 }
 
-/// A kind of process, whose next state depends on nothing but its state and the event.
-pub trait Process: Clone {
-    /// What can happen to it. A message in flight is the event of its arrival.
+/// A deterministic model process, whose next state depends only on its state and the event.
+pub trait ModelProcess: Clone {
+    /// An event that the process handles. A message in flight is represented by the event of its arrival.
     type Event: Clone + Hash;
-    /// What a checker sees of it.
-    type Facts;
+    /// The observable state that invariants are checked against.
+    type Observation;
 
-    /// What tells its states apart.
+    /// Returns a fingerprint that distinguishes the process's states.
     fn fingerprint(&self) -> u128;
-    /// What a checker sees of it.
-    fn facts(&self) -> Self::Facts;
-    /// The event happens. Returns the events that it sets off elsewhere: messages.
-    fn react(&mut self, event: &Self::Event) -> Result<Vec<Self::Event>, String>;
+    /// Returns the observable state.
+    fn observe(&self) -> Self::Observation;
+    /// Handles an event. Returns the messages that it sends, as events for other processes.
+    fn on_event(&mut self, event: &Self::Event) -> Result<Vec<Self::Event>, String>;
 }
 
-/// What an event makes of a process's state.
+/// The result of applying an event to a process state.
 #[derive(Clone, Debug)]
-pub struct Step {
+pub struct Transition {
     pub local: u32,
-    /// The messages sent, by the number of their arrival.
+    /// Ids of the arrival events of the messages sent.
     pub sent: Box<[u32]>,
-    /// What is broken, if something is.
-    pub broken: Option<Box<str>>,
+    /// The violation, if any.
+    pub violation: Option<Box<str>>,
 }
 
-/// The processes' states, the events, and what each makes of the other.
+/// Interned process states and events, and the memoized transitions between them.
 #[derive(Debug)]
-pub struct Troupe<P: Process> {
-    locals: Pool<(P, P::Facts)>,
-    events: Pool<P::Event>,
+pub struct TransitionCache<P: ModelProcess> {
+    locals: Interner<(P, P::Observation)>,
+    events: Interner<P::Event>,
     step_numbers: HashMap<(u32, u32), u32>,
-    steps: Vec<Step>,
+    steps: Vec<Transition>,
 }
 
-impl<P: Process> Troupe<P> {
+impl<P: ModelProcess> TransitionCache<P> {
     pub fn new() -> Self {
         Self {
-            locals: Pool::new(),
-            events: Pool::new(),
+            locals: Interner::new(),
+            events: Interner::new(),
             step_numbers: HashMap::new(),
             steps: Vec::new(),
         }
     }
 
-    /// The number of a process's state.
+    /// Interns a process state and returns its id.
     pub fn local(&mut self, process: &P) -> u32 {
         self.locals
-            .number(process.fingerprint(), || (process.clone(), process.facts()))
+            .intern(process.fingerprint(), || (process.clone(), process.observe()))
     }
 
     pub fn event(&mut self, event: &P::Event) -> u32 {
-        self.events.number(Fingerprint::of(event), || event.clone())
+        self.events.intern(Fingerprint::of(event), || event.clone())
     }
 
     pub fn process(&self, local: u32) -> &P {
         &self.locals.item(local).0
     }
 
-    /// What a checker sees of a state.
-    pub fn facts(&self, local: u32) -> &P::Facts {
+    /// Returns the observable part of a process state.
+    pub fn observe(&self, local: u32) -> &P::Observation {
         &self.locals.item(local).1
     }
 
@@ -122,73 +120,75 @@ impl<P: Process> Troupe<P> {
         self.events.item(event)
     }
 
-    /// What an event makes of a state. A panic of the core is a broken invariant: its assertions are meant (rule 8 of
-    /// the style: assert what only a bug can break).
-    pub fn step(&mut self, local: u32, event: u32) -> &Step {
+    /// Applies an event to a process state. A panic in the core is a violation, since its assertions can fail
+    /// only because of a bug.
+    pub fn step(&mut self, local: u32, event: u32) -> &Transition {
         if let Some(number) = self.step_numbers.get(&(local, event)) {
             return &self.steps[*number as usize];
         }
         let mut process = self.process(local).clone();
         let (key, happening) = ((local, event), self.event_of(event).clone());
-        let reaction = caught(|| process.react(&happening).map(|sent| (process, sent)));
+        let reaction = catch_panic(|| process.on_event(&happening).map(|sent| (process, sent)));
         let reaction = reaction.unwrap_or_else(|panic| Err(format!("the core panicked: {panic}")));
         let step = match reaction {
-            Ok((process, sent)) => Step {
+            Ok((process, sent)) => Transition {
                 local: self.local(&process),
                 sent: sent.iter().map(|event| self.event(event)).collect(),
-                broken: None,
+                violation: None,
             },
-            Err(text) => Step {
+            Err(text) => Transition {
                 local,
                 sent: Box::default(),
-                broken: Some(text.into()),
+                violation: Some(text.into()),
             },
         };
-        let number = u32::try_from(self.steps.len()).expect("a small world has far fewer than 2^32 steps");
+        let number =
+            u32::try_from(self.steps.len()).expect("a bounded model has far fewer than 2^32 transitions");
         self.step_numbers.insert(key, number);
         self.steps.push(step);
         &self.steps[number as usize]
     }
 }
 
-impl<P: Process> Troupe<P> {
-    /// The state of a world after an event at one place. Its first `head` words are the processes' states and what else
-    /// the world keeps, the rest are the messages ever sent, in order. `None` if nothing changes.
-    pub fn follower(
+impl<P: ModelProcess> TransitionCache<P> {
+    /// Returns the global state after an event at one process, or `None` if nothing changes. The first `head`
+    /// words of a state are the process states and the model's own data; the rest are all messages ever sent,
+    /// sorted.
+    pub fn successor(
         &mut self,
         state: &[u32],
         head: usize,
-        place: usize,
+        index: usize,
         event: u32,
-    ) -> Result<Option<Vec<u32>>, Broken> {
-        let step = self.step(state[place], event);
-        if let Some(text) = &step.broken {
-            return Err(Broken {
+    ) -> Result<Option<Vec<u32>>, ActionViolation> {
+        let step = self.step(state[index], event);
+        if let Some(text) = &step.violation {
+            return Err(ActionViolation {
                 action: event,
                 text: text.to_string(),
             });
         }
-        if step.local == state[place]
+        if step.local == state[index]
             && step
                 .sent
                 .iter()
-                .all(|letter| state[head..].binary_search(letter).is_ok())
+                .all(|message_id| state[head..].binary_search(message_id).is_ok())
         {
             return Ok(None);
         }
-        let mut follower = Vec::with_capacity(state.len() + step.sent.len());
-        follower.extend_from_slice(state);
-        follower[place] = step.local;
-        for letter in &step.sent {
-            if let Err(at) = follower[head..].binary_search(letter) {
-                follower.insert(head + at, *letter);
+        let mut successor = Vec::with_capacity(state.len() + step.sent.len());
+        successor.extend_from_slice(state);
+        successor[index] = step.local;
+        for message_id in &step.sent {
+            if let Err(at) = successor[head..].binary_search(message_id) {
+                successor.insert(head + at, *message_id);
             }
         }
-        Ok(Some(follower))
+        Ok(Some(successor))
     }
 }
 
-impl<P: Process> Default for Troupe<P> {
+impl<P: ModelProcess> Default for TransitionCache<P> {
     fn default() -> Self {
         Self::new()
     }

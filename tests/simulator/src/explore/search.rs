@@ -1,11 +1,9 @@
-//! Breadth first through every state of a small world, so that the first violation found has a shortest trace.
+//! Breadth-first search of a bounded model's state space, so that the first violation found has a shortest
+//! trace.
 //!
-//! A state is a short list of numbers that a [`Model`] gives meaning to. What was seen is kept as a fingerprint, where
-//! it came from as the number of its parent and the number of the action.
-#![allow(
-    clippy::disallowed_types,
-    reason = "nothing is ever read in the order of these maps"
-)]
+//! A state is a short list of numbers that a [`Model`] interprets. Visited states are stored as fingerprints,
+//! each with the ids of its parent and of the action that led to it.
+#![allow(clippy::disallowed_types, reason = "these maps are never iterated")]
 
 use super::fingerprint::{of_words, scramble};
 use std::collections::HashSet;
@@ -15,32 +13,34 @@ use std::time::{Duration, Instant};
 pub trait Model {
     fn initial(&mut self) -> Vec<u32>;
 
-    /// Everything that may happen in a state.
+    /// Generates all successors of a state.
     ///
     /// # Errors
-    /// Something that may happen breaks an invariant by itself, or makes the system under test panic.
-    fn expand(&mut self, state: &[u32], next: &mut Successors) -> Result<(), Broken>;
+    ///
+    /// Fails if an enabled action itself violates an invariant, or makes the system under test panic.
+    fn expand(&mut self, state: &[u32], next: &mut Successors) -> Result<(), ActionViolation>;
 
-    /// The invariants of one state.
+    /// Checks the invariants of one state.
     fn check(&mut self, state: &[u32]) -> Result<(), String>;
 
-    /// A state in which nothing more can happen.
+    /// Checks a terminal state, in which no action is enabled.
     ///
     /// # Errors
-    /// More should be possible in this state, or what should follow from it does not.
-    fn at_rest(&mut self, state: &[u32]) -> Result<(), String>;
+    ///
+    /// Fails if the state is a deadlock, or if a required final condition does not hold.
+    fn check_terminal(&mut self, state: &[u32]) -> Result<(), String>;
 
     fn describe(&self, action: u32) -> String;
 }
 
-/// An action that breaks an invariant.
+/// An action that violates an invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Broken {
+pub struct ActionViolation {
     pub action: u32,
     pub text: String,
 }
 
-/// The states that follow one state.
+/// The successors of one state.
 #[derive(Debug, Default)]
 pub struct Successors {
     words: Vec<u32>,
@@ -60,48 +60,49 @@ impl Successors {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub struct Bound {
-    /// No further state is entered after so many.
-    pub state_count_max: usize,
-    /// Of each level, at most so many states are followed up, chosen by their fingerprints. All are checked. A world
-    /// that is too large to be seen whole is seen to its end that way, instead of its first steps only.
-    pub width_max: usize,
+pub struct SearchLimits {
+    /// Maximum number of states to visit.
+    pub max_states: usize,
+    /// Maximum number of states expanded per level, chosen by fingerprint; all are still checked. A model
+    /// that is too large for a complete search is thus explored to its full depth instead of only its first
+    /// steps.
+    pub max_width: usize,
 }
 
-impl Bound {
-    /// Everything, up to a count of states.
-    pub const fn states(state_count_max: usize) -> Self {
+impl SearchLimits {
+    /// Returns a bound on the number of states only.
+    pub const fn states(max_states: usize) -> Self {
         Self {
-            state_count_max,
-            width_max: usize::MAX,
+            max_states,
+            max_width: usize::MAX,
         }
     }
 }
 
 #[derive(Clone, Debug)]
-pub struct Report {
+pub struct ExplorationReport {
     pub state_count: usize,
-    /// Actions tried that led to any state.
+    /// Number of actions that produced a successor.
     pub transition_count: u64,
-    /// The longest shortest path from the first state.
+    /// Greatest distance of a state from the initial state.
     pub depth: usize,
-    /// States in which nothing more could happen.
-    pub rest_count: u64,
-    /// Whether every reachable state was seen.
+    /// Number of terminal states.
+    pub terminal_count: u64,
+    /// Whether every reachable state was visited.
     pub is_complete: bool,
-    pub took: Duration,
-    /// The first violation, if there is one.
-    pub violation: Option<Violation>,
+    pub elapsed: Duration,
+    /// The first violation, if any.
+    pub violation: Option<Counterexample>,
 }
 
-/// A broken invariant, and a shortest way to it.
+/// A violated invariant and a shortest trace that leads to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Violation {
+pub struct Counterexample {
     pub text: String,
     pub trace: Vec<String>,
 }
 
-impl fmt::Display for Violation {
+impl fmt::Display for Counterexample {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}", self.text)?;
         for (index, action) in self.trace.iter().enumerate() {
@@ -112,12 +113,12 @@ impl fmt::Display for Violation {
 }
 
 #[derive(Debug, Default)]
-struct Origins {
+struct ParentLinks {
     parents: Vec<u32>,
     actions: Vec<u32>,
 }
 
-impl Origins {
+impl ParentLinks {
     fn trace(&self, model: &impl Model, state: u32, last: Option<u32>) -> Vec<String> {
         let mut actions: Vec<u32> = last.into_iter().collect();
         let mut at = state as usize;
@@ -130,15 +131,15 @@ impl Origins {
     }
 }
 
-/// One level of the search: states of equal distance from the first.
+/// One level of the search: the states at the same distance from the initial state.
 #[derive(Debug, Default)]
-struct Level {
+struct SearchLevel {
     words: Vec<u32>,
-    /// Each state's number and where its words end.
+    /// Each state's id and the end offset of its words.
     ends: Vec<(u32, usize)>,
 }
 
-impl Level {
+impl SearchLevel {
     fn states(&self) -> impl Iterator<Item = (u32, &[u32])> {
         let begins = std::iter::once(0).chain(self.ends.iter().map(|(_, end)| *end));
         self.ends
@@ -152,16 +153,16 @@ impl Level {
         self.ends.push((number, self.words.len()));
     }
 
-    /// At most `width_max` of the states. Which ones depends on nothing but the states.
-    fn thinned(self, width_max: usize) -> Self {
-        if self.ends.len() <= width_max {
+    /// Keeps at most `max_width` of the states, chosen deterministically from their contents.
+    fn thinned(self, max_width: usize) -> Self {
+        if self.ends.len() <= max_width {
             return self;
         }
         let mut keys: Vec<u64> = self
             .states()
             .map(|(_, state)| scramble(of_words(state)))
             .collect();
-        let (_, limit, _) = keys.select_nth_unstable(width_max);
+        let (_, limit, _) = keys.select_nth_unstable(max_width);
         let limit = *limit;
         let mut kept = Self::default();
         for (number, state) in self
@@ -174,46 +175,46 @@ impl Level {
     }
 }
 
-pub fn explore(model: &mut impl Model, bound: Bound) -> Report {
+pub fn explore(model: &mut impl Model, bound: SearchLimits) -> ExplorationReport {
     let began = Instant::now();
     let mut visited = HashSet::new();
-    let mut origins = Origins::default();
-    let mut report = Report {
+    let mut origins = ParentLinks::default();
+    let mut report = ExplorationReport {
         state_count: 1,
         transition_count: 0,
         depth: 0,
-        rest_count: 0,
+        terminal_count: 0,
         is_complete: true,
-        took: Duration::ZERO,
+        elapsed: Duration::ZERO,
         violation: None,
     };
     let initial = model.initial();
     visited.insert(of_words(&initial));
     origins.parents.push(0);
     origins.actions.push(0);
-    let mut level = Level::default();
+    let mut level = SearchLevel::default();
     level.ends.push((0, initial.len()));
     level.words = initial;
     if let Err(text) = model.check(&level.words) {
-        report.violation = Some(Violation {
+        report.violation = Some(Counterexample {
             text,
             trace: Vec::new(),
         });
     }
     let mut successors = Successors::default();
     'levels: while report.violation.is_none() && !level.ends.is_empty() {
-        let mut next = Level::default();
+        let mut next = SearchLevel::default();
         for (number, state) in level.states() {
             successors.clear();
-            if let Err(Broken { action, text }) = model.expand(state, &mut successors) {
+            if let Err(ActionViolation { action, text }) = model.expand(state, &mut successors) {
                 let trace = origins.trace(model, number, Some(action));
-                report.violation = Some(Violation { text, trace });
+                report.violation = Some(Counterexample { text, trace });
                 break 'levels;
             }
             if successors.ends.is_empty() {
-                report.rest_count += 1;
-                if let Err(text) = model.at_rest(state) {
-                    report.violation = Some(Violation {
+                report.terminal_count += 1;
+                if let Err(text) = model.check_terminal(state) {
+                    report.violation = Some(Counterexample {
                         text,
                         trace: origins.trace(model, number, None),
                     });
@@ -222,14 +223,14 @@ pub fn explore(model: &mut impl Model, bound: Bound) -> Report {
             }
             let mut from = 0;
             for (action, to) in &successors.ends {
-                let follower = &successors.words[from..*to];
+                let successor = &successors.words[from..*to];
                 from = *to;
                 report.transition_count += 1;
                 let Ok(next_number) = u32::try_from(origins.parents.len()) else {
                     break 'levels;
                 };
-                let key = of_words(follower);
-                if visited.len() >= bound.state_count_max {
+                let key = of_words(successor);
+                if visited.len() >= bound.max_states {
                     report.is_complete &= visited.contains(&key);
                     continue;
                 }
@@ -238,27 +239,27 @@ pub fn explore(model: &mut impl Model, bound: Bound) -> Report {
                 }
                 origins.parents.push(number);
                 origins.actions.push(*action);
-                if let Err(text) = model.check(follower) {
-                    report.violation = Some(Violation {
+                if let Err(text) = model.check(successor) {
+                    report.violation = Some(Counterexample {
                         text,
                         trace: origins.trace(model, next_number, None),
                     });
                     break 'levels;
                 }
-                next.push(next_number, follower);
+                next.push(next_number, successor);
             }
-            if visited.len() >= bound.state_count_max && !report.is_complete {
+            if visited.len() >= bound.max_states && !report.is_complete {
                 break 'levels;
             }
         }
         if !next.ends.is_empty() {
             report.depth += 1;
         }
-        report.is_complete &= next.ends.len() <= bound.width_max;
-        level = next.thinned(bound.width_max);
+        report.is_complete &= next.ends.len() <= bound.max_width;
+        level = next.thinned(bound.max_width);
     }
     report.is_complete &= report.violation.is_none();
     report.state_count = visited.len();
-    report.took = began.elapsed();
+    report.elapsed = began.elapsed();
     report
 }

@@ -1,78 +1,83 @@
-//! Plans: one run as a file that people can read, change and keep.
+//! Simulation plans: a run as a human-readable, editable file.
 //!
-//! A [`Plan`] holds everything that a run is made of: the world (with the seed of all that is still random, such as
-//! delays) and the list of faults with their times. A seed is short, but draws another run as soon as the code that
-//! draws changes; a plan keeps its world and its faults. What the workloads do still follows from the plan's seed. So a
-//! kept plan tests a kind of run, and not one order of events for ever: each bug needs a test of its own as well. Plans
-//! of found bugs live in `tests/simulator/regressions/` and run in every test run.
+//! A [`Plan`] contains everything that defines a run: the world's configuration (including the seed for the
+//! remaining randomness, such as delays) and the fault schedule. A seed is shorter, but produces a different
+//! run whenever the generator changes; a plan keeps its configuration and faults. The workloads' actions
+//! still derive from the plan's seed, so a saved plan tests a kind of run rather than one fixed order of
+//! events, and each bug also needs its own test. Regression plans for past bugs live in
+//! `tests/simulator/regressions/` and run with every test run.
 //!
-//! | what | where |
+//! | task | where |
 //! |---|---|
-//! | running one, panics included | [`play`] |
-//! | making a failing one smaller | [`shrink`] |
-//! | figures over many | [`figures`] |
-//! | the program | `src/bin/sim` |
+//! | running a plan and catching panics | [`runner`] |
+//! | shrinking a failing plan | [`shrink`] |
+//! | statistics over many runs | [`stats`] |
+//! | the binary | `src/bin/sim` |
 
-pub mod figures;
-pub mod play;
+pub mod runner;
 pub mod seed;
 pub mod shrink;
+pub mod stats;
 
 use crate::faults::Fault;
-use crate::run::Draw;
+use crate::run::RunSpec;
 use crate::schedule::Micros;
-use crate::trace::Detail;
+use crate::trace::TraceDetail;
 use serde::{Deserialize, Serialize};
 
-/// A file holds it as a JSON object, and then each fault on a line of its own: `[500000,{"pause":[1,2000000]}]`. The
-/// fields of a fault stand in the order of [`Fault`].
+/// A simulation plan. Its file holds a JSON object followed by one fault per line:
+/// `[500000,{"pause":[1,2000000]}]`. A fault's fields appear in the order in which [`Fault`] declares them.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Plan {
-    /// What it is and why it is kept, for people.
-    pub about: String,
-    /// The commit at which it was written, if that is known.
+    /// Human-readable description of the plan and why it is kept.
+    pub description: String,
+    /// The commit at which the plan was written, if known.
     pub commit: Option<String>,
-    /// What a checker found there, if the run failed.
+    /// The violation that a checker reported, if the run failed.
     pub violation: Option<String>,
-    pub draw: Draw,
+    pub spec: RunSpec,
 }
 
 impl Plan {
-    pub fn of_seed(seed: u64) -> Self {
+    pub fn from_seed(seed: u64) -> Self {
         Self {
-            about: format!("what seed {seed} drew"),
+            description: format!("generated from seed {seed}"),
             commit: None,
             violation: None,
-            draw: Draw::new(seed, Detail::Hash),
+            spec: RunSpec::new(seed, TraceDetail::Hash),
         }
     }
 
-    /// Reads the text of a file.
+    /// Parses the contents of a plan file.
     ///
     /// # Errors
-    /// It is no plan; the error names the line.
+    ///
+    /// Fails if the text is not a valid plan; the error gives the line.
     pub fn parse(text: &str) -> serde_json::Result<Self> {
         let mut values = serde_json::Deserializer::from_str(text);
         let mut plan = Self::deserialize(&mut values)?;
         while values.end().is_err() {
-            plan.draw.plan.push(Deserialize::deserialize(&mut values)?);
+            plan.spec.schedule.push(Deserialize::deserialize(&mut values)?);
         }
         Ok(plan)
     }
 
-    /// The text of the file.
+    /// Returns the contents of the plan's file.
     pub fn to_text(&self) -> String {
-        let mut text = serde_json::to_string_pretty(self).expect("a plan has a form") + "\n";
-        for fault in &self.draw.plan {
-            text += &serde_json::to_string(fault).expect("a fault has a form");
+        let mut text = serde_json::to_string_pretty(self).expect("a plan is serializable") + "\n";
+        for fault in &self.spec.schedule {
+            text += &serde_json::to_string(fault).expect("a fault is serializable");
             text += "\n";
         }
         text
     }
 
-    /// The faults that happen, with their times: a fault that is planned for later than the healing does not happen.
+    /// Returns the faults that are injected, with their times. Faults scheduled after healing are omitted.
     pub fn faults(&self) -> impl Iterator<Item = &(Micros, Fault)> {
-        self.draw.plan.iter().filter(|(at, _)| *at < self.draw.faults_us)
+        self.spec
+            .schedule
+            .iter()
+            .filter(|(at, _)| *at < self.spec.faults_us)
     }
 }

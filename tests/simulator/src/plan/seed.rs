@@ -1,12 +1,13 @@
-//! Seeds as people write them, and the line that they type to replay a run.
+//! Seed parsing and replay commands.
 
 use std::process::Command;
 
-/// Reads a number or, if the text is none or too long for one, a commit hash, of which the first 16 hexadecimal digits
-/// count.
+/// Parses a seed: a decimal number or, failing that, a commit hash, of which the first 16 hexadecimal digits
+/// are used.
 ///
 /// # Errors
-/// It is neither; the text says so.
+///
+/// Returns a message if the text is neither.
 pub fn parse_seed(text: &str) -> Result<u64, String> {
     if let Ok(seed) = text.parse() {
         return Ok(seed);
@@ -15,18 +16,19 @@ pub fn parse_seed(text: &str) -> Result<u64, String> {
     let is_hash =
         !digits.is_empty() && digits.len() <= 64 && digits.bytes().all(|one| one.is_ascii_hexdigit());
     if !is_hash {
-        return Err("neither a number nor a commit hash".to_string());
+        return Err("expected a number or a commit hash".to_string());
     }
     u64::from_str_radix(&digits[..digits.len().min(16)], 16).map_err(|error| error.to_string())
 }
 
-/// The command that repeats a run, and the commit as a comment; `source` is the option that names its seed or plan.
+/// Returns the command that replays a run, with the commit as a shell comment. `source` is the option that
+/// names the seed or plan.
 pub fn replay_line(source: &str) -> String {
     let commit = commit().map(|commit| format!(" # commit {commit}"));
     format!("cargo sim {source}{}", commit.unwrap_or_default())
 }
 
-/// The commit of this program, marked if the tree differs from it. `None` outside of a repository.
+/// Returns the current commit, marked if the working tree is dirty, or `None` outside a repository.
 pub fn commit() -> Option<String> {
     let described = Command::new("git")
         .args(["describe", "--always", "--dirty", "--abbrev=40", "--exclude=*"])
@@ -51,7 +53,7 @@ mod tests {
             Ok(0x91b2_8896_5713_1c2e)
         );
         assert_eq!(parse_seed("91b2889"), Ok(0x091b_2889));
-        // A hash of nothing but decimal digits is too long for a number.
+        // A hash that consists only of decimal digits is too long for a `u64`.
         assert_eq!(
             parse_seed("1234567890123456789012345678901234567890"),
             Ok(0x1234_5678_9012_3456)

@@ -1,38 +1,35 @@
-//! Scripts of faults that matter only together, for rules that random runs hardly ever test. Each script is a few steps
-//! of a world, watched by the same checkers, and passes as long as its rule is kept. The scripts find the bugs that are
-//! planted against these rules, except the one against L5, which seeds find.
+//! Scripted combinations of faults, for rules that randomized runs rarely exercise. Each scenario drives a
+//! world through a few steps under the usual checkers, and passes as long as its rule holds. The scenarios
+//! detect the mutations of these rules, except the one for L5, which seeds detect.
 
 mod clocks;
+mod corruption;
 mod log;
 mod members;
 mod outcomes;
 mod readmission;
 mod restore;
-mod rot;
 mod store;
 mod upgrade;
 
-use crate::checkers::Check;
+use crate::checkers::CheckKind;
 
-/// Plays a script; an error if a checker found something, or its rule was not kept.
-pub type Play = fn() -> Check;
+/// Runs a scenario. Fails if a checker reports a violation or the scenario's rule is broken.
+pub type Scenario = fn() -> CheckKind;
 
-pub const ALL: [(&str, Play); 24] = [
+pub const ALL: [(&str, Scenario); 24] = [
     ("last-record-lost", log::last_record_lost),
-    (
-        "lower-value-beside-lost-record",
-        log::lower_value_beside_lost_record,
-    ),
+    ("lost-record-with-lower-value", log::lost_record_with_lower_value),
     ("each-lacks-a-record", log::each_lacks_a_record),
     ("late-accept-over-lost-record", log::late_accept_over_lost_record),
     ("lost-record-in-a-chain", log::lost_record_in_a_chain),
     (
-        "rot-under-the-only-one-who-knows",
-        rot::rot_under_the_only_one_who_knows,
+        "corruption-at-only-learner",
+        corruption::corruption_at_only_learner,
     ),
     (
-        "rot-behind-a-change-of-members",
-        rot::rot_behind_a_change_of_members,
+        "corruption-across-membership-change",
+        corruption::corruption_across_membership_change,
     ),
     (
         "candidate-behind-its-promises",
@@ -40,38 +37,38 @@ pub const ALL: [(&str, Play); 24] = [
     ),
     ("two-directories-wiped", log::two_directories_wiped),
     (
-        "readmitted-before-it-knows",
-        readmission::readmitted_before_it_knows,
-    ),
-    ("promise-of-a-former-life", readmission::promise_of_a_former_life),
-    ("full-disk-beside-a-proposal", log::full_disk_beside_a_proposal),
-    ("members-come-and-go", members::members_come_and_go),
-    (
-        "upgraded-one-after-the-other",
-        upgrade::upgraded_one_after_the_other,
+        "readmitted-before-catch-up",
+        readmission::readmitted_before_catch_up,
     ),
     (
-        "branch-sleeps-past-watermark",
-        outcomes::branch_sleeps_past_watermark,
+        "promise-from-previous-incarnation",
+        readmission::promise_from_previous_incarnation,
+    ),
+    ("full-disk-during-proposal", log::full_disk_during_proposal),
+    ("membership-churn", members::membership_churn),
+    ("rolling-upgrade", upgrade::rolling_upgrade),
+    (
+        "branch-returns-after-watermark",
+        outcomes::branch_returns_after_watermark,
     ),
     (
-        "commit-asked-for-after-long-outage",
-        outcomes::commit_asked_for_after_long_outage,
+        "commit-retried-after-long-outage",
+        outcomes::commit_retried_after_long_outage,
     ),
-    ("client-at-a-full-register", outcomes::client_at_full_register),
-    ("clocks-ahead-for-a-moment", clocks::clocks_ahead_for_a_moment),
-    ("log-set-back", clocks::log_set_back),
-    ("lease-under-a-leaping-clock", clocks::lease_under_leaping_clock),
+    ("full-outcome-table", outcomes::full_outcome_table),
+    ("clocks-temporarily-ahead", clocks::clocks_temporarily_ahead),
+    ("log-time-set-back", clocks::log_time_set_back),
+    ("lease-during-clock-jump", clocks::lease_during_clock_jump),
     ("restored-after-a-month", restore::restored_after_a_month),
     (
-        "restored-beside-a-lost-replica",
-        restore::restored_beside_a_lost_replica,
+        "restored-with-stale-replica",
+        restore::restored_with_stale_replica,
     ),
     ("restored-with-proofs", restore::restored_with_proofs),
     ("late-work-in-a-store", store::late_work),
 ];
 
-pub fn named(name: &str) -> Option<Play> {
+pub fn by_name(name: &str) -> Option<Scenario> {
     let found = ALL.iter().find(|(one, _)| *one == name);
-    found.map(|(_, play)| *play)
+    found.map(|(_, scenario)| *scenario)
 }

@@ -1,176 +1,185 @@
-//! Scenarios about the outcome register: questions that come late.
+//! Outcome table scenarios: requests and inquiries that arrive late.
 
-use crate::checkers::{Check, Violation, require};
+use crate::checkers::{CheckKind, Violation, require};
+use crate::disk_model::UnsyncedWrite;
 use crate::faults::Fault;
 use crate::run::{converge_after, resource};
 use crate::script::{
-    Desk, ELECTION_US, abort, branch, gtid, lineage, prepared_commit, settled, settled_with,
+    ELECTION_US, TestSession, abort, branch, cluster_id, gtid, prepared_commit, settled, settled_with,
 };
-use crate::store::UnsyncedWrite;
-use crate::world::{Setup, World};
+use crate::world::{World, WorldSetup};
 use synod_proto::ids::ResourceId;
-use synod_proto::limits::WATERMARK_LAG_MS_DEFAULT;
-use synod_proto::session::{Answer, Decision, Outcome, Refusal, Request, Response};
+use synod_proto::limits::DEFAULT_WATERMARK_LAG_MS;
+use synod_proto::session::{Decision, InquiryResult, Outcome, Rejection, SessionRequest, SessionResponse};
 
-/// The database of a service that sleeps.
-const SLEEPER: ResourceId = ResourceId([0x51; 16]);
+/// The database of a service that is unavailable for a long time.
+const ABSENT_RESOURCE: ResourceId = ResourceId([0x51; 16]);
 
-/// A session in which the sleeper's database is attached.
-fn attached(world: &mut World) -> Result<Desk, Violation> {
-    let lineage = lineage(world);
-    let mut desk = Desk::at_leader(world);
-    let answer = desk.ask(world, |request| Request::Attach {
+/// Opens a session and attaches that database.
+fn attached(world: &mut World) -> Result<TestSession, Violation> {
+    let cluster_id = cluster_id(world);
+    let mut client = TestSession::at_leader(world);
+    let reply = client.call(world, |request| SessionRequest::Attach {
         request,
-        lineage: Some(lineage),
-        resources: vec![SLEEPER.into()],
+        cluster_id: Some(cluster_id),
+        resources: vec![ABSENT_RESOURCE.into()],
     })?;
-    require(matches!(answer, Response::Attached { .. }), || {
-        format!("a service that attaches was answered {answer:?}")
+    require(matches!(reply, SessionResponse::Attached { .. }), || {
+        format!("an attach request got the response {reply:?}")
     })?;
-    Ok(desk)
+    Ok(client)
 }
 
-/// T9: a commit that took effect everywhere is forgotten when the watermark has passed it, but not before services that
-/// were cut off from the coordinator meanwhile have asked for it: they would take `Expired` for the answer. A second
-/// leader must keep it, too, if the first one did not last.
-pub(super) fn commit_asked_for_after_long_outage() -> Check {
-    let (mut world, _) = settled(Setup::scripted(32, 3), 1)?;
-    let mut desk = attached(&mut world)?;
-    let (named, decide) = prepared_commit(&mut world, 1, SLEEPER);
+/// T9: a fully delivered commit is discarded once the watermark passes it, but not before services that were
+/// cut off from the coordinator have had time to ask for it; they would otherwise get `Expired`. If the first
+/// leader fails early, its successor must keep the commit too.
+pub(super) fn commit_retried_after_long_outage() -> CheckKind {
+    let (mut world, _) = settled(WorldSetup::scripted(32, 3), 1)?;
+    let mut client = attached(&mut world)?;
+    let (named, decide) = prepared_commit(&mut world, 1, ABSENT_RESOURCE);
     let gtid = decide.gtid;
-    desk.decide(&mut world, &decide)?;
+    client.decide(&mut world, &decide)?;
     let branch = branch(gtid, &named);
-    world.databases.finish(SLEEPER, branch, Outcome::Committed);
-    let resource = SLEEPER;
-    world.ask(desk.session, Request::Acknowledge { branch, resource });
+    world
+        .databases
+        .finish(ABSENT_RESOURCE, branch, Outcome::Committed);
+    let resource = ABSENT_RESOURCE;
+    world.send_request(client.session, SessionRequest::Acknowledge { branch, resource });
     world.run_for(1_000_000)?;
 
-    let away = &world.replicas()[1..];
-    for &id in away {
+    let unavailable = &world.replicas()[1..];
+    for &id in unavailable {
         world.on_fault(Fault::Crash(id, UnsyncedWrite::Kept))?;
     }
-    world.run_for((WATERMARK_LAG_MS_DEFAULT + 60_000) * 1_000)?;
-    for &id in away {
+    world.run_for((DEFAULT_WATERMARK_LAG_MS + 60_000) * 1_000)?;
+    for &id in unavailable {
         world.on_fault(Fault::Start(id))?;
     }
-    world.run_while_not(ELECTION_US, "a leader", |world| world.serving().is_some())?;
-    // Other outcomes are recorded meanwhile.
+    world.wait_until(ELECTION_US, "a leader", |world| world.serving().is_some())?;
+    // Other outcomes are recorded in the meantime.
     let other = abort(&world, self::gtid(&world, 2, 0));
-    Desk::at_leader(&mut world).decide(&mut world, &other)?;
+    TestSession::at_leader(&mut world).decide(&mut world, &other)?;
     world.run_for(5_000_000)?;
     world.on_fault(Fault::CrashLeader(UnsyncedWrite::Kept))?;
-    world.run_while_not(ELECTION_US, "another leader", |world| world.serving().is_some())?;
+    world.wait_until(ELECTION_US, "a new leader", |world| world.serving().is_some())?;
     let other = abort(&world, self::gtid(&world, 3, 0));
-    Desk::at_leader(&mut world).decide(&mut world, &other)?;
-    let decision = Desk::at_leader(&mut world).decision(&mut world, &decide)?;
+    TestSession::at_leader(&mut world).decide(&mut world, &other)?;
+    let decision = TestSession::at_leader(&mut world).decision(&mut world, &decide)?;
     require(decision == Decision::Committed, || {
-        format!("who asks for a commit again after a long outage was answered {decision:?}")
+        format!("a commit request retried after a long outage got the response {decision:?}")
     })?;
     converge_after(&mut world, 1_000_000)
 }
 
-/// T9: a commit with an unacknowledged branch is kept for ever, and the record is looked up before the watermark. The
-/// branch sleeps until the watermark has passed its transaction, and is told Committed all the same.
-pub(super) fn branch_sleeps_past_watermark() -> Check {
-    let (mut world, _) = settled(Setup::scripted(31, 3), 1)?;
-    let mut desk = attached(&mut world)?;
-    let (named, decide) = prepared_commit(&mut world, 1, SLEEPER);
+/// T9: a commit with an unacknowledged branch is kept forever, and the record is looked up before the
+/// watermark is checked. The branch is unavailable until the watermark has passed its transaction, and still
+/// receives `Committed`.
+pub(super) fn branch_returns_after_watermark() -> CheckKind {
+    let (mut world, _) = settled(WorldSetup::scripted(31, 3), 1)?;
+    let mut client = attached(&mut world)?;
+    let (named, decide) = prepared_commit(&mut world, 1, ABSENT_RESOURCE);
     let gtid = decide.gtid;
-    let answer = desk.decide(&mut world, &decide)?;
+    let reply = client.decide(&mut world, &decide)?;
     let is_committed = matches!(
-        &answer,
-        Response::Recorded {
+        &reply,
+        SessionResponse::Recorded {
             decision: Decision::Committed,
             ..
-        } | Response::Deliver { .. }
+        } | SessionResponse::Deliver { .. }
     );
-    require(is_committed, || format!("a commit was answered {answer:?}"))?;
-    // A later one, which is over at once: for its sake the watermark moves.
+    require(is_committed, || {
+        format!("a commit request got the response {reply:?}")
+    })?;
+    // A later transaction that finishes immediately, which gives the watermark a reason to advance.
     world.run_for(10_000)?;
     let over = self::gtid(&world, 2, 0);
-    let mut other = Desk::at_leader(&mut world);
+    let mut other = TestSession::at_leader(&mut world);
     let abort = abort(&world, over);
     other.decide(&mut world, &abort)?;
-    world.close_session(desk.session);
-    world.run_for((WATERMARK_LAG_MS_DEFAULT + 30_000) * 1_000)?;
+    world.close_session(client.session);
+    world.run_for((DEFAULT_WATERMARK_LAG_MS + 30_000) * 1_000)?;
     let is_passed = world.checkers.log.reference().watermark() > gtid.began_at();
     require(is_passed, || {
-        "the script is out of step: the watermark has not passed".to_string()
+        "scenario precondition failed: the watermark has not passed the transaction".to_string()
     })?;
 
-    let desk = attached(&mut world)?;
+    let client = attached(&mut world)?;
     let branch = branch(gtid, &named);
-    let lineage = lineage(&world);
-    let inquiry = Request::Inquire {
+    let cluster_id = cluster_id(&world);
+    let inquiry = SessionRequest::Inquire {
         branch,
-        resource: SLEEPER,
-        lineage,
+        resource: ABSENT_RESOURCE,
+        cluster_id,
         deadline: decide.deadline,
     };
-    world.ask(desk.session, inquiry);
+    world.send_request(client.session, inquiry);
     world.run_for(500_000)?;
-    let told = world.take_responses(desk.session);
-    let is_answered = told.iter().any(|one| {
-        matches!(one, Response::Answered { branch: asked, answer: Answer::Committed } if *asked == branch)
+    let responses = world.take_responses(client.session);
+    let has_response = responses.iter().any(|one| {
+        matches!(one, SessionResponse::InquiryResponse { branch: inquired, result: InquiryResult::Committed } if *inquired == branch)
     });
-    let is_delivered = told
+    let is_delivered = responses
         .iter()
-        .any(|one| matches!(one, Response::Deliver { branch: of, .. } if *of == branch));
-    require(is_answered && is_delivered, || {
-        format!("a branch that comes back after the watermark was told {told:?}")
+        .any(|one| matches!(one, SessionResponse::Deliver { branch: of, .. } if *of == branch));
+    require(has_response && is_delivered, || {
+        format!("a branch that returned after the watermark had passed received {responses:?}")
     })?;
-    world.databases.finish(SLEEPER, branch, Outcome::Committed);
-    let resource = SLEEPER;
-    world.ask(desk.session, Request::Acknowledge { branch, resource });
+    world
+        .databases
+        .finish(ABSENT_RESOURCE, branch, Outcome::Committed);
+    let resource = ABSENT_RESOURCE;
+    world.send_request(client.session, SessionRequest::Acknowledge { branch, resource });
     converge_after(&mut world, 1_000_000)
 }
 
-/// T6, T9, T14: a transaction that cannot commit, since the register is full, is aborted within seconds. The abort
-/// needs no room, and stands when there is room again.
-pub(super) fn client_at_full_register() -> Check {
+/// T6, T9, T14: a transaction that cannot commit because the outcome table is full is aborted within seconds.
+/// The abort needs no capacity, and still holds once capacity is available.
+pub(super) fn full_outcome_table() -> CheckKind {
     const OUTCOME_COUNT: u8 = 8;
-    let (mut world, _) = settled_with(Setup::scripted(33, 3), 1, |config| {
-        config.limits.register_count_max = usize::from(OUTCOME_COUNT);
+    let (mut world, _) = settled_with(WorldSetup::scripted(33, 3), 1, |config| {
+        config.limits.max_outcomes = usize::from(OUTCOME_COUNT);
     })?;
     for number in 1..=OUTCOME_COUNT {
         let abort = abort(&world, gtid(&world, number, 0));
-        Desk::at_leader(&mut world).decide(&mut world, &abort)?;
+        TestSession::at_leader(&mut world).decide(&mut world, &abort)?;
     }
-    world.run_for((WATERMARK_LAG_MS_DEFAULT - 15_000) * 1_000)?;
+    world.run_for((DEFAULT_WATERMARK_LAG_MS - 15_000) * 1_000)?;
 
-    let mut refused = Vec::new();
+    let mut rejected = Vec::new();
     for number in 100..120 {
         let (_, decide) = prepared_commit(&mut world, number, resource(0));
-        let answer = Desk::at_leader(&mut world).decide(&mut world, &decide)?;
+        let reply = TestSession::at_leader(&mut world).decide(&mut world, &decide)?;
         let is_overloaded = matches!(
-            &answer,
-            Response::Refused {
-                refusal: Refusal::Overloaded { .. },
+            &reply,
+            SessionResponse::Rejected {
+                rejection: Rejection::Overloaded { .. },
                 ..
             }
         );
-        require(is_overloaded, || format!("a full register answers {answer:?}"))?;
-        refused.push(decide);
+        require(is_overloaded, || {
+            format!("a full outcome table responded with {reply:?}")
+        })?;
+        rejected.push(decide);
         world.run_for(200_000)?;
     }
-    // The last of them began just now.
+    // The last of these transactions has just begun.
     world.run_for(8_000_000)?;
     let locked_count = world.databases.prepared().count();
     require(locked_count == 0, || {
-        format!("{locked_count} branches that cannot commit keep their locks")
+        format!("{locked_count} branches that cannot commit still hold their locks")
     })?;
 
-    let has_room = |world: &World| world.checkers.log.reference().outcomes().count() == 0;
-    world.run_while_not(20_000_000, "the watermark makes room", has_room)?;
+    let has_capacity = |world: &World| world.checkers.log.reference().outcomes().count() == 0;
+    world.wait_until(20_000_000, "the watermark frees capacity", has_capacity)?;
     let (_, fresh) = prepared_commit(&mut world, 121, resource(0));
-    for (decide, is_to_commit) in [(&refused[19], false), (&fresh, true)] {
-        let decision = Desk::at_leader(&mut world).decision(&mut world, decide)?;
+    for (decide, is_to_commit) in [(&rejected[19], false), (&fresh, true)] {
+        let decision = TestSession::at_leader(&mut world).decision(&mut world, decide)?;
         let is_so = match is_to_commit {
             true => decision == Decision::Committed,
             false => matches!(decision, Decision::Aborted(_)),
         };
         require(is_so, || {
-            format!("once there is room again, a commit is answered {decision:?}")
+            format!("after capacity was freed, a commit request got the response {decision:?}")
         })?;
     }
     converge_after(&mut world, 1_000_000)

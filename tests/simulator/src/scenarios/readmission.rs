@@ -1,89 +1,98 @@
-//! Scenarios about readmission: the votes of a replica's old life, and when its new life begins to vote.
+//! Readmission scenarios: the votes of a replica's previous incarnation, and the point at which the new one
+//! starts voting.
 
-use super::log::{decided_up_to, expect_committed, one_branch, stage_with};
-use crate::checkers::{Check, require};
+use super::log::{decided_up_to, expect_committed, fixture_with, one_branch};
+use crate::checkers::{CheckKind, require};
+use crate::disk_model::UnsyncedWrite;
 use crate::faults::{Fault, topology};
 use crate::run::converge_after;
 use crate::schedule::Micros;
-use crate::script::{Desk, ELECTION_US, settled_with};
-use crate::store::UnsyncedWrite;
-use crate::world::{Setup, World};
-use synod_coordinator_core::replica::{Admission, RoleName, Timing};
+use crate::script::{ELECTION_US, TestSession, settled_with};
+use crate::world::{World, WorldSetup};
+use synod_coordinator_core::replica::{AdmissionState, RoleName, Timing};
 use synod_proto::ids::ReplicaId;
 
-/// In this time, a refused replica greets its peers twice.
-const GREETINGS_US: Micros = 450_000;
+/// Time in which a rejected replica sends two handshakes to its peers.
+const HANDSHAKES_US: Micros = 450_000;
 
-/// How late a candidate's question arrives. The candidate waits for longer than that.
+/// Delay of a candidate's phase 1 request; shorter than the candidate's timeout.
 const LATE_US: Micros = 2_000_000;
 
-/// A candidate that stands before all others once a leader has resigned, and is patient.
-const PATIENT: Timing = Timing {
+/// Timing for a replica that becomes a candidate first after a leader steps down, and that has a long
+/// timeout.
+const CANDIDATE_TIMING: Timing = Timing {
     heartbeat_us: 1_000,
-    election_timeout_us_min: 600_000,
-    election_timeout_us_max: 2 * LATE_US,
+    min_election_timeout_us: 600_000,
+    max_election_timeout_us: 2 * LATE_US,
 };
 
-fn admission(world: &World, id: ReplicaId) -> Option<Admission> {
+fn admission(world: &World, id: ReplicaId) -> Option<AdmissionState> {
     world.status(id).map(|status| status.admission)
 }
 
-fn is_refused(world: &World, id: ReplicaId) -> bool {
-    matches!(admission(world, id), Some(Admission::Refused { .. })) && world.hosts[&id].is_synced()
+fn is_rejected(world: &World, id: ReplicaId) -> bool {
+    matches!(admission(world, id), Some(AdmissionState::Rejected { .. })) && world.hosts[&id].is_synced()
 }
 
 fn is_admitted(world: &World, id: ReplicaId) -> bool {
-    admission(world, id) == Some(Admission::Admitted)
+    admission(world, id) == Some(AdmissionState::Admitted)
 }
 
 fn is_readmitted(world: &World, id: ReplicaId) -> bool {
     world.checkers.log.reference().members().admitted(id).is_some()
 }
 
-/// L10: the log readmits a replica whose directory was wiped. The others know that first, and find nothing wrong with
-/// its directory when its greetings arrive. It must take no part before it has learned the log that far.
-pub(super) fn readmitted_before_it_knows() -> Check {
-    let (mut world, leader, [wiped, other]) = stage_with(15, |config| config.limits.retained_bytes_max = 1)?;
+/// L10: the log readmits a replica whose data directory was wiped. The others learn this first, and accept
+/// its handshakes. It must not participate until it has learned the log up to that slot.
+pub(super) fn readmitted_before_catch_up() -> CheckKind {
+    let (mut world, leader, [wiped, other]) =
+        fixture_with(15, |config| config.limits.max_retained_bytes = 1)?;
     world.on_fault(Fault::Wipe(wiped))?;
-    world.run_while_not(ELECTION_US, "it is refused", |world| is_refused(world, wiped))?;
-    // In its next start it is ahead of the lost directory, and need not be told so first.
+    world.wait_until(ELECTION_US, "the replica is rejected", |world| {
+        is_rejected(world, wiped)
+    })?;
+    // After another restart its start counter exceeds that of the lost data directory, without a peer having
+    // to correct it.
     world.on_fault(Fault::Crash(wiped, UnsyncedWrite::Kept))?;
     world.on_fault(Fault::Start(wiped))?;
-    world.run_for(GREETINGS_US)?;
+    world.run_for(HANDSHAKES_US)?;
     for peer in [leader, other] {
-        world.on_fault(Fault::Clog(wiped, peer, GREETINGS_US))?;
+        world.on_fault(Fault::StallLink(wiped, peer, HANDSHAKES_US))?;
     }
     world.on_fault(Fault::Admit(wiped))?;
-    world.run_while_not(GREETINGS_US, "it is readmitted", |world| {
+    world.wait_until(HANDSHAKES_US, "the replica is readmitted", |world| {
         is_readmitted(world, wiped)
     })?;
-    // No memory holds the slot of the readmission any more: to tell it takes longer than to answer a greeting.
-    let mut desk = Desk::open(&mut world, leader);
+    // Evict the readmission slot from memory, so that sending it takes longer than responding to a handshake.
+    let mut client = TestSession::open(&mut world, leader);
     for number in 1..=2 {
         let decide = one_branch(&mut world, number);
-        expect_committed(&mut world, &mut desk, &decide)?;
+        expect_committed(&mut world, &mut client, &decide)?;
     }
-    require(is_refused(&world, wiped), || {
-        format!("the script is out of step: replica {wiped} has heard that it is readmitted")
+    require(is_rejected(&world, wiped), || {
+        format!("scenario precondition failed: replica {wiped} has already learned of its readmission")
     })?;
-    world.run_for(GREETINGS_US)?;
+    world.run_for(HANDSHAKES_US)?;
     converge_after(&mut world, 1_000_000)
 }
 
-/// L6: a replica promises its vote to a candidate, loses its directory and is readmitted, all without the candidate.
-/// Its new life votes for a leader with a lower ballot. Only then another promise reaches the candidate. With that of
-/// the old life it would make a quorum of former members, which knows nothing of later decisions.
-pub(super) fn promise_of_a_former_life() -> Check {
+/// L6: a replica sends a promise to a candidate, loses its data directory and is readmitted, all without the
+/// candidate's knowledge. Its new incarnation votes for a leader with a lower ballot. Only then does another
+/// promise reach the candidate. Together with the old incarnation's promise, it would form a quorum of the
+/// previous membership that is unaware of later decisions.
+pub(super) fn promise_from_previous_incarnation() -> CheckKind {
     let candidate = ReplicaId(5);
-    let (mut world, _) = settled_with(Setup::scripted(16, 5), 2, |config| {
+    let (mut world, _) = settled_with(WorldSetup::scripted(16, 5), 2, |config| {
         if config.replica == candidate {
-            config.timing = PATIENT;
+            config.timing = CANDIDATE_TIMING;
         }
     })?;
-    let former = world.serving().expect("a settled world has a leader");
+    let previous = world.serving().expect("a settled world has a leader");
     let others = world.replicas().into_iter();
-    let others: Vec<ReplicaId> = others.filter(|one| ![former, candidate].contains(one)).collect();
-    // These replicas hear each other. Of all others, only one pair does.
+    let others: Vec<ReplicaId> = others
+        .filter(|one| ![previous, candidate].contains(one))
+        .collect();
+    // Connects these replicas to each other, plus at most one other pair.
     let among = |replicas: &[ReplicaId], pair: Option<(ReplicaId, ReplicaId)>| {
         let all = || replicas.iter().map(|one| one.0);
         let links = all().flat_map(|one| {
@@ -96,46 +105,47 @@ pub(super) fn promise_of_a_former_life() -> Check {
     };
     let role = |world: &World, id| world.status(id).map(|status| status.role);
 
-    world.on_fault(Fault::Drain(former))?;
-    let stands = |world: &World| role(world, candidate) == Some(RoleName::Candidate);
-    // Its questions leave once its own promise is on disk.
-    let has_asked = |world: &World| stands(world) && world.hosts[&candidate].is_synced();
-    world.run_while_not(ELECTION_US, "a candidate", has_asked)?;
+    world.on_fault(Fault::Drain(previous))?;
+    let is_candidate = |world: &World| role(world, candidate) == Some(RoleName::Candidate);
+    // Its phase 1 requests are sent once its own promise is on disk.
+    let has_sent_prepare = |world: &World| is_candidate(world) && world.hosts[&candidate].is_synced();
+    world.wait_until(ELECTION_US, "a candidate", has_sent_prepare)?;
     let late_at = world.now() + LATE_US;
     for one in &others {
-        world.on_fault(Fault::Clog(candidate, *one, LATE_US))?;
+        world.on_fault(Fault::StallLink(candidate, *one, LATE_US))?;
     }
-    world.on_fault(among(&others, Some((candidate, former))))?;
+    world.on_fault(among(&others, Some((candidate, previous))))?;
     world.run_for(5_000)?;
-    world.on_fault(Fault::Wipe(former))?;
-    let mut members = [&others[..], &[former]].concat();
+    world.on_fault(Fault::Wipe(previous))?;
+    let mut members = [&others[..], &[previous]].concat();
     world.on_fault(among(&members, None))?;
-    world.run_while_not(ELECTION_US, "a leader that readmits", |world| {
-        world.serving().is_some() && is_refused(world, former)
+    world.wait_until(ELECTION_US, "a leader that can readmit the replica", |world| {
+        world.serving().is_some() && is_rejected(world, previous)
     })?;
-    world.run_for(GREETINGS_US)?;
-    world.on_fault(Fault::Admit(former))?;
-    world.run_while_not(ELECTION_US, "the new life votes", |world| {
-        is_admitted(world, former)
+    world.run_for(HANDSHAKES_US)?;
+    world.on_fault(Fault::Admit(previous))?;
+    world.wait_until(ELECTION_US, "the new incarnation votes", |world| {
+        is_admitted(world, previous)
     })?;
 
-    let leader = world.serving().expect("it was readmitted by a leader");
+    let leader = world.serving().expect("a leader readmitted the replica");
     let late = others.into_iter().find(|one| *one != leader);
-    let late = late.expect("there are three others");
+    let late = late.expect("there are three other replicas");
     members.retain(|one| *one != late);
     world.on_fault(among(&members, None))?;
     let decide = one_branch(&mut world, 1);
-    let mut desk = Desk::open(&mut world, leader);
-    expect_committed(&mut world, &mut desk, &decide)?;
+    let mut client = TestSession::open(&mut world, leader);
+    expect_committed(&mut world, &mut client, &decide)?;
     world.on_fault(among(&members, Some((candidate, late))))?;
     let ballot = |id| world.status(id).map(|status| status.ballot);
     let is_as_planned = world.now() < late_at
-        && stands(&world)
+        && is_candidate(&world)
         && ballot(candidate) > ballot(leader)
         && decided_up_to(&world, late) < decided_up_to(&world, leader);
     require(is_as_planned, || {
         format!(
-            "the script is out of step: replica {candidate} is {:?} in ballot {:?}, and replica {leader} leads in {:?}",
+            "scenario precondition failed: replica {candidate} is {:?} in ballot {:?}, and replica \
+             {leader} leads in {:?}",
             role(&world, candidate),
             ballot(candidate),
             ballot(leader)

@@ -1,42 +1,43 @@
-//! Scenarios about the store under a participant: requests that the real session never makes, since ids are fresh (T2),
-//! and that other users of the contract may make.
+//! Resource manager scenarios: requests that the real session never makes because ids are fresh (T2), but
+//! that other users of the contract may make.
 
-use crate::checkers::{Check, Violation, require};
-use crate::clocks::WORLD_BEGAN_AT;
-use synod::resource::{BranchContext, Prepared, ResourceError, ResourceManager};
+use crate::checkers::{CheckKind, Violation, require};
+use crate::clocks::SIMULATION_EPOCH;
+use synod::resource::{BranchContext, PrepareResult, ResourceError, ResourceManager};
 use synod::stores::redb::RedbOptions;
-use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid, Lineage};
+use synod_proto::ids::{BranchId, CallId, ClusterId, ExecutionId, Gtid};
 
-/// Traps C3: an abort comes to a store before the branch's work. That is refused then.
-pub(super) fn late_work() -> Check {
+/// C3: an abort reaches the resource manager before the branch's work, which must then be rejected.
+pub(super) fn late_work() -> CheckKind {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| Violation(format!("no runtime: {error}")))?;
-    let folder = tempfile::tempdir().map_err(|error| Violation(format!("no folder: {error}")))?;
+    let runtime = runtime.map_err(|error| Violation(format!("cannot start a runtime: {error}")))?;
+    let directory = tempfile::tempdir()
+        .map_err(|error| Violation(format!("cannot create a temporary directory: {error}")))?;
     let prepared = runtime.block_on(async {
-        let options = RedbOptions::default().clock(|| WORLD_BEGAN_AT);
-        let redb = options.open(folder.path().join("store.redb"))?;
-        let lineage = Lineage([1; 16]);
-        redb.identity(Some(lineage)).await?;
+        let options = RedbOptions::default().clock(|| SIMULATION_EPOCH);
+        let redb = options.open(directory.path().join("store.redb"))?;
+        let cluster_id = ClusterId([1; 16]);
+        redb.identity(Some(cluster_id)).await?;
         let branch = BranchId {
-            gtid: Gtid::new(WORLD_BEGAN_AT, [1; 10]),
+            gtid: Gtid::new(SIMULATION_EPOCH, [1; 10]),
             call: CallId(1),
             execution: ExecutionId(1),
         };
         redb.abort(&branch).await?;
         let context = BranchContext {
             branch,
-            lineage,
-            deadline: WORLD_BEGAN_AT.plus(3_000),
+            cluster_id,
+            deadline: SIMULATION_EPOCH.plus(3_000),
         };
         let worked = async {
             let mut tx = redb.begin(&context).await?;
             tx.put("items", "bolt", [1]).await?;
             redb.prepare(&context, tx).await
         };
-        Ok::<Result<Prepared, ResourceError>, ResourceError>(worked.await)
+        Ok::<Result<PrepareResult, ResourceError>, ResourceError>(worked.await)
     });
-    let prepared = prepared.map_err(|error| Violation(format!("the store fails: {error}")))?;
+    let prepared = prepared.map_err(|error| Violation(format!("the resource manager failed: {error}")))?;
     require(matches!(prepared, Err(ResourceError::Aborted { .. })), || {
-        format!("work after the abort of its branch was not refused for that reason: {prepared:?}")
+        format!("work on an aborted branch was not rejected as aborted: {prepared:?}")
     })
 }

@@ -1,61 +1,63 @@
-//! Services that contend for a few locks. [`LockChecker`](crate::checkers::locks::LockChecker) compares the locks with
-//! the log in every run; this workload checks what holders believe by their own clocks.
+//! The lock workload: services that contend for a few locks.
+//! [`LockChecker`](crate::checkers::locks::LockChecker) checks the locks against the log in every run; this
+//! workload checks the holders' view according to their own clocks.
 
 use super::Workload;
 use super::scripted::resource;
-use crate::actors::locker::{Books, Locker, SharedBooks};
-use crate::chance::small;
-use crate::checkers::{Check, Violation};
-use crate::run::Draw;
+use crate::actors::lock_client::{LockClient, LockHistory, SharedLockHistory};
+use crate::checkers::{CheckKind, Violation};
+use crate::rng::random_u32;
+use crate::run::RunSpec;
 use crate::world::World;
 use std::collections::BTreeMap;
 use synod_coordinator_core::random::Random;
 
-/// In one of so many seeds there are locks.
+/// One in this many seeds includes the lock workload.
 const DRAWN_EVERY: u64 = 3;
 
-/// Leases allow for clocks that differ by an eighth. Two clocks that are each off by this much differ by less.
-const TIMELY_PPM_MAX: u32 = 50_000;
+/// Leases tolerate clock rates that differ by one eighth. Two clocks that each drift by this much differ by
+/// less.
+const MAX_TOLERATED_DRIFT_PPM: u32 = 50_000;
 
-/// The points that any thousand seeds must reach.
+/// The coverage points that any thousand seeds must reach.
 pub(super) const REQUIRED: &[&str] = &[
-    "a commit required a lock",
-    "a lease lost by its holder's clock",
-    "a lease over",
-    "a lock granted",
-    "a resource changed",
-    "a stale token refused",
+    "commit guarded by a lock",
+    "lease expired by its holder's clock",
+    "lease ended",
+    "lock granted",
+    "resource written",
+    "stale token rejected",
 ];
 
 pub(super) fn draw_size(seed: u64) -> u32 {
     let mut random = Random::new(seed ^ 0x6c6f_636b_7300);
     match random.between(1, DRAWN_EVERY) {
-        1 => small(&mut random, 2, 4),
+        1 => random_u32(&mut random, 2, 4),
         _ => 0,
     }
 }
 
 #[derive(Debug)]
-pub(super) struct Lockers {
+pub(super) struct LockWorkload {
     seed: u64,
     count: u32,
-    books: SharedBooks,
+    history: SharedLockHistory,
 }
 
-impl Lockers {
-    pub(super) fn new(draw: &Draw) -> Self {
-        let (replicas, services) = draw.setup.drift_ppm_max;
-        let mut books = Books::default();
-        books.is_timely = replicas.max(services) <= TIMELY_PPM_MAX;
+impl LockWorkload {
+    pub(super) fn new(spec: &RunSpec) -> Self {
+        let (replicas, services) = spec.setup.max_drift_ppm;
+        let mut history = LockHistory::default();
+        history.is_drift_bounded = replicas.max(services) <= MAX_TOLERATED_DRIFT_PPM;
         Self {
-            seed: draw.setup.seed,
-            count: draw.sizes.locks,
-            books: SharedBooks::new(books.into()),
+            seed: spec.setup.seed,
+            count: spec.sizes.locks,
+            history: SharedLockHistory::new(history.into()),
         }
     }
 }
 
-impl Workload for Lockers {
+impl Workload for LockWorkload {
     fn actor_count(&self) -> u32 {
         self.count
     }
@@ -66,10 +68,10 @@ impl Workload for Lockers {
         for _ in 0..self.count {
             let work_count = random.between(3, 30);
             let replicas = world.replicas();
-            let books = self.books.clone();
-            world.add_actor(Locker::new(
+            let history = self.history.clone();
+            world.add_actor(LockClient::new(
                 replicas,
-                books,
+                history,
                 names.to_vec(),
                 resource(0),
                 work_count,
@@ -77,14 +79,14 @@ impl Workload for Lockers {
         }
     }
 
-    fn check_final(&self, _: &World) -> Check {
-        match &self.books.borrow().violation {
+    fn check_final(&self, _: &World) -> CheckKind {
+        match &self.history.borrow().violation {
             Some(text) => Err(Violation(text.clone()).by("locks")),
             None => Ok(()),
         }
     }
 
     fn counts(&self) -> (&'static str, BTreeMap<&'static str, u64>) {
-        ("locks", self.books.borrow().counts.clone())
+        ("locks", self.history.borrow().counts.clone())
     }
 }

@@ -1,16 +1,16 @@
-//! Workloads: what services do with a cluster while faults strike it. A workload is a file with its actors, its
-//! checker, its faults and the points that runs must reach. Add a new one to [`of`] and [`Sizes`].
+//! Workloads: the load that services put on a cluster while faults are injected. A workload is a file with
+//! its actors, checker, faults and required coverage points. Add a new one to [`for_run`] and [`WorkloadSizes`].
 
 pub mod bank;
 pub mod locks;
 pub mod messages;
+pub mod observer;
 pub mod scripted;
-pub mod stranger;
 
-use crate::checkers::Check;
-use crate::checkers::points::Point;
+use crate::checkers::CheckKind;
+use crate::checkers::coverage::CoveragePoint;
 use crate::faults;
-use crate::run::Draw;
+use crate::run::RunSpec;
 use crate::schedule::Micros;
 use crate::world::World;
 use serde::{Deserialize, Serialize};
@@ -18,59 +18,61 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 pub trait Workload: fmt::Debug {
-    /// How many services it consists of. Those that count in its size come first.
+    /// Returns the number of actors. Those that count towards the workload's size come first.
     fn actor_count(&self) -> u32;
 
-    /// How many of them, the first ones, run on machines that may stand still and have lines that may fail. The others
-    /// are people with a console.
+    /// Returns how many of the first actors run on machines that can be paused and whose links can fail. The
+    /// rest are human operators.
     fn machine_count(&self) -> u32 {
         self.actor_count()
     }
 
-    /// How many of them, the first ones, have a database, in which they may be in doubt: some are cut off for long.
+    /// Returns how many of the first actors have a database and can therefore be in doubt. Some of them get
+    /// long outages.
     fn database_count(&self) -> u32 {
         0
     }
 
-    /// How many of them, the first ones, call each other: such calls are cut.
+    /// Returns how many of the first actors call each other. Links between them can be cut.
     fn caller_count(&self) -> u32 {
         0
     }
 
-    /// Adds its services to a world; their ids follow each other.
+    /// Adds the actors to a world, with consecutive ids.
     fn populate(&mut self, world: &mut World);
 
-    /// What must hold once the world has come to rest.
-    fn check_final(&self, _world: &World) -> Check {
+    /// Checks the final invariants once the world has converged.
+    fn check_final(&self, _world: &World) -> CheckKind {
         Ok(())
     }
 
-    /// How often its services reached the points that they name, and the group of these points.
+    /// Returns the name of the workload's coverage group and its counters.
     fn counts(&self) -> (&'static str, BTreeMap<&'static str, u64>) {
         ("", BTreeMap::new())
     }
 
-    /// Faults that strike its services, beside those that strike any; drawn from a stream of its own. `first`: the
-    /// number of its first service.
-    fn faults(&self, _first: u32, _length: Micros) -> faults::Plan {
+    /// Generates faults specific to this workload, from a separate random stream. `first` is the id of its
+    /// first actor.
+    fn faults(&self, _first: u32, _length: Micros) -> faults::FaultSchedule {
         Vec::new()
     }
 }
 
-/// How large the workloads are that a run can do without.
+/// Sizes of the optional workloads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Sizes {
-    /// How many databases the bank has; a service without one and an operator come on top. 0: there is no bank.
+pub struct WorkloadSizes {
+    /// Number of bank databases, or 0 for no bank. A bank also has a service without a database and an
+    /// operator.
     pub bank: u32,
     /// Whether the bank's services send each other messages.
     pub has_messages: bool,
-    /// Services that contend for locks.
+    /// Number of services that contend for locks.
     pub locks: u32,
 }
 
-impl Sizes {
-    /// Draws each size from a stream of its own.
+impl WorkloadSizes {
+    /// Draws each size from a separate random stream.
     pub fn draw(seed: u64) -> Self {
         Self {
             bank: bank::draw_size(seed),
@@ -80,30 +82,30 @@ impl Sizes {
     }
 }
 
-/// The workloads of a run, in the order of their services.
-pub fn of(draw: &Draw) -> Vec<Box<dyn Workload>> {
+/// Returns the workloads of a run, in the order of their actor ids.
+pub fn for_run(draw: &RunSpec) -> Vec<Box<dyn Workload>> {
     let (seed, sizes) = (draw.setup.seed, draw.sizes);
-    let mut bank = bank::Bank::new(seed, sizes.bank);
+    let mut bank = bank::BankWorkload::new(seed, sizes.bank);
     let first_of_bank = draw.participant_count + draw.initiator_count;
     let messages = sizes
         .has_messages
-        .then(|| messages::Messages::between(&mut bank, first_of_bank));
-    let mut all: Vec<Box<dyn Workload>> = vec![Box::new(scripted::Scripted::new(draw))];
+        .then(|| messages::MessagingWorkload::between(&mut bank, first_of_bank));
+    let mut all: Vec<Box<dyn Workload>> = vec![Box::new(scripted::ScriptedWorkload::new(draw))];
     if sizes.bank > 0 {
         all.push(Box::new(bank));
     }
-    all.push(Box::new(stranger::OneStranger));
+    all.push(Box::new(observer::ObserverWorkload));
     if let Some(messages) = messages {
         all.push(Box::new(messages));
     }
     if sizes.locks > 0 {
-        all.push(Box::new(locks::Lockers::new(draw)));
+        all.push(Box::new(locks::LockWorkload::new(draw)));
     }
     all
 }
 
-/// The points of workloads that any thousand seeds must reach.
-pub fn required() -> impl Iterator<Item = Point> {
+/// Returns the workloads' coverage points that any thousand seeds must reach.
+pub fn required() -> impl Iterator<Item = CoveragePoint> {
     let groups = [
         ("bank", bank::REQUIRED),
         ("messages", messages::REQUIRED),

@@ -1,120 +1,127 @@
-//! An operator who adds, readmits and removes replicas, and has them lead.
+//! A simulated operator that adds, readmits and removes replicas and transfers leadership.
 
 use super::World;
-use crate::checkers::{Check, require};
+use crate::checkers::{CheckKind, require};
+use crate::disk_model::UnsyncedWrite;
 use crate::faults::Fault;
 use crate::schedule::Micros;
-use crate::script::Desk;
-use crate::store::UnsyncedWrite;
-use synod_coordinator_core::replica::Admission;
+use crate::script::TestSession;
+use synod_coordinator_core::replica::AdmissionState;
 use synod_proto::ids::ReplicaId;
-use synod_proto::session::{Intervention, MemberVerb, Request};
-use synod_proto::text::Signature;
+use synod_proto::session::{MemberAction, OperatorAction, SessionRequest};
+use synod_proto::text::AuditInfo;
 
-/// How long a replica of a healed world may take until it has a vote: it has to learn the whole log.
+/// Time limit for a replica in a healed world to become a voter, which requires learning the whole log.
 const ADMISSION_US: Micros = 20_000_000;
 
-/// How long an operator waits before the command is repeated.
-const AGAIN_US: Micros = 500_000;
+/// Delay before the operator retries a command.
+const RETRY_INTERVAL_US: Micros = 500_000;
 
 impl World {
-    /// Sends the command to the leader, if there is one, and does not wait for the answer. `Lead` goes to the replica
-    /// that is to lead: the leader would only send the asker on to it.
-    pub fn change_members(&mut self, verb: MemberVerb, id: ReplicaId) {
+    /// Sends the command to the leader, if there is one, without waiting for the response. `Lead` goes to the
+    /// intended leader, since the current one would only redirect the request there.
+    pub fn change_members(&mut self, action: MemberAction, id: ReplicaId) {
         let Some(leader) = self.serving() else { return };
-        let asked = if verb == MemberVerb::Lead { id } else { leader };
-        let mut desk = Desk::open(self, asked);
-        let request = desk.number();
-        self.ask(desk.session, change(request, verb, id));
+        let target = if action == MemberAction::Lead { id } else { leader };
+        let mut client = TestSession::open(self, target);
+        let request = client.next_request_id();
+        self.send_request(client.session, change(request, action, id));
     }
 
-    /// Does what `synod status` advises where a clock was set right by more than a minute: without the operator's word, the log's time would follow
-    /// it only slowly.
-    pub fn confirm_leapt_clocks(&mut self) -> Check {
-        let has_leapt = |world: &Self, id| {
+    /// Confirms the clocks if one was corrected by more than a minute, as `synod status` advises. Otherwise
+    /// log time would follow the correction only slowly.
+    pub fn confirm_clock_jumps(&mut self) -> CheckKind {
+        let has_jumped = |world: &Self, id| {
             world
                 .status(id)
-                .is_some_and(|status| status.clock_leap_ms > 60_000)
+                .is_some_and(|status| status.clock_jump_ms > 60_000)
         };
         if let Some(leader) = self.serving()
-            && self.replicas().into_iter().any(|id| has_leapt(self, id))
+            && self.replicas().into_iter().any(|id| has_jumped(self, id))
         {
-            Desk::open(self, leader).ask(self, |request| Request::Intervene {
+            TestSession::open(self, leader).call(self, |request| SessionRequest::Intervene {
                 request,
-                intervention: Intervention::ConfirmClocks,
-                signature: Signature::new("ada", "the clocks are right"),
+                action: OperatorAction::ConfirmClocks,
+                audit_info: AuditInfo::new("ada", "the clocks are correct"),
             })?;
         }
         Ok(())
     }
 
-    /// Gives every replica of a healed world a vote, also those that were refused, one after the other.
-    pub fn admit_all(&mut self) -> Check {
+    /// Makes every replica of a healed world a voter, one at a time, including rejected ones.
+    pub fn admit_all(&mut self) -> CheckKind {
         for id in self.replicas() {
-            if self.names_nobody(id) {
+            if self.knows_no_member(id) {
                 self.on_fault(Fault::Crash(id, UnsyncedWrite::Kept))?;
                 let members = self.checkers.log.members();
                 let all = members.voters().union(members.learners()).copied();
                 let all = all.chain([id]).collect();
-                self.host(id).config.founders = all;
+                self.host(id).config.initial_members = all;
                 self.on_fault(Fault::Start(id))?;
             }
             let end = self.now() + ADMISSION_US;
-            let mut answer = None;
-            while !self.votes(id) {
+            let mut last_response = None;
+            while !self.is_voter(id) {
                 require(self.now() < end, || {
                     let status = self.status(id);
-                    format!("replica {id} got no vote, the leader says {answer:?}: {status:?}")
+                    format!(
+                        "replica {id} did not become a voter; the leader responded {last_response:?}: {status:?}"
+                    )
                 })?;
                 if let Some(leader) = self.serving() {
-                    let verb = self.next_verb(id);
-                    let asked = Desk::open(self, leader).ask(self, |request| change(request, verb, id));
-                    answer = Some((verb, asked?));
+                    let action = self.next_member_action(id);
+                    let result =
+                        TestSession::open(self, leader).call(self, |request| change(request, action, id));
+                    last_response = Some((action, result?));
                 }
-                self.run_for(AGAIN_US)?;
+                self.run_for(RETRY_INTERVAL_US)?;
             }
         }
         Ok(())
     }
 
-    /// Whether a replica knows nothing yet, and its configuration names none of the present members. The coordinator
-    /// tells an operator to start such a replica with the names of all.
-    fn names_nobody(&self, id: ReplicaId) -> bool {
-        let knows_nothing = self.status(id).is_some_and(|status| status.lineage.is_none());
+    /// Returns whether a replica has no state yet and its configuration lists none of the current members.
+    /// The coordinator advises the operator to restart such a replica with the full member list.
+    fn knows_no_member(&self, id: ReplicaId) -> bool {
+        let knows_nothing = self.status(id).is_some_and(|status| status.cluster_id.is_none());
         let members = self.checkers.log.members();
-        let others = self.hosts[&id].config.founders.iter().filter(|one| **one != id);
+        let others = self.hosts[&id]
+            .config
+            .initial_members
+            .iter()
+            .filter(|one| **one != id);
         knows_nothing && !others.copied().any(|one| members.contains(one))
     }
 
-    /// The next step on the way of a replica to a vote.
-    pub(super) fn next_verb(&self, id: ReplicaId) -> MemberVerb {
+    /// Returns the next command needed to make a replica a voter.
+    pub(super) fn next_member_action(&self, id: ReplicaId) -> MemberAction {
         let members = self.checkers.log.members();
         match () {
-            () if members.learners().contains(&id) && self.is_admitted(id) => MemberVerb::Promote,
-            () if !members.voters().contains(&id) => MemberVerb::Add,
-            () => MemberVerb::Readmit,
+            () if members.learners().contains(&id) && self.is_admitted(id) => MemberAction::Promote,
+            () if !members.voters().contains(&id) => MemberAction::Add,
+            () => MemberAction::Readmit,
         }
     }
 
-    fn votes(&self, id: ReplicaId) -> bool {
+    fn is_voter(&self, id: ReplicaId) -> bool {
         self.checkers.log.members().voters().contains(&id) && self.is_admitted(id)
     }
 
-    pub fn is_refused(&self, id: ReplicaId) -> bool {
+    pub fn is_rejected(&self, id: ReplicaId) -> bool {
         let status = self.status(id);
-        status.is_some_and(|status| matches!(status.admission, Admission::Refused { .. }))
+        status.is_some_and(|status| matches!(status.admission, AdmissionState::Rejected { .. }))
     }
 
     fn is_admitted(&self, id: ReplicaId) -> bool {
         self.status(id)
-            .is_some_and(|status| status.admission == Admission::Admitted)
+            .is_some_and(|status| status.admission == AdmissionState::Admitted)
     }
 }
 
-fn change(request: synod_proto::ids::RequestId, verb: MemberVerb, replica: ReplicaId) -> Request {
-    Request::Intervene {
+fn change(request: synod_proto::ids::RequestId, action: MemberAction, replica: ReplicaId) -> SessionRequest {
+    SessionRequest::Intervene {
         request,
-        intervention: Intervention::ChangeMember(verb, replica),
-        signature: Signature::new("an operator", "its machine is another one"),
+        action: OperatorAction::ChangeMember(action, replica),
+        audit_info: AuditInfo::new("an operator", "the machine was replaced"),
     }
 }

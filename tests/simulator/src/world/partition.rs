@@ -1,4 +1,4 @@
-//! Names the shape of a partition, for the figures of a run.
+//! Classifies network partitions for a run's statistics.
 
 use super::World;
 use std::collections::BTreeSet;
@@ -6,16 +6,16 @@ use synod_proto::ids::ReplicaId;
 
 type Links = BTreeSet<(ReplicaId, ReplicaId)>;
 
-/// Only one replica hears a quorum.
-const HUB: &str = "a hub between the others";
+/// A topology in which only one replica reaches a quorum.
+const HUB: &str = "star";
 
-/// The shape of the partition that leaves these links open; `None` if there is none.
-fn shape(all: &[ReplicaId], open: &Links) -> Option<&'static str> {
-    let heard_by = |one: &ReplicaId| {
+/// Returns the kind of partition that leaves these links working, or `None` if there is no partition.
+fn classify(all: &[ReplicaId], open: &Links) -> Option<&'static str> {
+    let inbound_count = |one: &ReplicaId| {
         let others = all.iter().filter(|other| *other != one);
         others.filter(|other| open.contains(&(**other, *one))).count()
     };
-    let counts: Vec<usize> = all.iter().map(heard_by).collect();
+    let counts: Vec<usize> = all.iter().map(inbound_count).collect();
     let (fewest, most) = (counts.iter().min()?, counts.iter().max()?);
     if *fewest + 1 == all.len() {
         return None;
@@ -28,18 +28,20 @@ fn shape(all: &[ReplicaId], open: &Links) -> Option<&'static str> {
         reached = next.map(|(_, to)| *to).chain(reached.clone()).collect();
     }
     Some(match (reached.len() == all.len(), *fewest) {
-        (false, 0) => "one replica alone",
-        (false, _) => "sides that do not hear each other",
+        (false, 0) => "one replica isolated",
+        (false, _) => "disconnected groups",
         (true, _) if *most + 1 == all.len() && others_lack_quorum => HUB,
-        (true, _) => "a chain",
+        (true, _) => "chain",
     })
 }
 
 impl World {
     pub(super) fn note_partition(&mut self, open: &Links) {
         let all = self.replicas();
-        let Some(shape) = shape(&all, open) else { return };
-        self.checkers.points.pass("partition", shape);
+        let Some(shape) = classify(&all, open) else {
+            return;
+        };
+        self.checkers.coverage.hit("partition", shape);
         if shape != HUB {
             return;
         }
@@ -50,8 +52,8 @@ impl World {
         let decided = |id: &ReplicaId| self.status(*id).map(|status| status.decided_up_to);
         let hub = all.iter().find(is_hub).and_then(decided);
         if hub.is_some() && hub < all.iter().filter_map(decided).max() {
-            let name = "a hub that is behind the others";
-            self.checkers.points.pass("partition", name);
+            let name = "star with a lagging hub";
+            self.checkers.coverage.hit("partition", name);
         }
     }
 }

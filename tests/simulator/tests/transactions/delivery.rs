@@ -1,28 +1,30 @@
-//! Delivery: every named branch is told until it acknowledges, whoever leads (T6, T8, T16, B10, J7).
+//! Delivery: the outcome is sent to every named branch until it acknowledges, across leader changes (T6, T8,
+//! T16, B10, J7).
 
-use super::{attach_silent, decide, stage, status, two_branches};
+use super::{attach_silent, decide, fixture, status, two_branches};
 use synod_proto::command::Proposal;
 use synod_proto::ids::ExecutionId;
 use synod_proto::session::{
-    Decision, DeliveryStatus, Intervention, Outcome, Refusal, Request, Response, TransactionStatus,
+    Decision, DeliveryStatus, OperatorAction, Outcome, Rejection, SessionRequest, SessionResponse,
+    TransactionStatus,
 };
-use synod_proto::text::Signature;
+use synod_proto::text::AuditInfo;
 use synod_simulator::actors::databases::{RowState, proof_of};
-use synod_simulator::checkers::Check;
+use synod_simulator::checkers::CheckKind;
 use synod_simulator::faults::Fault;
 use synod_simulator::run::converge_after;
 use synod_simulator::script::{
-    Desk, ELECTION_US, abort, branch, commit, gtid, lineage, named, prepare, propose,
+    ELECTION_US, TestSession, abort, branch, cluster_id, commit, gtid, named, prepare, propose,
 };
 
-/// T6: an abort that names branches is told to them at once; nobody waits for the deadline.
+/// T6: an abort that names branches is delivered to them immediately, without waiting for the deadline.
 #[test]
-fn t6_an_abort_is_told_to_the_branches_it_names() -> Check {
-    let (mut world, mut desk) = stage(3);
+fn t6_abort_is_delivered_to_named_branches() -> CheckKind {
+    let (mut world, mut client) = fixture(3);
     let gtid = gtid(&world, 1, 0);
     let branches = two_branches(&mut world, gtid);
     let Proposal::Abort { cause, .. } = abort(&world, gtid).proposal else {
-        panic!("an abort")
+        panic!("expected an abort proposal")
     };
     let proposal = propose(
         &world,
@@ -33,7 +35,7 @@ fn t6_an_abort_is_told_to_the_branches_it_names() -> Check {
         },
     );
     assert!(matches!(
-        decide(&mut world, &mut desk, &proposal),
+        decide(&mut world, &mut client, &proposal),
         Decision::Aborted(_)
     ));
     world.run_for(5_000)?;
@@ -46,45 +48,45 @@ fn t6_an_abort_is_told_to_the_branches_it_names() -> Check {
     Ok(())
 }
 
-/// T8, B10, J7: a hazard is no acknowledgement; the branch stays open until its database acknowledges or an operator,
-/// by name, takes it as settled.
+/// T8, B10, J7: a heuristic hazard is not an acknowledgement. The branch stays unfinished until its database
+/// acknowledges or a named operator settles it.
 #[test]
-fn j7_an_operator_settles_a_branch_that_never_acknowledges() -> Check {
-    let (mut world, mut desk) = stage(9);
-    let silent = attach_silent(&mut world, &mut desk);
+fn j7_an_operator_settles_a_branch_that_never_acknowledges() -> CheckKind {
+    let (mut world, mut client) = fixture(9);
+    let silent = attach_silent(&mut world, &mut client);
     let gtid = gtid(&world, 1, 0);
     let named = named(1, silent);
     let id = branch(gtid, &named);
     let proposal = commit(&world, gtid, vec![named]);
-    let request = desk.propose(&mut world, &proposal);
+    let request = client.propose(&mut world, &proposal);
     world.run_for(50_000)?;
-    let told = world.take_responses(desk.session);
-    let delivery = Response::Deliver {
+    let responses = world.take_responses(client.session);
+    let delivery = SessionResponse::Deliver {
         branch: id,
         resource: silent,
         outcome: Outcome::Committed,
         proof: proof_of(id.execution),
     };
     assert_eq!(
-        told,
+        responses,
         vec![
             delivery,
-            Response::Recorded {
+            SessionResponse::Recorded {
                 request,
                 decision: Decision::Committed
             }
         ]
     );
 
-    world.ask(
-        desk.session,
-        Request::Hazard {
+    world.send_request(
+        client.session,
+        SessionRequest::Hazard {
             branch: id,
             resource: silent,
             text: "row lock lost".to_string(),
         },
     );
-    let TransactionStatus::Committed { branches, .. } = status(&mut world, &mut desk, gtid) else {
+    let TransactionStatus::Committed { branches, .. } = status(&mut world, &mut client, gtid) else {
         panic!("committed")
     };
     assert_eq!(
@@ -93,19 +95,19 @@ fn j7_an_operator_settles_a_branch_that_never_acknowledges() -> Check {
     );
 
     let settle = |author: &str, branch| {
-        let signature = Signature::new(author, "looked at the database");
-        move |request| Request::Intervene {
+        let audit_info = AuditInfo::new(author, "checked the database");
+        move |request| SessionRequest::Intervene {
             request,
-            intervention: Intervention::Settle(branch),
-            signature,
+            action: OperatorAction::Settle(branch),
+            audit_info,
         }
     };
-    let anonymous = desk.ask(&mut world, settle(" ", id))?;
+    let anonymous = client.call(&mut world, settle(" ", id))?;
     assert!(
         matches!(
             anonymous,
-            Response::Refused {
-                refusal: Refusal::Invalid { .. },
+            SessionResponse::Rejected {
+                rejection: Rejection::Invalid { .. },
                 ..
             }
         ),
@@ -115,126 +117,127 @@ fn j7_an_operator_settles_a_branch_that_never_acknowledges() -> Check {
         execution: ExecutionId(0),
         ..id
     };
-    let unknown = desk.ask(&mut world, settle("ann", other))?;
+    let unknown = client.call(&mut world, settle("ann", other))?;
     assert!(
         matches!(
             unknown,
-            Response::Refused {
-                refusal: Refusal::NotFound { .. },
+            SessionResponse::Rejected {
+                rejection: Rejection::NotFound { .. },
                 ..
             }
         ),
         "{unknown:?}"
     );
 
-    let waiting = desk.number();
-    world.ask(
-        desk.session,
-        Request::AwaitDelivery {
+    let waiting = client.next_request_id();
+    world.send_request(
+        client.session,
+        SessionRequest::AwaitDelivery {
             request: waiting,
             gtid,
         },
     );
     world.databases.note_settled(id);
-    let settling = desk.number();
-    world.ask(desk.session, settle("ann", id)(settling));
+    let settling = client.next_request_id();
+    world.send_request(client.session, settle("ann", id)(settling));
     world.run_for(200_000)?;
-    let told = world.take_responses(desk.session);
+    let responses = world.take_responses(client.session);
     assert!(
-        told.contains(&Response::Delivered {
+        responses.contains(&SessionResponse::Delivered {
             request: waiting,
             gtid
         }),
-        "{told:?}"
+        "{responses:?}"
     );
     assert!(
-        told.contains(&Response::Recorded {
+        responses.contains(&SessionResponse::Recorded {
             request: settling,
             decision: Decision::Done
         }),
-        "{told:?}"
+        "{responses:?}"
     );
-    let TransactionStatus::Committed { branches, .. } = status(&mut world, &mut desk, gtid) else {
+    let TransactionStatus::Committed { branches, .. } = status(&mut world, &mut client, gtid) else {
         panic!("committed")
     };
     assert_eq!(branches[0].delivery, DeliveryStatus::Settled);
     converge_after(&mut world, 500_000)
 }
 
-/// T16, Gray and Lamport: the new leader takes up every unfinished delivery; a session that waits is sent on to it.
+/// T16, Gray and Lamport: the new leader resumes every unfinished delivery, and a waiting session is
+/// redirected to it.
 #[test]
-fn t16_waiting_for_delivery_goes_on_at_the_next_leader() -> Check {
-    let (mut world, mut desk) = stage(10);
-    let silent = attach_silent(&mut world, &mut desk);
+fn t16_delivery_wait_resumes_at_next_leader() -> CheckKind {
+    let (mut world, mut client) = fixture(10);
+    let silent = attach_silent(&mut world, &mut client);
     let gtid = gtid(&world, 1, 0);
     let named = named(1, silent);
     let id = branch(gtid, &named);
     prepare(&mut world, gtid, &named);
     let proposal = commit(&world, gtid, vec![named]);
-    desk.propose(&mut world, &proposal);
+    client.propose(&mut world, &proposal);
     world.run_for(50_000)?;
-    let waiting = desk.number();
-    world.ask(
-        desk.session,
-        Request::AwaitDelivery {
+    let waiting = client.next_request_id();
+    world.send_request(
+        client.session,
+        SessionRequest::AwaitDelivery {
             request: waiting,
             gtid,
         },
     );
     world.run_for(50_000)?;
-    world.take_responses(desk.session);
+    world.take_responses(client.session);
     let old = world.serving().expect("a leader");
     world.on_fault(Fault::Drain(old))?;
     world.run_for(50_000)?;
-    let refused = Response::Refused {
+    let rejected = SessionResponse::Rejected {
         request: waiting,
-        refusal: Refusal::NotLeader { leader: None },
+        rejection: Rejection::NotLeader { leader: None },
     };
-    assert_eq!(world.take_responses(desk.session), vec![refused]);
-    assert!(world.ended_sessions.contains(&desk.session));
+    assert_eq!(world.take_responses(client.session), vec![rejected]);
+    assert!(world.ended_sessions.contains(&client.session));
 
-    world.run_while_not(ELECTION_US, "another leader", |world| world.serving().is_some())?;
-    let mut desk = Desk::at_leader(&mut world);
-    let waiting = desk.number();
-    world.ask(
-        desk.session,
-        Request::AwaitDelivery {
+    world.wait_until(ELECTION_US, "a new leader", |world| world.serving().is_some())?;
+    let mut client = TestSession::at_leader(&mut world);
+    let waiting = client.next_request_id();
+    world.send_request(
+        client.session,
+        SessionRequest::AwaitDelivery {
             request: waiting,
             gtid,
         },
     );
-    let attaching = desk.number();
-    let lineage = Some(lineage(&world));
-    world.ask(
-        desk.session,
-        Request::Attach {
+    let attaching = client.next_request_id();
+    let cluster_id = Some(cluster_id(&world));
+    world.send_request(
+        client.session,
+        SessionRequest::Attach {
             request: attaching,
-            lineage,
+            cluster_id,
             resources: vec![silent.into()],
         },
     );
     world.run_for(50_000)?;
-    let told = world.take_responses(desk.session);
+    let responses = world.take_responses(client.session);
     assert!(
-        told.contains(&Response::Deliver {
+        responses.contains(&SessionResponse::Deliver {
             branch: id,
             resource: silent,
             outcome: Outcome::Committed,
             proof: proof_of(id.execution),
         }),
-        "{told:?}"
+        "{responses:?}"
     );
     world.databases.finish(silent, id, Outcome::Committed);
-    world.ask(
-        desk.session,
-        Request::Acknowledge {
+    world.send_request(
+        client.session,
+        SessionRequest::Acknowledge {
             branch: id,
             resource: silent,
         },
     );
     assert_eq!(
-        desk.wait(&mut world),
-        Ok(Response::Delivered {
+        client.wait(&mut world),
+        Ok(SessionResponse::Delivered {
             request: waiting,
             gtid
         })

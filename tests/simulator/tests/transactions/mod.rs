@@ -1,83 +1,91 @@
-//! What the coordinator answers, and when, over a whole cluster: the rules T5 to T16 that a single replica cannot show.
+//! The coordinator's responses and their timing in a whole cluster: the parts of rules T5 to T16 that a
+//! single replica cannot demonstrate.
 
 mod delivery;
 mod record;
-mod refusals;
+mod rejections;
 mod time;
 
-use synod_proto::command::{Decide, NamedBranch};
+use synod_proto::command::{BranchRef, Decide};
 use synod_proto::ids::{Gtid, ResourceId};
-use synod_proto::session::{Answer, Decision, Refusal, Request, Response, TransactionStatus};
+use synod_proto::session::{
+    Decision, InquiryResult, Rejection, SessionRequest, SessionResponse, TransactionStatus,
+};
 use synod_simulator::run::resource;
-use synod_simulator::script::{Desk, branch, lineage, named, prepare, settled};
-use synod_simulator::world::{Setup, World};
+use synod_simulator::script::{TestSession, branch, cluster_id, named, prepare, settled};
+use synod_simulator::world::{World, WorldSetup};
 
-pub(crate) fn stage(seed: u64) -> (World, Desk) {
-    let (mut world, _) = settled(Setup::scripted(seed, 3), 2).expect("settles");
-    let desk = Desk::at_leader(&mut world);
-    (world, desk)
+pub(crate) fn fixture(seed: u64) -> (World, TestSession) {
+    let (mut world, _) = settled(WorldSetup::scripted(seed, 3), 2).expect("settles");
+    let client = TestSession::at_leader(&mut world);
+    (world, client)
 }
 
-pub(crate) fn decide(world: &mut World, desk: &mut Desk, proposal: &Decide) -> Decision {
-    desk.decision(world, proposal).expect("it is decided")
+pub(crate) fn decide(world: &mut World, client: &mut TestSession, proposal: &Decide) -> Decision {
+    client.decision(world, proposal).expect("the proposal is decided")
 }
 
-pub(crate) fn refusal(world: &mut World, desk: &mut Desk, proposal: &Decide) -> Refusal {
-    match desk.decide(world, proposal).expect("an answer") {
-        Response::Refused { refusal, .. } => refusal,
+pub(crate) fn rejection(world: &mut World, client: &mut TestSession, proposal: &Decide) -> Rejection {
+    match client.decide(world, proposal).expect("a response") {
+        SessionResponse::Rejected { rejection, .. } => rejection,
         other => panic!("{other:?}"),
     }
 }
 
-pub(crate) fn status(world: &mut World, desk: &mut Desk, gtid: Gtid) -> TransactionStatus {
-    match desk
-        .ask(world, |request| Request::Outcome { request, gtid })
-        .expect("an answer")
+pub(crate) fn status(world: &mut World, client: &mut TestSession, gtid: Gtid) -> TransactionStatus {
+    match client
+        .call(world, |request| SessionRequest::Outcome { request, gtid })
+        .expect("a response")
     {
-        Response::Status { status, .. } => status,
+        SessionResponse::Status { status, .. } => status,
         other => panic!("{other:?}"),
     }
 }
 
-pub(crate) fn inquire(world: &mut World, desk: &Desk, gtid: Gtid, named: &NamedBranch) -> Answer {
-    let (branch, lineage) = (branch(gtid, named), lineage(world));
+pub(crate) fn inquire(
+    world: &mut World,
+    client: &TestSession,
+    gtid: Gtid,
+    named: &BranchRef,
+) -> InquiryResult {
+    let (branch, cluster_id) = (branch(gtid, named), cluster_id(world));
     let deadline = gtid.began_at().plus(3_000);
-    world.ask(
-        desk.session,
-        Request::Inquire {
+    world.send_request(
+        client.session,
+        SessionRequest::Inquire {
             branch,
             resource: named.resource,
-            lineage,
+            cluster_id,
             deadline,
         },
     );
-    match desk.wait(world).expect("an answer") {
-        Response::Answered { answer, .. } => answer,
+    match client.wait(world).expect("a response") {
+        SessionResponse::InquiryResponse { result, .. } => result,
         other => panic!("{other:?}"),
     }
 }
 
-/// Two prepared branches, one in each participant's database.
-pub(crate) fn two_branches(world: &mut World, gtid: Gtid) -> Vec<NamedBranch> {
+/// Prepares two branches, one in each participant's database.
+pub(crate) fn two_branches(world: &mut World, gtid: Gtid) -> Vec<BranchRef> {
     let branches = vec![named(1, resource(0)), named(2, resource(1))];
     branches.iter().for_each(|one| prepare(world, gtid, one));
     branches
 }
 
-pub(crate) fn is_invalid(refusal: &Refusal, part: &str) -> bool {
-    matches!(refusal, Refusal::Invalid { text } if text.contains(part))
+pub(crate) fn is_invalid(rejection: &Rejection, part: &str) -> bool {
+    matches!(rejection, Rejection::Invalid { text } if text.contains(part))
 }
 
-/// The test's own session attaches a database that never acknowledges.
-pub(crate) fn attach_silent(world: &mut World, desk: &mut Desk) -> ResourceId {
+/// Attaches, through the test's own session, a database that never acknowledges.
+pub(crate) fn attach_silent(world: &mut World, client: &mut TestSession) -> ResourceId {
     let silent = resource(99);
-    let answer = desk
-        .ask(world, |request| Request::Attach {
+    let reply = client
+        .call(world, |request| SessionRequest::Attach {
             request,
-            lineage: None,
+            cluster_id: None,
             resources: vec![silent.into()],
         })
-        .expect("an answer");
-    assert!(matches!(answer, Response::Attached { .. }), "{answer:?}");
+        .expect("a response");
+    assert!(matches!(reply, SessionResponse::Attached { .. }), "{reply:?}");
     silent
 }

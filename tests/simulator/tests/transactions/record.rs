@@ -1,28 +1,31 @@
-//! The record of a transaction: who is told what about it, and when (T5, T6, T10, A5, B4, B5, B7 to B9).
+//! The outcome record of a transaction, and the responses that are derived from it (T5, T6, T10, A5, B4, B5,
+//! B7 to B9).
 
-use super::{decide, inquire, stage, status, two_branches};
-use synod_proto::command::{NamedBranch, Proposal};
+use super::{decide, fixture, inquire, status, two_branches};
+use synod_proto::command::{BranchRef, Proposal};
 use synod_proto::ids::{ExecutionId, ResourceId};
 use synod_proto::session::{
-    AbortKind, Answer, Decision, Refusal, Request, Response, Selection, TransactionStatus,
+    AbortKind, Decision, InquiryResult, Rejection, SessionRequest, SessionResponse, TransactionFilter,
+    TransactionStatus,
 };
-use synod_simulator::checkers::Check;
+use synod_simulator::checkers::CheckKind;
+use synod_simulator::disk_model::UnsyncedWrite;
 use synod_simulator::faults::Fault;
 use synod_simulator::run::{converge_after, resource};
-use synod_simulator::script::{Desk, ELECTION_US, abort, commit, gtid, lineage, named, propose};
-use synod_simulator::store::UnsyncedWrite;
+use synod_simulator::script::{ELECTION_US, TestSession, abort, cluster_id, commit, gtid, named, propose};
 
-/// T5, B4, B5: the record names every branch. A commit of the same set is a retry; one of another set is told so.
+/// T5, B4, B5: the record names every branch. A commit request with the same set is a retry; one with a
+/// different set is a mismatch.
 #[test]
-fn t5_a_commit_of_other_branches_is_a_mismatch_and_of_the_same_a_retry() -> Check {
-    let (mut world, mut desk) = stage(1);
+fn b4_t5_commit_with_different_branches_is_a_mismatch() -> CheckKind {
+    let (mut world, mut client) = fixture(1);
     let gtid = gtid(&world, 1, 0);
     let branches = two_branches(&mut world, gtid);
     let both = commit(&world, gtid, branches.clone());
-    assert_eq!(decide(&mut world, &mut desk, &both), Decision::Committed);
-    assert_eq!(decide(&mut world, &mut desk, &both), Decision::Committed);
+    assert_eq!(decide(&mut world, &mut client, &both), Decision::Committed);
+    assert_eq!(decide(&mut world, &mut client, &both), Decision::Committed);
     let one = commit(&world, gtid, branches[..1].to_vec());
-    assert_eq!(decide(&mut world, &mut desk, &one), Decision::Mismatch);
+    assert_eq!(decide(&mut world, &mut client, &one), Decision::Mismatch);
     let counted = propose(
         &world,
         gtid,
@@ -31,107 +34,120 @@ fn t5_a_commit_of_other_branches_is_a_mismatch_and_of_the_same_a_retry() -> Chec
             read_only_count: 1,
         },
     );
-    assert_eq!(decide(&mut world, &mut desk, &counted), Decision::Mismatch);
-    // B7: an abort that comes second is told what the log says.
+    assert_eq!(decide(&mut world, &mut client, &counted), Decision::Mismatch);
+    // B7: an abort that is proposed second returns the outcome in the log.
     let late_abort = abort(&world, gtid);
-    assert_eq!(decide(&mut world, &mut desk, &late_abort), Decision::Committed);
-    // T5: an execution that the record does not name is told Aborted.
-    let unnamed = NamedBranch {
+    assert_eq!(decide(&mut world, &mut client, &late_abort), Decision::Committed);
+    // T5: an execution that the record does not name receives `Aborted`.
+    let unnamed = BranchRef {
         execution: ExecutionId(7),
         ..branches[0].clone()
     };
-    assert_eq!(inquire(&mut world, &desk, gtid, &unnamed), Answer::Aborted);
-    assert_eq!(inquire(&mut world, &desk, gtid, &branches[0]), Answer::Committed);
+    assert_eq!(
+        inquire(&mut world, &client, gtid, &unnamed),
+        InquiryResult::Aborted
+    );
+    assert_eq!(
+        inquire(&mut world, &client, gtid, &branches[0]),
+        InquiryResult::Committed
+    );
     converge_after(&mut world, 500_000)
 }
 
-/// B7, B8: the first proposal in the log is the outcome, and its cause is told to everybody, after a leader change too.
+/// B7, B8: the earliest logged proposal wins, and every caller receives its cause, also after a
+/// leader change.
 #[test]
-fn b8_a_repeated_proposal_gets_the_same_answer_from_the_next_leader() -> Check {
-    let (mut world, mut desk) = stage(2);
+fn b8_retried_proposal_gets_same_outcome_from_next_leader() -> CheckKind {
+    let (mut world, mut client) = fixture(2);
     let gtid = gtid(&world, 1, 0);
     let branches = two_branches(&mut world, gtid);
     let first = abort(&world, gtid);
-    let Decision::Aborted(cause) = decide(&mut world, &mut desk, &first) else {
+    let Decision::Aborted(cause) = decide(&mut world, &mut client, &first) else {
         panic!("aborted")
     };
     let late = commit(&world, gtid, branches);
     assert_eq!(
-        decide(&mut world, &mut desk, &late),
+        decide(&mut world, &mut client, &late),
         Decision::Aborted(cause.clone())
     );
     world.on_fault(Fault::CrashLeader(UnsyncedWrite::Lost))?;
-    world.run_while_not(ELECTION_US, "another leader", |world| world.serving().is_some())?;
-    let mut desk = Desk::at_leader(&mut world);
-    assert_eq!(decide(&mut world, &mut desk, &late), Decision::Aborted(cause));
+    world.wait_until(ELECTION_US, "a new leader", |world| world.serving().is_some())?;
+    let mut client = TestSession::at_leader(&mut world);
+    assert_eq!(decide(&mut world, &mut client, &late), Decision::Aborted(cause));
     converge_after(&mut world, 500_000)
 }
 
-/// T6, B9, B14: before the deadline an unknown transaction is undecided; after it the inquiry itself proposes the
-/// abort, however many ask, and a late commit finds it.
+/// T6, B9, B14: before its deadline an unknown transaction is undecided. After it, inquiries propose a single
+/// abort, however many there are, and a late commit request finds that abort.
 #[test]
-fn t6_an_inquiry_past_the_deadline_aborts_through_the_log() -> Check {
-    let (mut world, mut desk) = stage(4);
+fn b14_t6_an_inquiry_past_the_deadline_aborts_through_the_log() -> CheckKind {
+    let (mut world, mut client) = fixture(4);
     let gtid = gtid(&world, 1, 0);
     let branch = named(1, ResourceId([9; 16]));
-    assert_eq!(inquire(&mut world, &desk, gtid, &branch), Answer::Undecided);
-    assert_eq!(status(&mut world, &mut desk, gtid), TransactionStatus::Undecided);
+    assert_eq!(
+        inquire(&mut world, &client, gtid, &branch),
+        InquiryResult::Undecided
+    );
+    assert_eq!(
+        status(&mut world, &mut client, gtid),
+        TransactionStatus::Undecided
+    );
     world.run_for(3_100_000)?;
-    let lineage = lineage(&world);
+    let cluster_id = cluster_id(&world);
     let slots = world.checkers.log.decided_up_to().0;
     for execution in 0..20 {
         let branch = synod_simulator::script::branch(
             gtid,
-            &NamedBranch {
+            &BranchRef {
                 execution: ExecutionId(execution),
                 ..branch.clone()
             },
         );
         let deadline = gtid.began_at().plus(3_000);
-        world.ask(
-            desk.session,
-            Request::Inquire {
+        world.send_request(
+            client.session,
+            SessionRequest::Inquire {
                 branch,
                 resource: ResourceId([9; 16]),
-                lineage,
+                cluster_id,
                 deadline,
             },
         );
     }
     world.run_for(100_000)?;
-    let answers = world.take_responses(desk.session);
-    assert_eq!(answers.len(), 20);
+    let replies = world.take_responses(client.session);
+    assert_eq!(replies.len(), 20);
     assert!(
-        answers.iter().all(|one| matches!(
+        replies.iter().all(|one| matches!(
             one,
-            Response::Answered {
-                answer: Answer::Aborted,
+            SessionResponse::InquiryResponse {
+                result: InquiryResult::Aborted,
                 ..
             }
         )),
-        "{answers:?}"
+        "{replies:?}"
     );
     assert_eq!(
         world.checkers.log.decided_up_to().0,
         slots + 1,
-        "one proposal for all of them"
+        "all inquiries share one proposal"
     );
     let late = commit(&world, gtid, vec![named(1, resource(0))]);
-    let Decision::Aborted(cause) = decide(&mut world, &mut desk, &late) else {
+    let Decision::Aborted(cause) = decide(&mut world, &mut client, &late) else {
         panic!("aborted")
     };
     assert_eq!(cause.kind, AbortKind::Deadline);
     Ok(())
 }
 
-/// A5, T10: a follower tells what it has applied, and sends every other question to the leader.
+/// A5, T10: a follower reports outcomes that it has applied, and redirects every other query to the leader.
 #[test]
-fn a5_a_follower_tells_positive_facts_only() -> Check {
-    let (mut world, mut desk) = stage(8);
+fn a5_follower_reports_only_applied_outcomes() -> CheckKind {
+    let (mut world, mut client) = fixture(8);
     let known = gtid(&world, 1, 0);
     let unknown = gtid(&world, 2, 0);
     let proposal = abort(&world, known);
-    decide(&mut world, &mut desk, &proposal);
+    decide(&mut world, &mut client, &proposal);
     world.run_for(200_000)?;
     let leader = world.serving();
     let follower = world
@@ -139,33 +155,33 @@ fn a5_a_follower_tells_positive_facts_only() -> Check {
         .into_iter()
         .find(|one| Some(*one) != leader)
         .expect("a follower");
-    let mut desk = Desk::open(&mut world, follower);
+    let mut client = TestSession::open(&mut world, follower);
     assert!(matches!(
-        status(&mut world, &mut desk, known),
+        status(&mut world, &mut client, known),
         TransactionStatus::Aborted(_)
     ));
-    let answer = desk.ask(&mut world, |request| Request::Outcome {
+    let reply = client.call(&mut world, |request| SessionRequest::Outcome {
         request,
         gtid: unknown,
     })?;
     assert!(
-        matches!(&answer, Response::Refused { refusal: Refusal::NotLeader { leader: told }, .. } if *told == leader)
+        matches!(&reply, SessionResponse::Rejected { rejection: Rejection::NotLeader { leader: hint }, .. } if *hint == leader)
     );
-    let listed = desk.ask(&mut world, |request| Request::List {
+    let listed = client.call(&mut world, |request| SessionRequest::List {
         request,
         after: None,
-        selection: Selection::All,
-        count_max: 10,
+        filter: TransactionFilter::All,
+        max_count: 10,
     })?;
     assert!(
         matches!(
             &listed,
-            Response::Refused {
-                refusal: Refusal::NotLeader { .. },
+            SessionResponse::Rejected {
+                rejection: Rejection::NotLeader { .. },
                 ..
             }
         ),
-        "what a list lacks cannot be seen: {listed:?}"
+        "a follower must not serve a list that may be incomplete: {listed:?}"
     );
     Ok(())
 }

@@ -1,25 +1,24 @@
-//! Arbitrary inputs, from peers and clients, in every role.
+//! Fuzzes a replica in every role with arbitrary peer and client inputs.
 
 use super::*;
 use crate::paxos::acceptor::ACCEPT_WINDOW_SLOTS;
 use crate::random::Random;
 use synod_proto::database::DatabaseName;
 use synod_proto::ids::{ClaimId, LeaseId, Version};
-use synod_proto::locks::{self, Ask, Change, Grant, Mode};
-use synod_proto::session::Selection;
+use synod_proto::locks::{self, LeaseGrant, LockCommand, LockMode, LockServiceRequest};
+use synod_proto::session::TransactionFilter;
 
-/// Anything at all, from peers and clients, in every role: nothing panics, and what is written never breaks the acceptor's
-/// invariants (PMMC, invariant A1: "an acceptor can only adopt strictly increasing ballot numbers"; "only a single value is
-/// chosen" per slot, PMS 2.1).
+/// No input panics the replica or violates the acceptor's invariants (PMMC, invariant A1: "an acceptor can
+/// only adopt strictly increasing ballot numbers"; "only a single value is chosen" per slot, PMS 2.1).
 #[test]
-fn arbitrary_inputs_panic_nowhere_and_break_no_invariant() {
+fn arbitrary_inputs_cause_no_panic_and_preserve_invariants() {
     for seed in 0..250 {
         let mut random = Random::new(seed);
         let mut bench = match seed % 4 {
-            0 => Bench::fresh(3),
+            0 => ReplicaFixture::fresh(3),
             1 => serving(),
             2 => {
-                let mut bench = Bench::fresh(3);
+                let mut bench = ReplicaFixture::fresh(3);
                 bench.serve();
                 bench
             }
@@ -29,7 +28,7 @@ fn arbitrary_inputs_panic_nowhere_and_break_no_invariant() {
                     .collect();
                 let (mut recovered, values) = disk(records, 2);
                 recovered.unreadable.insert(Slot(1));
-                Bench::admitted(3, recovered, values)
+                ReplicaFixture::admitted(3, recovered, values)
             }
         };
         let mut promised = bench.meta().promised;
@@ -42,7 +41,10 @@ fn arbitrary_inputs_panic_nowhere_and_break_no_invariant() {
             }
             drop(out);
             bench.wait(random.between(0, 80_000));
-            assert!(bench.meta().promised >= promised, "seed {seed}: the promise fell");
+            assert!(
+                bench.meta().promised >= promised,
+                "seed {seed}: the promised ballot decreased"
+            );
             promised = bench.meta().promised;
             for (slot, value) in &chosen {
                 let now = bench.replica.decided_value(*slot);
@@ -87,7 +89,7 @@ fn any_value(random: &mut Random) -> Bytes {
     }
 }
 
-fn any_ballot(random: &mut Random, bench: &Bench) -> Ballot {
+fn any_ballot(random: &mut Random, bench: &ReplicaFixture) -> Ballot {
     match random.between(0, 3) {
         0 => bench.replica.own_ballot().unwrap_or(bench.meta().promised),
         1 => Ballot::DECIDED,
@@ -99,43 +101,43 @@ fn any_ballot(random: &mut Random, bench: &Bench) -> Ballot {
     }
 }
 
-fn any_message(random: &mut Random, bench: &Bench) -> Message {
+fn any_message(random: &mut Random, bench: &ReplicaFixture) -> PeerMessage {
     let slot = Slot(any_number(random));
     let up_to = Slot(any_number(random));
     let any = any_ballot(random, bench);
     let yes = random.between(0, 1) == 0;
     match random.between(0, 16) {
-        0 => Message::Hello {
+        0 => PeerMessage::Hello {
             incarnation: Incarnation([u8::try_from(random.between(1, 3)).expect("small"); 16]),
-            claim: Claim::First,
-            descent: descent(),
+            claim: AdmissionClaim::First,
+            cluster_identity: cluster_identity(),
             start: any_number(random),
             process: ProcessNonce(random.between(1, 3)),
             promised: any,
             accepted_up_to: up_to,
         },
-        1 => Message::HelloAnswer {
+        1 => PeerMessage::HelloResponse {
             start: any_number(random),
             process: ProcessNonce(random.between(1, 3)),
-            finding: Finding::Consistent,
+            result: HandshakeResult::Consistent,
             ballot: Ballot::ZERO,
             slot: Slot::ZERO,
             promised: Ballot::ZERO,
         },
-        2 => Message::PreVote {
+        2 => PeerMessage::PreVote {
             attempt: any_number(random),
         },
-        3 => Message::PreVoteAnswer {
+        3 => PeerMessage::PreVoteResponse {
             attempt: any_number(random),
             granted: yes,
             round: 1,
             decided_up_to: up_to,
         },
-        4 => Message::Prepare {
+        4 => PeerMessage::Prepare {
             ballot: any,
             above: slot,
         },
-        5 => Message::Promise {
+        5 => PeerMessage::Promise {
             ballot: any,
             decided_up_to: up_to,
             first_retained: slot,
@@ -146,36 +148,36 @@ fn any_message(random: &mut Random, bench: &Bench) -> Message {
             )],
             unreadable: vec![Slot(any_number(random))],
         },
-        6 => Message::Accept {
+        6 => PeerMessage::Accept {
             ballot: any,
             slot,
             value: any_value(random),
             decided_up_to: up_to,
         },
-        7 => Message::Accepted { ballot: any, slot },
-        8 => Message::Nack {
+        7 => PeerMessage::Accepted { ballot: any, slot },
+        8 => PeerMessage::Nack {
             ballot: any,
             promised: any_ballot(random, bench),
         },
-        9 => Message::Heartbeat {
+        9 => PeerMessage::Heartbeat {
             ballot: any,
             decided_up_to: up_to,
             sequence: any_number(random),
             has_quorum: yes,
         },
-        10 => heard(any, any_number(random), UnixMillis(any_number(random))),
-        11 => Message::CatchUp { above: slot },
-        12 => Message::Recall { slot },
-        13 => Message::Recalled {
+        10 => heartbeat_response(any, any_number(random), UnixMillis(any_number(random))),
+        11 => PeerMessage::CatchUp { above: slot },
+        12 => PeerMessage::Repair { slot },
+        13 => PeerMessage::RepairResponse {
             slot,
             accepted: yes.then(|| (any, any_value(random))),
         },
-        14 => Message::State {
+        14 => PeerMessage::StateDigest {
             slot,
             digest: any_number(random),
         },
-        15 => Message::TooOld(ProtocolVersion::NEWEST),
-        _ => Message::Decided {
+        15 => PeerMessage::TooOld(ProtocolVersion::NEWEST),
+        _ => PeerMessage::Decided {
             first: slot,
             values: vec![any_value(random), any_value(random)],
             decided_up_to: up_to,
@@ -183,7 +185,7 @@ fn any_message(random: &mut Random, bench: &Bench) -> Message {
     }
 }
 
-fn any_request(random: &mut Random) -> Request {
+fn any_request(random: &mut Random) -> SessionRequest {
     let request = RequestId(any_number(random));
     let gtid = match random.between(0, 2) {
         0 => gtid(),
@@ -194,10 +196,10 @@ fn any_request(random: &mut Random) -> Request {
         CallId(random.between(1, 2)),
         ExecutionId(random.between(101, 102)),
     );
-    let lineage = if random.between(0, 3) == 0 {
-        Lineage([8; 16])
+    let cluster_id = if random.between(0, 3) == 0 {
+        ClusterId([8; 16])
     } else {
-        LINEAGE
+        CLUSTER_ID
     };
     let proposal = match random.between(0, 2) {
         0 => Proposal::Commit {
@@ -207,9 +209,9 @@ fn any_request(random: &mut Random) -> Request {
         _ => commit(&[1]).proposal,
     };
     match random.between(0, 10) {
-        0 => Request::Attach {
+        0 => SessionRequest::Attach {
             request,
-            lineage: Some(lineage),
+            cluster_id: Some(cluster_id),
             resources: vec![
                 DATABASE.into(),
                 Database {
@@ -223,98 +225,98 @@ fn any_request(random: &mut Random) -> Request {
         1 => {
             let deadline = UnixMillis(any_number(random));
             let decide = Decide {
-                lineage,
+                cluster_id,
                 gtid,
                 deadline,
                 proposal,
                 guards: vec![],
             };
-            Request::Decide {
+            SessionRequest::Decide {
                 request,
                 command: decide.encode(),
             }
         }
-        2 => Request::Inquire {
+        2 => SessionRequest::Inquire {
             branch,
             resource: DATABASE,
-            lineage,
+            cluster_id,
             deadline: UnixMillis(any_number(random)),
         },
         3 => acknowledge(branch),
-        4 => Request::Hazard {
+        4 => SessionRequest::Hazard {
             branch,
             resource: DATABASE,
             text: String::from("lost"),
         },
-        5 => Request::Outcome { request, gtid },
-        6 => Request::AwaitDelivery { request, gtid },
-        7 => by_hand(request.0, Intervention::Settle(branch)),
-        8 => Request::Locks {
+        5 => SessionRequest::Outcome { request, gtid },
+        6 => SessionRequest::AwaitDelivery { request, gtid },
+        7 => operator_command(request.0, OperatorAction::Settle(branch)),
+        8 => SessionRequest::Locks {
             request,
-            ask: any_ask(random),
+            body: any_lock_request(random),
         },
-        9 => Request::ListInDoubt {
+        9 => SessionRequest::ListInDoubt {
             request,
             after: None,
-            count_max: 0,
+            max_count: 0,
         },
-        _ => Request::List {
+        _ => SessionRequest::List {
             request,
             after: Some(gtid),
-            selection: Selection::All,
-            count_max: u32::MAX,
+            filter: TransactionFilter::All,
+            max_count: u32::MAX,
         },
     }
 }
 
-fn any_ask(random: &mut Random) -> Ask {
+fn any_lock_request(random: &mut Random) -> LockServiceRequest {
     let lease = LeaseId([u8::try_from(random.between(1, 2)).expect("small"); 16]);
     let id = ClaimId(random.between(1, 3));
     match random.between(0, 6) {
-        0 => Ask::Change(Change::Grant(Grant {
+        0 => LockServiceRequest::Command(LockCommand::Grant(LeaseGrant {
             lease,
             ttl_ms: 1_000,
             lock_delay_ms: u32::try_from(random.between(0, 1)).expect("small"),
             holder: String::new(),
         })),
-        1 => Ask::Change(Change::Claim(locks::Claim {
+        1 => LockServiceRequest::Command(LockCommand::Claim(locks::LockClaim {
             lease,
             id,
             names: vec!["a".parse().expect("a name")],
-            mode: Mode::Exclusive,
+            mode: LockMode::Exclusive,
             waits: random.between(0, 1) == 0,
             value: None,
         })),
-        2 => Ask::Change(Change::Release(lease, id)),
-        3 => Ask::Change(Change::End(lease)),
-        4 => Ask::Change(Change::Expire(lease, Version(any_number(random)))),
-        5 => Ask::Watch {
+        2 => LockServiceRequest::Command(LockCommand::Release(lease, id)),
+        3 => LockServiceRequest::Command(LockCommand::Revoke(lease)),
+        4 => LockServiceRequest::Command(LockCommand::Expire(lease, Version(any_number(random)))),
+        5 => LockServiceRequest::Watch {
             prefix: String::new(),
             after: Version(any_number(random)),
         },
-        _ => Ask::KeepAlive(lease),
+        _ => LockServiceRequest::KeepAlive(lease),
     }
 }
 
-fn any_input(random: &mut Random, bench: &Bench) -> Input {
+fn any_input(random: &mut Random, bench: &ReplicaFixture) -> ReplicaInput {
     let session = SessionId(SESSION.0 + random.between(0, 1));
     match random.between(0, 30) {
-        0 => Input::PeerConnected {
+        0 => ReplicaInput::PeerConnected {
             peer: ReplicaId(2),
             process: ProcessNonce(random.between(1, 3)),
             version: ProtocolVersion::NEWEST,
         },
-        1 => Input::SessionClosed(session),
-        2 if random.between(0, 20) == 0 => Input::WriteFailed {
+        1 => ReplicaInput::SessionClosed(session),
+        2 if random.between(0, 20) == 0 => ReplicaInput::WriteFailed {
             text: "full".to_string(),
             kind: WriteFailure::Full,
         },
-        3 if random.between(0, 2) == 0 => Input::RoomAgain,
-        3..=12 => Input::Request {
+        3 if random.between(0, 2) == 0 => ReplicaInput::WritesResumed,
+        3..=12 => ReplicaInput::Request {
             session,
             request: any_request(random),
         },
-        _ => said(
+        _ => message_from(
             u8::try_from(random.between(2, 4)).expect("small"),
             ProcessNonce(random.between(1, 3)),
             any_message(random, bench),

@@ -1,32 +1,32 @@
-//! Checkpoints: when one is due, which slots the log may drop, and how a peer's state replaces a replica's own.
+//! Checkpoint scheduling, log compaction and snapshot installation.
 
 use super::*;
-use crate::machine::Machine;
-use crate::paxos::{Piece, Place};
-use crate::replica::{Checkpointed, Kept};
+use crate::paxos::{CheckpointChunk, CheckpointPosition};
+use crate::replica::{StoreChunkResult, WrittenCheckpoint};
+use crate::state_machine::StateMachine;
 use alloc::boxed::Box;
 
-/// The state after so many entries.
-fn state(up_to: u64) -> Machine {
-    let mut machine = Machine::default();
+/// Returns the state after this many entries.
+fn state(up_to: u64) -> StateMachine {
+    let mut machine = StateMachine::default();
     for slot in 1..=up_to {
-        machine.apply(Slot(slot), &establish(2)).expect("an entry");
+        machine.apply(Slot(slot), &establish(2)).expect("a valid entry");
     }
     machine
 }
 
-fn decided(first: u64, up_to: u64) -> Message {
-    Message::Decided {
+fn decided(first: u64, up_to: u64) -> PeerMessage {
+    PeerMessage::Decided {
         first: Slot(first),
         values: (first..=up_to).map(|_| establish(2)).collect(),
         decided_up_to: Slot(up_to),
     }
 }
 
-/// The first half of a checkpoint after this slot, or the second.
-fn half(slot: u64, offset: u64) -> Piece {
-    Piece {
-        at: Place {
+/// Returns the first or second chunk of a two-chunk checkpoint at this slot.
+fn chunk(slot: u64, offset: u64) -> CheckpointChunk {
+    CheckpointChunk {
+        at: CheckpointPosition {
             slot: Slot(slot),
             offset,
         },
@@ -35,186 +35,196 @@ fn half(slot: u64, offset: u64) -> Piece {
     }
 }
 
-/// L8: "segments go only below a durable checkpoint". A checkpoint is written when the log has grown enough, one at a
-/// time. The log drops only the slots up to the checkpoint before it.
+/// L8: segments are removed only below a durable checkpoint. Checkpoints are written one at a time when the
+/// log has grown enough, and the log is compacted only up to the previous one.
 #[test]
 fn l8_a_checkpoint_is_due_when_the_log_has_grown() {
-    let mut bench = Bench::fresh(3);
-    bench.replica.config.limits.checkpoint_bytes_min = 3 * 4096;
-    let checkpoint_tasks = |out: Out| out.checkpoint_tasks;
-    assert_eq!(checkpoint_tasks(bench.hear(2, decided(1, 2))), vec![]);
+    let mut bench = ReplicaFixture::fresh(3);
+    bench.replica.config.limits.min_checkpoint_bytes = 3 * 4096;
+    let checkpoint_tasks = |out: StepOutput| out.checkpoint_tasks;
+    assert_eq!(checkpoint_tasks(bench.receive(2, decided(1, 2))), vec![]);
     let due = vec![CheckpointTask::Checkpoint(Box::new(state(3)))];
-    assert_eq!(checkpoint_tasks(bench.hear(2, decided(3, 3))), due);
+    assert_eq!(checkpoint_tasks(bench.receive(2, decided(3, 3))), due);
     assert_eq!(
-        checkpoint_tasks(bench.hear(2, decided(4, 9))),
+        checkpoint_tasks(bench.receive(2, decided(4, 9))),
         vec![],
         "one at a time"
     );
-    let written = |bytes, forgotten_up_to| {
-        let forgotten_up_to = Slot(forgotten_up_to);
-        Input::Checkpointed(Ok(Checkpointed {
+    let written = |bytes, compacted_up_to| {
+        let compacted_up_to = Slot(compacted_up_to);
+        ReplicaInput::Checkpointed(Ok(WrittenCheckpoint {
             bytes,
-            forgotten_up_to,
+            compacted_up_to,
         }))
     };
     let due = vec![
-        CheckpointTask::Forget,
+        CheckpointTask::Compact,
         CheckpointTask::Checkpoint(Box::new(state(9))),
     ];
     assert_eq!(checkpoint_tasks(bench.step(written(10, 0))), due);
     assert_eq!(
         checkpoint_tasks(bench.step(written(100 * 4096, 3))),
-        vec![CheckpointTask::Forget]
+        vec![CheckpointTask::Compact]
     );
-    let small_beside_the_state = bench.hear(2, decided(10, 19));
-    assert_eq!(checkpoint_tasks(small_beside_the_state), vec![]);
+    let small_growth = bench.receive(2, decided(10, 19));
+    assert_eq!(checkpoint_tasks(small_growth), vec![]);
 }
 
-/// After a failure the log goes on growing, so the next attempt comes sooner than after a success.
+/// The log keeps growing after a failure, so the next attempt comes sooner than after a success.
 #[test]
-fn a_checkpoint_that_failed_is_told_and_tried_again_soon() {
-    let mut bench = Bench::fresh(3);
-    bench.replica.config.limits.checkpoint_bytes_min = 2 * 4096;
-    let is_due = |out: &Out| matches!(out.checkpoint_tasks[..], [CheckpointTask::Checkpoint(_)]);
-    assert!(is_due(&bench.hear(2, decided(1, 2))));
-    let written = Checkpointed {
+fn failed_checkpoint_is_reported_and_retried_soon() {
+    let mut bench = ReplicaFixture::fresh(3);
+    bench.replica.config.limits.min_checkpoint_bytes = 2 * 4096;
+    let is_due = |out: &StepOutput| matches!(out.checkpoint_tasks[..], [CheckpointTask::Checkpoint(_)]);
+    assert!(is_due(&bench.receive(2, decided(1, 2))));
+    let written = WrittenCheckpoint {
         bytes: 50 * 4096,
-        forgotten_up_to: Slot::ZERO,
+        compacted_up_to: Slot::ZERO,
     };
-    bench.step(Input::Checkpointed(Ok(written)));
+    bench.step(ReplicaInput::Checkpointed(Ok(written)));
     assert_eq!(bench.replica.status().checkpoint_up_to, Slot(2));
-    assert!(!is_due(&bench.hear(2, decided(3, 51))));
-    assert!(is_due(&bench.hear(2, decided(52, 52))));
-    let failure = |bench: &Bench| bench.replica.status().checkpoint_failure;
-    bench.step(Input::Checkpointed(Err("no space".to_string())));
+    assert!(!is_due(&bench.receive(2, decided(3, 51))));
+    assert!(is_due(&bench.receive(2, decided(52, 52))));
+    let failure = |bench: &ReplicaFixture| bench.replica.status().checkpoint_failure;
+    bench.step(ReplicaInput::Checkpointed(Err("no space".to_string())));
     assert_eq!(failure(&bench).as_deref(), Some("no space"));
-    assert!(is_due(&bench.hear(2, decided(53, 54))));
-    bench.step(Input::Checkpointed(Ok(written)));
+    assert!(is_due(&bench.receive(2, decided(53, 54))));
+    bench.step(ReplicaInput::Checkpointed(Ok(written)));
     assert_eq!(failure(&bench), None);
 }
 
-/// Under load the log drops slots before they are read again. (There used to be no second round then.)
+/// Under load, slots are compacted before they are scrubbed. (Regression: no second pass started.)
 #[test]
-fn a_scrub_that_the_log_has_left_behind_begins_its_next_round() {
-    let mut bench = Bench::fresh(3);
-    let round = |out: Out| {
+fn scrub_overtaken_by_compaction_starts_a_new_pass() {
+    let mut bench = ReplicaFixture::fresh(3);
+    let round = |out: StepOutput| {
         let first = out.fetches.first().map(|fetch| fetch.first);
         (first, out.checkpoint_tasks.contains(&CheckpointTask::Verify))
     };
-    bench.hear(2, decided(1, 5));
+    bench.receive(2, decided(1, 5));
     assert_eq!(round(bench.wait(5_000_000)), (Some(Slot(1)), true));
-    bench.step(Input::Verified(true));
-    bench.hear(2, decided(6, 9));
-    bench.step(Input::Checkpointed(Ok(Checkpointed {
+    bench.step(ReplicaInput::Verified(true));
+    bench.receive(2, decided(6, 9));
+    bench.step(ReplicaInput::Checkpointed(Ok(WrittenCheckpoint {
         bytes: 10,
-        forgotten_up_to: Slot(7),
+        compacted_up_to: Slot(7),
     })));
     assert_eq!(round(bench.wait(5_000_000)), (Some(Slot(8)), true));
 }
 
-/// L5: "a promise names its decided prefix and its first retained slot". A peer that asks for less gets a checkpoint.
+/// L5: a promise carries its decided prefix and first retained slot. A peer that requests compacted slots
+/// gets a snapshot.
 #[test]
-fn l5_what_has_left_the_log_is_sent_as_a_checkpoint() {
-    let mut bench = Bench::fresh(3);
-    bench.replica.config.limits.retained_bytes_max = 0;
-    bench.hear(2, decided(1, 5));
-    bench.step(Input::Checkpointed(Ok(Checkpointed {
+fn l5_compacted_slots_are_sent_as_a_snapshot() {
+    let mut bench = ReplicaFixture::fresh(3);
+    bench.replica.config.limits.max_retained_bytes = 0;
+    bench.receive(2, decided(1, 5));
+    bench.step(ReplicaInput::Checkpointed(Ok(WrittenCheckpoint {
         bytes: 10,
-        forgotten_up_to: Slot(3),
+        compacted_up_to: Slot(3),
     })));
-    let out = bench.hear(3, Message::CatchUp { above: Slot(2) });
+    let out = bench.receive(3, PeerMessage::CatchUp { above: Slot(2) });
     let read = |from| {
         let to = ReplicaId(3);
         vec![CheckpointTask::Read { to, from }]
     };
     assert_eq!((out.checkpoint_tasks, out.fetches), (read(None), vec![]));
-    let out = bench.hear(3, Message::CatchUp { above: Slot(3) });
+    let out = bench.receive(3, PeerMessage::CatchUp { above: Slot(3) });
     assert_eq!(
         (out.checkpoint_tasks.len(), out.fetches.len()),
         (0, 1),
-        "entries are fewer"
+        "entries are smaller than a snapshot"
     );
-    let place = half(5, 5).at;
-    let out = bench.hear(3, Message::NextPiece(place));
-    assert_eq!(out.checkpoint_tasks, read(Some(place)));
-    let piece = half(5, 5);
-    let out = bench.step(Input::PieceRead {
+    let position = chunk(5, 5).at;
+    let out = bench.receive(3, PeerMessage::NextChunk(position));
+    assert_eq!(out.checkpoint_tasks, read(Some(position)));
+    let last_chunk = chunk(5, 5);
+    let out = bench.step(ReplicaInput::ChunkRead {
         to: ReplicaId(3),
-        piece: piece.clone(),
+        chunk: last_chunk.clone(),
     });
-    assert_eq!(out.early, vec![to(3, Message::Piece(piece))]);
+    assert_eq!(out.early, vec![to(3, PeerMessage::Chunk(last_chunk))]);
     let (ballot, above) = (ballot(1, 2), Slot(5));
-    let out = bench.hear(2, Message::Prepare { ballot, above });
-    let said = &out.gated[0].message;
+    let out = bench.receive(2, PeerMessage::Prepare { ballot, above });
+    let message = &out.gated[0].message;
     assert!(
-        matches!(said, Message::Promise { first_retained, .. } if *first_retained == Slot(4)),
-        "{said:?}"
+        matches!(message, PeerMessage::Promise { first_retained, .. } if *first_retained == Slot(4)),
+        "{message:?}"
     );
 }
 
-/// L8, A15: a peer's state arrives piece by piece, counts once all of it is on disk, and never takes a replica back.
+/// L8, A15: a snapshot arrives in chunks, is installed once it is completely on disk, and never moves a
+/// replica backward.
 #[test]
-fn l8_a_lagging_replica_takes_a_state_over() {
-    let mut bench = Bench::fresh(3);
-    let [first, second] = [half(7, 0), half(7, 5)];
-    let early = bench.hear(3, Message::Piece(second.clone()));
+fn l8_lagging_replica_installs_a_snapshot() {
+    let mut bench = ReplicaFixture::fresh(3);
+    let [first, second] = [chunk(7, 0), chunk(7, 5)];
+    let early = bench.receive(3, PeerMessage::Chunk(second.clone()));
     assert_eq!(
         (early, bench.replica.ignored()),
-        (Out::default(), &[Ignored::StaleAnswer][..])
+        (StepOutput::default(), &[IgnoreReason::StaleResponse][..])
     );
-    let out = bench.hear(2, Message::Piece(first.clone()));
-    assert_eq!(out.checkpoint_tasks, vec![CheckpointTask::Keep(first)]);
-    let out = bench.step(Input::Kept(Kept::Piece));
-    assert_eq!(out.early, vec![to(2, Message::NextPiece(second.at))]);
-    bench.hear(3, Message::Piece(second.clone()));
+    let out = bench.receive(2, PeerMessage::Chunk(first.clone()));
+    assert_eq!(out.checkpoint_tasks, vec![CheckpointTask::Store(first)]);
+    let out = bench.step(ReplicaInput::ChunkStored(StoreChunkResult::Partial));
+    assert_eq!(out.early, vec![to(2, PeerMessage::NextChunk(second.at))]);
+    bench.receive(3, PeerMessage::Chunk(second.clone()));
     assert_eq!(
         bench.replica.ignored(),
-        [Ignored::StaleAnswer],
-        "another replica writes the same state in other bytes"
+        [IgnoreReason::StaleResponse],
+        "another replica may encode the same state differently"
     );
-    let out = bench.hear(2, Message::Piece(second.clone()));
-    assert_eq!(out.checkpoint_tasks, vec![CheckpointTask::Keep(second)]);
+    let out = bench.receive(2, PeerMessage::Chunk(second.clone()));
+    assert_eq!(out.checkpoint_tasks, vec![CheckpointTask::Store(second)]);
     assert_eq!(bench.replica.machine().applied_up_to(), Slot::ZERO);
 
-    let out = bench.step(Input::Kept(Kept::Whole(Box::new(state(7)))));
-    assert_eq!(out.notices, vec![Notice::TookOver { slot: Slot(7) }]);
+    let out = bench.step(ReplicaInput::ChunkStored(StoreChunkResult::Complete(Box::new(
+        state(7),
+    ))));
+    assert_eq!(out.notices, vec![Notice::SnapshotInstalled { slot: Slot(7) }]);
     let status = bench.replica.status();
     assert_eq!((status.applied_up_to, status.decided_up_to), (Slot(7), Slot(7)));
     assert_eq!(bench.replica.machine(), &state(7));
-    bench.hear(2, decided(8, 8));
-    assert_eq!(bench.replica.machine(), &state(8), "the log goes on behind it");
-    bench.step(Input::Kept(Kept::Whole(Box::new(state(7)))));
-    assert_eq!(bench.replica.machine(), &state(8), "and never back");
+    bench.receive(2, decided(8, 8));
+    assert_eq!(
+        bench.replica.machine(),
+        &state(8),
+        "the log continues after the snapshot"
+    );
+    bench.step(ReplicaInput::ChunkStored(StoreChunkResult::Complete(Box::new(
+        state(7),
+    ))));
+    assert_eq!(bench.replica.machine(), &state(8), "an older snapshot is ignored");
 }
 
-/// A10: a replica that has lost its checkpoints knows nothing of the slots that they covered. It says so, and votes for
-/// nothing there.
+/// A10: a replica that lost its checkpoints knows nothing about the slots that they covered. It reports that
+/// and accepts nothing there.
 #[test]
-fn a10_a_lost_state_is_not_an_empty_one() {
-    let recovered = Recovered {
-        forgotten_up_to: Slot(4),
-        ..Recovered::default()
+fn a10_lost_state_is_not_treated_as_empty() {
+    let recovered = RecoveredState {
+        compacted_up_to: Slot(4),
+        ..RecoveredState::default()
     };
-    let mut bench = Bench::admitted(3, recovered, vec![accepted(5, ballot(1, 2), establish(2))]);
+    let mut bench = ReplicaFixture::admitted(3, recovered, vec![accepted(5, ballot(1, 2), establish(2))]);
     let vote = |slot| accept(ballot(2, 2), slot, establish(3));
-    let out = bench.hear(2, vote(4));
+    let out = bench.receive(2, vote(4));
     assert_eq!(
         (out.gated, bench.replica.ignored()),
-        (vec![], &[Ignored::LostSlot][..])
+        (vec![], &[IgnoreReason::LostSlot][..])
     );
 
-    // A candidate counts its promise only for slots of which it knows something.
-    let mut candidate = Bench::fresh(3);
-    let (own, standing) = candidate.stand();
-    candidate.sync(&standing);
+    // A candidate counts such a promise only for the slots that it covers.
+    let mut candidate = ReplicaFixture::fresh(3);
+    let (own, campaigning) = candidate.campaign();
+    candidate.sync(&campaigning);
     let mut lost = promise(own, vec![accepted(5, ballot(1, 2), establish(2))]);
-    if let Message::Promise { first_retained, .. } = &mut lost {
+    if let PeerMessage::Promise { first_retained, .. } = &mut lost {
         *first_retained = Slot(5);
     }
-    candidate.hear(2, lost);
+    candidate.receive(2, lost);
     assert_eq!(candidate.replica.status().role, RoleName::Candidate);
     assert_eq!(candidate.replica.lacks_readable(), Some(Slot(1)));
-    let told: Vec<_> = vec![accepted(1, ballot(1, 2), establish(2))];
-    candidate.hear(3, promise(own, told));
+    let reported: Vec<_> = vec![accepted(1, ballot(1, 2), establish(2))];
+    candidate.receive(3, promise(own, reported));
     assert_eq!(candidate.replica.status().role, RoleName::Leading);
 }

@@ -1,14 +1,16 @@
-//! What a leader knows of leases: it confirms their holders on a quorum's word, and ends them through the log.
+//! Leases on the leader: keep-alives need a quorum round, and expiry goes through the log.
 
 use super::*;
 use synod_proto::ids::{ClaimId, LeaseId};
-use synod_proto::locks::{Answer, Ask, Change, Claim, Grant, Mode, Put};
+use synod_proto::locks::{
+    LeaseGrant, LockClaim, LockCommand, LockMode, LockServiceRequest, LockServiceResponse, PutValue,
+};
 
 const LEASE: LeaseId = LeaseId([4; 16]);
 const TTL_US: u64 = 10_000_000;
 
 fn grant() -> Command {
-    Command::Locks(Change::Grant(Grant {
+    Command::Locks(LockCommand::Grant(LeaseGrant {
         lease: LEASE,
         ttl_ms: 10_000,
         lock_delay_ms: 0,
@@ -16,31 +18,37 @@ fn grant() -> Command {
     }))
 }
 
-fn claim(id: u64) -> Change {
-    Change::Claim(Claim {
+fn claim(id: u64) -> LockCommand {
+    LockCommand::Claim(LockClaim {
         lease: LEASE,
         id: ClaimId(id),
         names: vec!["a".parse().expect("a name")],
-        mode: Mode::Exclusive,
+        mode: LockMode::Exclusive,
         waits: true,
         value: None,
     })
 }
 
-fn ask(request: u64, ask: Ask) -> Request {
+fn lock_request(request: u64, lock_request: LockServiceRequest) -> SessionRequest {
     let request = RequestId(request);
-    Request::Locks { request, ask }
+    SessionRequest::Locks {
+        request,
+        body: lock_request,
+    }
 }
 
-fn answer(request: u64, answer: Answer) -> Told {
+fn lock_response(request: u64, lock_response: LockServiceResponse) -> OutgoingResponse {
     let request = RequestId(request);
-    told(Response::Locks { request, answer })
+    sent(SessionResponse::Locks {
+        request,
+        body: lock_response,
+    })
 }
 
-impl Bench {
-    /// Asks about locks, lets the disk sync, and returns what is told.
-    fn locks(&mut self, request: u64, ask: Ask) -> Vec<Told> {
-        self.ask_and_settle(SESSION, self::ask(request, ask))
+impl ReplicaFixture {
+    /// Sends a lock request, completes all syncs, and returns the responses.
+    fn locks(&mut self, request: u64, lock_request: LockServiceRequest) -> Vec<OutgoingResponse> {
+        self.request_and_sync(SESSION, self::lock_request(request, lock_request))
     }
 
     fn has_lease(&self) -> bool {
@@ -48,128 +56,146 @@ impl Bench {
     }
 }
 
-/// I4: a deposed leader confirms no holder, since the next one may have ended the lease.
+/// I4: a deposed leader acknowledges no keep-alive, since the next leader may have expired the lease.
 #[test]
-fn i4_a_holder_is_confirmed_after_a_quorum_round() {
+fn i4_keep_alive_is_acknowledged_after_a_quorum_round() {
     let (recovered, values) = disk(log(&[grant()]), 3);
-    let mut bench = Bench::admitted(3, recovered, values);
+    let mut bench = ReplicaFixture::admitted(3, recovered, values);
     let own = bench.serve_after(3);
-    let out = bench.ask(ask(1, Ask::KeepAlive(LEASE)));
-    assert_eq!(out.told, vec![]);
-    let confirmed = bench.hear(3, heard(own, round_of(&out), WALL));
-    assert_eq!(confirmed.told, [answer(1, Answer::Kept { taken: vec![] })]);
-}
-
-/// I4: under a new leader, a lease has its whole time again. I3: then it ends, by an entry in the log.
-#[test]
-fn i4_a_new_leader_gives_every_lease_its_whole_time() {
-    let (mut bench, _) = serving_after(&[grant()]);
-    for _ in 0..99 {
-        bench.wait_and_settle(TTL_US / 100);
-    }
-    assert!(bench.has_lease());
-    bench.locks(1, Ask::KeepAlive(LEASE));
-    bench.wait_and_settle(TTL_US / 2);
-    assert!(bench.has_lease(), "its holder has spoken");
-    bench.wait_and_settle(TTL_US);
-    assert!(!bench.has_lease());
+    let out = bench.send_request(lock_request(1, LockServiceRequest::KeepAlive(LEASE)));
+    assert_eq!(out.responses, vec![]);
+    let confirmed = bench.receive(3, heartbeat_response(own, round_of(&out), WALL));
     assert_eq!(
-        bench.locks(2, Ask::KeepAlive(LEASE)),
-        vec![answer(2, Answer::LeaseOver)]
+        confirmed.responses,
+        [lock_response(
+            1,
+            LockServiceResponse::Renewed {
+                force_released: vec![]
+            }
+        )]
     );
 }
 
-/// I3: a keep-alive is not confirmed if it comes after the end of the lease was proposed, though not yet in the log.
+/// I4: a new leader restarts every lease with its full TTL. I3: it then expires through a log entry.
 #[test]
-fn i3_a_holder_that_speaks_too_late_is_told_so() {
+fn i4_new_leader_restarts_every_lease_ttl() {
     let (mut bench, _) = serving_after(&[grant()]);
-    let ending = bench.wait(TTL_US + 1_000_000);
-    assert!(bench.has_lease(), "its end is on its way to the disk");
-    let late = bench.ask(ask(1, Ask::KeepAlive(LEASE)));
-    assert_eq!(late.told, vec![]);
-    assert_eq!(bench.settled(ending), vec![answer(1, Answer::LeaseOver)]);
+    for _ in 0..99 {
+        bench.wait_and_sync(TTL_US / 100);
+    }
+    assert!(bench.has_lease());
+    bench.locks(1, LockServiceRequest::KeepAlive(LEASE));
+    bench.wait_and_sync(TTL_US / 2);
+    assert!(bench.has_lease(), "the lease was renewed");
+    bench.wait_and_sync(TTL_US);
+    assert!(!bench.has_lease());
+    assert_eq!(
+        bench.locks(2, LockServiceRequest::KeepAlive(LEASE)),
+        vec![lock_response(2, LockServiceResponse::LeaseEnded)]
+    );
 }
 
-/// I11: where the queue has no room for the end of a lease, it is proposed again.
+/// I3: a keep-alive is not acknowledged once the lease's expiry has been proposed, even if that is not
+/// decided yet.
 #[test]
-fn i11_the_end_of_a_lease_is_proposed_until_it_is_in_the_log() {
+fn i3_late_keep_alive_reports_expiry() {
     let (mut bench, _) = serving_after(&[grant()]);
-    bench.replica.config.limits.queue_count_max = 0;
-    bench.wait_and_settle(TTL_US + 1_000_000);
+    let ending = bench.wait(TTL_US + 1_000_000);
+    assert!(bench.has_lease(), "the expiry is not synced yet");
+    let late = bench.send_request(lock_request(1, LockServiceRequest::KeepAlive(LEASE)));
+    assert_eq!(late.responses, vec![]);
+    assert_eq!(
+        bench.sync_all(ending),
+        vec![lock_response(1, LockServiceResponse::LeaseEnded)]
+    );
+}
+
+/// I11: if the queue is full, a lease's expiry is proposed again later.
+#[test]
+fn i11_lease_expiry_is_retried_until_logged() {
+    let (mut bench, _) = serving_after(&[grant()]);
+    bench.replica.config.limits.max_queued_commands = 0;
+    bench.wait_and_sync(TTL_US + 1_000_000);
     assert!(bench.has_lease());
-    bench.replica.config.limits.queue_count_max = 10;
-    bench.wait_and_settle(100_000);
+    bench.replica.config.limits.max_queued_commands = 10;
+    bench.wait_and_sync(100_000);
     assert!(!bench.has_lease());
 }
 
-/// Names take memory, too.
+/// Names count toward the memory limit too.
 #[test]
-fn values_without_bytes_are_limited_like_others() {
+fn empty_values_count_toward_the_limit() {
     let (mut bench, _) = serving_after(&[grant()]);
     let mut set = |request: u64, value: Vec<u8>| {
-        let put = Put {
+        let put = PutValue {
             name: format!("{request:0200}").parse().expect("a name"),
             value: Some(value.into()),
             expected: None,
             token: None,
             id: 0,
         };
-        bench.locks(request, Ask::Change(Change::Put(put)))
+        bench.locks(request, LockServiceRequest::Command(LockCommand::Put(put)))
     };
-    let is_refused = |told: &[Told]| {
+    let is_rejected = |sent: &[OutgoingResponse]| {
         matches!(
-            told,
-            [Told {
-                response: Response::Refused { .. },
+            sent,
+            [OutgoingResponse {
+                response: SessionResponse::Rejected { .. },
                 ..
             }]
         )
     };
-    let full = (1..2000).find(|request| is_refused(&set(*request, vec![0; 64 << 10])));
-    assert_eq!(full, Some(1021), "64 MiB are full");
+    let full = (1..2000).find(|request| is_rejected(&set(*request, vec![0; 64 << 10])));
+    assert_eq!(full, Some(1021), "the 64 MiB limit is reached");
     let mut empty = (2000..2400).map(|request| set(request, Vec::new()));
-    assert!(empty.any(|told| is_refused(&told)));
+    assert!(empty.any(|sent| is_rejected(&sent)));
 }
 
-/// A waiting claim is told once, when its turn comes.
+/// A queued claim gets one response, when it is granted.
 #[test]
-fn a_waiting_claim_is_answered_when_it_is_granted() {
+fn queued_claim_gets_its_response_when_granted() {
     let (mut bench, _) = serving_after(&[grant()]);
-    let held = bench.locks(1, Ask::Change(claim(1)));
+    let held = bench.locks(1, LockServiceRequest::Command(claim(1)));
     assert!(matches!(
         held[..],
-        [Told {
-            response: Response::Locks {
-                answer: Answer::Held(_),
+        [OutgoingResponse {
+            response: SessionResponse::Locks {
+                body: LockServiceResponse::Acquired(_),
                 ..
             },
             ..
         }]
     ));
-    assert_eq!(bench.locks(2, Ask::Change(claim(2))), vec![]);
-    let released = bench.locks(3, Ask::Change(Change::Release(LEASE, ClaimId(1))));
-    let is_held = |told: &Told| {
+    assert_eq!(bench.locks(2, LockServiceRequest::Command(claim(2))), vec![]);
+    let released = bench.locks(
+        3,
+        LockServiceRequest::Command(LockCommand::Release(LEASE, ClaimId(1))),
+    );
+    let is_held = |sent: &OutgoingResponse| {
         matches!(
-            told.response,
-            Response::Locks {
+            sent.response,
+            SessionResponse::Locks {
                 request: RequestId(2),
-                answer: Answer::Held(_)
+                body: LockServiceResponse::Acquired(_)
             }
         )
     };
     assert!(released.len() == 2 && is_held(&released[1]), "{released:?}");
-    assert_eq!(released[0], answer(3, Answer::Done));
+    assert_eq!(released[0], lock_response(3, LockServiceResponse::Done));
 }
 
-/// A leader that resigns refers all waiting claims to the next one, where they keep their place in line.
+/// A leader that steps down redirects all queued claims to the next leader, where they keep their positions.
 #[test]
-fn who_waits_for_a_lock_is_sent_to_the_next_leader() {
+fn lock_waiters_are_redirected_on_step_down() {
     let (mut bench, _) = serving_after(&[grant()]);
-    bench.locks(1, Ask::Change(claim(1)));
-    bench.locks(2, Ask::Change(claim(2)));
-    let out = bench.step(Input::Drain);
-    let refusal = Refusal::NotLeader { leader: None };
+    bench.locks(1, LockServiceRequest::Command(claim(1)));
+    bench.locks(2, LockServiceRequest::Command(claim(2)));
+    let out = bench.step(ReplicaInput::Drain);
+    let rejection = Rejection::NotLeader { leader: None };
     let request = RequestId(2);
-    assert_eq!(out.told, vec![told(Response::Refused { request, refusal })]);
-    assert_eq!(out.ended, vec![SESSION]);
+    assert_eq!(
+        out.responses,
+        vec![sent(SessionResponse::Rejected { request, rejection })]
+    );
+    assert_eq!(out.closed_sessions, vec![SESSION]);
 }

@@ -1,16 +1,16 @@
-//! L6, L10: changes of members. The log admits a replica again that was refused, or has lost its directory.
+//! L6, L10: membership changes, including readmission of a replica whose data directory was rejected or lost.
 
 use super::*;
 use alloc::collections::BTreeSet;
-use synod_proto::command::ChangeMembers;
-use synod_proto::session::MemberVerb;
+use synod_proto::command::MembershipChange;
+use synod_proto::session::MemberAction;
 
-/// The incarnation of replica 3 after it was refused, and its process.
+/// Incarnation of replica 3 after its rejection. `NEWCOMER` is its process.
 const RENEWED: Incarnation = Incarnation([0x33; 16]);
 const NEWCOMER: ProcessNonce = ProcessNonce(33);
 
 fn readmit(replica: u8, incarnation: Incarnation) -> Bytes {
-    changed(ChangeMembers {
+    changed(MembershipChange {
         replica: ReplicaId(replica),
         incarnation: Some(incarnation),
         voters: [1, 2, 3].map(ReplicaId).into(),
@@ -18,13 +18,13 @@ fn readmit(replica: u8, incarnation: Incarnation) -> Bytes {
     })
 }
 
-fn changed(change: ChangeMembers) -> Bytes {
-    value(&Command::ChangeMembers(change, Signature::new("ada", "why")))
+fn changed(change: MembershipChange) -> Bytes {
+    value(&Command::ChangeMembers(change, AuditInfo::new("ada", "why")))
 }
 
-/// Replicas 2 and 3 vote from here on, and replica 1 does not.
+/// Returns an entry that makes replicas 2 and 3 the only voters.
 fn without_replica_1(learners: &[u8]) -> Bytes {
-    changed(ChangeMembers {
+    changed(MembershipChange {
         replica: ReplicaId(1),
         incarnation: None,
         voters: [2, 3].map(ReplicaId).into(),
@@ -32,11 +32,11 @@ fn without_replica_1(learners: &[u8]) -> Bytes {
     })
 }
 
-fn hello_anew(claim: Claim, start: u64) -> Message {
-    Message::Hello {
+fn hello_renewed(claim: AdmissionClaim, start: u64) -> PeerMessage {
+    PeerMessage::Hello {
         incarnation: RENEWED,
         claim,
-        descent: descent(),
+        cluster_identity: cluster_identity(),
         start,
         process: NEWCOMER,
         promised: Ballot::ZERO,
@@ -44,216 +44,237 @@ fn hello_anew(claim: Claim, start: u64) -> Message {
     }
 }
 
-/// Replica 1 serves. Replica 3 was refused, and asks to be readmitted.
-fn with_applicant() -> (Bench, Ballot) {
-    let mut bench = Bench::fresh(3);
+/// Returns a serving replica 1, with replica 3 rejected and awaiting readmission.
+fn with_applicant() -> (ReplicaFixture, Ballot) {
+    let mut bench = ReplicaFixture::fresh(3);
     let own = bench.serve();
-    bench.step(link(3, NEWCOMER));
-    bench.hear(3, hello_anew(Claim::Refused, 1));
-    hear_from(&mut bench, own, &[2], 0);
+    bench.step(connect(3, NEWCOMER));
+    bench.receive(3, hello_renewed(AdmissionClaim::Rejected, 1));
+    heartbeat_round(&mut bench, own, &[2], 0);
     (bench, own)
 }
 
-fn ask(bench: &mut Bench, replica: u8) -> Out {
-    change(bench, MemberVerb::Readmit, replica)
+fn request_readmission(bench: &mut ReplicaFixture, replica: u8) -> StepOutput {
+    change(bench, MemberAction::Readmit, replica)
 }
 
-fn change(bench: &mut Bench, verb: MemberVerb, replica: u8) -> Out {
-    bench.ask(by_hand(1, Intervention::ChangeMember(verb, ReplicaId(replica))))
+fn change(bench: &mut ReplicaFixture, action: MemberAction, replica: u8) -> StepOutput {
+    bench.send_request(operator_command(
+        1,
+        OperatorAction::ChangeMember(action, ReplicaId(replica)),
+    ))
 }
 
-fn refusal(out: &Out) -> String {
-    invalid_in(&out.told)
+fn rejection(out: &StepOutput) -> String {
+    invalid_in(&out.responses)
 }
 
-/// The others decide the entry, nothing is proposed above it before it is applied, and the command may be repeated.
+/// The other replicas decide the entry, nothing is proposed above it until it is applied, and the command is
+/// idempotent.
 #[test]
 fn l6_a_readmission_is_a_barrier_that_the_others_decide() {
     let (mut bench, own) = with_applicant();
-    let asked = ask(&mut bench, 3);
+    let requested = request_readmission(&mut bench, 3);
     let slot = Slot(2);
     let is_proposed =
-        |one: &Envelope| matches!(&one.message, Message::Accept { slot: two, .. } if *two == slot);
-    assert_eq!(asked.early.iter().filter(|one| is_proposed(one)).count(), 2);
-    let held = bench.ask(Request::Attach {
+        |one: &Envelope| matches!(&one.message, PeerMessage::Accept { slot: two, .. } if *two == slot);
+    assert_eq!(requested.early.iter().filter(|one| is_proposed(one)).count(), 2);
+    let held = bench.send_request(SessionRequest::Attach {
         request: RequestId(2),
-        lineage: None,
+        cluster_id: None,
         resources: vec![DATABASE.into()],
     });
-    assert!(held.early.is_empty(), "nothing above it: {held:?}");
-    bench.sync(&asked);
-    bench.hear(3, Message::Accepted { ballot: own, slot });
+    assert!(held.early.is_empty(), "nothing is proposed above it: {held:?}");
+    bench.sync(&requested);
+    bench.receive(3, PeerMessage::Accepted { ballot: own, slot });
     assert_eq!(
         bench.replica.status().decided_up_to,
         Slot(1),
         "its own vote does not count"
     );
-    let decided = bench.hear(2, Message::Accepted { ballot: own, slot });
-    assert_eq!(decided.told, [members_changed(2)]);
-    assert!(!decided.early.is_empty(), "what waited follows");
-    assert_eq!(ask(&mut bench, 3).told, [members_changed(2)], "asked again");
+    let decided = bench.receive(2, PeerMessage::Accepted { ballot: own, slot });
+    assert_eq!(decided.responses, [members_changed(2)]);
+    assert!(!decided.early.is_empty(), "queued commands follow");
+    assert_eq!(
+        request_readmission(&mut bench, 3).responses,
+        [members_changed(2)],
+        "a retry gets the same response"
+    );
 }
 
 #[test]
-fn a_readmission_that_would_change_nothing_is_refused() {
+fn a_readmission_that_would_change_nothing_is_rejected() {
     let (mut bench, _) = with_applicant();
-    assert!(refusal(&ask(&mut bench, 2)).contains("is admitted and heard"));
-    assert!(refusal(&ask(&mut bench, 1)).contains("is admitted and heard"));
-    assert!(refusal(&ask(&mut bench, 9)).contains("replica 9 is no member"));
-    bench.step(unlink(3, NEWCOMER));
-    assert!(refusal(&ask(&mut bench, 3)).contains("start it first"));
+    assert!(rejection(&request_readmission(&mut bench, 2)).contains("is already admitted and reachable"));
+    assert!(rejection(&request_readmission(&mut bench, 1)).contains("is already admitted and reachable"));
+    assert!(rejection(&request_readmission(&mut bench, 9)).contains("replica 9 is not a member"));
+    bench.step(disconnect(3, NEWCOMER));
+    assert!(rejection(&request_readmission(&mut bench, 3)).contains("has not requested admission; start it"));
 }
 
-/// Replica 1 knows replica 3 on its old directory, and has learned that the log readmitted it on another one.
-fn after_readmission() -> Bench {
-    let mut bench = Bench::fresh(3);
-    bench.hear(3, hello(3, 7, ProcessNonce(3)));
-    bench.hear(2, learn(1, vec![readmit(3, RENEWED)]));
+/// Returns a replica 1 that knows replica 3's old data directory and has learned of its readmission on a new
+/// one.
+fn after_readmission() -> ReplicaFixture {
+    let mut bench = ReplicaFixture::fresh(3);
+    bench.receive(3, hello(3, 7, ProcessNonce(3)));
+    bench.receive(2, learn(1, vec![readmit(3, RENEWED)]));
     bench
 }
 
-/// The claims in the hellos that the replica sends.
-fn claims(out: &Out) -> Vec<Claim> {
+/// Returns the claims in the `Hello` messages that the replica sends.
+fn claims(out: &StepOutput) -> Vec<AdmissionClaim> {
     let claims = out.gated.iter().filter_map(|one| match one.message {
-        Message::Hello { claim, .. } => Some(claim),
+        PeerMessage::Hello { claim, .. } => Some(claim),
         _ => None,
     });
     claims.collect()
 }
 
-fn members_changed(slot: u64) -> Told {
+fn members_changed(slot: u64) -> OutgoingResponse {
     let request = RequestId(1);
-    told(Response::MembersChanged { request, slot })
+    sent(SessionResponse::MembersChanged { request, slot })
 }
 
-fn finding(out: &Out) -> Finding {
+fn handshake_result(out: &StepOutput) -> HandshakeResult {
     match out.gated.first().map(|one| &one.message) {
-        Some(Message::HelloAnswer { finding, .. }) => finding.clone(),
-        other => panic!("no answer to a hello but {other:?}"),
+        Some(PeerMessage::HelloResponse {
+            result: handshake_result,
+            ..
+        }) => handshake_result.clone(),
+        other => panic!("expected a handshake response, got {other:?}"),
     }
 }
 
-/// The log outranks what a peer knew: the old directory is refused, and its votes count no more.
+/// The log overrides what a peer knew: the old data directory is rejected, and its votes no longer count.
 #[test]
-fn l10_the_logs_word_outranks_what_a_peer_knew() {
+fn l10_log_overrides_known_peer_identity() {
     let mut bench = after_readmission();
-    assert_eq!(bench.hear(3, prepare(ballot(5, 3), 1)), Out::default());
-    assert_eq!(bench.replica.ignored(), &[Ignored::UnknownProcess]);
-    // The new directory goes on counting the old one's starts, so that the two never use one ballot (L1).
-    for (start, expected) in [(1, Finding::Outlives(7)), (8, Finding::Consistent)] {
-        let out = bench.hear(3, hello_anew(Claim::Admitted(Slot(1)), start));
-        assert_eq!(finding(&out), expected);
+    assert_eq!(bench.receive(3, prepare(ballot(5, 3), 1)), StepOutput::default());
+    assert_eq!(bench.replica.ignored(), &[IgnoreReason::UnknownProcess]);
+    // The new data directory continues the old one's start counter, so that they never share a ballot (L1).
+    for (start, expected) in [
+        (1, HandshakeResult::StartCounterBehind(7)),
+        (8, HandshakeResult::Consistent),
+    ] {
+        let out = bench.receive(3, hello_renewed(AdmissionClaim::Admitted(Slot(1)), start));
+        assert_eq!(handshake_result(&out), expected);
     }
-    let out = bench.hear(3, hello(3, 9, ProcessNonce(3)));
-    assert!(matches!(finding(&out), Finding::Contradiction(_)), "{out:?}");
+    let out = bench.receive(3, hello(3, 9, ProcessNonce(3)));
+    assert!(
+        matches!(handshake_result(&out), HandshakeResult::Contradiction(_)),
+        "{out:?}"
+    );
 }
 
-/// A peer that has not applied the admission yet does not judge the new directory, but asks for what it lacks.
+/// A peer that has not applied the admission yet catches up before it checks the new data directory.
 #[test]
-fn l10_a_peer_that_lags_learns_before_it_judges() {
-    let mut bench = Bench::fresh(3);
-    let out = bench.hear(3, hello_anew(Claim::Admitted(Slot(1)), 1));
+fn l10_lagging_peer_catches_up_before_the_handshake() {
+    let mut bench = ReplicaFixture::fresh(3);
+    let out = bench.receive(3, hello_renewed(AdmissionClaim::Admitted(Slot(1)), 1));
     assert_eq!(out.gated, vec![]);
-    assert_eq!(out.early.len(), 1, "it asks for what it lacks");
-    assert_eq!(bench.replica.ignored(), &[Ignored::NotApplied]);
+    assert_eq!(out.early.len(), 1, "it requests the missing slots");
+    assert_eq!(bench.replica.ignored(), &[IgnoreReason::NotApplied]);
 }
 
-/// The same at the replica itself: once refused, it has an incarnation that never voted. It takes part once it has
-/// applied the slot that admits this incarnation and a quorum of others agrees, and it takes over what they promised.
+/// A rejected replica takes an incarnation that has never voted. It participates once it has applied the slot
+/// that admits this incarnation and a quorum of others confirms it, and it adopts their promises.
 #[test]
 fn l10_a_readmitted_replica_counts_from_its_slot_on() {
-    let (mut bench, _) = Bench::started(3, Recovered::default(), vec![]);
-    let answer = |start, finding, promised| Message::HelloAnswer {
+    let (mut bench, _) = ReplicaFixture::started(3, RecoveredState::default(), vec![]);
+    let response = |start, handshake_result, promised| PeerMessage::HelloResponse {
         start,
         process: PROCESS,
-        finding,
+        result: handshake_result,
         ballot: Ballot::ZERO,
         slot: Slot::ZERO,
         promised,
     };
-    bench.hear(2, answer(1, Finding::Contradiction("wiped".into()), Ballot::ZERO));
-    let renewed = bench.meta().renewed.expect("another incarnation");
+    bench.receive(
+        2,
+        response(1, HandshakeResult::Contradiction("wiped".into()), Ballot::ZERO),
+    );
+    let renewed = bench.meta().renewed.expect("a new incarnation");
     assert!(bench.replica.status().is_applicant && renewed != Incarnation([1; 16]));
-    bench.hear(2, answer(1, Finding::Consistent, Ballot::ZERO));
+    bench.receive(2, response(1, HandshakeResult::Consistent, Ballot::ZERO));
     assert!(
-        matches!(bench.replica.status().admission, Admission::Refused { .. }),
+        matches!(bench.replica.status().admission, AdmissionState::Rejected { .. }),
         "no peer can admit it"
     );
 
-    let greeted = bench.hear(2, learn(1, vec![readmit(1, renewed)]));
-    assert_eq!(claims(&greeted), [Claim::Admitted(Slot(1)); 2]);
-    bench.hear(2, answer(1, Finding::Consistent, ballot(6, 2)));
+    let out = bench.receive(2, learn(1, vec![readmit(1, renewed)]));
+    assert_eq!(claims(&out), [AdmissionClaim::Admitted(Slot(1)); 2]);
+    bench.receive(2, response(1, HandshakeResult::Consistent, ballot(6, 2)));
     assert_ne!(
         bench.replica.status().admission,
-        Admission::Admitted,
-        "one of the others is no quorum of them"
+        AdmissionState::Admitted,
+        "one other replica is not a quorum"
     );
-    let admitted = bench.hear(3, answer(1, Finding::Consistent, ballot(4, 2)));
+    let admitted = bench.receive(3, response(1, HandshakeResult::Consistent, ballot(4, 2)));
     assert_eq!(admitted.notices, vec![Notice::Admitted]);
     assert_eq!(bench.meta().promised, ballot(6, 2));
 
-    // The next process on the directory has the same incarnation, and is admitted like any other.
+    // The next process on the data directory has the same incarnation and is admitted normally.
     let recovered = disk_with(bench.meta());
     let records = vec![accepted(1, Ballot::DECIDED, readmit(1, renewed))];
-    let (mut bench, _) = Bench::started(3, recovered, records);
-    let admitted = bench.hear(2, answer_to_hello(2, Finding::Consistent));
+    let (mut bench, _) = ReplicaFixture::started(3, recovered, records);
+    let admitted = bench.receive(2, hello_response(2, HandshakeResult::Consistent));
     assert_eq!(admitted.notices, [Notice::Admitted]);
 }
 
-/// No late answer keeps a refused replica from asking again: neither one to an older hello, nor one of a peer that
-/// hears an earlier process. (Both found by the simulator: the leader did not know of the request.)
+/// No late response stops a rejected replica from reapplying: neither one to an older `Hello`, nor one that
+/// reports an earlier process. (Both found by the simulator: the leader missed the application.)
 #[test]
-fn l10_a_refused_replica_applies_until_the_log_admits_it() {
-    let (mut bench, _) = Bench::started(3, Recovered::default(), vec![]);
-    let answer = |finding| answer_to_hello(1, finding);
-    bench.step(link(3, NEWCOMER));
-    bench.hear(2, answer(Finding::Contradiction("wiped".into())));
-    bench.hear(3, answer(Finding::Contradiction("wiped".into())));
-    assert_eq!(claims(&bench.wait(200_000)), [Claim::Refused]);
-    bench.hear(3, answer(Finding::Applies));
-    assert_eq!(claims(&bench.wait(200_000)), [Claim::Refused]);
+fn l10_a_rejected_replica_applies_until_the_log_admits_it() {
+    let (mut bench, _) = ReplicaFixture::started(3, RecoveredState::default(), vec![]);
+    let response = |handshake_result| hello_response(1, handshake_result);
+    bench.step(connect(3, NEWCOMER));
+    bench.receive(2, response(HandshakeResult::Contradiction("wiped".into())));
+    bench.receive(3, response(HandshakeResult::Contradiction("wiped".into())));
+    assert_eq!(claims(&bench.wait(200_000)), [AdmissionClaim::Rejected]);
+    bench.receive(3, response(HandshakeResult::AwaitsReadmission));
+    assert_eq!(claims(&bench.wait(200_000)), [AdmissionClaim::Rejected]);
 }
 
-/// A candidate that finds a readmission in phase 1 completes it, and begins phase 1 anew above it: the former members
-/// gave its promises.
+/// A candidate that finds a readmission in phase 1 completes it and repeats phase 1 above it, since its
+/// promises came from the previous members.
 #[test]
-fn l6_phase_one_begins_anew_above_a_change_of_members() {
-    let mut bench = Bench::fresh(3);
-    let (own, standing) = bench.stand();
-    bench.sync(&standing);
+fn l6_phase_one_restarts_above_a_membership_change() {
+    let mut bench = ReplicaFixture::fresh(3);
+    let (own, campaigning) = bench.campaign();
+    bench.sync(&campaigning);
     let reported = vec![
         accepted(1, ballot(1, 2), readmit(3, RENEWED)),
         accepted(2, ballot(1, 2), value(&Command::Noop)),
     ];
-    let out = bench.hear(2, promise(own, reported));
+    let out = bench.receive(2, promise(own, reported));
     let accepts = out.early.iter().filter_map(|one| match &one.message {
-        Message::Accept { slot, .. } => Some(*slot),
+        PeerMessage::Accept { slot, .. } => Some(*slot),
         _ => None,
     });
-    assert!(accepts.eq([Slot(1); 2]), "nothing above it");
+    assert!(accepts.eq([Slot(1); 2]), "nothing is proposed above it");
     bench.sync(&out);
-    let again = bench.hear(2, has_accepted(own, 1));
+    let again = bench.receive(2, has_accepted(own, 1));
     assert_eq!(bench.replica.status().role, RoleName::Candidate);
     let prepares = again.gated.iter().filter(
-        |one| matches!(one.message, Message::Prepare { ballot, above } if ballot > own && above == Slot(1)),
+        |one| matches!(one.message, PeerMessage::Prepare { ballot, above } if ballot > own && above == Slot(1)),
     );
     assert_eq!(prepares.count(), 2);
 }
 
-/// Replica 1 serves a cluster of three, whose followers are heard; replica 4 is new, and asks to join.
-fn with_newcomer() -> (Bench, Ballot) {
-    let mut bench = Bench::fresh(3);
+/// Returns a replica 1 that leads two responsive followers, with a new replica 4 awaiting admission.
+fn with_newcomer() -> (ReplicaFixture, Ballot) {
+    let mut bench = ReplicaFixture::fresh(3);
     let own = bench.serve();
-    bench.step(link(4, NEWCOMER));
-    bench.hear(4, hello_anew(Claim::Refused, 1));
-    hear_from(&mut bench, own, &[2, 3], 1);
+    bench.step(connect(4, NEWCOMER));
+    bench.receive(4, hello_renewed(AdmissionClaim::Rejected, 1));
+    heartbeat_round(&mut bench, own, &[2, 3], 1);
     (bench, own)
 }
 
-/// The next round of heartbeats is answered by these replicas, which know the log up to a slot.
-fn hear_from(bench: &mut Bench, ballot: Ballot, replicas: &[u8], decided_up_to: u64) {
+/// Has these replicas respond to the next heartbeat round with this decided prefix.
+fn heartbeat_round(bench: &mut ReplicaFixture, ballot: Ballot, replicas: &[u8], decided_up_to: u64) {
     let out = bench.wait(50_000);
-    let answer = Message::HeartbeatAnswer {
+    let response = PeerMessage::HeartbeatResponse {
         ballot,
         sequence: round_of(&out),
         wall: bench.now.wall,
@@ -265,285 +286,306 @@ fn hear_from(bench: &mut Bench, ballot: Ballot, replicas: &[u8], decided_up_to: 
         } else {
             ProcessNonce(replica.into())
         };
-        bench.step(said(replica, process, answer.clone()));
+        bench.step(message_from(replica, process, response.clone()));
     }
 }
 
-/// The change that is in flight in this slot is accepted by the leader and by these replicas.
-fn decide(bench: &mut Bench, asked: &Out, ballot: Ballot, slot: u64, replicas: &[u8]) -> Out {
-    let mut out = bench.sync(asked);
+/// Has the leader and these replicas accept the change in flight in this slot.
+fn decide(
+    bench: &mut ReplicaFixture,
+    requested: &StepOutput,
+    ballot: Ballot,
+    slot: u64,
+    replicas: &[u8],
+) -> StepOutput {
+    let mut out = bench.sync(requested);
     for replica in replicas {
-        out = bench.hear(*replica, has_accepted(ballot, slot));
+        out = bench.receive(*replica, has_accepted(ballot, slot));
     }
     out
 }
 
-fn members(bench: &Bench) -> (Vec<u8>, Vec<u8>) {
+fn members(bench: &ReplicaFixture) -> (Vec<u8>, Vec<u8>) {
     let numbers = |set: &BTreeSet<ReplicaId>| set.iter().map(|one| one.0).collect();
     let members = &bench.replica.members;
     (numbers(members.voters()), numbers(members.learners()))
 }
 
-/// A14: a newcomer learns first and has no vote. It gets one once it has caught up, and then a majority of four is three.
+/// A14: a new replica starts as a learner. It is promoted once it has caught up, and a majority of four is
+/// then three.
 #[test]
-fn l6_a_new_replica_learns_before_it_counts() {
+fn a14_l6_a_new_replica_learns_before_it_counts() {
     let (mut bench, own) = with_newcomer();
-    let asked = change(&mut bench, MemberVerb::Add, 4);
-    let added = decide(&mut bench, &asked, own, 2, &[2]);
+    let requested = change(&mut bench, MemberAction::Add, 4);
+    let added = decide(&mut bench, &requested, own, 2, &[2]);
     assert_eq!(members(&bench), (vec![1, 2, 3], vec![4]));
-    assert_eq!(added.told, [members_changed(2)]);
-    assert!(refusal(&change(&mut bench, MemberVerb::Promote, 4)).contains("up to slot 0 of 2"));
-    bench.hear(4, hello_anew(Claim::Admitted(Slot(2)), 1));
-    hear_from(&mut bench, own, &[2, 3, 4], 2);
-    let asked = change(&mut bench, MemberVerb::Promote, 4);
+    assert_eq!(added.responses, [members_changed(2)]);
+    assert!(rejection(&change(&mut bench, MemberAction::Promote, 4)).contains("up to slot 0 of 2"));
+    bench.receive(4, hello_renewed(AdmissionClaim::Admitted(Slot(2)), 1));
+    heartbeat_round(&mut bench, own, &[2, 3, 4], 2);
+    let requested = change(&mut bench, MemberAction::Promote, 4);
     let learner = has_accepted(own, 3);
-    bench.sync(&asked);
-    bench.step(said(4, NEWCOMER, learner.clone()));
+    bench.sync(&requested);
+    bench.step(message_from(4, NEWCOMER, learner.clone()));
     assert_eq!(
         bench.replica.status().decided_up_to,
         Slot(2),
         "its own vote does not make it a voter"
     );
-    bench.hear(2, learner);
+    bench.receive(2, learner);
     assert_eq!(members(&bench), (vec![1, 2, 3, 4], vec![]));
-    let noop = change(&mut bench, MemberVerb::Remove, 3);
+    let noop = change(&mut bench, MemberAction::Remove, 3);
     let short = decide(&mut bench, &noop, own, 4, &[2]);
-    assert_eq!(short.told, vec![], "two of four are no majority");
+    assert_eq!(short.responses, vec![], "two of four are not a majority");
 }
 
-/// A removed replica gives up the incarnation under which it was a member, and must first name its new one. (A command
-/// that came earlier was answered as done, and the replica stayed out.)
+/// A removed replica gives up its incarnation and must present a new one first. (Regression: an earlier
+/// command was reported as done, and the replica stayed out.)
 #[test]
-fn a_removed_replica_is_added_again_once_it_asks_to() {
+fn removed_replica_can_be_added_once_it_reapplies() {
     let (mut bench, own) = with_newcomer();
-    let asked = change(&mut bench, MemberVerb::Add, 4);
-    decide(&mut bench, &asked, own, 2, &[2]);
-    let asked = change(&mut bench, MemberVerb::Remove, 4);
-    decide(&mut bench, &asked, own, 3, &[2]);
-    assert!(refusal(&change(&mut bench, MemberVerb::Add, 4)).contains("does not ask to take part"));
-    bench.hear(4, hello_anew(Claim::Refused, 2));
-    let asked = change(&mut bench, MemberVerb::Add, 4);
-    decide(&mut bench, &asked, own, 4, &[2]);
+    let requested = change(&mut bench, MemberAction::Add, 4);
+    decide(&mut bench, &requested, own, 2, &[2]);
+    let requested = change(&mut bench, MemberAction::Remove, 4);
+    decide(&mut bench, &requested, own, 3, &[2]);
+    assert!(rejection(&change(&mut bench, MemberAction::Add, 4)).contains("has not requested admission"));
+    bench.receive(4, hello_renewed(AdmissionClaim::Rejected, 2));
+    let requested = change(&mut bench, MemberAction::Add, 4);
+    decide(&mut bench, &requested, own, 4, &[2]);
     assert_eq!(members(&bench), (vec![1, 2, 3], vec![4]));
 }
 
-/// A learner stands for no election, so no pre-vote tells it how far the log goes. (One that missed its own removal
-/// never learned of it, and never asked to join again.)
+/// A learner does not campaign, so no pre-vote response gives it the decided prefix. (Regression: one that
+/// missed its own removal never learned of it and never reapplied.)
 #[test]
-fn a_learner_that_hears_no_leader_asks_how_the_log_goes_on() {
-    let mut learner = Bench::fresh(3);
-    learner.hear(2, learn(1, vec![without_replica_1(&[1])]));
-    let asked = learner.wait(600_000).early;
-    let question = Message::CatchUp { above: Slot(1) };
-    assert_eq!(asked, [2, 3].map(|peer| to(peer, question.clone())));
+fn learner_without_a_leader_polls_for_decided_slots() {
+    let mut learner = ReplicaFixture::fresh(3);
+    learner.receive(2, learn(1, vec![without_replica_1(&[1])]));
+    let requested = learner.wait(600_000).early;
+    let catch_up = PeerMessage::CatchUp { above: Slot(1) };
+    assert_eq!(requested, [2, 3].map(|peer| to(peer, catch_up.clone())));
 }
 
-/// A change that would leave no majority is refused. A change that is done already is answered as before.
+/// A change that would leave no majority is rejected. A completed change gets the same response again.
 #[test]
-fn l6_a_change_that_would_cost_the_majority_is_refused() {
-    let mut bench = Bench::fresh(3);
+fn l6_a_change_that_would_cost_the_majority_is_rejected() {
+    let mut bench = ReplicaFixture::fresh(3);
     let own = bench.serve();
-    hear_from(&mut bench, own, &[2], 1);
+    heartbeat_round(&mut bench, own, &[2], 1);
     bench.wait(450_000);
-    hear_from(&mut bench, own, &[2], 1);
-    assert!(refusal(&change(&mut bench, MemberVerb::Remove, 2)).contains("would not hear a majority"));
-    assert!(refusal(&change(&mut bench, MemberVerb::Add, 4)).contains("does not ask to take part"));
-    let is_down = change(&mut bench, MemberVerb::Add, 3);
-    assert!(refusal(&is_down).contains("is a member, and has a vote"));
-    assert!(refusal(&change(&mut bench, MemberVerb::Promote, 4)).contains("is no member"));
-    assert!(refusal(&change(&mut bench, MemberVerb::Remove, 9)).contains("is no member"));
-    let asked = change(&mut bench, MemberVerb::Remove, 3);
-    decide(&mut bench, &asked, own, 2, &[2]);
+    heartbeat_round(&mut bench, own, &[2], 1);
+    assert!(
+        rejection(&change(&mut bench, MemberAction::Remove, 2))
+            .contains("could not reach an up-to-date majority")
+    );
+    assert!(rejection(&change(&mut bench, MemberAction::Add, 4)).contains("has not requested admission"));
+    let is_down = change(&mut bench, MemberAction::Add, 3);
+    assert!(rejection(&is_down).contains("is already a voter"));
+    assert!(rejection(&change(&mut bench, MemberAction::Promote, 4)).contains("is not a member"));
+    assert!(rejection(&change(&mut bench, MemberAction::Remove, 9)).contains("is not a member"));
+    let requested = change(&mut bench, MemberAction::Remove, 3);
+    decide(&mut bench, &requested, own, 2, &[2]);
     assert_eq!(members(&bench), (vec![1, 2], vec![]));
-    let again = change(&mut bench, MemberVerb::Remove, 3);
-    assert_eq!(again.told, [members_changed(2)]);
+    let again = change(&mut bench, MemberAction::Remove, 3);
+    assert_eq!(again.responses, [members_changed(2)]);
 }
 
-/// The leader resigns, and the next one removes it. So the leader that reports the removal leads a cluster without it.
+/// The leader steps down and the next one removes it, so the removal is reported by a remaining member.
 #[test]
-fn a_leader_that_is_to_be_removed_resigns_first() {
+fn leader_steps_down_before_its_removal() {
     let (mut bench, own) = with_newcomer();
-    let out = change(&mut bench, MemberVerb::Remove, 1);
-    let refusal = Refusal::NotLeader { leader: None };
-    assert_eq!(out.told[0], refused(1, refusal));
+    let out = change(&mut bench, MemberAction::Remove, 1);
+    let rejection = Rejection::NotLeader { leader: None };
+    assert_eq!(out.responses[0], rejected(1, rejection));
     assert_eq!(bench.replica.status().role, RoleName::Follower);
-    let hands_over = |one: &Envelope| matches!(one.message, Message::Heartbeat { ballot, has_quorum: false, .. } if ballot == own);
-    assert_eq!(out.early.iter().filter(|one| hands_over(one)).count(), 2);
+    let is_resignation = |one: &Envelope| matches!(one.message, PeerMessage::Heartbeat { ballot, has_quorum: false, .. } if ballot == own);
+    assert_eq!(out.early.iter().filter(|one| is_resignation(one)).count(), 2);
 }
 
-/// Replica 1 follows replica 2, and reaches both others.
-fn following() -> (Bench, Message) {
-    let mut bench = Bench::fresh(3);
-    let heartbeat = Message::Heartbeat {
+/// Returns a replica 1 that follows replica 2 and is connected to both peers.
+fn following() -> (ReplicaFixture, PeerMessage) {
+    let mut bench = ReplicaFixture::fresh(3);
+    let heartbeat = PeerMessage::Heartbeat {
         ballot: ballot(5, 2),
         decided_up_to: Slot::ZERO,
         sequence: 1,
         has_quorum: true,
     };
     for peer in [2, 3] {
-        bench.step(link(peer, ProcessNonce(peer.into())));
+        bench.step(connect(peer, ProcessNonce(peer.into())));
     }
-    bench.hear(2, heartbeat.clone());
+    bench.receive(2, heartbeat.clone());
     assert_eq!(bench.replica.leader(), Some(ReplicaId(2)));
     (bench, heartbeat)
 }
 
-/// The replica stands without a pre-vote, which the others would deny, and says that it leads once it serves.
+/// The replica campaigns without a pre-vote, which the others would deny, and responds once it serves.
 #[test]
-fn who_is_to_lead_stands_at_once() {
+fn transfer_target_campaigns_immediately() {
     let (mut bench, heartbeat) = following();
-    let asked = change(&mut bench, MemberVerb::Lead, 1);
+    let requested = change(&mut bench, MemberAction::Lead, 1);
     let own = ballot(6, 1);
-    let prepare = Message::Prepare {
+    let prepare = PeerMessage::Prepare {
         ballot: own,
         above: Slot::ZERO,
     };
-    assert_eq!(asked.gated[..2], super::to_both(&prepare));
-    assert_eq!(asked.told, vec![]);
-    let said = Notice::Intervention {
+    assert_eq!(requested.gated[..2], super::to_both(&prepare));
+    assert_eq!(requested.responses, vec![]);
+    let notice = Notice::Intervention {
         slot: Slot::ZERO,
-        text: "ada has replica 1 lead: why".to_string(),
+        text: "ada requested a leader transfer to replica 1: why".to_string(),
     };
-    assert_eq!(asked.notices, vec![said]);
-    // The former leader has not heard of it yet.
-    bench.hear(2, heartbeat);
-    bench.sync(&asked);
-    let leads = bench.hear(2, promise(own, vec![]));
-    assert_eq!(leads.told, vec![]);
+    assert_eq!(requested.notices, vec![notice]);
+    // The previous leader has not seen the new ballot yet.
+    bench.receive(2, heartbeat);
+    bench.sync(&requested);
+    let leads = bench.receive(2, promise(own, vec![]));
+    assert_eq!(leads.responses, vec![]);
     let slot = Slot(1);
     bench.sync(&leads);
-    let serves = bench.hear(2, Message::Accepted { ballot: own, slot });
-    assert_eq!(serves.told, vec![], "the audit record is not decided yet");
+    let serves = bench.receive(2, PeerMessage::Accepted { ballot: own, slot });
+    assert_eq!(serves.responses, vec![], "the audit record is not decided yet");
     bench.sync(&serves);
     let slot = Slot(2);
-    let recorded = bench.hear(2, Message::Accepted { ballot: own, slot });
-    let done = Response::MembersChanged {
+    let recorded = bench.receive(2, PeerMessage::Accepted { ballot: own, slot });
+    let done = SessionResponse::MembersChanged {
         request: RequestId(1),
         slot: 2,
     };
-    assert_eq!(recorded.told.first().map(|one| &one.response), Some(&done));
+    assert_eq!(recorded.responses.first().map(|one| &one.response), Some(&done));
 }
 
 #[test]
-fn who_stood_in_vain_says_so() {
+fn failed_leader_transfer_is_reported() {
     let (mut bench, _) = following();
-    change(&mut bench, MemberVerb::Lead, 1);
+    change(&mut bench, MemberAction::Lead, 1);
     let out = bench.wait(500_000);
-    assert!(refusal(&out).contains("does not lead: no quorum promised in time"));
+    assert!(rejection(&out).contains("lost the election: phase 1 timed out without a quorum"));
 }
 
-/// While it stood for election, there would be no leader.
+/// The cluster would have no leader during the attempt.
 #[test]
-fn who_could_not_win_does_not_stand() {
-    let refused = |prepare: &dyn Fn(&mut Bench)| {
+fn transfer_target_that_cannot_win_does_not_campaign() {
+    let rejected = |prepare: &dyn Fn(&mut ReplicaFixture)| {
         let (mut bench, _) = following();
         prepare(&mut bench);
-        let out = change(&mut bench, MemberVerb::Lead, 1);
+        let out = change(&mut bench, MemberAction::Lead, 1);
         assert_eq!((&out.early, &out.gated), (&vec![], &vec![]));
         assert_eq!(bench.replica.leader(), Some(ReplicaId(2)));
-        refusal(&out)
+        rejection(&out)
     };
-    let lags = refused(&|bench| {
-        let ahead = Message::Heartbeat {
+    let lags = rejected(&|bench| {
+        let ahead = PeerMessage::Heartbeat {
             ballot: ballot(5, 2),
             decided_up_to: Slot(9),
             sequence: 2,
             has_quorum: true,
         };
-        bench.hear(2, ahead);
+        bench.receive(2, ahead);
     });
-    assert!(lags.contains("has still to learn"), "{lags}");
-    let alone = refused(&|bench| {
+    assert!(lags.contains("is still catching up"), "{lags}");
+    let alone = rejected(&|bench| {
         for peer in [2, 3].map(ReplicaId) {
             let process = ProcessNonce(peer.0.into());
-            bench.step(Input::PeerDisconnected { peer, process });
+            bench.step(ReplicaInput::PeerDisconnected { peer, process });
         }
     });
     assert!(alone.contains("not connected to a majority"), "{alone}");
-    let learns = refused(&|bench| {
-        let word = Message::Decided {
+    let learns = rejected(&|bench| {
+        let message = PeerMessage::Decided {
             first: Slot(1),
             values: vec![without_replica_1(&[1])],
             decided_up_to: Slot(1),
         };
-        bench.hear(2, word);
+        bench.receive(2, message);
     });
-    assert!(learns.contains("has no vote"), "{learns}");
+    assert!(learns.contains("is not a voter"), "{learns}");
 }
 
-/// The leader refers the client to the replica that is to lead, and follows that replica.
+/// The leader redirects the client to the transfer target and then follows it.
 #[test]
-fn a_leader_sends_on_who_wants_another_one() {
-    let mut bench = Bench::fresh(3);
+fn leader_redirects_a_transfer_request_to_its_target() {
+    let mut bench = ReplicaFixture::fresh(3);
     let own = bench.serve();
-    hear_from(&mut bench, own, &[2], 1);
-    let to_lead = |bench: &mut Bench, replica| change(bench, MemberVerb::Lead, replica);
-    let answer = |out: &Out| out.told[0].response.clone();
+    heartbeat_round(&mut bench, own, &[2], 1);
+    let to_lead = |bench: &mut ReplicaFixture, replica| change(bench, MemberAction::Lead, replica);
+    let response = |out: &StepOutput| out.responses[0].response.clone();
     let request = RequestId(1);
     let proposed = to_lead(&mut bench, 1);
     assert_eq!(
-        bench.settled(proposed),
+        bench.sync_all(proposed),
         vec![],
         "the audit record is not decided yet"
     );
     let slot = Slot(2);
     assert_eq!(
-        answer(&bench.hear(2, Message::Accepted { ballot: own, slot })),
-        Response::MembersChanged { request, slot: 2 }
+        response(&bench.receive(2, PeerMessage::Accepted { ballot: own, slot })),
+        SessionResponse::MembersChanged { request, slot: 2 }
     );
-    assert!(refusal(&to_lead(&mut bench, 3)).contains("is not heard"));
+    assert!(rejection(&to_lead(&mut bench, 3)).contains("is unreachable"));
     let leader = Some(ReplicaId(2));
-    let refusal = Refusal::NotLeader { leader };
+    let rejection = Rejection::NotLeader { leader };
     assert_eq!(
-        answer(&to_lead(&mut bench, 2)),
-        Response::Refused { request, refusal }
+        response(&to_lead(&mut bench, 2)),
+        SessionResponse::Rejected { request, rejection }
     );
     let next = ballot(own.round + 1, 2);
     let above = slot;
-    let out = bench.hear(2, Message::Prepare { ballot: next, above });
-    assert!(matches!(out.gated[0].message, Message::Promise { ballot, .. } if ballot == next));
+    let out = bench.receive(2, PeerMessage::Prepare { ballot: next, above });
+    assert!(matches!(out.gated[0].message, PeerMessage::Promise { ballot, .. } if ballot == next));
     assert_eq!(bench.replica.status().role, RoleName::Follower);
 }
 
-/// L10: a replica that was removed while it was away is told so, takes no part, and stands for no election.
+/// L10: a replica that was removed while it was down is notified, does not participate, and does not
+/// campaign.
 #[test]
-fn a_removed_replica_that_returns_disturbs_nobody() {
-    let mut bench = Bench::fresh(3);
+fn removed_replica_does_not_disrupt_the_cluster() {
+    let mut bench = ReplicaFixture::fresh(3);
     let own = bench.serve();
-    hear_from(&mut bench, own, &[2, 3], 1);
-    let asked = change(&mut bench, MemberVerb::Remove, 3);
-    decide(&mut bench, &asked, own, 2, &[2]);
-    assert_eq!(bench.hear(3, prepare(ballot(9, 3), 1)), Out::default());
-    let denied = Message::PreVoteAnswer {
+    heartbeat_round(&mut bench, own, &[2, 3], 1);
+    let requested = change(&mut bench, MemberAction::Remove, 3);
+    decide(&mut bench, &requested, own, 2, &[2]);
+    assert_eq!(bench.receive(3, prepare(ballot(9, 3), 1)), StepOutput::default());
+    let denied = PeerMessage::PreVoteResponse {
         attempt: 1,
         granted: false,
         round: own.round,
         decided_up_to: Slot(2),
     };
-    let asked = bench.hear(3, Message::PreVote { attempt: 1 });
-    assert_eq!(asked.early, vec![to(3, denied)], "it will learn why");
-    bench.step(link(3, ProcessNonce(3)));
-    match finding(&bench.hear(3, hello(3, 2, ProcessNonce(3)))) {
-        Finding::Contradiction(text) => assert!(text.contains("slot 2 of the log has removed"), "{text}"),
+    let requested = bench.receive(3, PeerMessage::PreVote { attempt: 1 });
+    assert_eq!(
+        requested.early,
+        vec![to(3, denied)],
+        "the response lets it catch up"
+    );
+    bench.step(connect(3, ProcessNonce(3)));
+    match handshake_result(&bench.receive(3, hello(3, 2, ProcessNonce(3)))) {
+        HandshakeResult::Contradiction(text) => {
+            assert!(text.contains("was removed from the cluster in slot 2"), "{text}");
+        }
         other => panic!("{other:?}"),
     }
 
-    // Its own side.
-    let mut removed = Bench::fresh(3);
-    removed.hear(2, learn(1, vec![without_replica_1(&[])]));
+    // The removed replica's side.
+    let mut removed = ReplicaFixture::fresh(3);
+    removed.receive(2, learn(1, vec![without_replica_1(&[])]));
     let status = removed.replica.status();
     assert!(status.is_applicant && status.is_newcomer, "{status:?}");
     for _ in 0..10 {
         let out = removed.wait(600_000);
-        let stands =
-            |one: &Envelope| matches!(one.message, Message::PreVote { .. } | Message::Prepare { .. });
-        assert!(!out.early.iter().any(stands), "{out:?}");
+        let campaigns = |one: &Envelope| {
+            matches!(
+                one.message,
+                PeerMessage::PreVote { .. } | PeerMessage::Prepare { .. }
+            )
+        };
+        assert!(!out.early.iter().any(campaigns), "{out:?}");
     }
-    // A removed replica that has not heard of its removal learns how far the log goes.
-    let asked = removed.hear(3, Message::PreVote { attempt: 1 });
+    // A removed replica that is unaware of its removal learns the decided prefix.
+    let requested = removed.receive(3, PeerMessage::PreVote { attempt: 1 });
     assert!(matches!(
-        asked.early[0].message,
-        Message::PreVoteAnswer {
+        requested.early[0].message,
+        PeerMessage::PreVoteResponse {
             granted: false,
             decided_up_to: Slot(1),
             ..
@@ -551,112 +593,136 @@ fn a_removed_replica_that_returns_disturbs_nobody() {
     ));
 }
 
-/// Replicas with different founders do not admit each other, and both can go on once their configuration is corrected.
+/// Replicas with different initial members do not admit each other, and both can continue once their
+/// configuration is fixed.
 #[test]
-fn l6_replicas_that_were_started_with_other_members_admit_nobody() {
-    let (mut bench, _) = Bench::started(3, Recovered::default(), vec![]);
-    let mut other = hello_anew(Claim::First, 1);
-    if let Message::Hello { descent, .. } = &mut other {
-        descent.founders = [1, 2].map(ReplicaId).into();
+fn l6_replicas_with_different_initial_members_do_not_admit_each_other() {
+    let (mut bench, _) = ReplicaFixture::started(3, RecoveredState::default(), vec![]);
+    let mut other = hello_renewed(AdmissionClaim::First, 1);
+    if let PeerMessage::Hello {
+        cluster_identity: cluster,
+        ..
+    } = &mut other
+    {
+        cluster.initial_members = [1, 2].map(ReplicaId).into();
     }
-    let out = bench.hear(2, other);
+    let out = bench.receive(2, other);
     assert_eq!(out.gated, vec![]);
     match &out.notices[..] {
         [Notice::PeerContradicted { contradiction }] => {
-            assert!(contradiction.starts_with("other members: replica 2 was started with the replicas 1, 2"));
+            assert!(
+                contradiction.starts_with("initial members differ: replica 2 was started with replicas 1, 2")
+            );
         }
         other => panic!("{other:?}"),
     }
 }
 
-/// A member that was away while the cluster moved learns the log from replicas that it does not know, if they know the cluster's lineage.
+/// A member that was down during membership changes catches up from unknown replicas, provided that they
+/// present the cluster id.
 #[test]
-fn l6_who_lags_learns_from_members_that_it_does_not_know() {
-    let mut bench = Bench::fresh(3);
+fn l6_lagging_replica_learns_from_unknown_members() {
+    let mut bench = ReplicaFixture::fresh(3);
     bench.serve();
-    bench.step(Input::Drain);
-    let lineage = bench.replica.machine().lineage();
-    for (knows, is_taken) in [(None, false), (lineage, true)] {
-        bench.step(link(4, NEWCOMER));
-        let mut greeting = hello_anew(Claim::Admitted(Slot(2)), 1);
-        if let Message::Hello { descent, .. } = &mut greeting {
-            descent.lineage = knows;
+    bench.step(ReplicaInput::Drain);
+    let cluster_id = bench.replica.machine().cluster_id();
+    for (presented_id, is_taken) in [(None, false), (cluster_id, true)] {
+        bench.step(connect(4, NEWCOMER));
+        let mut message = hello_renewed(AdmissionClaim::Admitted(Slot(2)), 1);
+        if let PeerMessage::Hello {
+            cluster_identity: cluster,
+            ..
+        } = &mut message
+        {
+            cluster.cluster_id = presented_id;
         }
-        bench.hear(4, greeting);
-        bench.step(said(4, NEWCOMER, learn(2, vec![readmit(3, RENEWED)])));
+        bench.receive(4, message);
+        bench.step(message_from(4, NEWCOMER, learn(2, vec![readmit(3, RENEWED)])));
         assert_eq!(bench.replica.status().decided_up_to == Slot(2), is_taken);
     }
 }
 
-/// A replica that is no member here may have been added since, and hear the original of this copy. So its answer
-/// counts, and it is asked again until it takes the answer back.
+/// An apparent non-member may have been added since and be connected to the original of this copy. Its
+/// response therefore counts, and the handshake is retried until it changes.
 #[test]
-fn l10_whoever_keeps_a_process_out_is_asked_again() {
-    let mut bench = Bench::fresh(3);
+fn l10_handshake_is_retried_with_a_blocking_non_member() {
+    let mut bench = ReplicaFixture::fresh(3);
     bench.serve();
-    bench.step(link(4, NEWCOMER));
-    let mut greeting = hello_anew(Claim::Refused, 1);
-    if let Message::Hello { descent, .. } = &mut greeting {
-        descent.lineage = bench.replica.machine().lineage();
+    bench.step(connect(4, NEWCOMER));
+    let mut message = hello_renewed(AdmissionClaim::Rejected, 1);
+    if let PeerMessage::Hello {
+        cluster_identity: cluster,
+        ..
+    } = &mut message
+    {
+        cluster.cluster_id = bench.replica.machine().cluster_id();
     }
-    bench.hear(4, greeting);
-    bench.step(said(4, NEWCOMER, answer_to_hello(1, Finding::KeptOut)));
+    bench.receive(4, message);
+    bench.step(message_from(
+        4,
+        NEWCOMER,
+        hello_response(1, HandshakeResult::DuplicateProcess),
+    ));
     assert!(matches!(
         bench.replica.status().admission,
-        Admission::Pending { .. }
+        AdmissionState::Pending { .. }
     ));
-    let asks = |one: &Envelope| one.to == ReplicaId(4) && matches!(one.message, Message::Hello { .. });
-    assert!(bench.wait(200_000).gated.iter().any(asks));
+    let is_hello =
+        |one: &Envelope| one.to == ReplicaId(4) && matches!(one.message, PeerMessage::Hello { .. });
+    assert!(bench.wait(200_000).gated.iter().any(is_hello));
 }
 
-/// What a replica stores to ask for its readmission needs no room in the log.
+/// The metadata that a replica persists to apply for readmission needs no space in the log.
 #[test]
-fn l10_a_replica_that_is_refused_while_its_disk_is_full_applies_once_there_is_room() {
-    let (mut bench, _) = Bench::started(3, Recovered::default(), vec![]);
-    let (text, kind) = ("no room".to_string(), WriteFailure::Full);
-    bench.step(Input::WriteFailed { text, kind });
-    bench.step(link(2, ProcessNonce(2)));
-    bench.hear(2, answer_to_hello(1, Finding::Contradiction("wiped".into())));
-    bench.step(Input::RoomAgain);
+fn l10_replica_rejected_with_a_full_disk_applies_once_space_is_free() {
+    let (mut bench, _) = ReplicaFixture::started(3, RecoveredState::default(), vec![]);
+    let (text, kind) = ("no space".to_string(), WriteFailure::Full);
+    bench.step(ReplicaInput::WriteFailed { text, kind });
+    bench.step(connect(2, ProcessNonce(2)));
+    bench.receive(
+        2,
+        hello_response(1, HandshakeResult::Contradiction("wiped".into())),
+    );
+    bench.step(ReplicaInput::WritesResumed);
     assert!(bench.replica.status().is_applicant);
     let applies = |one: &Envelope| {
-        let claims_refused = matches!(
+        let claims_rejected = matches!(
             &one.message,
-            Message::Hello {
-                claim: Claim::Refused,
+            PeerMessage::Hello {
+                claim: AdmissionClaim::Rejected,
                 ..
             }
         );
-        claims_refused && one.to == ReplicaId(2)
+        claims_rejected && one.to == ReplicaId(2)
     };
     assert!(bench.wait(200_000).gated.iter().any(applies));
 }
 
-/// An empty directory learns the log from a time when this replica was the only member. No other replica had to confirm
-/// it then, but the directory has lost its votes, and must not be admitted. (Found by seed 50183.)
+/// An empty data directory replays a time when this replica was the only member. No confirmation was needed
+/// then, but the directory has lost its votes and must not be admitted. (Found by seed 50183.)
 #[test]
-fn l10_a_wiped_replica_is_not_admitted_by_a_time_at_which_it_was_alone() {
-    let (mut bench, _) = Bench::started(3, Recovered::default(), vec![]);
-    let alone = changed(ChangeMembers {
+fn l10_wiped_replica_is_not_admitted_by_an_old_single_member_configuration() {
+    let (mut bench, _) = ReplicaFixture::started(3, RecoveredState::default(), vec![]);
+    let alone = changed(MembershipChange {
         replica: ReplicaId(3),
         incarnation: None,
         voters: [1].map(ReplicaId).into(),
         learners: BTreeSet::new(),
     });
-    bench.step(link(2, ProcessNonce(2)));
-    bench.hear(2, hello(2, 1, ProcessNonce(2)));
-    bench.hear(2, learn(1, vec![establish(1), alone]));
+    bench.step(connect(2, ProcessNonce(2)));
+    bench.receive(2, hello(2, 1, ProcessNonce(2)));
+    bench.receive(2, learn(1, vec![establish(1), alone]));
     let status = bench.replica.status();
     assert_eq!(status.decided_up_to, Slot(2));
-    assert_ne!(status.admission, Admission::Admitted);
+    assert_ne!(status.admission, AdmissionState::Admitted);
 }
 
-/// A replica was removed and added again. Then the record of its addition rots, and the replica restarts: its log ends
-/// where it was no member. It keeps its incarnation, and takes part again once it has learned the record. (It used to
-/// take a new one at once, and was out until an operator readmitted it. Found by seed 60504.)
+/// A replica was removed and added again. The record of its addition is then corrupted, so after a restart
+/// its log ends while it was not a member. It keeps its incarnation and participates again once it has
+/// relearned the record. (Regression, found by seed 60504: it took a new incarnation and needed readmission.)
 #[test]
-fn l10_a_replica_that_cannot_read_its_admission_keeps_its_place() {
-    let added = |incarnation| ChangeMembers {
+fn l10_replica_that_cannot_read_its_admission_keeps_its_incarnation() {
+    let added = |incarnation| MembershipChange {
         replica: ReplicaId(1),
         incarnation: Some(incarnation),
         voters: [1, 2, 3].map(ReplicaId).into(),
@@ -668,39 +734,40 @@ fn l10_a_replica_that_cannot_read_its_admission_keeps_its_place() {
     ];
     let (mut recovered, values) = disk(records, 3);
     recovered.meta.renewed = Some(RENEWED);
-    let own = PeerSeen {
+    let own = PeerIdentity {
         incarnation: RENEWED,
         start: 1,
         process: PROCESS,
     };
     recovered.meta.peers.insert(ReplicaId(1), own);
     recovered.unreadable.insert(Slot(3));
-    let (mut bench, _) = Bench::started(3, recovered, values);
+    let (mut bench, _) = ReplicaFixture::started(3, recovered, values);
     assert!(matches!(
         bench.replica.status().admission,
-        Admission::Refused { .. }
+        AdmissionState::Rejected { .. }
     ));
     assert_eq!(bench.meta().renewed, Some(RENEWED));
-    bench.step(link(2, ProcessNonce(2)));
-    bench.hear(2, hello(2, 1, ProcessNonce(2)));
-    bench.hear(2, learn(3, vec![changed(added(RENEWED))]));
+    bench.step(connect(2, ProcessNonce(2)));
+    bench.receive(2, hello(2, 1, ProcessNonce(2)));
+    bench.receive(2, learn(3, vec![changed(added(RENEWED))]));
     let status = bench.replica.status();
     assert_eq!(status.decided_up_to, Slot(3));
     assert!(
-        matches!(status.admission, Admission::Pending { .. }),
+        matches!(status.admission, AdmissionState::Pending { .. }),
         "{:?}",
         status.admission
     );
     assert_eq!(bench.meta().renewed, Some(RENEWED));
 }
 
-/// The log of a replica that was away may name only members that are gone by now. So it greets whoever is connected, and
-/// a member tells it that it was removed. (It used to wait for ever, and could not be added again. Found by seed
-/// 3133989530846701668.)
+/// The log of a replica that was down may name only members that have since left. It therefore sends `Hello`
+/// to every connected replica, and a member reports its removal. (Regression, found by seed
+/// 3133989530846701668: it waited forever and could not be added again.)
 #[test]
-fn l10_who_was_away_greets_members_that_it_does_not_know() {
-    let (mut bench, _) = Bench::started(3, Recovered::default(), vec![]);
-    bench.step(link(4, NEWCOMER));
-    let asks = |one: &Envelope| one.to == ReplicaId(4) && matches!(one.message, Message::Hello { .. });
-    assert!(bench.wait(200_000).gated.iter().any(asks));
+fn l10_returning_replica_sends_hello_to_unknown_members() {
+    let (mut bench, _) = ReplicaFixture::started(3, RecoveredState::default(), vec![]);
+    bench.step(connect(4, NEWCOMER));
+    let is_hello =
+        |one: &Envelope| one.to == ReplicaId(4) && matches!(one.message, PeerMessage::Hello { .. });
+    assert!(bench.wait(200_000).gated.iter().any(is_hello));
 }

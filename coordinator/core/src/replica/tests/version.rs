@@ -1,25 +1,25 @@
-//! J9: a cluster is upgraded replica by replica. The log holds nothing newer before all members know it. An older
-//! program that meets it all the same stops, says what to install, and loses nothing.
+//! J9: rolling upgrades. The log contains nothing newer until all members support it. An older binary that
+//! still encounters it stops, reports what to install, and loses no data.
 
 use super::*;
-use crate::replica::Checkpointed;
-use synod_proto::session::MemberVerb;
+use crate::replica::WrittenCheckpoint;
+use synod_proto::session::MemberAction;
 
-/// The version of the older programs here.
+/// Protocol version of the older binaries in these tests.
 const OLDER: ProtocolVersion = ProtocolVersion::NEWEST;
 
 /// The version of the newer binaries. It exists only in tests.
 const NEWER: ProtocolVersion = ProtocolVersion(OLDER.0 + 1);
 
 /// Replica 1 of three, running a binary that supports versions up to `newest_version`.
-fn replica_with(newest_version: ProtocolVersion) -> Bench {
-    let mut bench = Bench::fresh(3);
+fn replica_with(newest_version: ProtocolVersion) -> ReplicaFixture {
+    let mut bench = ReplicaFixture::fresh(3);
     bench.replica.config.newest_version = newest_version;
     bench
 }
 
-fn link(peer: u8, version: ProtocolVersion) -> Input {
-    Input::PeerConnected {
+fn connect_with_version(peer: u8, version: ProtocolVersion) -> ReplicaInput {
+    ReplicaInput::PeerConnected {
         peer: ReplicaId(peer),
         process: ProcessNonce(peer.into()),
         version,
@@ -30,40 +30,48 @@ fn raise() -> Bytes {
     value(&Command::RaiseVersion(NEWER))
 }
 
-/// The leader goes on for so long, and replica 2 answers it.
-fn lead_for(bench: &mut Bench, own: Ballot, seconds: u64) {
+/// Runs the leader for this long, with replica 2 responding.
+fn lead_for(bench: &mut ReplicaFixture, own: Ballot, seconds: u64) {
     for _ in 0..seconds * 10 {
         let out = bench.wait(100_000);
-        let said: Vec<Message> = out.early.iter().map(|one| one.message.clone()).collect();
-        bench.settled(out);
+        let messages: Vec<PeerMessage> = out.early.iter().map(|one| one.message.clone()).collect();
+        bench.sync_all(out);
         let wall = bench.now.wall;
-        let answers = said.into_iter().filter_map(|message| match message {
-            Message::Heartbeat { sequence, .. } => Some(heard(own, sequence, wall)),
-            Message::Accept { ballot, slot, .. } => Some(Message::Accepted { ballot, slot }),
+        let responses = messages.into_iter().filter_map(|message| match message {
+            PeerMessage::Heartbeat { sequence, .. } => Some(heartbeat_response(own, sequence, wall)),
+            PeerMessage::Accept { ballot, slot, .. } => Some(PeerMessage::Accepted { ballot, slot }),
             _ => None,
         });
-        for answer in answers.collect::<Vec<_>>() {
-            bench.hear(2, answer);
+        for response in responses.collect::<Vec<_>>() {
+            bench.receive(2, response);
         }
     }
 }
 
 #[test]
-fn j9_the_log_is_raised_once_every_member_has_known_the_version_for_a_minute() {
+fn j9_log_version_is_raised_a_minute_after_all_members_support_it() {
     let mut bench = replica_with(NEWER);
     let own = bench.serve();
-    bench.step(link(2, NEWER));
+    bench.step(connect_with_version(2, NEWER));
     lead_for(&mut bench, own, 70);
-    assert_eq!(bench.replica.status().version, OLDER, "replica 3 is not heard");
-    bench.step(link(3, OLDER));
+    assert_eq!(
+        bench.replica.status().version,
+        OLDER,
+        "replica 3 is not connected"
+    );
+    bench.step(connect_with_version(3, OLDER));
     lead_for(&mut bench, own, 70);
     assert_eq!(bench.replica.status().version, OLDER, "replica 3 is older");
     for _ in 0..2 {
-        bench.step(unlink(3, ProcessNonce(3)));
+        bench.step(disconnect(3, ProcessNonce(3)));
         lead_for(&mut bench, own, 1);
-        bench.step(link(3, NEWER));
+        bench.step(connect_with_version(3, NEWER));
         lead_for(&mut bench, own, 50);
-        assert_eq!(bench.replica.status().version, OLDER, "it may still go back");
+        assert_eq!(
+            bench.replica.status().version,
+            OLDER,
+            "it may still be downgraded"
+        );
     }
     lead_for(&mut bench, own, 20);
     assert_eq!(bench.replica.status().version, NEWER);
@@ -72,46 +80,47 @@ fn j9_the_log_is_raised_once_every_member_has_known_the_version_for_a_minute() {
 /// A new cluster needs no upgrade, so every command is available at once: `member lead` leaves an audit record.
 #[test]
 fn j9_a_new_cluster_starts_at_the_newest_version_and_audits_a_leader_transfer() {
-    let mut bench = Bench::fresh(3);
+    let mut bench = ReplicaFixture::fresh(3);
     let own = bench.serve();
     assert_eq!(bench.replica.status().version, ProtocolVersion::NEWEST);
-    let lead = Intervention::ChangeMember(MemberVerb::Lead, ReplicaId(1));
-    let out = bench.ask(by_hand(1, lead));
-    bench.settled(out);
+    let lead = OperatorAction::ChangeMember(MemberAction::Lead, ReplicaId(1));
+    let out = bench.send_request(operator_command(1, lead));
+    bench.sync_all(out);
     lead_for(&mut bench, own, 1);
     let page = bench.replica.machine().audit_log().page(None);
     let records: Vec<_> = page.map(|(_, record)| record.text()).collect();
-    assert_eq!(records, ["ada had replica 1 lead: why"]);
+    assert_eq!(records, ["ada transferred leadership to replica 1: why"]);
 }
 
 #[test]
-fn j9_nothing_newer_is_written_before_that_and_the_refusal_names_who_is_older() {
+fn j9_newer_command_is_rejected_and_names_the_older_replica() {
     let mut bench = replica_with(NEWER);
     bench.serve();
-    bench.step(link(2, NEWER));
-    bench.step(link(3, OLDER));
+    bench.step(connect_with_version(2, NEWER));
+    bench.step(connect_with_version(3, OLDER));
     let mut effects = Effects::default();
     let (leadership, cx) = bench.replica.leading(bench.now, &mut effects).expect("leads");
     let newer = Command::RaiseVersion(NEWER);
-    let refused = leadership.check_version(&cx, &newer);
+    let rejected = leadership.check_version(&cx, &newer);
     assert!(
-        matches!(&refused, Err(Refusal::Invalid { text }) if text.starts_with("replica 3 runs a program")),
-        "{refused:?}"
+        matches!(&rejected, Err(Rejection::Invalid { text }) if text.starts_with("replica 3 is unreachable or runs a binary")),
+        "{rejected:?}"
     );
     assert_eq!(leadership.check_version(&cx, &Command::Noop), Ok(()));
 }
 
-/// A8: "a leader that cannot apply must step down and raise an alarm". The same directory serves the newer program.
+/// A8: a replica that cannot apply must not lead and must raise an alarm. The newer binary then runs on the
+/// same data directory.
 #[test]
-fn j9_an_older_program_stops_where_the_log_is_raised_and_the_newer_one_goes_on() {
+fn j9_older_binary_stops_at_the_upgrade_and_a_newer_one_continues() {
     let values = vec![establish(1), raise(), establish(1)];
     let mut older = replica_with(OLDER);
-    let out = older.hear(2, learn(1, values.clone()));
+    let out = older.receive(2, learn(1, values.clone()));
     let [Notice::CannotApply { slot: Slot(2), text }] = &out.notices[..] else {
-        panic!("no alarm but {:?}", out.notices)
+        panic!("expected an alarm, got {:?}", out.notices)
     };
     assert!(
-        text.contains("install the program that the other replicas run"),
+        text.contains("install the binary that the other replicas run"),
         "{text}"
     );
     let status = older.replica.status();
@@ -119,50 +128,50 @@ fn j9_an_older_program_stops_where_the_log_is_raised_and_the_newer_one_goes_on()
         (status.applied_up_to, status.failure.as_ref()),
         (Slot(1), Some(text))
     );
-    assert_eq!(older.wait(600_000), Out::default(), "it does not stand");
+    assert_eq!(older.wait(600_000), StepOutput::default(), "it does not campaign");
 
     let records = (1..)
         .zip(values)
         .map(|(slot, value)| accepted(slot, ballot(1, 2), value));
     let (recovered, records) = disk(records.collect(), 3);
-    let (newer, _) = Bench::started_with_version(3, recovered, records, NEWER);
+    let (newer, _) = ReplicaFixture::started_with_version(3, recovered, records, NEWER);
     let status = newer.replica.status();
     assert_eq!((status.applied_up_to, status.failure), (Slot(3), None));
     assert_eq!(status.version, NEWER);
 }
 
-/// Otherwise it would ask for the state again and again.
+/// Otherwise it would request the snapshot forever.
 #[test]
-fn j9_an_older_program_is_told_that_it_cannot_read_the_state() {
+fn j9_older_binary_gets_too_old_instead_of_a_snapshot() {
     let mut bench = replica_with(NEWER);
-    bench.replica.config.limits.retained_bytes_max = 0;
-    bench.hear(2, learn(1, vec![establish(1), raise(), establish(1)]));
-    bench.step(Input::Checkpointed(Ok(Checkpointed {
+    bench.replica.config.limits.max_retained_bytes = 0;
+    bench.receive(2, learn(1, vec![establish(1), raise(), establish(1)]));
+    bench.step(ReplicaInput::Checkpointed(Ok(WrittenCheckpoint {
         bytes: 10,
-        forgotten_up_to: Slot(3),
+        compacted_up_to: Slot(3),
     })));
-    bench.hear(2, learn(4, vec![establish(1)]));
-    let question = Message::CatchUp { above: Slot::ZERO };
-    bench.step(link(3, OLDER));
-    let out = bench.hear(3, question.clone());
-    let too_old = Message::TooOld(NEWER);
+    bench.receive(2, learn(4, vec![establish(1)]));
+    let catch_up = PeerMessage::CatchUp { above: Slot::ZERO };
+    bench.step(connect_with_version(3, OLDER));
+    let out = bench.receive(3, catch_up.clone());
+    let too_old = PeerMessage::TooOld(NEWER);
     assert_eq!((out.early, out.checkpoint_tasks), (vec![to(3, too_old)], vec![]));
-    bench.step(unlink(3, ProcessNonce(3)));
-    bench.step(link(3, NEWER));
+    bench.step(disconnect(3, ProcessNonce(3)));
+    bench.step(connect_with_version(3, NEWER));
     let (to, from) = (ReplicaId(3), None);
     assert_eq!(
-        bench.hear(3, question).checkpoint_tasks,
+        bench.receive(3, catch_up).checkpoint_tasks,
         vec![CheckpointTask::Read { to, from }]
     );
 
-    let next = Message::TooOld(ProtocolVersion(NEWER.0 + 1));
-    let out = bench.hear(2, next.clone());
+    let next = PeerMessage::TooOld(ProtocolVersion(NEWER.0 + 1));
+    let out = bench.receive(2, next.clone());
     assert!(
         matches!(&out.notices[..], [Notice::CannotApply { slot: Slot(5), .. }]),
         "{:?}",
         out.notices
     );
-    assert_eq!(bench.hear(2, next), Out::default(), "once");
+    assert_eq!(bench.receive(2, next), StepOutput::default(), "once");
 }
 
 #[test]
@@ -170,11 +179,11 @@ fn j9_a_replica_that_cannot_read_the_log_does_not_join() {
     let mut bench = replica_with(NEWER);
     let own = bench.serve();
     for peer in [2, 3] {
-        bench.step(link(peer, NEWER));
+        bench.step(connect_with_version(peer, NEWER));
     }
     lead_for(&mut bench, own, 70);
-    bench.step(link(4, OLDER));
-    let add = Intervention::ChangeMember(MemberVerb::Add, ReplicaId(4));
-    let text = invalid_in(&bench.ask(by_hand(1, add)).told);
-    assert!(text.contains("runs an older program"), "{text}");
+    bench.step(connect_with_version(4, OLDER));
+    let add = OperatorAction::ChangeMember(MemberAction::Add, ReplicaId(4));
+    let text = invalid_in(&bench.send_request(operator_command(1, add)).responses);
+    assert!(text.contains("runs an older binary"), "{text}");
 }

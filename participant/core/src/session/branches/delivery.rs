@@ -1,29 +1,31 @@
-//! From an outcome to its acknowledgement (step 5): what the session does after each answer of the store.
+//! Delivery of an outcome and its acknowledgement (step 5): handles each commit or abort result from the
+//! resource manager.
 
-use super::{ABSENT_COUNT_MIN, Branch, Told, Unknown, range_of};
-use crate::session::{Effect, Ignored, Notice, Reply, Session, Timer};
+use super::{KnownOutcome, MIN_ABSENT_LISTINGS, SuspectedHazard, TrackedBranch, range_of};
+use crate::session::{CallerReply, Session, SessionEffect, SessionIgnoreReason, SessionNotice, SessionTimer};
 use crate::store;
 use alloc::string::String;
 use alloc::vec::Vec;
 use synod_proto::ids::{BranchId, Gtid, RequestId, ResourceId};
-use synod_proto::session::{Outcome, Request};
-use synod_proto::text::clip_text;
+use synod_proto::session::{Outcome, SessionRequest};
+use synod_proto::text::truncate_text;
 use synod_proto::time::{Now, Timestamp};
 
-/// A store's proof that it has committed a branch. Only this makes an acknowledgement.
-struct Proof(());
+/// Evidence that the resource manager committed a branch. An acknowledgement can be built only from this
+/// type.
+struct CommitEvidence(());
 
-impl Proof {
-    fn of(finished: &Result<store::Effect, String>) -> Option<Self> {
+impl CommitEvidence {
+    fn of(finished: &Result<store::FinishResult, String>) -> Option<Self> {
         match finished {
-            Ok(store::Effect::Applied) | Ok(store::Effect::AlreadyApplied) => Some(Self(())),
-            Ok(store::Effect::Unknown(_)) | Err(_) => None,
+            Ok(store::FinishResult::Applied) | Ok(store::FinishResult::AlreadyApplied) => Some(Self(())),
+            Ok(store::FinishResult::Unknown(_)) | Err(_) => None,
         }
     }
 
-    fn acknowledge(self, branch: BranchId, resource: ResourceId) -> Request {
+    fn acknowledge(self, branch: BranchId, resource: ResourceId) -> SessionRequest {
         let Self(()) = self;
-        Request::Acknowledge { branch, resource }
+        SessionRequest::Acknowledge { branch, resource }
     }
 }
 
@@ -34,85 +36,88 @@ impl Session {
         branch: BranchId,
         (resource, proof): (ResourceId, u64),
         outcome: Outcome,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<SessionEffect>,
     ) {
         if !self.resources.contains_key(&resource) {
-            return effects.push(Effect::Ignored(Ignored::UnknownResource));
+            return effects.push(SessionEffect::Ignored(SessionIgnoreReason::UnknownResource));
         }
-        if !self.branches.contains_key(&branch) && self.branches.len() >= self.config.branch_count_max {
-            return effects.push(Effect::Ignored(Ignored::TooManyBranches));
+        if !self.branches.contains_key(&branch) && self.branches.len() >= self.config.max_branches {
+            return effects.push(SessionEffect::Ignored(SessionIgnoreReason::TooManyBranches));
         }
-        self.tell(now, branch, Some((resource, proof)), outcome, effects);
-        self.settle(branch.gtid, effects);
+        self.apply_outcome(now, branch, Some((resource, proof)), outcome, effects);
+        self.mark_decided(branch.gtid, effects);
     }
 
-    /// The transaction was aborted: every prepared branch of it in this process is told.
+    /// Aborts every prepared local branch of an aborted transaction.
     pub(in crate::session) fn on_transaction_aborted(
         &mut self,
         now: Now,
         gtid: Gtid,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<SessionEffect>,
     ) {
         for branch in self.in_doubt(range_of(gtid)) {
-            self.tell(now, branch, None, Outcome::Aborted, effects);
+            self.apply_outcome(now, branch, None, Outcome::Aborted, effects);
         }
     }
 
-    /// The transaction has its outcome: cancels work that has not voted, since it can never be part of the transaction.
-    pub(in crate::session) fn settle(&mut self, gtid: Gtid, effects: &mut Vec<Effect>) {
-        if !self.settled.insert(gtid) {
+    /// Records that the transaction is decided, and cancels branches that have not voted, since they can no
+    /// longer be part of it.
+    pub(in crate::session) fn mark_decided(&mut self, gtid: Gtid, effects: &mut Vec<SessionEffect>) {
+        if !self.decided.insert(gtid) {
             return;
         }
-        if self.settled.len() > self.config.settled_count_max {
-            self.settled.pop_first();
+        if self.decided.len() > self.config.max_decided_gtids {
+            self.decided.pop_first();
         }
         for (branch, entry) in self.branches.range(range_of(gtid)) {
-            if let Branch::Working = entry {
-                effects.push(Effect::Cancel { branch: *branch });
+            if let TrackedBranch::Working = entry {
+                effects.push(SessionEffect::Cancel { branch: *branch });
             }
         }
     }
 
-    pub(super) fn tell(
+    pub(super) fn apply_outcome(
         &mut self,
         now: Now,
         branch: BranchId,
         delivered: Option<(ResourceId, u64)>,
         outcome: Outcome,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<SessionEffect>,
     ) {
         let (resource, proof, prepared_at, inquiry_count) = match self.branches.get(&branch) {
-            Some(Branch::Told(told)) if told.outcome != outcome => {
-                return effects.push(Effect::Notice(Notice::Contradiction {
+            Some(TrackedBranch::Decided(decided)) if decided.outcome != outcome => {
+                return effects.push(SessionEffect::Notice(SessionNotice::Contradiction {
                     branch,
-                    resource: told.resource,
-                    first: told.outcome,
+                    resource: decided.resource,
+                    first: decided.outcome,
                 }));
             }
-            // A repeated delivery. There is one attempt at a time, and a failing store has its own schedule.
-            Some(Branch::Told(told)) => {
-                let reason = if told.is_in_flight {
-                    Ignored::FinishInFlight
+            // Duplicate delivery. Only one attempt runs at a time, and failed attempts follow their own retry
+            // schedule.
+            Some(TrackedBranch::Decided(decided)) => {
+                let reason = if decided.is_in_flight {
+                    SessionIgnoreReason::FinishInFlight
                 } else {
-                    Ignored::FinishScheduled
+                    SessionIgnoreReason::FinishScheduled
                 };
-                return effects.push(Effect::Ignored(reason));
+                return effects.push(SessionEffect::Ignored(reason));
             }
-            // `settle` cancels the work. If the branch has prepared meanwhile, it asks for its outcome.
-            Some(Branch::Working) if outcome == Outcome::Aborted => return,
-            Some(Branch::InDoubt(known)) => {
+            // `mark_decided` cancels the work. If the branch has prepared in the meantime, it inquires about its
+            // outcome.
+            Some(TrackedBranch::Working) if outcome == Outcome::Aborted => return,
+            Some(TrackedBranch::InDoubt(known)) => {
                 let proof = match delivered {
                     Some((_, proof)) if proof != 0 => proof,
                     _ => known.proof,
                 };
                 (known.resource, proof, known.prepared_at, known.inquiry_count)
             }
-            Some(Branch::Working) | None => match delivered {
+            Some(TrackedBranch::Working) | None => match delivered {
                 Some((resource, proof)) => (resource, proof, now.wall, 0),
-                None => return effects.push(Effect::Ignored(Ignored::UnknownBranch)),
+                None => return effects.push(SessionEffect::Ignored(SessionIgnoreReason::UnknownBranch)),
             },
         };
-        let told = Told {
+        let decided = KnownOutcome {
             resource,
             outcome,
             proof,
@@ -124,9 +129,9 @@ impl Session {
             hazard: None,
             awaited_by: None,
         };
-        effects.push(told.finish(branch));
-        self.branches.insert(branch, Branch::Told(told));
-        self.timers.cancel(Timer::Branch(branch));
+        effects.push(decided.finish(branch));
+        self.branches.insert(branch, TrackedBranch::Decided(decided));
+        self.timers.cancel(SessionTimer::Branch(branch));
     }
 
     pub(in crate::session) fn on_finished(
@@ -134,76 +139,77 @@ impl Session {
         now: Now,
         branch: BranchId,
         outcome: Outcome,
-        finished: Result<store::Effect, String>,
-        effects: &mut Vec<Effect>,
+        finished: Result<store::FinishResult, String>,
+        effects: &mut Vec<SessionEffect>,
     ) {
-        let Some(Branch::Told(told)) = self.branches.get_mut(&branch) else {
-            return effects.push(Effect::Ignored(Ignored::UnknownBranch));
+        let Some(TrackedBranch::Decided(decided)) = self.branches.get_mut(&branch) else {
+            return effects.push(SessionEffect::Ignored(SessionIgnoreReason::UnknownBranch));
         };
-        if !told.is_in_flight || told.outcome != outcome {
-            return effects.push(Effect::Ignored(Ignored::UnknownBranch));
+        if !decided.is_in_flight || decided.outcome != outcome {
+            return effects.push(SessionEffect::Ignored(SessionIgnoreReason::UnknownBranch));
         }
-        told.is_in_flight = false;
-        let (resource, awaited_by) = (told.resource, told.awaited_by);
-        if let Some(proof) = Proof::of(&finished) {
+        decided.is_in_flight = false;
+        let (resource, awaited_by) = (decided.resource, decided.awaited_by);
+        if let Some(proof) = CommitEvidence::of(&finished) {
             self.forget(branch);
             if let Some(request) = awaited_by
-                && self.told(branch.gtid).next().is_none()
+                && self.decided_branches(branch.gtid).next().is_none()
             {
-                self.conclude(request, Reply::Delivered, effects);
+                self.complete(request, CallerReply::Delivered, effects);
             }
             if outcome == Outcome::Committed {
-                // Without a stream this is lost. Then the delivery comes again, and the store has the proof.
+                // Without a stream the acknowledgement is lost. The outcome is then redelivered, and the
+                // database still has the proof.
                 self.send(proof.acknowledge(branch, resource), effects);
             }
             return;
         }
         match finished {
-            // Nothing is left to roll back, and an abort needs no acknowledgement. If the store lists the branch later,
-            // the branch asks for its outcome again.
-            Ok(store::Effect::Unknown(_)) if outcome == Outcome::Aborted => self.forget(branch),
-            Ok(store::Effect::Unknown(detail)) => self.on_unknown(now, branch, detail, effects),
+            // There is nothing to roll back, and an abort needs no acknowledgement. If the database lists the
+            // branch later, it inquires again.
+            Ok(store::FinishResult::Unknown(_)) if outcome == Outcome::Aborted => self.forget(branch),
+            Ok(store::FinishResult::Unknown(detail)) => self.on_unknown(now, branch, detail, effects),
             Err(text) => {
-                let again_at = self.schedule_finish(now, branch);
-                effects.push(Effect::Notice(Notice::FinishFailed {
+                let retry_at = self.schedule_finish(now, branch);
+                effects.push(SessionEffect::Notice(SessionNotice::FinishFailed {
                     branch,
                     resource,
                     text,
-                    again_at,
+                    retry_at,
                 }));
             }
-            Ok(store::Effect::Applied) | Ok(store::Effect::AlreadyApplied) => {}
+            Ok(store::FinishResult::Applied) | Ok(store::FinishResult::AlreadyApplied) => {}
         }
     }
 
-    /// A branch must commit, and its store knows nothing of it. That is never an acknowledgement and never a rollback:
-    /// the session tries again. Once `unknown_patience` has passed and two listings lack the branch, it also reports a
-    /// hazard.
-    fn on_unknown(&mut self, now: Now, branch: BranchId, detail: String, effects: &mut Vec<Effect>) {
-        let patience = self.config.unknown_patience;
-        let Some(Branch::Told(told)) = self.branches.get_mut(&branch) else {
+    /// Handles a branch that must commit but is unknown to its database. This never leads to an
+    /// acknowledgement or a rollback: the commit is retried. Once `hazard_timeout` has elapsed and two
+    /// listings omit the branch, a hazard is also reported.
+    fn on_unknown(&mut self, now: Now, branch: BranchId, detail: String, effects: &mut Vec<SessionEffect>) {
+        let timeout = self.config.hazard_timeout;
+        let Some(TrackedBranch::Decided(decided)) = self.branches.get_mut(&branch) else {
             return;
         };
-        let unknown = told.unknown.get_or_insert(Unknown {
+        let unknown = decided.unknown.get_or_insert(SuspectedHazard {
             since: now.monotonic,
             absent_count: 0,
         });
-        let is_proven = unknown.absent_count >= ABSENT_COUNT_MIN
-            && now.monotonic.duration_since(unknown.since) >= patience;
+        let is_proven = unknown.absent_count >= MIN_ABSENT_LISTINGS
+            && now.monotonic.duration_since(unknown.since) >= timeout;
         if is_proven {
-            let (resource, text) = (told.resource, clip_text(detail));
-            let is_news = told.hazard.as_ref() != Some(&text);
-            told.hazard = Some(text.clone());
-            if is_news {
-                effects.push(Effect::Notice(Notice::Hazard {
+            let (resource, text) = (decided.resource, truncate_text(detail));
+            let is_new = decided.hazard.as_ref() != Some(&text);
+            decided.hazard = Some(text.clone());
+            if is_new {
+                effects.push(SessionEffect::Notice(SessionNotice::Hazard {
                     branch,
                     resource,
                     text: text.clone(),
                 }));
             }
-            // Repeated with every attempt: a new leader has not heard it.
+            // Resent on every attempt, because a new leader has not received it.
             self.send(
-                Request::Hazard {
+                SessionRequest::Hazard {
                     branch,
                     resource,
                     text,
@@ -215,45 +221,49 @@ impl Session {
     }
 
     fn schedule_finish(&mut self, now: Now, branch: BranchId) -> Timestamp {
-        let (first, cap) = (self.config.finish_backoff, self.config.finish_backoff_max);
-        let Some(Branch::Told(told)) = self.branches.get_mut(&branch) else {
+        let (first, cap) = (self.config.finish_backoff, self.config.max_finish_backoff);
+        let Some(TrackedBranch::Decided(decided)) = self.branches.get_mut(&branch) else {
             return now.monotonic;
         };
         let at = now
             .monotonic
-            .plus_duration(self.random.backoff(told.attempt_count, first, cap));
-        told.attempt_count = told.attempt_count.saturating_add(1);
-        self.timers.set(Timer::Branch(branch), at);
+            .plus_duration(self.random.backoff(decided.attempt_count, first, cap));
+        decided.attempt_count = decided.attempt_count.saturating_add(1);
+        self.timers.set(SessionTimer::Branch(branch), at);
         at
     }
 
-    /// The branches of a transaction whose outcome is being applied here.
-    fn told(&mut self, gtid: Gtid) -> impl Iterator<Item = &mut Told> {
+    /// Returns the transaction's branches whose outcome this process is applying.
+    fn decided_branches(&mut self, gtid: Gtid) -> impl Iterator<Item = &mut KnownOutcome> {
         let branches = self.branches.range_mut(range_of(gtid));
         branches.filter_map(|(_, entry)| match entry {
-            Branch::Told(told) => Some(told),
-            Branch::Working | Branch::InDoubt(_) => None,
+            TrackedBranch::Decided(decided) => Some(decided),
+            TrackedBranch::Working | TrackedBranch::InDoubt(_) => None,
         })
     }
 
-    /// Answers this request when the last branch of a committed transaction is applied. `false` unless all
-    /// `branch_count` branches are being applied in this process.
-    pub(in crate::session) fn await_here(
+    /// Arranges to complete this request when the last branch of a committed transaction is applied. Returns
+    /// `false` unless this process is applying all `branch_count` branches.
+    pub(in crate::session) fn await_locally(
         &mut self,
         gtid: Gtid,
         branch_count: usize,
         request: RequestId,
     ) -> bool {
-        let is_free = |told: &&mut Told| told.outcome == Outcome::Committed && told.awaited_by.is_none();
-        let is_here = branch_count > 0 && self.told(gtid).filter(is_free).count() == branch_count;
-        if is_here {
-            self.told(gtid).for_each(|told| told.awaited_by = Some(request));
+        let is_free = |decided: &&mut KnownOutcome| {
+            decided.outcome == Outcome::Committed && decided.awaited_by.is_none()
+        };
+        let is_local =
+            branch_count > 0 && self.decided_branches(gtid).filter(is_free).count() == branch_count;
+        if is_local {
+            self.decided_branches(gtid)
+                .for_each(|decided| decided.awaited_by = Some(request));
         }
-        is_here
+        is_local
     }
 
     fn forget(&mut self, branch: BranchId) {
         self.branches.remove(&branch);
-        self.timers.cancel(Timer::Branch(branch));
+        self.timers.cancel(SessionTimer::Branch(branch));
     }
 }

@@ -1,41 +1,42 @@
-//! Random inputs: the same seed gives the same outputs, and no order of events breaks an invariant.
+//! Property tests: the session is deterministic, and no order of events violates an invariant.
 
 use super::*;
 use crate::store::{self, BranchContext, InDoubtBranch};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
-use synod_proto::session::Answer;
+use synod_proto::session::InquiryResult;
 
 fn outcome() -> impl Strategy<Value = Outcome> {
     prop_oneof![Just(Outcome::Committed), Just(Outcome::Aborted)]
 }
 
-fn response() -> impl Strategy<Value = Response> {
+fn response() -> impl Strategy<Value = SessionResponse> {
     let request = || (1..12u64).prop_map(RequestId);
-    let refusal = prop_oneof![
-        Just(Refusal::NotLeader { leader: None }),
-        Just(Refusal::Overloaded {
+    let rejection = prop_oneof![
+        Just(Rejection::NotLeader { leader: None }),
+        Just(Rejection::Overloaded {
             what: "all".to_string()
         }),
-        Just(Refusal::ReadOnly {
+        Just(Rejection::ReadOnly {
             text: "disk".to_string()
         }),
     ];
-    let answer = prop_oneof![
-        Just(Answer::Committed),
-        Just(Answer::Aborted),
-        Just(Answer::Undecided)
+    let result = prop_oneof![
+        Just(InquiryResult::Committed),
+        Just(InquiryResult::Aborted),
+        Just(InquiryResult::Undecided)
     ];
     prop_oneof![
-        request().prop_map(|request| attached(request.0, LINEAGE, 0)),
-        request().prop_map(|request| Response::Recorded {
+        request().prop_map(|request| attached(request.0, CLUSTER_ID, 0)),
+        request().prop_map(|request| SessionResponse::Recorded {
             request,
             decision: Decision::Committed
         }),
-        (request(), refusal).prop_map(|(request, refusal)| Response::Refused { request, refusal }),
-        (0..4u8, answer).prop_map(|(number, answer)| Response::Answered {
+        (request(), rejection)
+            .prop_map(|(request, rejection)| SessionResponse::Rejected { request, rejection }),
+        (0..4u8, result).prop_map(|(number, result)| SessionResponse::InquiryResponse {
             branch: branch(number),
-            answer
+            result
         }),
         (0..4u8, outcome()).prop_map(|(number, outcome)| deliver_to(RESOURCE, branch(number), outcome, 0)),
     ]
@@ -44,16 +45,16 @@ fn response() -> impl Strategy<Value = Response> {
 fn context(number: u8) -> BranchContext {
     BranchContext {
         branch: branch(number),
-        lineage: LINEAGE,
+        cluster_id: CLUSTER_ID,
         deadline: UnixMillis(WALL_AT_START + 30_000),
     }
 }
 
-fn input() -> impl Strategy<Value = Input> {
+fn input() -> impl Strategy<Value = SessionInput> {
     let finished = prop_oneof![
-        Just(Ok(store::Effect::Applied)),
-        Just(Ok(store::Effect::AlreadyApplied)),
-        Just(Ok(store::Effect::Unknown("none".to_string()))),
+        Just(Ok(store::FinishResult::Applied)),
+        Just(Ok(store::FinishResult::AlreadyApplied)),
+        Just(Ok(store::FinishResult::Unknown("none".to_string()))),
         Just(Err("locked".to_string())),
     ];
     let listed = prop::collection::vec(0..4u8, 0..3).prop_map(|numbers| {
@@ -67,33 +68,33 @@ fn input() -> impl Strategy<Value = Input> {
             .collect()
     });
     prop_oneof![
-        2 => Just(Input::Tick),
+        2 => Just(SessionInput::Tick),
         6 => (1..6u64).prop_map(|request| {
-            received(1, attached(request, LINEAGE, 0))
+            received(1, attached(request, CLUSTER_ID, 0))
         }),
         6 => (1..6u64).prop_map(opened),
-        1 => (1..6u64).prop_map(|id| Input::Lost { connection: ConnectionId(id), reason: "broken".to_string() }),
+        1 => (1..6u64).prop_map(|id| SessionInput::Lost { connection: ConnectionId(id), reason: "broken".to_string() }),
         8 => (1..6u64, response()).prop_map(|(id, response)| received(id, response)),
-        2 => (0..4u8, 0..50u64).prop_map(|(number, ticket)| Input::Ask {
-            ticket: Ticket(ticket),
-            question: decide(number),
-            patience: Duration::from_secs(3),
+        2 => (0..4u8, 0..50u64).prop_map(|(number, ticket)| SessionInput::Request {
+            ticket: RequestTicket(ticket),
+            body: decide(number),
+            timeout: Duration::from_secs(3),
         }),
-        2 => (0..4u8, 0..50u64).prop_map(|(number, ticket)| Input::Ask {
-            ticket: Ticket(ticket),
-            question: Question::AwaitDelivery { gtid: gtid(number), branch_count: 1 },
-            patience: Duration::from_secs(3),
+        2 => (0..4u8, 0..50u64).prop_map(|(number, ticket)| SessionInput::Request {
+            ticket: RequestTicket(ticket),
+            body: CallerRequest::AwaitDelivery { gtid: gtid(number), branch_count: 1 },
+            timeout: Duration::from_secs(3),
         }),
-        1 => (0..50u64).prop_map(|ticket| Input::Abandon { ticket: Ticket(ticket) }),
-        1 => (0..4u8).prop_map(|number| Input::Started { branch: branch(number) }),
-        2 => (0..4u8).prop_map(|number| Input::Prepared {
+        1 => (0..50u64).prop_map(|ticket| SessionInput::Abandon { ticket: RequestTicket(ticket) }),
+        1 => (0..4u8).prop_map(|number| SessionInput::Started { branch: branch(number) }),
+        2 => (0..4u8).prop_map(|number| SessionInput::Prepared {
             resource: RESOURCE,
             context: context(number),
             proof: 0,
         }),
-        1 => (0..4u8).prop_map(|number| Input::Ended { branch: branch(number) }),
-        1 => listed.prop_map(|branches| Input::Listed { resource: RESOURCE, branches: Some(branches) }),
-        6 => (0..4u8, outcome(), finished).prop_map(|(number, outcome, finished)| Input::Finished {
+        1 => (0..4u8).prop_map(|number| SessionInput::Ended { branch: branch(number) }),
+        1 => listed.prop_map(|branches| SessionInput::Listed { resource: RESOURCE, branches: Some(branches) }),
+        6 => (0..4u8, outcome(), finished).prop_map(|(number, outcome, finished)| SessionInput::Finished {
             branch: branch(number),
             outcome,
             finished,
@@ -101,58 +102,58 @@ fn input() -> impl Strategy<Value = Input> {
     ]
 }
 
-/// Counts what the sessions did in all cases, so that this test cannot pass if nothing happens.
+/// Coverage counters over all cases, so that the test cannot pass vacuously.
 #[derive(Default)]
-struct Seen {
+struct SessionCoverage {
     acknowledgement_count: usize,
     delivered_count: usize,
     connection_count: usize,
     repeated_proposal_count: usize,
 }
 
-/// The branch whose commit a store has proven with this input.
-fn proven(input: &Input) -> Option<BranchId> {
+/// Returns the branch whose commit this input proves, if any.
+fn proven(input: &SessionInput) -> Option<BranchId> {
     match input {
-        Input::Finished {
+        SessionInput::Finished {
             branch,
             outcome: Outcome::Committed,
-            finished: Ok(store::Effect::Applied | store::Effect::AlreadyApplied),
+            finished: Ok(store::FinishResult::Applied | store::FinishResult::AlreadyApplied),
         } => Some(*branch),
         _ => None,
     }
 }
 
-/// The stream that the session talks on, as a driver knows it.
-struct Current {
+/// The session's current stream, as a driver would track it.
+struct CurrentStream {
     connection: ConnectionId,
     attachment: RequestId,
 }
 
-impl Current {
-    /// Makes an input about the current stream. Most inputs are; the others are late or forged.
-    fn place(&self, input: Input) -> Input {
+impl CurrentStream {
+    /// Retargets an input to the current stream. Inputs that are not retargeted simulate late or forged ones.
+    fn retarget(&self, input: SessionInput) -> SessionInput {
         match input {
-            Input::Opened { .. } => Input::Opened {
+            SessionInput::Opened { .. } => SessionInput::Opened {
                 connection: self.connection,
             },
-            Input::Lost { reason, .. } => Input::Lost {
+            SessionInput::Lost { reason, .. } => SessionInput::Lost {
                 connection: self.connection,
                 reason,
             },
-            Input::Received {
-                response: Response::Attached { lineage, .. },
+            SessionInput::Received {
+                response: SessionResponse::Attached { cluster_id, .. },
                 leader,
                 ..
-            } => Input::Received {
+            } => SessionInput::Received {
                 connection: self.connection,
-                response: Response::Attached {
+                response: SessionResponse::Attached {
                     request: self.attachment,
-                    lineage,
+                    cluster_id,
                     restore_count: 0,
                 },
                 leader,
             },
-            Input::Received { response, leader, .. } => Input::Received {
+            SessionInput::Received { response, leader, .. } => SessionInput::Received {
                 connection: self.connection,
                 response,
                 leader,
@@ -162,71 +163,79 @@ impl Current {
     }
 }
 
-/// The same seed and inputs give the same outputs. T8: an acknowledgement is sent only in the step in which a store
-/// proves the commit. Each branch is finished once at a time. T1: a request's number always has the same content.
+/// The same seed and inputs produce the same outputs. T8: an acknowledgement is sent only in the step in
+/// which the commit is proven. Each branch has at most one finish in flight. T1: a request id always has the
+/// same content.
 #[test]
-fn no_order_of_events_breaks_an_invariant() {
+fn t8_no_order_of_events_breaks_an_invariant() {
     let event = (0..400u64, input(), prop::bool::weighted(0.85));
     let cases = (prop::collection::vec(event, 1..200), any::<u64>());
-    let seen = core::cell::RefCell::new(Seen::default());
+    let coverage = core::cell::RefCell::new(SessionCoverage::default());
     let mut runner = proptest::test_runner::TestRunner::new(ProptestConfig {
         failure_persistence: None,
         ..ProptestConfig::default()
     });
-    let result = runner.run(&cases, |(events, seed)| run(events, seed, &mut seen.borrow_mut()));
+    let result = runner.run(&cases, |(events, seed)| {
+        run(events, seed, &mut coverage.borrow_mut())
+    });
     result.unwrap_or_else(|failure| panic!("{failure}"));
-    let Seen {
+    let SessionCoverage {
         acknowledgement_count,
         delivered_count,
         connection_count,
         repeated_proposal_count,
-    } = seen.into_inner();
+    } = coverage.into_inner();
     assert!(
         acknowledgement_count > 30,
         "{acknowledgement_count} acknowledgements"
     );
-    assert!(
-        delivered_count > 3,
-        "{delivered_count} deliveries that were awaited"
-    );
+    assert!(delivered_count > 3, "{delivered_count} awaited deliveries");
     assert!(connection_count > 30, "{connection_count} connections");
     assert!(
         repeated_proposal_count > 10,
-        "{repeated_proposal_count} repeated proposals"
+        "{repeated_proposal_count} resent proposals"
     );
 }
 
-fn run(events: Vec<(u64, Input, bool)>, seed: u64, seen: &mut Seen) -> Result<(), TestCaseError> {
-    let config = Config {
-        unknown_patience: Duration::from_millis(100),
-        ..Config::new(addresses())
+fn run(
+    events: Vec<(u64, SessionInput, bool)>,
+    seed: u64,
+    coverage: &mut SessionCoverage,
+) -> Result<(), TestCaseError> {
+    let config = SessionConfig {
+        hazard_timeout: Duration::from_millis(100),
+        ..SessionConfig::new(addresses())
     };
     let (mut one, mut two) = (Session::new(config.clone(), seed), Session::new(config, seed));
     let mut now_ms = 0;
     let mut in_flight: BTreeMap<BranchId, Outcome> = BTreeMap::new();
     let mut commands: BTreeMap<RequestId, Bytes> = BTreeMap::new();
-    let mut current = Current {
+    let mut current = CurrentStream {
         connection: ConnectionId(0),
         attachment: RequestId(0),
     };
     let attach = (
         0,
-        Input::Attach {
+        SessionInput::Attach {
             resource: RESOURCE.into(),
             restore_count: 0,
         },
         true,
     );
-    for (delay_ms, input, is_placed) in core::iter::once(attach).chain(events) {
+    for (delay_ms, input, is_retargeted) in core::iter::once(attach).chain(events) {
         now_ms += delay_ms;
-        let input = if is_placed { current.place(input) } else { input };
-        // A driver answers only what it was asked.
+        let input = if is_retargeted {
+            current.retarget(input)
+        } else {
+            input
+        };
+        // A driver reports results only for requested effects.
         let input = match input {
-            Input::Finished { finished, .. } => {
+            SessionInput::Finished { finished, .. } => {
                 let Some((branch, outcome)) = in_flight.pop_first() else {
                     continue;
                 };
-                Input::Finished {
+                SessionInput::Finished {
                     branch,
                     outcome,
                     finished,
@@ -238,39 +247,36 @@ fn run(events: Vec<(u64, Input, bool)>, seed: u64, seen: &mut Seen) -> Result<()
         prop_assert_eq!(&effects, &two.step(at(now_ms), input.clone()));
         for effect in effects {
             match effect {
-                Effect::Connect { connection, .. } => {
-                    seen.connection_count += 1;
-                    prop_assert!(
-                        connection > current.connection,
-                        "a connection's number was used twice"
-                    );
+                SessionEffect::Connect { connection, .. } => {
+                    coverage.connection_count += 1;
+                    prop_assert!(connection > current.connection, "a connection id was reused");
                     current.connection = connection;
                 }
-                Effect::Send(Request::Attach { request, .. }) => current.attachment = request,
-                Effect::Finish { branch, outcome, .. } => {
+                SessionEffect::Send(SessionRequest::Attach { request, .. }) => current.attachment = request,
+                SessionEffect::Finish { branch, outcome, .. } => {
                     prop_assert!(
                         in_flight.insert(branch, outcome).is_none(),
-                        "two at a time for {}",
+                        "two concurrent finishes for {}",
                         branch
                     );
                 }
-                Effect::Send(Request::Acknowledge {
+                SessionEffect::Send(SessionRequest::Acknowledge {
                     branch: acknowledged, ..
                 }) => {
-                    seen.acknowledgement_count += 1;
+                    coverage.acknowledgement_count += 1;
                     prop_assert_eq!(proven(&input), Some(acknowledged));
                 }
-                // In this test the coordinator never answers `AwaitDelivery`.
-                Effect::Reply {
-                    reply: Reply::Delivered,
+                // In this test the coordinator never responds to `AwaitDelivery`.
+                SessionEffect::Reply {
+                    reply: CallerReply::Delivered,
                     ..
                 } => {
-                    seen.delivered_count += 1;
+                    coverage.delivered_count += 1;
                     prop_assert!(proven(&input).is_some(), "delivered by {:?}", input);
                 }
-                Effect::Send(Request::Decide { request, command }) => {
+                SessionEffect::Send(SessionRequest::Decide { request, command }) => {
                     if let Some(first) = commands.get(&request) {
-                        seen.repeated_proposal_count += 1;
+                        coverage.repeated_proposal_count += 1;
                         prop_assert_eq!(first, &command);
                     }
                     commands.insert(request, command);
@@ -279,7 +285,7 @@ fn run(events: Vec<(u64, Input, bool)>, seed: u64, seen: &mut Seen) -> Result<()
             }
         }
         if let Some(next) = one.next_timeout() {
-            prop_assert!(next > at(now_ms).monotonic, "a timer is left behind");
+            prop_assert!(next > at(now_ms).monotonic, "an expired timer was not processed");
         }
     }
     Ok(())

@@ -1,11 +1,12 @@
 CREATE TABLE synod_resource (
     version BIGINT NOT NULL,
     id BYTEA NOT NULL,
-    -- The coordinator that the database belongs to; empty before it has met one.
-    lineage BYTEA NOT NULL
+    -- Cluster id of the coordinator that the database is bound to; empty until it is first attached.
+    cluster_id BYTEA NOT NULL
 );
 INSERT INTO synod_resource VALUES (0, '', '');
--- With the option `write_proofs`, a branch writes its row here before it votes. So the row is there exactly if the branch has committed.
+-- Commit markers. With the `commit_markers` option, a branch inserts its row before it votes, so the row is
+-- visible if and only if the branch committed.
 CREATE TABLE synod_branch (
     gtid BYTEA NOT NULL,
     call_number BIGINT NOT NULL,
@@ -13,22 +14,22 @@ CREATE TABLE synod_branch (
     PRIMARY KEY (gtid, call_number, execution)
 );
 
--- Records of what operators did.
-CREATE TABLE synod_record (
+-- Audit log of operator actions.
+CREATE TABLE synod_audit_log (
     number BIGSERIAL PRIMARY KEY,
     recorded_at BIGINT NOT NULL,
-    words TEXT NOT NULL
+    message TEXT NOT NULL
 );
 
 CREATE TABLE synod_outbox_counter (
-    -- The position of the next message that becomes visible.
+    -- Position of the next message to become visible.
     position BIGINT NOT NULL,
     run BIGINT NOT NULL
 );
 INSERT INTO synod_outbox_counter VALUES (1, 0);
 CREATE TABLE synod_outbox_consumer (
     name TEXT PRIMARY KEY,
-    mark BIGINT NOT NULL,
+    watermark BIGINT NOT NULL,
     confirmed BIGINT NOT NULL,
     acknowledged BIGINT NOT NULL,
     resource BYTEA NOT NULL
@@ -38,7 +39,7 @@ CREATE TABLE synod_outbox_topic (
     consumer TEXT NOT NULL,
     PRIMARY KEY (topic, consumer)
 );
--- Published messages without a position.
+-- Published messages that have no position yet.
 CREATE TABLE synod_outbox_new (
     position BIGSERIAL PRIMARY KEY,
     id BYTEA NOT NULL,
@@ -50,7 +51,7 @@ CREATE TABLE synod_outbox_new (
     body BYTEA NOT NULL
 );
 CREATE INDEX ON synod_outbox_new (deliver_at, position);
--- The messages that each consumer has not confirmed yet.
+-- Messages not yet acknowledged, per consumer.
 CREATE TABLE synod_outbox (
     queue TEXT NOT NULL,
     position BIGINT NOT NULL,
@@ -70,7 +71,7 @@ CREATE TABLE synod_outbox (
 );
 CREATE INDEX ON synod_outbox (queue, topic, message_key, position);
 
--- Messages that took effect, until their sender has settled them.
+-- Applied messages, kept for deduplication until their sender has settled them.
 CREATE TABLE synod_inbox (
     source BYTEA NOT NULL,
     consumer TEXT NOT NULL,
@@ -79,15 +80,15 @@ CREATE TABLE synod_inbox (
     PRIMARY KEY (source, consumer, position)
 );
 -- The watermark of each sender.
-CREATE TABLE synod_inbox_origin (
+CREATE TABLE synod_inbox_sender (
     source BYTEA NOT NULL,
     consumer TEXT NOT NULL,
-    mark BIGINT NOT NULL,
+    watermark BIGINT NOT NULL,
     unsettled BYTEA NOT NULL,
     unsettled_count BIGINT NOT NULL,
     PRIMARY KEY (source, consumer)
 );
--- The highest fencing token that each lock has shown here.
+-- The highest fencing token seen for each lock.
 CREATE TABLE synod_fence (
     name BYTEA PRIMARY KEY,
     token BIGINT NOT NULL

@@ -1,4 +1,5 @@
-//! The service `Bank` of one office: moves money on its own accounts, and begins transfers to the other office.
+//! Implementation of the `Bank` service: updates its own accounts and initiates transfers to the other bank
+//! service.
 
 use std::time::Duration;
 
@@ -8,24 +9,24 @@ use synod::{BoxError, CommitError, Committed, Participant, Resource, Transaction
 use synod_processes::bank::bank_client::BankClient;
 use synod_processes::bank::bank_server::Bank;
 use synod_processes::bank::{
-    LookReply, LookRequest, MoveReply, MoveRequest, TransferReply, TransferRequest, Verdict,
+    InspectRequest, InspectResponse, MoveRequest, MoveResponse, TransferRequest, TransferResponse, Verdict,
 };
-use synod_processes::half::{book, serve_move};
-use synod_processes::{ACCOUNT_COUNT, ACCOUNTS, OPENING_BALANCE, Point, TRANSFERS, account};
+use synod_processes::transfer_leg::{apply_leg, serve_move};
+use synod_processes::{ACCOUNT_COUNT, ACCOUNTS, Failpoint, OPENING_BALANCE, TRANSFERS, account};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use crate::points::Points;
+use crate::failpoints::Failpoints;
 use crate::store::PausingStore;
 
-pub(crate) struct Office {
+pub(crate) struct BankHandler {
     pub(crate) participant: Participant,
     pub(crate) database: Resource<PausingStore>,
     pub(crate) other: Channel,
-    pub(crate) points: Points,
+    pub(crate) failpoints: Failpoints,
 }
 
-/// Opens the accounts, unless an earlier process has done so.
+/// Creates the accounts, unless a previous run has already done so.
 pub(crate) async fn open_accounts(redb: &RedbResource) -> Result<(), ResourceError> {
     if redb.snapshot()?.get(ACCOUNTS, account(0))?.is_some() {
         return Ok(());
@@ -37,15 +38,15 @@ pub(crate) async fn open_accounts(redb: &RedbResource) -> Result<(), ResourceErr
     tx.commit().await
 }
 
-impl Office {
-    /// Moves the money at this office, and then at the other.
+impl BankHandler {
+    /// Debits the account in this service, then credits it in the other.
     async fn work(&self, txn: &Transaction, request: &TransferRequest) -> Result<(), BoxError> {
         let amount = i64::try_from(request.amount)?;
         let TransferRequest {
             transfer, account, ..
         } = request.clone();
         txn.branch(&self.database, async move |mut tx| {
-            book(&mut tx, &transfer, &account, -amount).await?;
+            apply_leg(&mut tx, &transfer, &account, -amount).await?;
             Ok(())
         })
         .await?;
@@ -60,7 +61,7 @@ impl Office {
             transfer: request.transfer.clone(),
             account: request.account.clone(),
             amount,
-            is_open: request.is_open,
+            is_shared: request.is_shared,
         };
         txn.client(&self.other, BankClient::new).r#move(there).await?;
         Ok(())
@@ -68,19 +69,23 @@ impl Office {
 
     async fn decide(&self, txn: Transaction) -> (Result<Committed, (Verdict, String)>, bool) {
         let gtid = txn.gtid();
-        self.points.at(Point::Voted, gtid).await;
+        self.failpoints
+            .pause_at(Failpoint::BeforeCommitRequest, gtid)
+            .await;
         let mut commit = Box::pin(txn.commit());
-        // The first poll hands the request to the session (T7).
+        // The first poll hands the commit request to the session (T7).
         let first = futures::poll!(&mut commit);
-        self.points.at(Point::Requested, gtid).await;
-        let answer = match first {
-            std::task::Poll::Ready(answer) => answer,
+        self.failpoints
+            .pause_at(Failpoint::AfterCommitRequest, gtid)
+            .await;
+        let result = match first {
+            std::task::Poll::Ready(result) => result,
             std::task::Poll::Pending => commit.await,
         };
-        match answer {
+        match result {
             Ok(committed) => (Ok(committed), false),
             Err(CommitError::InDoubt(in_doubt)) => {
-                self.points.at(Point::Doubted, gtid).await;
+                self.failpoints.pause_at(Failpoint::BeforeResolve, gtid).await;
                 let resolved = in_doubt.resolve().await.map_err(|error| match &error {
                     CommitError::Aborted { .. } => (Verdict::Aborted, error.to_string()),
                     _ => (Verdict::Unspecified, error.to_string()),
@@ -91,34 +96,37 @@ impl Office {
             Err(error @ CommitError::Mismatch { .. }) => {
                 (Err((Verdict::Unspecified, error.to_string())), false)
             }
-            Err(error) => (Err((Verdict::Refused, error.to_string())), false),
+            Err(error) => (Err((Verdict::Rejected, error.to_string())), false),
         }
     }
 }
 
 #[tonic::async_trait]
-impl Bank for Office {
-    async fn r#move(&self, request: Request<MoveRequest>) -> Result<Response<MoveReply>, Status> {
+impl Bank for BankHandler {
+    async fn r#move(&self, request: Request<MoveRequest>) -> Result<Response<MoveResponse>, Status> {
         serve_move(&self.database, request).await
     }
 
-    async fn transfer(&self, request: Request<TransferRequest>) -> Result<Response<TransferReply>, Status> {
+    async fn transfer(
+        &self,
+        request: Request<TransferRequest>,
+    ) -> Result<Response<TransferResponse>, Status> {
         let request = request.into_inner();
         let options = TransactionOptions::default().deadline(Duration::from_millis(request.deadline_ms));
         let txn = self.participant.begin_with(options);
         let gtid = txn.gtid().to_string();
         let (verdict, text, was_in_doubt) = match self.work(&txn, &request).await {
-            // The commit was never requested, so nothing takes effect, even if the abort is lost.
+            // No commit was requested, so the transfer has no effect even if the abort is lost.
             Err(error) => {
-                let _told = txn.abort("the work failed").await;
-                (Verdict::Refused, error.to_string(), false)
+                let _outcome = txn.abort("the work failed").await;
+                (Verdict::Rejected, error.to_string(), false)
             }
             Ok(()) => match self.decide(txn).await {
                 (Ok(_committed), was_in_doubt) => (Verdict::Committed, String::new(), was_in_doubt),
                 (Err((verdict, text)), was_in_doubt) => (verdict, text, was_in_doubt),
             },
         };
-        Ok(Response::new(TransferReply {
+        Ok(Response::new(TransferResponse {
             gtid,
             verdict: verdict.into(),
             text,
@@ -126,10 +134,10 @@ impl Bank for Office {
         }))
     }
 
-    async fn look(&self, _: Request<LookRequest>) -> Result<Response<LookReply>, Status> {
+    async fn inspect(&self, _: Request<InspectRequest>) -> Result<Response<InspectResponse>, Status> {
         let in_doubt_count = u32::try_from(self.participant.in_doubt().len()).unwrap_or(u32::MAX);
         let resource = self.database.id().0.to_vec();
-        Ok(Response::new(LookReply {
+        Ok(Response::new(InspectResponse {
             in_doubt_count,
             resource,
         }))

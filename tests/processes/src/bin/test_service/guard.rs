@@ -1,4 +1,4 @@
-//! Ends a process with its test, even if the test is killed and runs no destructor.
+//! Ties a process's lifetime to its test, even if the test is killed and runs no destructors.
 
 use std::io;
 use std::os::unix::process::CommandExt as _;
@@ -6,11 +6,11 @@ use std::process::Command;
 
 use rustix::process::{Signal, set_parent_process_death_signal};
 
-/// Becomes `command`, and returns only if that fails. The kernel will kill the program with its parent. It has this
-/// process's id, so that signals reach it.
+/// Replaces this process with `command`, and returns only on failure. The kernel kills the new process when
+/// its parent exits. It keeps this process's id, so signals reach it.
 pub(crate) fn exec(command: &[String]) -> io::Error {
     let Some((program, arguments)) = command.split_first() else {
-        return io::Error::other("no command");
+        return io::Error::other("no command given");
     };
     if let Err(error) = set_parent_process_death_signal(Some(Signal::KILL)) {
         return error.into();

@@ -1,14 +1,14 @@
-//! The services of the process tests, each with its own redb file: an office of a bank, which takes part in
-//! transactions and begins its own, and senders and a receiver of messages. A test can stop a service at named points,
-//! and kill any process just then.
+//! The services used by the process tests, each with its own redb file: a bank service, which is both
+//! participant and initiator, and message senders and receivers. A test can pause a service at a failpoint
+//! and kill any process at that moment.
 //!
-//! A service writes `listening ADDRESS` to stdout once it serves. It ends in good order on SIGTERM, or when its stdin
-//! closes.
+//! A service prints `listening ADDRESS` to stdout once it is ready. It shuts down gracefully on SIGTERM or
+//! when its stdin closes.
 
 mod bank;
+mod failpoints;
 mod guard;
-mod points;
-mod post;
+mod messaging;
 mod store;
 
 use std::error::Error;
@@ -17,9 +17,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use bank::Office;
+use bank::BankHandler;
 use clap::{Parser, Subcommand};
-use points::Points;
+use failpoints::Failpoints;
 use store::PausingStore;
 use synod::Participant;
 use synod::stores::redb::RedbResource;
@@ -36,36 +36,36 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 #[derive(Debug, Parser)]
-struct Cli {
+struct TestServiceCli {
     #[command(subcommand)]
-    verb: Verb,
+    subcommand: TestServiceSubcommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
-    /// Become another program, which the kernel kills together with the process that started it.
+enum TestServiceSubcommand {
+    /// Execute another binary, which the kernel kills when the parent process exits.
     Guard {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, required = true)]
         command: Vec<String>,
     },
-    /// Run an office.
-    Serve(ServeArgs),
-    /// Run a sender of messages.
-    Send(post::SendArgs),
-    /// Run a receiver of messages.
-    Receive(post::ReceiveArgs),
+    /// Run a bank service.
+    Serve(BankArgs),
+    /// Run a message sender.
+    Send(messaging::SenderArgs),
+    /// Run a message receiver.
+    Receive(messaging::ReceiverArgs),
 }
 
 #[derive(Debug, clap::Args)]
-struct ServeArgs {
-    /// The replicas, as HOST:PORT.
+struct BankArgs {
+    /// Coordinator replicas, as HOST:PORT.
     #[arg(long, value_delimiter = ',')]
     coordinators: Vec<String>,
     #[arg(long)]
     database: PathBuf,
     #[arg(long)]
     listen: SocketAddr,
-    /// The other office.
+    /// Address of the other bank service.
     #[arg(long)]
     other: SocketAddr,
     #[arg(long)]
@@ -73,11 +73,11 @@ struct ServeArgs {
 }
 
 fn main() -> ExitCode {
-    let result = match Cli::parse().verb {
-        Verb::Guard { command } => Err(guard::exec(&command).into()),
-        Verb::Serve(args) => run(serve(&args)),
-        Verb::Send(args) => run(post::send(&args)),
-        Verb::Receive(args) => run(post::receive(&args)),
+    let result = match TestServiceCli::parse().subcommand {
+        TestServiceSubcommand::Guard { command } => Err(guard::exec(&command).into()),
+        TestServiceSubcommand::Serve(args) => run(serve(&args)),
+        TestServiceSubcommand::Send(args) => run(messaging::send(&args)),
+        TestServiceSubcommand::Receive(args) => run(messaging::receive(&args)),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -88,7 +88,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// One thread for each service, so that a point which blocks the thread stops all of the service.
+/// Runs a service on a single thread, so that a blocking failpoint pauses the entire service.
 fn run(service: impl Future<Output = Result<(), Box<dyn Error>>>) -> Result<(), Box<dyn Error>> {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -96,10 +96,10 @@ fn run(service: impl Future<Output = Result<(), Box<dyn Error>>>) -> Result<(), 
         .block_on(service)
 }
 
-/// Starts the trace to stderr and the points to stop at. The receiver hears when stdin is closed.
-fn trace_and_points() -> (Points, oneshot::Receiver<()>) {
-    let (points, stdin_closed) = Points::listen();
-    let trace = tracing_subscriber::fmt::layer()
+/// Initializes logging to stderr and the failpoints. The returned receiver resolves when stdin is closed.
+fn init_logging_and_failpoints() -> (Failpoints, oneshot::Receiver<()>) {
+    let (failpoints, stdin_closed) = Failpoints::listen();
+    let log_layer = tracing_subscriber::fmt::layer()
         .with_writer(std::io::stderr)
         .with_ansi(false)
         .with_filter(
@@ -107,21 +107,24 @@ fn trace_and_points() -> (Points, oneshot::Receiver<()>) {
                 .with_default(Level::INFO)
                 .with_target("synod", Level::DEBUG),
         );
-    let at_events = points::AtEvents::new(points.clone()).with_filter(filter_fn(|metadata| {
+    let at_events = failpoints::FailpointLayer::new(failpoints.clone()).with_filter(filter_fn(|metadata| {
         metadata.target().starts_with("synod::outbox")
     }));
-    tracing_subscriber::registry().with(trace).with(at_events).init();
-    (points, stdin_closed)
+    tracing_subscriber::registry()
+        .with(log_layer)
+        .with(at_events)
+        .init();
+    (failpoints, stdin_closed)
 }
 
-/// Listens, and writes the address to stdout.
+/// Binds the listener and prints its address to stdout.
 async fn listen(address: SocketAddr) -> std::io::Result<TcpIncoming> {
     let listener = TcpListener::bind(address).await?;
-    points::say(&format!("listening {}", listener.local_addr()?));
+    failpoints::print_line(&format!("listening {}", listener.local_addr()?));
     Ok(TcpIncoming::from(listener).with_nodelay(Some(true)))
 }
 
-/// Resolves when the test sends SIGTERM, or closes stdin because it has ended.
+/// Resolves when the test sends SIGTERM or exits, which closes stdin.
 fn shutdown(stdin_closed: oneshot::Receiver<()>) -> std::io::Result<impl Future<Output = ()>> {
     let mut terminate = signal(SignalKind::terminate())?;
     Ok(async move {
@@ -132,8 +135,8 @@ fn shutdown(stdin_closed: oneshot::Receiver<()>) -> std::io::Result<impl Future<
     })
 }
 
-async fn serve(args: &ServeArgs) -> Result<(), Box<dyn Error>> {
-    let (points, stdin_closed) = trace_and_points();
+async fn serve(args: &BankArgs) -> Result<(), Box<dyn Error>> {
+    let (failpoints, stdin_closed) = init_logging_and_failpoints();
     let participant = Participant::builder()
         .coordinators(
             args.coordinators
@@ -145,25 +148,25 @@ async fn serve(args: &ServeArgs) -> Result<(), Box<dyn Error>> {
         .await?;
     let redb = RedbResource::open(&args.database)?;
     bank::open_accounts(&redb).await?;
-    // From here on the participant resolves the branches that an earlier process left in doubt (C9).
+    // Once attached, the participant resolves the branches that a previous run left in doubt (C9).
     let database = participant
-        .attach(PausingStore::new(redb, points.clone()))
+        .attach(PausingStore::new(redb, failpoints.clone()))
         .await?;
-    // The connection is made when it is needed, because tests kill the other office.
+    // Connect lazily, because tests kill the other service.
     let other = Endpoint::from_shared(format!("http://{}", args.other))?
         .connect_timeout(Duration::from_secs(1))
         .connect_lazy();
-    let office = Office {
+    let handler = BankHandler {
         participant: participant.clone(),
         database,
         other,
-        points,
+        failpoints,
     };
 
     let incoming = listen(args.listen).await?;
     Server::builder()
         .layer(participant.layer())
-        .add_service(BankServer::new(office))
+        .add_service(BankServer::new(handler))
         .serve_with_incoming_shutdown(incoming, shutdown(stdin_closed)?)
         .await?;
     participant.shutdown().await;

@@ -1,25 +1,25 @@
-//! The redb store, with points before and after the operations that make something durable.
+//! The redb resource manager with failpoints before and after each durable operation.
 
 use synod::resource::{
-    BranchContext, BranchState, Effect, Identity, InDoubtBranch, Prepared, ResourceError, ResourceManager,
-    Watermark,
+    BranchContext, BranchState, FinishResult, InDoubtBranch, PrepareResult, ResourceError, ResourceIdentity,
+    ResourceManager, Watermark,
 };
 use synod::stores::redb::{RedbResource, RedbTransaction};
-use synod::{BranchId, Lineage};
-use synod_processes::Point;
+use synod::{BranchId, ClusterId};
+use synod_processes::Failpoint;
 
-use crate::points::Points;
+use crate::failpoints::Failpoints;
 
-/// Passes every operation on to redb, and stops at the points.
+/// A resource manager that delegates to redb and pauses at armed failpoints.
 #[derive(Debug)]
 pub(crate) struct PausingStore {
     redb: RedbResource,
-    points: Points,
+    failpoints: Failpoints,
 }
 
 impl PausingStore {
-    pub(crate) fn new(redb: RedbResource, points: Points) -> Self {
-        Self { redb, points }
+    pub(crate) fn new(redb: RedbResource, failpoints: Failpoints) -> Self {
+        Self { redb, failpoints }
     }
 }
 
@@ -38,21 +38,29 @@ impl ResourceManager for PausingStore {
         &self,
         context: &BranchContext,
         tx: Box<RedbTransaction>,
-    ) -> Result<Prepared, ResourceError> {
-        self.points.at(Point::Worked, context.branch.gtid).await;
+    ) -> Result<PrepareResult, ResourceError> {
+        self.failpoints
+            .pause_at(Failpoint::BeforePrepare, context.branch.gtid)
+            .await;
         let prepared = self.redb.prepare(context, tx).await?;
-        self.points.at(Point::Prepared, context.branch.gtid).await;
+        self.failpoints
+            .pause_at(Failpoint::AfterPrepare, context.branch.gtid)
+            .await;
         Ok(prepared)
     }
 
-    async fn commit(&self, branch: &BranchId, proof: u64) -> Result<Effect, ResourceError> {
-        self.points.at(Point::Delivered, branch.gtid).await;
+    async fn commit(&self, branch: &BranchId, proof: u64) -> Result<FinishResult, ResourceError> {
+        self.failpoints
+            .pause_at(Failpoint::BeforeLocalCommit, branch.gtid)
+            .await;
         let effect = self.redb.commit(branch, proof).await?;
-        self.points.at(Point::Applied, branch.gtid).await;
+        self.failpoints
+            .pause_at(Failpoint::AfterLocalCommit, branch.gtid)
+            .await;
         Ok(effect)
     }
 
-    async fn abort(&self, branch: &BranchId) -> Result<Effect, ResourceError> {
+    async fn abort(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {
         self.redb.abort(branch).await
     }
 
@@ -64,7 +72,7 @@ impl ResourceManager for PausingStore {
         self.redb.in_doubt().await
     }
 
-    async fn identity(&self, bind: Option<Lineage>) -> Result<Identity, ResourceError> {
+    async fn identity(&self, bind: Option<ClusterId>) -> Result<ResourceIdentity, ResourceError> {
         self.redb.identity(bind).await
     }
 

@@ -1,33 +1,33 @@
-//! Names for the figures of a run: of what the session core ignored, and of what it told its user's trace.
+//! Coverage labels for the inputs that the session core ignored and the notices that it emitted.
 
-use synod_participant_core::session::{Ignored, Notice};
+use synod_participant_core::session::{SessionIgnoreReason, SessionNotice};
 
-pub(super) fn name_of_ignored(reason: Ignored) -> &'static str {
+pub(super) fn name_of_ignored(reason: SessionIgnoreReason) -> &'static str {
     match reason {
-        Ignored::StaleConnection => "ignored: a stream that was given up",
-        Ignored::UnknownRequest => "ignored: a late or repeated answer",
-        Ignored::WrongAnswer => "ignored: another question's answer",
-        Ignored::UnknownResource => "ignored: a database of another session",
-        Ignored::UnknownBranch => "ignored: a branch that is not known",
-        Ignored::FinishInFlight => "ignored: an outcome that is being applied",
-        Ignored::FinishScheduled => "ignored: an outcome that waits for its next attempt",
-        Ignored::InDoubt => "ignored: the end of a branch in doubt",
-        Ignored::SameBranch => "ignored: a branch that is known",
-        Ignored::TooManyBranches => "ignored: one branch too many",
-        Ignored::SameResource => "ignored: a database that is attached",
-        Ignored::ListFailed => "ignored: a list that failed",
-        Ignored::Undecided => "ignored: no outcome yet",
+        SessionIgnoreReason::StaleConnection => "ignored: stale connection",
+        SessionIgnoreReason::UnknownRequest => "ignored: late or duplicate response",
+        SessionIgnoreReason::MismatchedResponse => "ignored: mismatched response",
+        SessionIgnoreReason::UnknownResource => "ignored: unknown database",
+        SessionIgnoreReason::UnknownBranch => "ignored: unknown branch",
+        SessionIgnoreReason::FinishInFlight => "ignored: phase 2 in flight",
+        SessionIgnoreReason::FinishScheduled => "ignored: phase 2 retry scheduled",
+        SessionIgnoreReason::InDoubt => "ignored: end of an in-doubt branch",
+        SessionIgnoreReason::DuplicateBranch => "ignored: duplicate branch",
+        SessionIgnoreReason::TooManyBranches => "ignored: too many branches",
+        SessionIgnoreReason::DuplicateResource => "ignored: database already attached",
+        SessionIgnoreReason::ListFailed => "ignored: listing failed",
+        SessionIgnoreReason::Undecided => "ignored: undecided",
     }
 }
 
-pub(super) fn name_of_notice(notice: &Notice) -> &'static str {
+pub(super) fn name_of_notice(notice: &SessionNotice) -> &'static str {
     match notice {
-        Notice::Lost { .. } => "noticed: a stream was lost",
-        Notice::Refused { .. } => "noticed: a session was refused",
-        Notice::ForeignCoordinator { .. } => "noticed: a foreign coordinator",
-        Notice::FinishFailed { .. } => "noticed: an outcome could not be applied",
-        Notice::LongInDoubt { .. } => "noticed: a branch waits for long",
-        Notice::Hazard { .. } => "a hazard noticed",
-        Notice::Contradiction { .. } => "noticed: a contradiction",
+        SessionNotice::Lost { .. } => "notice: stream lost",
+        SessionNotice::Rejected { .. } => "notice: session rejected",
+        SessionNotice::ForeignCoordinator { .. } => "notice: foreign coordinator",
+        SessionNotice::FinishFailed { .. } => "notice: phase 2 failed",
+        SessionNotice::LongInDoubt { .. } => "notice: branch in doubt for long",
+        SessionNotice::Hazard { .. } => "notice: heuristic hazard",
+        SessionNotice::Contradiction { .. } => "notice: contradictory outcomes",
     }
 }

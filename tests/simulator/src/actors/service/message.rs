@@ -1,48 +1,48 @@
-//! What services say to each other.
+//! Messages between services.
 
-use super::{Answered, Frame, Work};
-use synod_participant_core::arrival::CallContext;
+use super::{CallResponse, CallWork, StreamFrame};
+use synod_participant_core::call_context::CallContext;
 
-/// What services over the library say to each other.
+/// A message between services that use the participant library.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Message {
-    /// Do a piece of work under a transaction.
+pub enum ServiceMessage {
+    /// A request to perform work in a transaction.
     Request {
-        /// The caller's number for this attempt.
+        /// The caller's id for this attempt.
         number: u64,
         context: CallContext,
-        work: Work,
+        work: CallWork,
     },
-    Answer {
+    Response {
         number: u64,
-        answered: Answered,
+        response: CallResponse,
     },
-    /// The caller of an attempt waits no longer.
-    Gone {
+    /// The caller has stopped waiting for an attempt.
+    CallerGone {
         number: u64,
     },
-    /// A frame on a stream of messages.
+    /// A frame on a relay stream.
     Frame {
-        /// The stream, as its relay numbers it.
+        /// Stream id, assigned by the relay.
         stream: u64,
-        /// The frame's number in its direction, from 0.
+        /// Sequence number of the frame in its direction, starting at 0.
         number: u64,
-        frame: Frame,
+        frame: StreamFrame,
     },
-    /// The other end of a stream of messages is there.
+    /// Keep-alive on a relay stream.
     StreamAlive {
         stream: u64,
-        /// How many frames it has sent.
+        /// Number of frames that the sender has sent.
         count: u64,
-        /// Whether it is the inbox that is told.
+        /// Whether the recipient is the inbox.
         is_to_inbox: bool,
     },
-    /// A stream of messages is gone.
+    /// A relay stream has closed.
     StreamLost {
         stream: u64,
-        /// Whether it is the inbox that is told.
+        /// Whether the recipient is the inbox.
         is_to_inbox: bool,
     },
-    /// Look at the dead letters.
-    Operate,
+    /// Instructs the service to process its dead letters.
+    ProcessDeadLetters,
 }

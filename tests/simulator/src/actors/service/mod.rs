@@ -1,154 +1,157 @@
-//! A service over the library's own parts: the real session, the real decisions about transactions and branches, and
-//! the real redb store on a disk that fails. Only the library's drivers, which move data and time, are replaced here.
+//! A simulated service built from the library's own parts: the real session core, the real transaction and
+//! branch logic, and the real redb resource manager on a faulty disk. Only the library's I/O drivers are
+//! replaced.
 //!
-//! | file | plays |
+//! | file | simulates |
 //! |---|---|
-//! | `process` | `session/driver.rs`: one life of the process |
-//! | `desk` | `session/handle.rs`: what tasks ask for |
-//! | `open` | `session/open.rs`, `open.rs`: branches that stay open between calls |
-//! | `scope` | `scope.rs`, `branch.rs`, `transaction.rs` |
-//! | `store` | a store's opening, and the look at its tables |
-//! | `disks` | nothing: it counts the operations under the stores |
+//! | `process` | `session/driver.rs`: one run of the process |
+//! | `process_state` | `session/handle.rs`: requests from tasks |
+//! | `shared_branch` | `session/shared_branch.rs`, `transaction/shared_branch.rs`: branches that stay open between calls |
+//! | `scope` | `transaction/scope.rs`, `transaction/branch.rs`, `transaction/initiator.rs` |
+//! | `store` | opening a resource manager and inspecting its tables |
+//! | `disks` | nothing: it counts disk operations |
 //! | `tasks` | tokio, in virtual time |
-//! | `messages` | `outbox`, `inbox`: the relays and the inbox of the process |
-//! | `bank` | a user's code |
+//! | `messages` | `outbox`, `inbox`: the process's relays and inbox |
+//! | `bank` | application code |
 
 mod bank;
-mod desk;
 mod disks;
 mod ignored;
 mod message;
 mod messages;
-mod open;
 mod process;
+mod process_state;
 mod scope;
+mod shared_branch;
 mod store;
 mod tasks;
 
 pub(crate) use bank::{ACCOUNT_COUNT, ACCOUNTS, BALANCE, JOURNAL};
-pub use bank::{Books, Leg, LegKind, Shape, SharedBooks, Work, journal_row};
-pub use desk::Answered;
-pub use disks::Disks;
-pub use message::Message;
+pub use bank::{BankHistory, CallWork, Leg, LegKind, SharedBankHistory, TransferPlan, journal_row};
+pub use disks::ServiceDisks;
+pub use message::ServiceMessage;
 pub(crate) use messages::{APPLIED, NOTED, PUBLISHED, TOPICS};
-pub use messages::{ConsumerSetup, Frame, Handled, MessageBooks, MessageSetup, SharedMessageBooks};
-pub use store::{HEALTHY_DISK_US_MAX, StoreHabits};
+pub use messages::{
+    ConsumerSetup, HandlerInvocation, MessageHistory, MessageSetup, SharedMessageHistory, StreamFrame,
+};
+pub use process_state::CallResponse;
+pub use store::{MAX_HEALTHY_DISK_US, StoreProfile};
 
-use super::{Actor, ActorId, Scene, Speech};
+use super::{Actor, ActorContext, ActorId, ActorMessage};
 use crate::log_disk::CrashPoint;
 use crate::schedule::Micros;
-use messages::Messages;
-use process::Process;
+use messages::Messaging;
+use process::SimServiceProcess;
 use serde::{Deserialize, Serialize};
 use std::cell::Cell;
 use std::fmt;
 use std::rc::Rc;
-use store::Store;
+use store::SimStore;
 use synod::resource::ResourceManager;
 use synod_conformance::{MemoryDisk, PowerLoss};
 use synod_coordinator::log::CrashImage;
 use synod_coordinator_core::random::Random;
-use synod_participant_core::session::Queues;
+use synod_participant_core::session::SessionQueueSizes;
 use synod_proto::ids::{BranchId, ReplicaId, ResourceId, SessionId};
-use synod_proto::session::Response;
-use tasks::Clock;
+use synod_proto::session::SessionResponse;
+use tasks::VirtualClock;
 
-/// What goes wrong in a service's machine, beside the crash of its process.
+/// A fault on a service's machine, other than a process crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ServiceFault {
-    /// Power is lost at this operation of the disk, counted from now on.
+    /// Power is lost at this disk operation, counted from now.
     CrashAtOperation(u64),
-    /// Every operation of the disk fails from this one on; the process restarts, or reopens its store.
+    /// Every disk operation fails from this one on; the process restarts or reopens its database.
     FailAtOperation(u64),
-    /// The disk is full for a while.
+    /// The disk is temporarily full.
     Full,
-    /// Operations of the disk take up to this many microseconds.
+    /// Disk operations take up to this many microseconds.
     Slow(Micros),
-    /// Somebody rolls a prepared branch, picked by the number, back by hand.
-    RollBackByHand(u64),
-    /// The wall clock shows another time.
+    /// A prepared branch, selected by the number, is rolled back manually.
+    ManualRollback(u64),
+    /// The wall clock is skewed.
     WallClock(i64),
 }
 
-/// How a service is set up.
+/// Configuration of a service.
 #[derive(Clone, Debug)]
-pub struct Setup {
+pub struct ServiceSetup {
     pub replicas: Vec<ReplicaId>,
-    pub store: Option<(ResourceId, StoreHabits)>,
-    /// How many transactions it begins, and the longest pause before each.
+    pub store: Option<(ResourceId, StoreProfile)>,
+    /// Number of transactions that the service begins, and the maximum delay before each.
     pub transactions: (u64, Micros),
-    /// Everybody that may be called: the service's process and its database.
+    /// The services that can be called, with their databases.
     pub banks: Vec<(ActorId, ResourceId)>,
-    /// Determines everything else that is random.
+    /// Seed for all other randomness.
     pub seed: u64,
-    /// What checkers know of the business.
-    pub books: SharedBooks,
-    /// When its machine loses power by plan, if it does.
-    pub stop: Option<CrashPoint>,
-    /// What it has to do with messages, if anything.
+    /// Workload history for the checkers.
+    pub history: SharedBankHistory,
+    /// The planned power loss of the machine, if any.
+    pub crash_point: Option<CrashPoint>,
+    /// Messaging configuration, if any.
     pub messages: Option<MessageSetup>,
 }
 
-/// The service's own timers, above those of a process.
+/// Timer tokens of the service itself; higher than that of its process.
 const START: u64 = 2;
 const RECOVER: u64 = 3;
 
-/// How long a machine stays down after a planned power loss, or after one while its store was being opened.
+/// Downtime after a planned power loss, or after one that occurs while the database is being opened.
 const PLANNED_DOWN_US: Micros = 100_000;
 
-/// The service: a machine with a disk, and at most one process on it.
-pub struct Service {
-    setup: Setup,
+/// A simulated service: a machine with a disk and at most one process.
+pub struct SimService {
+    setup: ServiceSetup,
     random: Random,
     disk: MemoryDisk,
-    process: Option<Process>,
+    process: Option<SimServiceProcess>,
     begun_count: Rc<Cell<u64>>,
-    /// Local transactions that publish.
+    /// Number of local transactions that have published.
     published_count: Rc<Cell<u64>>,
-    is_resting: Rc<Cell<bool>>,
-    /// The disk's next failure stops the machine.
-    dies_with_disk: bool,
-    /// How the disk was last told to fail.
-    disk_fails_as: &'static str,
-    /// The next loss of power by plan.
-    stop: Option<CrashPoint>,
+    is_quiescing: Rc<Cell<bool>>,
+    /// Whether the disk's next failure crashes the machine.
+    crashes_on_disk_failure: bool,
+    /// Coverage label of the most recently injected disk fault.
+    disk_fault_label: &'static str,
+    /// The next planned power loss.
+    crash_point: Option<CrashPoint>,
     is_recovering: bool,
-    disk_us_max: Micros,
+    max_disk_us: Micros,
 }
 
-impl fmt::Debug for Service {
+impl fmt::Debug for SimService {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Service")
+        f.debug_struct("SimService")
             .field("process", &self.process)
             .finish_non_exhaustive()
     }
 }
 
-impl Service {
-    /// A service whose database, if any, is laid out and holds the bank's accounts.
-    pub fn new(setup: Setup) -> Self {
+impl SimService {
+    /// Creates a service whose database, if any, is initialized with the bank's accounts.
+    pub fn new(setup: ServiceSetup) -> Self {
         let mut random = Random::new(setup.seed);
         let disk = MemoryDisk::default();
-        if let Some((resource, habits)) = setup.store {
-            let redb = store::open(&disk, &Clock::default(), resource, habits.quick_repair)
-                .expect("a disk that works");
+        if let Some((resource, profile)) = setup.store {
+            let redb = store::open(&disk, &VirtualClock::default(), resource, profile.quick_repair)
+                .expect("the disk is healthy");
             bank::open_accounts(&redb);
             drop(redb);
-            setup.books.borrow_mut().disks.note(resource, &disk);
+            setup.history.borrow_mut().disks.note(resource, &disk);
         }
-        let disk_us_max = setup.store.map_or(1, |(_, habits)| habits.disk_us_max);
+        let max_disk_us = setup.store.map_or(1, |(_, profile)| profile.max_disk_us);
         let mut own = Self {
             begun_count: Rc::default(),
             published_count: Rc::default(),
             disk,
             process: None,
-            is_resting: Rc::default(),
-            dies_with_disk: false,
-            disk_fails_as: "a disk of a service failed",
-            stop: setup.stop,
+            is_quiescing: Rc::default(),
+            crashes_on_disk_failure: false,
+            disk_fault_label: "service disk failed",
+            crash_point: setup.crash_point,
             is_recovering: false,
-            disk_us_max,
+            max_disk_us,
             random: Random::new(random.next_u64()),
             setup,
         };
@@ -157,25 +160,25 @@ impl Service {
     }
 
     fn arm(&mut self) {
-        if let Some(stop) = self.stop {
-            self.dies_with_disk = true;
+        if let Some(stop) = self.crash_point {
+            self.crashes_on_disk_failure = true;
             self.disk.fail_from(self.disk.operation_count() + stop.after + 1);
         }
     }
 
-    /// Power is lost, by plan or as drawn. Returns whether by plan.
+    /// Loses power, with the planned crash image or else `drawn`. Returns whether the loss was planned.
     fn lose_power(&mut self, drawn: PowerLoss) -> bool {
-        (self.dies_with_disk, self.is_recovering) = (false, false);
-        let planned = self.stop.take_if(|_| self.disk.has_failed());
+        (self.crashes_on_disk_failure, self.is_recovering) = (false, false);
+        let planned = self.crash_point.take_if(|_| self.disk.has_failed());
         self.disk
             .lose_power(planned.map_or(drawn, |stop| power_loss(stop.image)));
         if let (Some(stop), Some((resource, _))) = (planned, self.setup.store) {
             self.setup
-                .books
+                .history
                 .borrow_mut()
                 .disks
-                .note_stop(resource, &self.disk);
-            self.stop = stop.again.map(|(after, image)| CrashPoint {
+                .note_crash(resource, &self.disk);
+            self.crash_point = stop.again.map(|(after, image)| CrashPoint {
                 after,
                 image,
                 again: None,
@@ -185,43 +188,43 @@ impl Service {
         planned.is_some()
     }
 
-    fn on_fault(&mut self, scene: &mut Scene<'_>, fault: ServiceFault) {
+    fn on_fault(&mut self, ctx: &mut ActorContext<'_>, fault: ServiceFault) {
         match fault {
             ServiceFault::CrashAtOperation(count) => {
-                self.dies_with_disk = true;
+                self.crashes_on_disk_failure = true;
                 self.disk.fail_from(self.disk.operation_count() + count);
             }
             ServiceFault::FailAtOperation(count) => {
-                self.disk_fails_as = "a disk of a service failed";
+                self.disk_fault_label = "service disk failed";
                 self.disk.fail_from(self.disk.operation_count() + count);
             }
             ServiceFault::Full => {
-                self.disk_fails_as = "a disk of a service was full";
+                self.disk_fault_label = "service disk full";
                 self.disk.set_capacity(Some(0));
             }
-            ServiceFault::Slow(disk_us_max) => {
-                self.disk_us_max = disk_us_max.max(1);
+            ServiceFault::Slow(max_disk_us) => {
+                self.max_disk_us = max_disk_us.max(1);
                 if let Some(process) = &self.process {
-                    process.desk.disk_us_max.set(self.disk_us_max);
+                    process.state.max_disk_us.set(self.max_disk_us);
                 }
             }
-            ServiceFault::RollBackByHand(pick) => self.roll_back_by_hand(scene, pick),
-            // The world does this, since it owns the clocks.
+            ServiceFault::ManualRollback(pick) => self.roll_back_manually(ctx, pick),
+            // The world handles this, since it owns the clocks.
             ServiceFault::WallClock(_) => {}
         }
-        self.after_turn(scene);
+        self.after_turn(ctx);
     }
 
-    /// An operator aborts a prepared branch in the store itself, behind the library's back.
-    fn roll_back_by_hand(&self, scene: &mut Scene<'_>, pick: u64) {
+    /// Aborts a prepared branch directly in the database, as an operator bypassing the library would.
+    fn roll_back_manually(&self, ctx: &mut ActorContext<'_>, pick: u64) {
         let Some(store) = self
             .process
             .as_ref()
-            .and_then(|process| process.desk.store.as_ref())
+            .and_then(|process| process.state.store.as_ref())
         else {
             return;
         };
-        let prepared: Vec<BranchId> = scene
+        let prepared: Vec<BranchId> = ctx
             .databases
             .in_doubt(store.resource)
             .into_iter()
@@ -230,23 +233,23 @@ impl Service {
         if prepared.is_empty() {
             return;
         }
-        self.count("a branch rolled back by hand");
-        let branch = prepared[crate::chance::place_of(pick, prepared.len())];
-        scene.databases.note_hand(branch);
-        let _is_done = tasks::at_once(store.redb.abort(&branch));
+        self.count("branch rolled back manually");
+        let branch = prepared[crate::rng::index_of(pick, prepared.len())];
+        ctx.databases.note_manual_rollback(branch);
+        let _is_done = tasks::poll_ready(store.redb.abort(&branch));
         store.touch(branch, None);
     }
 
     fn count(&self, what: &'static str) {
-        self.setup.books.borrow_mut().count(what);
+        self.setup.history.borrow_mut().count(what);
     }
 
-    fn crash(&mut self, scene: &mut Scene<'_>) {
+    fn crash(&mut self, ctx: &mut ActorContext<'_>) {
         let Some(process) = self.process.take() else {
             return;
         };
         if let Some((resource, _)) = self.setup.store {
-            self.setup.books.borrow_mut().stores.remove(&resource);
+            self.setup.history.borrow_mut().stores.remove(&resource);
         }
         let seed = self.random.next_u64();
         let power_loss = match seed % 4 {
@@ -255,10 +258,10 @@ impl Service {
             2 => PowerLoss::Subset(seed),
             _ => PowerLoss::Torn(seed),
         };
-        if let Some(messages) = &process.desk.messages {
-            messages.count_end();
+        if let Some(messages) = &process.state.messages {
+            messages.count_interrupted();
         }
-        // First the power, then the process: what its end would write does not arrive.
+        // Cut the power before dropping the process, so that its shutdown writes are lost.
         let is_planned = self.lose_power(power_loss);
         drop(process);
         let pause = match self.random.between(0, 3) {
@@ -266,116 +269,116 @@ impl Service {
             0 => 1,
             _ => self.random.between(1_000, 2_000_000),
         };
-        scene.wake_after(pause, START);
+        ctx.wake_after(pause, START);
     }
 
-    fn start(&mut self, scene: &mut Scene<'_>) {
+    fn start(&mut self, ctx: &mut ActorContext<'_>) {
         if self.process.is_some() {
             return;
         }
-        let clock = Clock::default();
-        clock.set(scene.now, scene.wall);
+        let clock = VirtualClock::default();
+        clock.set(ctx.now, ctx.wall);
         let store = match self.setup.store {
             None => None,
-            Some((resource, habits)) => {
-                match store::open(&self.disk, &clock, resource, habits.quick_repair) {
+            Some((resource, profile)) => {
+                match store::open(&self.disk, &clock, resource, profile.quick_repair) {
                     Ok(redb) => {
                         self.setup
-                            .books
+                            .history
                             .borrow_mut()
                             .disks
                             .note_opened(resource, &self.disk);
                         self.setup
-                            .books
+                            .history
                             .borrow_mut()
                             .stores
                             .insert(resource, redb.clone());
-                        let store = Store::new(redb, resource, habits, &self.is_resting);
-                        if !scene.databases.in_doubt(resource).is_empty() {
-                            self.count("a start with prepared branches");
+                        let store = SimStore::new(redb, resource, profile, &self.is_quiescing);
+                        if !ctx.databases.in_doubt(resource).is_empty() {
+                            self.count("restart with prepared branches");
                         }
-                        store.look_at_all(scene.databases);
+                        store.inspect_all(ctx.databases);
                         Some(store)
                     }
                     Err(_) if self.disk.has_failed() => {
-                        // A second crash, during the recovery from the first.
-                        self.count("a crash during the opening of a store");
+                        // A second crash, during recovery from the first.
+                        self.count("crash while opening a database");
                         let drawn = PowerLoss::Torn(self.random.next_u64());
                         self.lose_power(drawn);
-                        return scene.wake_after(PLANNED_DOWN_US, START);
+                        return ctx.wake_after(PLANNED_DOWN_US, START);
                     }
                     Err(error) => {
-                        let text = format!("service {}: its store does not open: {error}", scene.own.0);
-                        return scene.databases.note_violation(text);
+                        let text = format!("service {}: cannot open its database: {error}", ctx.own.0);
+                        return ctx.databases.note_violation(text);
                     }
                 }
             }
         };
         let messages = self.setup.messages.as_ref().zip(self.setup.store);
         let messages = messages.map(|(setup, (resource, _))| {
-            Messages::new(setup, resource, &self.published_count, &self.is_resting)
+            Messaging::new(setup, resource, &self.published_count, &self.is_quiescing)
         });
-        let process = Process::new(scene, &self.setup, clock, store, messages);
-        process.desk.disk_us_max.set(self.disk_us_max);
-        if let Some(messages) = &process.desk.messages {
-            messages.begin(&process.desk);
+        let process = SimServiceProcess::new(ctx, &self.setup, clock, store, messages);
+        process.state.max_disk_us.set(self.max_disk_us);
+        if let Some(messages) = &process.state.messages {
+            messages.begin(&process.state);
         }
         self.process = Some(process);
         bank::begin(self);
-        self.turn(scene);
+        self.turn(ctx);
     }
 
-    fn turn(&mut self, scene: &mut Scene<'_>) {
+    fn turn(&mut self, ctx: &mut ActorContext<'_>) {
         if let Some(process) = &mut self.process {
-            process.turn(scene);
+            process.turn(ctx);
         }
-        self.after_turn(scene);
+        self.after_turn(ctx);
     }
 
-    fn after_turn(&mut self, scene: &mut Scene<'_>) {
+    fn after_turn(&mut self, ctx: &mut ActorContext<'_>) {
         let Some(process) = &mut self.process else { return };
         process
             .violations
             .drain(..)
-            .for_each(|text| scene.databases.note_violation(text));
-        if let Some(store) = &process.desk.store {
-            store.look(scene.databases);
+            .for_each(|text| ctx.databases.note_violation(text));
+        if let Some(store) = &process.state.store {
+            store.inspect_touched(ctx.databases);
         }
-        if let Some(messages) = &process.desk.messages {
-            messages.look(scene.databases);
+        if let Some(messages) = &process.state.messages {
+            messages.check(ctx.databases);
         }
         if self.disk.has_failed() && !self.is_recovering {
-            if self.dies_with_disk {
-                self.count("power lost in the middle of a write");
-                return self.crash(scene);
+            if self.crashes_on_disk_failure {
+                self.count("power lost during a write");
+                return self.crash(ctx);
             }
             self.is_recovering = true;
-            self.count(self.disk_fails_as);
+            self.count(self.disk_fault_label);
             let pause = self.random.between(1_000, 1_000_000);
-            scene.wake_after(pause, RECOVER);
+            ctx.wake_after(pause, RECOVER);
         }
     }
 
-    /// After the disk failed: the store is opened again, by the process (F4) or by its next life.
-    fn recover(&mut self, scene: &mut Scene<'_>) {
+    /// Reopens the database after a disk failure, either in the same process (F4) or after a restart.
+    fn recover(&mut self, ctx: &mut ActorContext<'_>) {
         let Some(process) = self.process.as_ref().filter(|_| self.is_recovering) else {
             return;
         };
         if self.random.between(0, 1) == 0 {
-            return self.crash(scene);
+            return self.crash(ctx);
         }
-        self.disk.mend();
+        self.disk.repair();
         self.is_recovering = false;
-        if let Some(store) = &process.desk.store {
-            self.count("a store opened again by its process");
-            match tasks::at_once(store.redb.reopen()) {
-                Ok(()) => store.look_at_all(scene.databases),
-                Err(error) => scene
+        if let Some(store) = &process.state.store {
+            self.count("database reopened without a restart");
+            match tasks::poll_ready(store.redb.reopen()) {
+                Ok(()) => store.inspect_all(ctx.databases),
+                Err(error) => ctx
                     .databases
-                    .note_violation(format!("a store does not open again: {error}")),
+                    .note_violation(format!("cannot reopen a database: {error}")),
             }
         }
-        self.turn(scene);
+        self.turn(ctx);
     }
 }
 
@@ -388,100 +391,100 @@ fn power_loss(image: CrashImage) -> PowerLoss {
     }
 }
 
-impl Actor for Service {
-    fn on_start(&mut self, scene: &mut Scene<'_>) {
+impl Actor for SimService {
+    fn on_start(&mut self, ctx: &mut ActorContext<'_>) {
         if self.process.is_some() {
-            self.crash(scene);
+            self.crash(ctx);
         } else {
-            scene.wake_after(1, START);
+            ctx.wake_after(1, START);
         }
     }
 
-    fn on_response(&mut self, scene: &mut Scene<'_>, session: SessionId, response: Response) {
+    fn on_response(&mut self, ctx: &mut ActorContext<'_>, session: SessionId, response: SessionResponse) {
         if let Some(process) = &mut self.process {
             process.on_response(session, response);
         }
-        self.turn(scene);
+        self.turn(ctx);
     }
 
-    fn on_session_lost(&mut self, scene: &mut Scene<'_>, session: SessionId) {
+    fn on_session_lost(&mut self, ctx: &mut ActorContext<'_>, session: SessionId) {
         if let Some(process) = &mut self.process {
             process.on_session_lost(session);
         }
-        self.turn(scene);
+        self.turn(ctx);
     }
 
-    fn on_speech(&mut self, scene: &mut Scene<'_>, from: ActorId, speech: Speech) {
-        let (Speech::Service(message), Some(process)) = (speech, &mut self.process) else {
+    fn on_message(&mut self, ctx: &mut ActorContext<'_>, from: ActorId, actor_message: ActorMessage) {
+        let (ActorMessage::Service(message), Some(process)) = (actor_message, &mut self.process) else {
             return;
         };
         match *message {
-            Message::Request {
+            ServiceMessage::Request {
                 number,
                 context,
                 work,
             } => bank::serve(process, from, number, &context, work),
-            Message::Answer { number, answered } => process.on_answer(number, answered),
-            Message::Gone { number } => process.desk.on_caller_gone(from, number),
+            ServiceMessage::Response { number, response } => process.on_call_response(number, response),
+            ServiceMessage::CallerGone { number } => process.state.on_caller_gone(from, number),
             message => {
-                if let Some(messages) = &process.desk.messages {
-                    messages.on_message(&process.desk, from, message);
+                if let Some(messages) = &process.state.messages {
+                    messages.on_message(&process.state, from, message);
                 }
             }
         }
-        self.turn(scene);
+        self.turn(ctx);
     }
 
-    fn on_wake(&mut self, scene: &mut Scene<'_>, token: u64) {
+    fn on_wake(&mut self, ctx: &mut ActorContext<'_>, token: u64) {
         match token {
-            START => return self.start(scene),
-            RECOVER => return self.recover(scene),
+            START => return self.start(ctx),
+            RECOVER => return self.recover(ctx),
             _ => {}
         }
         if let Some(process) = &mut self.process {
-            process.on_wake(scene, token);
+            process.on_wake(ctx, token);
         }
-        self.turn(scene);
+        self.turn(ctx);
     }
 
-    fn on_service_fault(&mut self, scene: &mut Scene<'_>, fault: ServiceFault) {
-        self.on_fault(scene, fault);
+    fn on_service_fault(&mut self, ctx: &mut ActorContext<'_>, fault: ServiceFault) {
+        self.on_fault(ctx, fault);
     }
 
-    fn on_rest(&mut self) {
-        self.is_resting.set(true);
-        self.dies_with_disk = false;
-        self.disk_us_max = self.setup.store.map_or(1, |(_, habits)| habits.disk_us_max);
+    fn on_quiesce(&mut self) {
+        self.is_quiescing.set(true);
+        self.crashes_on_disk_failure = false;
+        self.max_disk_us = self.setup.store.map_or(1, |(_, profile)| profile.max_disk_us);
         if let Some(process) = &self.process {
-            process.desk.disk_us_max.set(self.disk_us_max);
+            process.state.max_disk_us.set(self.max_disk_us);
         }
-        // A disk that has failed is mended later, in `recover`, where the process hears of it.
+        // A failed disk is repaired later, in `recover`, where the process is notified.
         if !self.disk.has_failed() {
-            self.disk.mend();
+            self.disk.repair();
         }
     }
 
-    fn on_called_upon(&mut self, scene: &mut Scene<'_>) {
-        bank::begin_in_peace(self);
-        self.turn(scene);
+    fn on_probe(&mut self, ctx: &mut ActorContext<'_>) {
+        bank::begin_probe(self);
+        self.turn(ctx);
     }
 
-    fn session_queues(&self) -> Option<(Queues, Queues)> {
-        let core = self.process.as_ref()?.desk.core.borrow();
-        Some((core.queues(), core.queues_max()))
+    fn session_queues(&self) -> Option<(SessionQueueSizes, SessionQueueSizes)> {
+        let core = self.process.as_ref()?.state.core.borrow();
+        Some((core.queue_sizes(), core.queue_limits()))
     }
 
     fn unfinished(&self) -> Option<&'static str> {
         let Some(process) = &self.process else {
             return Some("to start");
         };
-        if !process.desk.is_at_rest() {
+        if !process.state.is_quiescent() {
             return Some("transactions or branches");
         }
-        if !self.is_resting.get() && self.begun_count.get() < self.setup.transactions.0 {
+        if !self.is_quiescing.get() && self.begun_count.get() < self.setup.transactions.0 {
             return Some("transactions to begin");
         }
-        let messages = process.desk.messages.as_ref();
-        messages.and_then(|messages| messages.unfinished(&process.desk))
+        let messages = process.state.messages.as_ref();
+        messages.and_then(|messages| messages.unfinished(&process.state))
     }
 }

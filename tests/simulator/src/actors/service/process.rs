@@ -1,43 +1,45 @@
-//! One life of a service process: the real session core, driven by the world. This module only moves data and time; the
-//! cores decide what to do with them.
+//! One run of a service process: the real session core, driven by the world. This module only moves data and
+//! time; the cores make all decisions.
 
-use super::desk::{Answered, Desk, Outgoing};
 use super::ignored::{name_of_ignored, name_of_notice};
-use super::messages::Messages;
-use super::store::Store;
-use super::tasks::{Clock, Tasks};
+use super::messages::Messaging;
+use super::process_state::{CallResponse, ProcessState, TaskActions};
+use super::store::SimStore;
+use super::tasks::{SimExecutor, VirtualClock};
 use crate::actors::databases::proof_of;
-use crate::actors::{ActorId, Scene, Speech};
+use crate::actors::{ActorContext, ActorId, ActorMessage};
 use crate::schedule::Micros;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
-use synod::resource::{Effect as StoreEffect, ResourceManager};
-use synod_participant_core::session::{Config, ConnectionId, Effect, Input, Notice, Session};
+use synod::resource::{FinishResult, ResourceManager};
+use synod_participant_core::session::{
+    ConnectionId, Session, SessionConfig, SessionEffect, SessionInput, SessionNotice,
+};
 use synod_participant_core::{Now, Timestamp};
 use synod_proto::database::{Database, DatabaseName};
 use synod_proto::ids::{BranchId, Gtid, ReplicaId, ResourceId, SessionId};
-use synod_proto::session::{Outcome, Refusal, Response};
+use synod_proto::session::{Outcome, Rejection, SessionResponse};
 
-/// More turns of the loop than this, without time passing, are an endless loop.
-const ROUNDS_MAX: usize = 10_000;
+/// More loop iterations than this without time advancing indicate an infinite loop.
+const MAX_ROUNDS: usize = 10_000;
 
-/// More tasks than a service of this size can have: something is not ended.
-const TASK_COUNT_MAX: usize = 2_000;
+/// More tasks than a service of this size can legitimately have; exceeding it indicates a leak.
+const MAX_TASKS: usize = 2_000;
 
-/// The process's own timer.
+/// Timer token of the process.
 pub(super) const WAKE: u64 = 1;
-/// Timers with higher tokens say that a stream is open.
+/// Timers with tokens from this value on signal that a stream has opened.
 const OPENED_FLOOR: u64 = 1 << 32;
 
 #[derive(Debug)]
-pub(super) struct Process {
-    pub(super) desk: Rc<Desk>,
-    tasks: Tasks,
+pub(super) struct SimServiceProcess {
+    pub(super) state: Rc<ProcessState>,
+    tasks: SimExecutor,
     stream: Option<(ConnectionId, SessionId)>,
     is_ready: bool,
     wake_at: Option<Micros>,
-    /// What must not happen in any run.
+    /// Invariant violations.
     pub(super) violations: Vec<String>,
 }
 
@@ -50,31 +52,33 @@ fn replica(address: &str) -> Option<ReplicaId> {
     number.parse().ok().map(ReplicaId)
 }
 
-impl Process {
+impl SimServiceProcess {
     pub(super) fn new(
-        scene: &mut Scene<'_>,
-        setup: &super::Setup,
-        clock: Clock,
-        store: Option<Store>,
-        messages: Option<Rc<Messages>>,
+        ctx: &mut ActorContext<'_>,
+        setup: &super::ServiceSetup,
+        clock: VirtualClock,
+        store: Option<SimStore>,
+        messages: Option<Rc<Messaging>>,
     ) -> Self {
-        clock.set(scene.now, scene.wall);
-        let config = Config {
-            // Shorter than in most services, so that they pass within a run.
+        clock.set(ctx.now, ctx.wall);
+        let config = SessionConfig {
+            // Shorter than typical settings, so that they expire within a run.
             list_interval: Duration::from_secs(2),
-            unknown_patience: Duration::from_secs(5),
-            inquire_backoff_max: Duration::from_secs(5),
-            finish_backoff_max: Duration::from_secs(3),
-            // So few that a run reaches these limits.
-            question_count_max: 64,
-            settled_count_max: 16,
-            ..Config::new(setup.replicas.iter().map(|one| address(*one)).collect())
+            hazard_timeout: Duration::from_secs(5),
+            max_inquire_backoff: Duration::from_secs(5),
+            max_finish_backoff: Duration::from_secs(3),
+            // Low enough for a run to reach these limits.
+            max_pending_requests: 64,
+            max_decided_gtids: 16,
+            ..SessionConfig::new(setup.replicas.iter().map(|one| address(*one)).collect())
         };
-        let session = Session::new(config, scene.random.next_u64());
-        let seed = scene.random.next_u64();
+        let session = Session::new(config, ctx.random.next_u64());
+        let seed = ctx.random.next_u64();
         Self {
-            desk: Rc::new(Desk::new(scene.own, clock, session, store, messages, setup, seed)),
-            tasks: Tasks::default(),
+            state: Rc::new(ProcessState::new(
+                ctx.own, clock, session, store, messages, setup, seed,
+            )),
+            tasks: SimExecutor::default(),
             stream: None,
             is_ready: false,
             wake_at: None,
@@ -82,24 +86,24 @@ impl Process {
         }
     }
 
-    /// Whether business may be done.
-    pub(super) fn is_open(&self) -> bool {
-        let desk = &self.desk;
-        desk.lineage.get().is_some() && (desk.store.is_none() || desk.is_attached.get())
+    /// Returns whether the process is ready to serve calls.
+    pub(super) fn is_serving(&self) -> bool {
+        let state = &self.state;
+        state.cluster_id.get().is_some() && (state.store.is_none() || state.is_attached.get())
     }
 
-    pub(super) fn on_response(&mut self, session: SessionId, response: Response) {
+    pub(super) fn on_response(&mut self, session: SessionId, response: SessionResponse) {
         let Some((connection, _)) = self.stream.filter(|(_, current)| *current == session) else {
             return;
         };
         let leader = match &response {
-            Response::Refused {
-                refusal: Refusal::NotLeader { leader },
+            SessionResponse::Rejected {
+                rejection: Rejection::NotLeader { leader },
                 ..
             } => leader.map(address),
             _ => None,
         };
-        self.desk.input(Input::Received {
+        self.state.input(SessionInput::Received {
             connection,
             response,
             leader,
@@ -109,119 +113,122 @@ impl Process {
     pub(super) fn on_session_lost(&mut self, session: SessionId) {
         if let Some((connection, _)) = self.stream.take_if(|(_, current)| *current == session) {
             let reason = "the stream broke".to_string();
-            self.desk.input(Input::Lost { connection, reason });
+            self.state.input(SessionInput::Lost { connection, reason });
         }
     }
 
-    pub(super) fn on_answer(&self, number: u64, answered: Answered) {
-        self.desk.on_answer(number, answered);
+    pub(super) fn on_call_response(&self, number: u64, response: CallResponse) {
+        self.state.on_call_response(number, response);
     }
 
-    pub(super) fn on_wake(&mut self, scene: &Scene<'_>, token: u64) {
+    pub(super) fn on_wake(&mut self, ctx: &ActorContext<'_>, token: u64) {
         if token == WAKE {
-            self.wake_at = self.wake_at.filter(|at| *at > scene.now);
+            self.wake_at = self.wake_at.filter(|at| *at > ctx.now);
         } else if let Some((connection, _)) = self.stream
             && token == OPENED_FLOOR + connection.0
         {
-            self.desk.input(Input::Opened { connection });
+            self.state.input(SessionInput::Opened { connection });
         }
     }
 
-    /// Does everything that can be done now.
-    pub(super) fn turn(&mut self, scene: &mut Scene<'_>) {
-        self.desk.clock.set(scene.now, scene.wall);
+    /// Makes all progress that is possible now.
+    pub(super) fn turn(&mut self, ctx: &mut ActorContext<'_>) {
+        self.state.clock.set(ctx.now, ctx.wall);
         let now = Now {
-            monotonic: Timestamp(scene.now),
-            wall: scene.wall,
+            monotonic: Timestamp(ctx.now),
+            wall: ctx.wall,
         };
         for round in 0.. {
-            assert!(round < ROUNDS_MAX, "a service never comes to rest");
-            let mut has_run = self.tasks.poll() | self.desk.opens.on_time(&self.desk);
-            if let Some(messages) = &self.desk.messages {
-                messages.pump(&self.desk);
+            assert!(round < MAX_ROUNDS, "a service is stuck in an infinite loop");
+            let mut has_run = self.tasks.poll() | self.state.shared_branches.on_time(&self.state);
+            if let Some(messages) = &self.state.messages {
+                messages.pump(&self.state);
             }
-            let Outgoing {
+            let TaskActions {
                 inputs,
-                says,
+                messages_to_send,
                 spawned,
-            } = self.desk.take_outgoing();
+            } = self.state.take_outgoing();
             has_run |= !inputs.is_empty() || !spawned.is_empty();
-            says.into_iter().for_each(|(to, speech)| scene.say(to, speech));
+            messages_to_send
+                .into_iter()
+                .for_each(|(to, actor_message)| ctx.send(to, actor_message));
             spawned.into_iter().for_each(|task| self.tasks.spawn(task));
             let mut effects = Vec::new();
             for input in inputs {
-                effects.extend(self.desk.core.borrow_mut().step(now, input));
+                effects.extend(self.state.core.borrow_mut().step(now, input));
             }
-            let is_due = |desk: &Desk| {
-                desk.core
+            let is_due = |state: &ProcessState| {
+                state
+                    .core
                     .borrow()
                     .next_timeout()
                     .is_some_and(|at| at <= now.monotonic)
             };
-            if is_due(&self.desk) {
-                effects.extend(self.desk.core.borrow_mut().step(now, Input::Tick));
+            if is_due(&self.state) {
+                effects.extend(self.state.core.borrow_mut().step(now, SessionInput::Tick));
                 has_run = true;
             }
             for effect in effects {
-                self.apply(scene, effect);
+                self.apply(ctx, effect);
             }
             if !has_run {
                 break;
             }
         }
-        if self.tasks.len() > TASK_COUNT_MAX {
+        if self.tasks.len() > MAX_TASKS {
             self.violations
-                .push(format!("{} tasks wait in one service", self.tasks.len()));
+                .push(format!("{} tasks are pending in one service", self.tasks.len()));
         }
-        self.arrange_wake(scene);
+        self.schedule_wake(ctx);
     }
 
-    fn arrange_wake(&mut self, scene: &mut Scene<'_>) {
-        let core = self.desk.core.borrow().next_timeout().map(|at| at.0);
-        let open = self.desk.opens.next_timeout();
+    fn schedule_wake(&mut self, ctx: &mut ActorContext<'_>) {
+        let core = self.state.core.borrow().next_timeout().map(|at| at.0);
+        let shared_timeout = self.state.shared_branches.next_timeout();
         let next = core
             .into_iter()
-            .chain(open)
+            .chain(shared_timeout)
             .chain(
-                self.desk
+                self.state
                     .messages
                     .iter()
                     .filter_map(|messages| messages.next_timeout()),
             )
-            .chain(self.desk.clock.next_wake())
+            .chain(self.state.clock.next_wake())
             .min();
         if let Some(next) = next
             && self.wake_at.is_none_or(|at| next < at)
         {
             self.wake_at = Some(next);
-            scene.wake_after(next.saturating_sub(scene.now), WAKE);
+            ctx.wake_after(next.saturating_sub(ctx.now), WAKE);
         }
     }
 
-    fn apply(&mut self, scene: &mut Scene<'_>, effect: Effect) {
+    fn apply(&mut self, ctx: &mut ActorContext<'_>, effect: SessionEffect) {
         match effect {
-            Effect::Connect { connection, address } => {
-                self.disconnect(scene);
+            SessionEffect::Connect { connection, address } => {
+                self.disconnect(ctx);
                 let Some(replica) = replica(&address) else {
                     self.violations.push(format!("no such address: {address}"));
                     return;
                 };
-                self.stream = Some((connection, scene.open_stream(replica)));
-                let delay = scene.random.between(200, 2_000);
-                scene.wake_after(delay, OPENED_FLOOR + connection.0);
+                self.stream = Some((connection, ctx.open_stream(replica)));
+                let delay = ctx.random.between(200, 2_000);
+                ctx.wake_after(delay, OPENED_FLOOR + connection.0);
             }
-            Effect::Disconnect { connection } => {
+            SessionEffect::Disconnect { connection } => {
                 if self.stream.is_some_and(|(current, _)| current == connection) {
-                    self.disconnect(scene);
+                    self.disconnect(ctx);
                 }
             }
-            Effect::Send(request) => {
+            SessionEffect::Send(request) => {
                 if let Some((_, session)) = self.stream {
-                    scene.ask(session, request);
+                    ctx.send_request(session, request);
                 }
             }
-            Effect::Reply { ticket, reply } => self.desk.on_reply(ticket, reply),
-            Effect::Finish {
+            SessionEffect::Reply { ticket, reply } => self.state.on_reply(ticket, reply),
+            SessionEffect::Finish {
                 branch,
                 resource,
                 outcome,
@@ -230,167 +237,169 @@ impl Process {
                 let voted = proof_of(branch.execution);
                 if outcome == Outcome::Committed && proof != voted {
                     self.violations.push(format!(
-                        "branch {branch} voted with proof {voted}, and commits with {proof}"
+                        "branch {branch} voted with proof {voted}, but commits with {proof}"
                     ));
                 }
                 self.tasks
-                    .spawn(Box::pin(finish(self.desk.clone(), branch, resource, outcome)));
+                    .spawn(Box::pin(finish(self.state.clone(), branch, resource, outcome)));
             }
-            Effect::Cancel { branch } => {
-                self.desk.count("work cancelled by a decision");
-                self.desk.cancel(branch);
+            SessionEffect::Cancel { branch } => {
+                self.state.count("work cancelled by a decision");
+                self.state.cancel(branch);
             }
-            Effect::List { resource } => self.tasks.spawn(Box::pin(list(self.desk.clone(), resource))),
-            Effect::Forget { resource, watermark } => {
-                let desk = self.desk.clone();
+            SessionEffect::List { resource } => {
+                self.tasks.spawn(Box::pin(list(self.state.clone(), resource)));
+            }
+            SessionEffect::Forget { resource, watermark } => {
+                let state = self.state.clone();
                 self.tasks.spawn(Box::pin(async move {
-                    if let Some(store) = desk.store.as_ref().filter(|store| store.resource == resource) {
-                        // After a failure, the coordinator tells the watermark again.
+                    if let Some(store) = state.store.as_ref().filter(|store| store.resource == resource) {
+                        // After a failure, the coordinator resends the watermark.
                         let _is_done = store.redb.forget(&watermark).await;
                     }
                 }));
             }
-            Effect::Prove {
+            SessionEffect::Prove {
                 resource,
-                question,
+                query_id,
                 gtids,
             } => self
                 .tasks
-                .spawn(Box::pin(prove(self.desk.clone(), resource, question, gtids))),
-            Effect::NoteRestore {
+                .spawn(Box::pin(prove(self.state.clone(), resource, query_id, gtids))),
+            SessionEffect::RecordRestore {
                 resource,
                 restore_count,
             } => {
-                let desk = self.desk.clone();
+                let state = self.state.clone();
                 self.tasks.spawn(Box::pin(async move {
-                    // After a failure the session asks again.
-                    if let Some(store) = desk.store.as_ref().filter(|store| store.resource == resource)
-                        && let Ok(restore_count) = store.redb.note_restore(restore_count).await
+                    // After a failure, the session retries.
+                    if let Some(store) = state.store.as_ref().filter(|store| store.resource == resource)
+                        && let Ok(restore_count) = store.redb.record_restore_count(restore_count).await
                     {
-                        desk.input(Input::RestoreNoted {
+                        state.input(SessionInput::RestoreRecorded {
                             resource,
                             restore_count,
                         });
                     }
                 }));
             }
-            Effect::Ready(lineage) => {
-                self.desk.lineage.set(Some(lineage));
-                if !std::mem::replace(&mut self.is_ready, true) && self.desk.store.is_some() {
-                    self.tasks.spawn(Box::pin(attach(self.desk.clone())));
+            SessionEffect::Ready(cluster_id) => {
+                self.state.cluster_id.set(Some(cluster_id));
+                if !std::mem::replace(&mut self.is_ready, true) && self.state.store.is_some() {
+                    self.tasks.spawn(Box::pin(attach(self.state.clone())));
                 }
             }
-            Effect::Attached { .. } => self.desk.is_attached.set(true),
-            Effect::Prepare {
+            SessionEffect::Attached { .. } => self.state.is_attached.set(true),
+            SessionEffect::Prepare {
                 branch,
                 resource,
                 token,
                 call_count,
             } => self
-                .desk
-                .opens
-                .prepare(&self.desk, branch, resource, (token, call_count)),
-            Effect::Notice(notice) => {
-                self.desk.count(name_of_notice(&notice));
-                if let Notice::Contradiction { branch, first, .. } = notice {
+                .state
+                .shared_branches
+                .prepare(&self.state, branch, resource, (token, call_count)),
+            SessionEffect::Notice(notice) => {
+                self.state.count(name_of_notice(&notice));
+                if let SessionNotice::Contradiction { branch, first, .. } = notice {
                     self.violations.push(format!(
-                        "branch {branch} was told {first} first, and then the other"
+                        "branch {branch} first received {first} and then the opposite outcome"
                     ));
                 }
             }
-            Effect::Ignored(reason) => self.desk.count(name_of_ignored(reason)),
-            Effect::AttachmentRefused { .. } => self.desk.count("a database was refused"),
+            SessionEffect::Ignored(reason) => self.state.count(name_of_ignored(reason)),
+            SessionEffect::AttachmentRejected { .. } => self.state.count("database rejected"),
         }
     }
 
-    fn disconnect(&mut self, scene: &mut Scene<'_>) {
+    fn disconnect(&mut self, ctx: &mut ActorContext<'_>) {
         if let Some((_, session)) = self.stream.take() {
-            scene.close(session);
+            ctx.close(session);
         }
     }
 }
 
-/// As `Participant::attach` does: binds the database, then attaches it (T11).
-async fn attach(desk: Rc<Desk>) {
-    let (Some(store), Some(lineage)) = (&desk.store, desk.lineage.get()) else {
+/// Binds the database and then attaches it, as `Participant::attach` does (T11).
+async fn attach(state: Rc<ProcessState>) {
+    let (Some(store), Some(cluster_id)) = (&state.store, state.cluster_id.get()) else {
         return;
     };
-    while store.redb.identity(Some(lineage)).await.is_err() {
-        desk.clock.sleep(200_000).await;
+    while store.redb.identity(Some(cluster_id)).await.is_err() {
+        state.clock.sleep(200_000).await;
     }
     let restore_count = loop {
-        match store.redb.note_restore(0).await {
+        match store.redb.record_restore_count(0).await {
             Ok(restore_count) => break restore_count,
-            Err(_) => desk.clock.sleep(200_000).await,
+            Err(_) => state.clock.sleep(200_000).await,
         }
     };
     let resource = Database {
         id: store.resource,
         name: DatabaseName::new("books"),
     };
-    desk.input(Input::Attach {
+    state.input(SessionInput::Attach {
         resource,
         restore_count,
     });
 }
 
-async fn prove(desk: Rc<Desk>, resource: ResourceId, question: u64, gtids: Vec<Gtid>) {
-    if let Some(store) = desk.store.as_ref().filter(|store| store.resource == resource)
+async fn prove(state: Rc<ProcessState>, resource: ResourceId, query_id: u64, gtids: Vec<Gtid>) {
+    if let Some(store) = state.store.as_ref().filter(|store| store.resource == resource)
         && let Ok(branches) = store.redb.committed(&gtids).await
     {
-        desk.input(Input::Proved {
+        state.input(SessionInput::Proved {
             resource,
-            question,
+            query_id,
             branches,
         });
     }
 }
 
-async fn finish(desk: Rc<Desk>, branch: BranchId, resource: ResourceId, outcome: Outcome) {
-    let finished = match desk.store.as_ref().filter(|store| store.resource == resource) {
+async fn finish(state: Rc<ProcessState>, branch: BranchId, resource: ResourceId, outcome: Outcome) {
+    let finished = match state.store.as_ref().filter(|store| store.resource == resource) {
         None => Err(format!("the database {resource} is not attached")),
-        Some(store) if store.is_veiled(&desk, branch) => {
-            desk.count("a store that does not show a branch it holds");
-            Ok(StoreEffect::Unknown(
-                "the session that prepared it still lives".to_string(),
+        Some(store) if store.is_hidden(&state, branch) => {
+            state.count("prepared branch reported as unknown");
+            Ok(FinishResult::Unknown(
+                "the connection that prepared it is still open".to_string(),
             ))
         }
         Some(store) => {
-            desk.work_on_disk().await;
+            state.disk_latency().await;
             let effect = match outcome {
                 Outcome::Committed => store.redb.commit(&branch, 0).await,
                 Outcome::Aborted => store.redb.abort(&branch).await,
             };
             store.touch(branch, None);
-            desk.work_on_disk().await;
+            state.disk_latency().await;
             match &effect {
-                Ok(StoreEffect::Applied) => {}
-                Ok(StoreEffect::AlreadyApplied) => desk.count("an outcome applied before"),
-                Ok(StoreEffect::Unknown { .. }) => desk.count("a branch unknown to its store"),
-                Err(_) => desk.count("an outcome that could not be applied at first"),
+                Ok(FinishResult::Applied) => {}
+                Ok(FinishResult::AlreadyApplied) => state.count("outcome already applied"),
+                Ok(FinishResult::Unknown { .. }) => state.count("branch unknown to its database"),
+                Err(_) => state.count("phase 2 attempt failed"),
             }
             effect.map_err(|error| error.to_string())
         }
     };
-    desk.input(Input::Finished {
+    state.input(SessionInput::Finished {
         branch,
         outcome,
         finished,
     });
 }
 
-async fn list(desk: Rc<Desk>, resource: ResourceId) {
-    let branches = match desk.store.as_ref().filter(|store| store.resource == resource) {
+async fn list(state: Rc<ProcessState>, resource: ResourceId) {
+    let branches = match state.store.as_ref().filter(|store| store.resource == resource) {
         None => None,
         Some(store) => store.in_doubt().await.ok(),
     };
-    desk.input(Input::Listed { resource, branches });
+    state.input(SessionInput::Listed { resource, branches });
 }
 
-/// The tasks that wait for answers, by the number of the call.
-pub(super) type Waiting = BTreeMap<u64, futures::channel::mpsc::UnboundedSender<Answered>>;
+/// Response channels of the pending calls, by attempt id.
+pub(super) type PendingCalls = BTreeMap<u64, futures::channel::mpsc::UnboundedSender<CallResponse>>;
 
-/// Something that one service says to another.
-pub(super) fn to_service(to: ActorId, message: super::Message) -> (ActorId, Speech) {
-    (to, Speech::Service(Box::new(message)))
+/// Wraps a message to another service.
+pub(super) fn to_service(to: ActorId, message: super::ServiceMessage) -> (ActorId, ActorMessage) {
+    (to, ActorMessage::Service(Box::new(message)))
 }

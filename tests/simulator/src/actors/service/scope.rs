@@ -1,8 +1,8 @@
-//! One service's part of one transaction, with the real ledger: calls, branches, commit. Plays `scope.rs`, `branch.rs`
-//! and `transaction.rs` of the library.
+//! One service's part of a transaction (calls, branches and commit), on top of the real vote tracking.
+//! Simulates the library's `scope.rs`, `branch.rs` and `transaction.rs`.
 
-use super::desk::{Answered, Desk};
-use super::{Message, Work};
+use super::process_state::{CallResponse, ProcessState};
+use super::{CallWork, ServiceMessage};
 use crate::actors::ActorId;
 use crate::schedule::Micros;
 use futures::channel::mpsc;
@@ -12,59 +12,74 @@ use std::cell::{Cell, RefCell};
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
-use synod::resource::{BranchContext, Prepared, ResourceManager};
+use synod::resource::{BranchContext, PrepareResult, ResourceManager};
 use synod::stores::redb::RedbTransaction;
 use synod_coordinator_core::random::Random;
-use synod_participant_core::arrival::CallContext;
-use synod_participant_core::branch::{Caller, GivenUp, Voted, may_prepare};
-use synod_participant_core::part::Part;
-use synod_participant_core::session::{Failure, Input, Question};
-use synod_participant_core::transaction::{Commit, Reply};
+use synod_participant_core::branch::{CallerStatus, LocalVote, PrepareRejection, may_prepare};
+use synod_participant_core::call_context::CallContext;
+use synod_participant_core::scope::TransactionScope;
+use synod_participant_core::session::{CallerRequest, RequestError, SessionInput};
+use synod_participant_core::transaction::{CallVotes, CommitSubmission};
 use synod_proto::command::Decide;
-use synod_proto::ids::{BranchId, CallId, Gtid, Lineage, ResourceId, UnixMillis};
+use synod_proto::ids::{BranchId, CallId, ClusterId, Gtid, ResourceId, UnixMillis};
 use synod_proto::session::Decision;
 
-/// The call that was made, if any was, and how it went.
-pub(super) type Worked = (Option<CallId>, Result<(), String>);
+/// The id of the call, if one was made, and its result.
+pub(super) type WorkResult = (Option<CallId>, Result<(), String>);
 
-/// How long a proposal waits for its answer before it is in doubt, in milliseconds.
-const DECIDE_PATIENCE_MS: (u64, u64) = (100, 5_000);
+/// Range of the timeout after which a proposal is in doubt, in milliseconds.
+const DECIDE_TIMEOUT_MS: (u64, u64) = (100, 5_000);
 
-pub(super) struct Scope {
-    pub(super) desk: Rc<Desk>,
+pub(super) struct SimScope {
+    pub(super) state: Rc<ProcessState>,
     pub(super) gtid: Gtid,
     pub(super) deadline: UnixMillis,
-    pub(super) lineage: Lineage,
-    pub(super) part: RefCell<Part>,
+    pub(super) cluster_id: ClusterId,
+    pub(super) part: RefCell<TransactionScope>,
     pub(super) caller_waits: Rc<Cell<bool>>,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Patience {
+pub(super) struct CallRetryPolicy {
     pub(super) attempts: u32,
     pub(super) timeout_us: Micros,
 }
 
-impl Scope {
-    /// The scope of a transaction that begins here.
-    pub(super) fn begun(desk: &Rc<Desk>, lineage: Lineage, gtid: Gtid, deadline: UnixMillis) -> Rc<Self> {
-        let part = Part::begun(Some(lineage), gtid, deadline, desk.random(Random::next_u64));
-        Self::new(desk, lineage, part, Rc::new(Cell::new(true)))
+impl SimScope {
+    /// Creates the scope of a transaction that begins in this process.
+    pub(super) fn begun(
+        state: &Rc<ProcessState>,
+        cluster_id: ClusterId,
+        gtid: Gtid,
+        deadline: UnixMillis,
+    ) -> Rc<Self> {
+        let part =
+            TransactionScope::for_initiator(Some(cluster_id), gtid, deadline, state.random(Random::next_u64));
+        Self::new(state, cluster_id, part, Rc::new(Cell::new(true)))
     }
 
-    /// The scope of a call that arrived here: a fresh execution of that call (T2).
-    pub(super) fn arrived(desk: &Rc<Desk>, context: &CallContext, caller_waits: Rc<Cell<bool>>) -> Rc<Self> {
-        let execution = desk.execution();
-        let part = Part::arrived(context, execution, desk.random(Random::next_u64));
-        Self::new(desk, context.lineage, part, caller_waits)
+    /// Creates the scope of an incoming call, which is a new execution of that call (T2).
+    pub(super) fn arrived(
+        state: &Rc<ProcessState>,
+        context: &CallContext,
+        caller_waits: Rc<Cell<bool>>,
+    ) -> Rc<Self> {
+        let execution = state.execution();
+        let part = TransactionScope::incoming(context, execution, state.random(Random::next_u64));
+        Self::new(state, context.cluster_id, part, caller_waits)
     }
 
-    fn new(desk: &Rc<Desk>, lineage: Lineage, part: Part, caller_waits: Rc<Cell<bool>>) -> Rc<Self> {
+    fn new(
+        state: &Rc<ProcessState>,
+        cluster_id: ClusterId,
+        part: TransactionScope,
+        caller_waits: Rc<Cell<bool>>,
+    ) -> Rc<Self> {
         Rc::new(Self {
-            desk: desk.clone(),
-            gtid: part.ledger.gtid(),
-            deadline: part.ledger.deadline(),
-            lineage,
+            state: state.clone(),
+            gtid: part.votes.gtid(),
+            deadline: part.votes.deadline(),
+            cluster_id,
             part: RefCell::new(part),
             caller_waits,
         })
@@ -73,64 +88,69 @@ impl Scope {
     fn remaining_us(&self) -> Micros {
         self.deadline
             .0
-            .saturating_sub(self.desk.clock.wall().0)
+            .saturating_sub(self.state.clock.wall().0)
             .saturating_mul(1_000)
     }
 
-    /// Calls another service, again and again under the same id. The call's id comes back in any case.
-    pub(super) async fn call(self: &Rc<Self>, to: ActorId, work: &Work, patience: Patience) -> Worked {
+    /// Calls another service, retrying under the same call id. The id is returned even if the call fails.
+    pub(super) async fn call(
+        self: &Rc<Self>,
+        to: ActorId,
+        work: &CallWork,
+        retry_policy: CallRetryPolicy,
+    ) -> WorkResult {
         let call = match self.part.borrow_mut().call() {
             Ok(call) => call,
-            Err(refused) => return (None, Err(refused.to_string())),
+            Err(rejected) => return (None, Err(rejected.to_string())),
         };
-        let context = self.part.borrow().ledger.context(call);
-        let (sender, mut answers) = mpsc::unbounded();
+        let context = self.part.borrow().votes.context(call);
+        let (sender, mut responses) = mpsc::unbounded();
         let mut numbers = Vec::new();
-        let mut answered = None;
-        for attempt in 0..patience.attempts {
+        let mut received = None;
+        for attempt in 0..retry_policy.attempts {
             if attempt > 0 {
-                self.desk.count("a call made again");
+                self.state.count("call retried");
             }
-            numbers.push(self.desk.request(to, context, work.clone(), sender.clone()));
+            numbers.push(self.state.request(to, context, work.clone(), sender.clone()));
             let timeout = self
-                .desk
+                .state
                 .clock
-                .sleep(patience.timeout_us.min(self.remaining_us()));
-            if let Either::Left((Some(answer), _)) = select(answers.next(), timeout).await {
-                answered = Some(answer);
+                .sleep(retry_policy.timeout_us.min(self.remaining_us()));
+            if let Either::Left((Some(response), _)) = select(responses.next(), timeout).await {
+                received = Some(response);
                 break;
             }
         }
-        self.desk.forget_requests(&numbers);
+        self.state.forget_requests(&numbers);
         for number in numbers {
-            self.desk.say(to, Message::Gone { number });
+            self.state.send(to, ServiceMessage::CallerGone { number });
         }
-        let ledger = &mut self.part.borrow_mut().ledger;
-        let (noted, result) = match answered {
-            Some(Answered {
+        let ledger = &mut self.part.borrow_mut().votes;
+        let (noted, result) = match received {
+            Some(CallResponse {
                 result: Ok(()),
                 votes: Some(votes),
             }) => {
                 let failed = votes.failed.first().map(|failed| failed.cause.to_string());
                 (ledger.on_reply(call, votes), failed.map_or(Ok(()), Err))
             }
-            Some(Answered {
+            Some(CallResponse {
                 result: Ok(()),
                 votes: None,
             }) => {
-                let text = "the reply carries no vote".to_string();
+                let text = "the response carries no vote".to_string();
                 (ledger.on_failure(call, text.clone()), Err(text))
             }
-            Some(Answered {
+            Some(CallResponse {
                 result: Err(text),
                 votes: Some(votes),
             }) => (ledger.on_failed_reply(call, votes, text.clone()), Err(text)),
-            Some(Answered {
+            Some(CallResponse {
                 result: Err(text),
                 votes: None,
             }) => (ledger.on_failure(call, text.clone()), Err(text)),
             None => {
-                let text = "no answer came".to_string();
+                let text = "no response".to_string();
                 (ledger.on_failure(call, text.clone()), Err(text))
             }
         };
@@ -138,49 +158,49 @@ impl Scope {
         (Some(call), result)
     }
 
-    /// A branch on this process's own database.
+    /// Runs a branch on this process's own database.
     pub(super) async fn branch(
         self: &Rc<Self>,
         work: impl AsyncFnOnce(&mut RedbTransaction, BranchId) -> Result<(), String>,
-    ) -> Worked {
+    ) -> WorkResult {
         let (store, branch) = match self.begin_branch() {
             Ok(begun) => begun,
-            Err(refused) => return refused,
+            Err(rejected) => return rejected,
         };
         let (voted, result) = match self.work_and_prepare(branch, work).await {
             Ok(voted) => (voted, Ok(())),
-            Err(text) => (Voted::to_abort(branch, store, text.clone()), Err(text)),
+            Err(text) => (LocalVote::to_abort(branch, store, text.clone()), Err(text)),
         };
         let _is_first = self.part.borrow_mut().on_vote(voted);
         (Some(branch.call), result)
     }
 
-    /// A call's work in the open branch of its transaction on this process's own database (T3).
-    pub(super) async fn open_branch(self: &Rc<Self>, work: &Work) -> Worked {
+    /// Runs a call's work on the transaction's shared branch in this process's own database (T3).
+    pub(super) async fn shared_branch(self: &Rc<Self>, work: &CallWork) -> WorkResult {
         let (store, branch) = match self.begin_branch() {
             Ok(begun) => begun,
-            Err(refused) => return refused,
+            Err(rejected) => return rejected,
         };
         let ids = (branch.call, branch.execution);
-        let called = self.desk.opens.call(self, ids, store, work).await;
+        let called = self.state.shared_branches.call(self, ids, store, work).await;
         let mut part = self.part.borrow_mut();
         let (_is_first, result) = match called {
-            Ok(calls) => (part.on_left_open(branch, calls), Ok(())),
+            Ok(calls) => (part.on_shared_branch(branch, calls), Ok(())),
             Err(text) => {
-                let voted = Voted::to_abort(branch, store, text.clone());
+                let voted = LocalVote::to_abort(branch, store, text.clone());
                 (part.on_vote(voted), Err(text))
             }
         };
         (Some(branch.call), result)
     }
 
-    fn begin_branch(&self) -> Result<(ResourceId, BranchId), Worked> {
-        let begun = self.part.borrow_mut().branch(|| self.desk.execution());
-        let branch = begun.map_err(|refused| (None, Err(refused.to_string())))?;
-        let Some(store) = &self.desk.store else {
+    fn begin_branch(&self) -> Result<(ResourceId, BranchId), WorkResult> {
+        let begun = self.part.borrow_mut().branch(|| self.state.execution());
+        let branch = begun.map_err(|rejected| (None, Err(rejected.to_string())))?;
+        let Some(store) = &self.state.store else {
             return Err((Some(branch.call), Err("this service has no database".to_string())));
         };
-        self.desk.books.borrow_mut().note_begun(branch);
+        self.state.history.borrow_mut().note_begun(branch);
         Ok((store.resource, branch))
     }
 
@@ -188,18 +208,21 @@ impl Scope {
         &self,
         branch: BranchId,
         work: impl AsyncFnOnce(&mut RedbTransaction, BranchId) -> Result<(), String>,
-    ) -> Result<Voted, String> {
-        let desk = &self.desk;
-        let store = desk.store.as_ref().expect("looked at by the caller");
-        if desk.core.borrow().is_settled(self.gtid) {
-            return Err("it has its outcome already".to_string());
+    ) -> Result<LocalVote, String> {
+        let state = &self.state;
+        let store = state
+            .store
+            .as_ref()
+            .expect("the caller checked that there is a database");
+        if state.core.borrow().is_decided(self.gtid) {
+            return Err("the transaction is already decided".to_string());
         }
         let context = BranchContext {
             branch,
-            lineage: self.lineage,
+            cluster_id: self.cluster_id,
             deadline: self.deadline,
         };
-        let (guard, cancelled) = desk.branch_started(branch);
+        let (guard, cancelled) = state.branch_started(branch);
         let working = async {
             let mut tx = store
                 .redb
@@ -210,8 +233,8 @@ impl Scope {
             Ok::<_, String>(tx)
         };
         let ended = async {
-            match select(cancelled, desk.clock.sleep(self.remaining_us())).await {
-                Either::Left((Ok(()), _)) => "the transaction has its outcome, without this branch",
+            match select(cancelled, state.clock.sleep(self.remaining_us())).await {
+                Either::Left((Ok(()), _)) => "the transaction was decided without this branch",
                 Either::Left((Err(_), sleep)) => {
                     sleep.await;
                     "the deadline has passed"
@@ -223,87 +246,95 @@ impl Scope {
             Either::Left((worked, _)) => worked?,
             Either::Right((text, _)) => return Err(text.to_string()),
         };
-        if let Some(failed) = self.part.borrow().failure_below() {
-            desk.count("work given up because of a call below it");
+        if let Some(failed) = self.part.borrow().nested_failure() {
+            state.count("work abandoned: nested call failed");
             return Err(failed.cause.to_string());
         }
         let caller = match self.caller_waits.get() {
-            true => Caller::Waits,
-            false => Caller::IsGone,
+            true => CallerStatus::Waiting,
+            false => CallerStatus::Disconnected,
         };
         let ids = (branch, store.resource);
-        let preparing = may_prepare(ids, caller, self.deadline, desk.clock.wall());
+        let preparing = may_prepare(ids, caller, self.deadline, state.clock.wall());
         let preparing = preparing.map_err(|given_up| {
-            let why = match given_up {
-                GivenUp::Abandoned => "given up: the caller has gone",
-                GivenUp::DeadlinePassed => "given up: the deadline has passed",
+            let reason = match given_up {
+                PrepareRejection::Abandoned => "abandoned: caller disconnected",
+                PrepareRejection::DeadlinePassed => "abandoned: deadline passed",
             };
-            desk.count(why);
-            why.to_string()
+            state.count(reason);
+            reason.to_string()
         })?;
-        desk.work_on_disk().await;
+        state.disk_latency().await;
         let prepared = store.prepare(&context, tx).await.map_err(|error| {
-            desk.count("a prepare that failed");
+            state.count("prepare failed");
             error.to_string()
         })?;
-        desk.count(match prepared {
-            Prepared::ReadOnly => "vote: read-only",
-            Prepared::Durable { .. } => "vote: commit",
+        state.count(match prepared {
+            PrepareResult::ReadOnly => "vote: read-only",
+            PrepareResult::Durable { .. } => "vote: commit",
         });
-        desk.work_on_disk().await;
-        if let Prepared::Durable { proof } = prepared {
-            desk.input(Input::Prepared {
+        state.disk_latency().await;
+        if let PrepareResult::Durable { proof } = prepared {
+            state.input(SessionInput::Prepared {
                 resource: store.resource,
                 context: context.clone(),
                 proof,
             });
         }
         drop(guard);
-        Ok(preparing.answered(prepared))
+        Ok(preparing.complete(prepared))
     }
 
-    /// The votes that go up with the reply.
-    pub(super) fn hand_up(&self) -> Option<Reply> {
-        self.part.borrow_mut().hand_up()
+    /// Takes the votes to return with the response.
+    pub(super) fn take_votes(&self) -> Option<CallVotes> {
+        self.part.borrow_mut().take_votes()
     }
 
-    fn patience(&self) -> Duration {
-        let (low, high) = DECIDE_PATIENCE_MS;
-        Duration::from_millis(self.desk.random(|random| random.between(low, high)))
+    fn decide_timeout(&self) -> Duration {
+        let (low, high) = DECIDE_TIMEOUT_MS;
+        Duration::from_millis(self.state.random(|random| random.between(low, high)))
     }
 
-    /// Asks for the commit, and waits for the answer.
-    pub(super) async fn commit(&self, commit: &Commit) -> Result<Decision, Failure> {
-        let Commit { decide, open } = commit;
-        if open.is_empty() {
+    /// Requests the commit and waits for the response.
+    pub(super) async fn commit(&self, commit: &CommitSubmission) -> Result<Decision, RequestError> {
+        let CommitSubmission { decide, shared } = commit;
+        if shared.is_empty() {
             return self.decide(decide).await;
         }
-        let (gtid, command, open) = (self.gtid, decide.encode(), open.clone());
-        self.propose(Question::PrepareAndDecide { gtid, command, open })
-            .await
+        let (gtid, command, shared) = (self.gtid, decide.encode(), shared.clone());
+        self.propose(CallerRequest::PrepareAndDecide {
+            gtid,
+            command,
+            shared,
+        })
+        .await
     }
 
-    /// Proposes, and waits for the answer.
-    pub(super) async fn decide(&self, decide: &Decide) -> Result<Decision, Failure> {
+    /// Proposes an outcome and waits for the response.
+    pub(super) async fn decide(&self, decide: &Decide) -> Result<Decision, RequestError> {
         let (gtid, command) = (self.gtid, decide.encode());
-        self.propose(Question::Decide { gtid, command }).await
+        self.propose(CallerRequest::Decide { gtid, command }).await
     }
 
-    async fn propose(&self, question: Question) -> Result<Decision, Failure> {
-        match self.desk.ask(question, self.patience()).await {
+    async fn propose(&self, request: CallerRequest) -> Result<Decision, RequestError> {
+        match self
+            .state
+            .request_coordinator(request, self.decide_timeout())
+            .await
+        {
             Ok(reply) => reply.decision(),
             Err(_process_is_gone) => futures::future::pending().boxed_local().await,
         }
     }
 
-    /// Proposes, and waits for nothing.
+    /// Proposes an outcome without waiting.
     pub(super) fn decide_in_background(&self, decide: Option<Decide>) {
         if let Some(decide) = decide {
-            let question = Question::Decide {
+            let request = CallerRequest::Decide {
                 gtid: self.gtid,
                 command: decide.encode(),
             };
-            drop(self.desk.ask(question, self.patience()));
+            drop(self.state.request_coordinator(request, self.decide_timeout()));
         }
     }
 }

@@ -1,65 +1,67 @@
-//! The real redb resource manager on a disk in memory, and the view of its tables that the checkers use.
+//! The real redb resource manager on an in-memory disk, and the checkers' view of its tables.
 
-use super::desk::Desk;
-use super::tasks::Clock;
-use crate::actors::databases::{Databases, RowState, proof_of};
+use super::process_state::ProcessState;
+use super::tasks::VirtualClock;
+use crate::actors::databases::{ModelDatabases, RowState, proof_of};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
-use synod::resource::{BranchContext, BranchState, InDoubtBranch, Prepared, ResourceError, ResourceManager};
+use synod::resource::{
+    BranchContext, BranchState, InDoubtBranch, PrepareResult, ResourceError, ResourceManager,
+};
 use synod::stores::redb::{RedbOptions, RedbResource, RedbTransaction, Snapshot};
 use synod_conformance::MemoryDisk;
 use synod_proto::ids::{BranchId, ResourceId};
 
-/// redb's page cache. The files are small, and there are many runs.
+/// Size of redb's page cache; small, because the files are small and there are many runs.
 const CACHE_BYTES: usize = 256 << 10;
 
-/// The longest time that an operation of a healthy disk takes.
-pub const HEALTHY_DISK_US_MAX: u64 = 5_000;
+/// Maximum latency of an operation on a healthy disk.
+pub const MAX_HEALTHY_DISK_US: u64 = 5_000;
 
-/// How a store lives in its machine.
+/// Behavior of a simulated database and its disk.
 #[derive(Clone, Copy, Debug)]
-pub struct StoreHabits {
-    /// Whether redb saves its allocator with every commit.
+pub struct StoreProfile {
+    /// Whether redb saves its allocator state with every commit.
     pub quick_repair: bool,
-    /// How many of a million prepared branches are "unknown" to the store for a while when they are to be finished, as
-    /// in a database whose preparing session still lives (T8). It lists them all the same.
-    pub veil_ppm: u64,
-    /// The longest time that an operation of the disk takes.
-    pub disk_us_max: u64,
+    /// Share of prepared branches, in parts per million, that phase 2 temporarily reports as "unknown", like
+    /// a database whose preparing connection is still open (T8). They are still listed as in doubt.
+    pub hide_ppm: u64,
+    /// Maximum latency of a disk operation.
+    pub max_disk_us: u64,
 }
 
-pub(super) struct Store {
+pub(super) struct SimStore {
     pub(super) redb: RedbResource,
     pub(super) resource: ResourceId,
-    veil_ppm: u64,
-    /// Branches that the store does not show for now, and until when.
-    veiled: RefCell<BTreeMap<BranchId, u64>>,
-    /// Nothing goes wrong any more.
-    is_resting: Rc<Cell<bool>>,
-    /// Branches that something was done to since the last look.
-    touched: RefCell<Vec<Touched>>,
+    hide_ppm: u64,
+    /// Branches that are temporarily reported as unknown, and until when.
+    hidden: RefCell<BTreeMap<BranchId, u64>>,
+    /// Set once faults have stopped.
+    is_quiescing: Rc<Cell<bool>>,
+    /// Branches modified since the last inspection.
+    touched: RefCell<Vec<TouchedBranch>>,
 }
 
-/// A branch that something was done to, and what its rows said at once.
-struct Touched {
+/// A modified branch, and the state of its rows immediately afterwards.
+struct TouchedBranch {
     branch: BranchId,
     context: Option<BranchContext>,
-    seen: Option<Rows>,
+    seen: Option<ObservedBranch>,
 }
 
-/// What a store's tables say of a branch.
+/// The state of a branch according to the database's tables.
 #[derive(Clone, Copy)]
-struct Rows {
+struct ObservedBranch {
     state: Option<RowState>,
     is_forgotten: bool,
 }
 
-/// Opens the store on its disk, and makes it if the disk is empty.
+/// Opens the database on its disk, creating it if the disk is empty.
 pub(super) fn open(
     disk: &MemoryDisk,
-    clock: &Clock,
+    clock: &VirtualClock,
     resource: ResourceId,
     quick_repair: bool,
 ) -> Result<RedbResource, ResourceError> {
@@ -81,32 +83,32 @@ pub(super) fn open(
         .open_backend(move || disk.backend())
 }
 
-impl Store {
+impl SimStore {
     pub(super) fn new(
         redb: RedbResource,
         resource: ResourceId,
-        habits: StoreHabits,
-        is_resting: &Rc<Cell<bool>>,
+        profile: StoreProfile,
+        is_quiescing: &Rc<Cell<bool>>,
     ) -> Self {
         Self {
             redb,
             resource,
-            veil_ppm: habits.veil_ppm,
-            veiled: RefCell::default(),
-            is_resting: is_resting.clone(),
+            hide_ppm: profile.hide_ppm,
+            hidden: RefCell::default(),
+            is_quiescing: is_quiescing.clone(),
             touched: RefCell::default(),
         }
     }
 
-    /// Whether the store calls a branch "unknown" for now, although it holds the branch prepared and lists it. A branch
-    /// that the store has finished is always known, since there is proof of it, also when the outcome is delivered
-    /// again (T8): a branch that is neither listed nor known is a hazard (C11).
-    pub(super) fn is_veiled(&self, desk: &Desk, branch: BranchId) -> bool {
-        let now = desk.clock.now();
-        let mut veiled = self.veiled.borrow_mut();
-        let until = veiled.entry(branch).or_insert_with(|| {
-            match desk.happens(self.veil_ppm) && !self.is_resting.get() {
-                true => now + desk.random(|random| random.between(1_000, 8_000_000)),
+    /// Returns whether the branch is temporarily reported as "unknown" although it is prepared and listed. A
+    /// finished branch is always known because there is proof of it, also when the outcome is redelivered
+    /// (T8); a branch that is neither listed nor known is a heuristic hazard (C11).
+    pub(super) fn is_hidden(&self, process: &ProcessState, branch: BranchId) -> bool {
+        let now = process.clock.now();
+        let mut hidden = self.hidden.borrow_mut();
+        let until = hidden.entry(branch).or_insert_with(|| {
+            match process.happens(self.hide_ppm) && !self.is_quiescing.get() {
+                true => now + process.random(|random| random.between(1_000, 8_000_000)),
                 false => 0,
             }
         });
@@ -118,18 +120,18 @@ impl Store {
         matches!(state, Ok(BranchState::Prepared))
     }
 
-    /// redb votes with no proof. This store does, as a server may.
+    /// Prepares a branch and adds a proof to its vote, as a database server may; redb itself provides none.
     pub(super) async fn prepare(
         &self,
         context: &BranchContext,
         tx: Box<RedbTransaction>,
-    ) -> Result<Prepared, ResourceError> {
+    ) -> Result<PrepareResult, ResourceError> {
         let prepared = self.redb.prepare(context, tx).await;
         self.touch(context.branch, Some(context.clone()));
         let proof = proof_of(context.branch.execution);
         Ok(match prepared? {
-            Prepared::Durable { .. } => Prepared::Durable { proof },
-            Prepared::ReadOnly => Prepared::ReadOnly,
+            PrepareResult::Durable { .. } => PrepareResult::Durable { proof },
+            PrepareResult::ReadOnly => PrepareResult::ReadOnly,
         })
     }
 
@@ -141,19 +143,19 @@ impl Store {
         Ok(listed)
     }
 
-    /// Something was done to this branch: reads its rows at once. By the end of the turn the store may have failed
-    /// because of another write.
+    /// Records that a branch was modified and reads its rows immediately, since another write may fail the
+    /// database before the turn ends.
     pub(super) fn touch(&self, branch: BranchId, context: Option<BranchContext>) {
         let seen = self.redb.snapshot().and_then(|snapshot| rows(&snapshot, branch));
-        self.touched.borrow_mut().push(Touched {
+        self.touched.borrow_mut().push(TouchedBranch {
             branch,
             context,
             seen: seen.ok(),
         });
     }
 
-    /// Looks at the rows of what was touched, and tells the checkers' picture of the databases.
-    pub(super) fn look(&self, databases: &mut Databases) {
+    /// Reads the rows of the modified branches and updates the checkers' model of the databases.
+    pub(super) fn inspect_touched(&self, databases: &mut ModelDatabases) {
         let touched = self.touched.take();
         if touched.is_empty() {
             return;
@@ -169,49 +171,50 @@ impl Store {
         }
     }
 
-    /// Looks at every branch after an opening: what was there before must still be there, and new branches may show.
-    pub(super) fn look_at_all(&self, databases: &mut Databases) {
-        let snapshot = self.redb.snapshot().expect("a store that was just opened");
+    /// Inspects every branch after the database is opened: known branches must still exist, and new ones may
+    /// appear.
+    pub(super) fn inspect_all(&self, databases: &mut ModelDatabases) {
+        let snapshot = self.redb.snapshot().expect("a newly opened database is readable");
         for found in snapshot.in_doubt().expect("readable") {
             let branch = found.context.branch;
-            look_at(&snapshot, self.resource, branch, Some(&found.context), databases);
+            inspect_branch(&snapshot, self.resource, branch, Some(&found.context), databases);
         }
         for branch in databases.branches(self.resource) {
-            look_at(&snapshot, self.resource, branch, None, databases);
+            inspect_branch(&snapshot, self.resource, branch, None, databases);
         }
     }
 }
 
-fn look_at(
+fn inspect_branch(
     snapshot: &Snapshot,
     resource: ResourceId,
     branch: BranchId,
     context: Option<&BranchContext>,
-    databases: &mut Databases,
+    databases: &mut ModelDatabases,
 ) {
     let rows = rows(snapshot, branch).expect("readable");
     observe(rows, resource, branch, context, databases);
 }
 
-fn rows(snapshot: &Snapshot, branch: BranchId) -> Result<Rows, ResourceError> {
+fn rows(snapshot: &Snapshot, branch: BranchId) -> Result<ObservedBranch, ResourceError> {
     let state = match snapshot.status(&branch)? {
         BranchState::Prepared => Some(RowState::Prepared),
         BranchState::Committed => Some(RowState::Committed),
         BranchState::Aborted => Some(RowState::Aborted),
         BranchState::Working | BranchState::Unknown => None,
     };
-    Ok(Rows {
+    Ok(ObservedBranch {
         state,
         is_forgotten: state.is_none() && branch.gtid.began_at() < snapshot.watermark()?,
     })
 }
 
 fn observe(
-    rows: Rows,
+    rows: ObservedBranch,
     resource: ResourceId,
     branch: BranchId,
     context: Option<&BranchContext>,
-    databases: &mut Databases,
+    databases: &mut ModelDatabases,
 ) {
     if !rows.is_forgotten {
         databases.observe(resource, branch, context, rows.state);

@@ -1,4 +1,5 @@
-//! Futures in virtual time, on one thread: tasks that were woken are polled at once, in the order in which they began.
+//! A single-threaded executor in virtual time. Woken tasks are polled immediately, in the order in which they
+//! were spawned.
 
 use crate::schedule::Micros;
 use std::collections::BTreeMap;
@@ -10,21 +11,22 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Wake, Waker};
 use synod_proto::ids::UnixMillis;
 
-/// The clocks of one process, and the tasks that sleep. The store's timer must be `Send`, and so must this.
+/// The clocks of one process and its sleeping tasks. It is `Send` because the resource manager's timer must
+/// be.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Clock(Arc<Mutex<Time>>);
+pub(super) struct VirtualClock(Arc<Mutex<VirtualClockState>>);
 
 #[derive(Debug, Default)]
-struct Time {
+struct VirtualClockState {
     now: Micros,
     wall: UnixMillis,
     next: u64,
     sleepers: BTreeMap<(Micros, u64), Waker>,
 }
 
-impl Clock {
-    fn time(&self) -> MutexGuard<'_, Time> {
-        self.0.lock().expect("no holder panics")
+impl VirtualClock {
+    fn time(&self) -> MutexGuard<'_, VirtualClockState> {
+        self.0.lock().expect("the clock's mutex is not poisoned")
     }
 
     pub(super) fn now(&self) -> Micros {
@@ -35,7 +37,7 @@ impl Clock {
         self.time().wall
     }
 
-    /// Moves the time on and wakes the tasks whose sleep is over.
+    /// Advances time and wakes the tasks whose sleep has expired.
     pub(super) fn set(&self, now: Micros, wall: UnixMillis) {
         let mut time = self.time();
         (time.now, time.wall) = (now, wall);
@@ -49,23 +51,23 @@ impl Clock {
         self.time().sleepers.first_key_value().map(|((at, _), _)| *at)
     }
 
-    /// A future that ends after `length`.
+    /// Returns a future that completes after `length`.
     pub(super) fn sleep(&self, length: Micros) -> Sleep {
         let due = self.time().now.saturating_add(length.max(1));
         Sleep {
             clock: self.clone(),
             due,
-            place: None,
+            timer_id: None,
         }
     }
 }
 
-/// See [`Clock::sleep`].
+/// Future returned by [`VirtualClock::sleep`].
 #[derive(Debug)]
 pub(super) struct Sleep {
-    clock: Clock,
+    clock: VirtualClock,
     due: Micros,
-    place: Option<u64>,
+    timer_id: Option<u64>,
 }
 
 impl Future for Sleep {
@@ -76,28 +78,29 @@ impl Future for Sleep {
         if time.now >= self.due {
             return Poll::Ready(());
         }
-        let place = self.place.unwrap_or_else(|| {
+        let timer_id = self.timer_id.unwrap_or_else(|| {
             time.next += 1;
             time.next
         });
-        time.sleepers.insert((self.due, place), context.waker().clone());
+        time.sleepers
+            .insert((self.due, timer_id), context.waker().clone());
         drop(time);
-        self.place = Some(place);
+        self.timer_id = Some(timer_id);
         Poll::Pending
     }
 }
 
 impl Drop for Sleep {
     fn drop(&mut self) {
-        if let Some(place) = self.place {
-            self.clock.time().sleepers.remove(&(self.due, place));
+        if let Some(timer_id) = self.timer_id {
+            self.clock.time().sleepers.remove(&(self.due, timer_id));
         }
     }
 }
 
-struct Flag(AtomicBool);
+struct WakeFlag(AtomicBool);
 
-impl Wake for Flag {
+impl Wake for WakeFlag {
     fn wake(self: Arc<Self>) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -105,35 +108,35 @@ impl Wake for Flag {
 
 struct Task {
     future: Pin<Box<dyn Future<Output = ()>>>,
-    flag: Arc<Flag>,
+    flag: Arc<WakeFlag>,
 }
 
 #[derive(Default)]
-pub(super) struct Tasks {
+pub(super) struct SimExecutor {
     next: u64,
     tasks: BTreeMap<u64, Task>,
 }
 
-impl fmt::Debug for Tasks {
+impl fmt::Debug for SimExecutor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Tasks")
+        f.debug_struct("SimExecutor")
             .field("count", &self.tasks.len())
             .finish_non_exhaustive()
     }
 }
 
-impl Tasks {
+impl SimExecutor {
     pub(super) fn len(&self) -> usize {
         self.tasks.len()
     }
 
     pub(super) fn spawn(&mut self, future: Pin<Box<dyn Future<Output = ()>>>) {
         self.next += 1;
-        let flag = Arc::new(Flag(AtomicBool::new(true)));
+        let flag = Arc::new(WakeFlag(AtomicBool::new(true)));
         self.tasks.insert(self.next, Task { future, flag });
     }
 
-    /// Polls every task that was woken once; returns whether there was one.
+    /// Polls each woken task once. Returns whether there was any.
     pub(super) fn poll(&mut self) -> bool {
         let mut has_run = false;
         let mut over = Vec::new();
@@ -159,11 +162,11 @@ impl Tasks {
     }
 }
 
-/// Runs a future that never waits.
-pub(super) fn at_once<T>(future: impl Future<Output = T>) -> T {
+/// Runs a future that completes without waiting.
+pub(super) fn poll_ready<T>(future: impl Future<Output = T>) -> T {
     let mut future = std::pin::pin!(future);
     match future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(value) => value,
-        Poll::Pending => panic!("an operation of an inline store waits"),
+        Poll::Pending => panic!("an inline database operation returned Pending"),
     }
 }

@@ -1,60 +1,61 @@
-//! What can happen to a replica, and how a trace tells it.
+//! Events of the Paxos model, and their formatting in traces.
 
-use super::host::short;
+use super::host::short_hash;
 use bytes::Bytes;
 use std::fmt;
-use synod_coordinator_core::paxos::{Envelope, Message, Slot};
+use synod_coordinator_core::paxos::{Envelope, PeerMessage, Slot};
 use synod_proto::ids::ReplicaId;
 
 #[derive(Clone, Debug, Hash)]
-pub enum Event {
+pub enum PaxosEvent {
     Arrival(Envelope),
-    /// Its election timer fires, and one peer answers the pre-vote with "yes" and with the highest round there is.
-    Stand {
+    /// The replica's election timer fires, and one peer grants the pre-vote and reports the highest existing
+    /// round.
+    Campaign {
         replica: ReplicaId,
         round: u64,
     },
     /// The leader's heartbeat timer fires.
-    Beat(ReplicaId),
+    Heartbeat(ReplicaId),
     /// A session proposes one of the two values.
     Submit {
         replica: ReplicaId,
         command: Bytes,
     },
-    /// The write under way is on disk.
+    /// The write in flight is synced.
     Synced(ReplicaId),
-    /// The process dies and starts again at once; that it is away for a while is the same as slow envelopes.
+    /// The process crashes and restarts immediately. Downtime is equivalent to slow messages.
     Crash {
         replica: ReplicaId,
-        /// The write under way is on disk all the same.
+        /// Whether the write in flight survives.
         is_kept: bool,
     },
-    /// The process dies, and starts again on a disk on which the record of this slot cannot be read any more.
-    Rot {
+    /// The process crashes, and restarts with this slot's record unreadable.
+    Corrupt {
         replica: ReplicaId,
         slot: Slot,
     },
-    /// Something happens, and the process dies before what it wrote because of it is on disk. Requests that may leave
-    /// early (L2) have left.
-    CrashIn(Box<Event>),
+    /// The event occurs, and the process crashes before the resulting write is synced. Early messages (L2)
+    /// have been sent.
+    CrashDuring(Box<PaxosEvent>),
 }
 
-impl Event {
+impl PaxosEvent {
     pub fn replica(&self) -> ReplicaId {
         match self {
             Self::Arrival(envelope) => envelope.to,
-            Self::CrashIn(event) => event.replica(),
-            Self::Stand { replica, .. }
-            | Self::Beat(replica)
+            Self::CrashDuring(event) => event.replica(),
+            Self::Campaign { replica, .. }
+            | Self::Heartbeat(replica)
             | Self::Submit { replica, .. }
             | Self::Synced(replica)
             | Self::Crash { replica, .. }
-            | Self::Rot { replica, .. } => *replica,
+            | Self::Corrupt { replica, .. } => *replica,
         }
     }
 }
 
-impl fmt::Display for Event {
+impl fmt::Display for PaxosEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Arrival(Envelope {
@@ -62,13 +63,13 @@ impl fmt::Display for Event {
             }) => {
                 write!(f, "{to} receives from {from}: ")?;
                 match message {
-                    Message::Accept {
+                    PeerMessage::Accept {
                         ballot,
                         slot,
                         value,
                         decided_up_to,
                     } => {
-                        let value = short(value) >> 48;
+                        let value = short_hash(value) >> 48;
                         write!(
                             f,
                             "Accept {ballot}, slot {slot}, value {value:04x}, decided up to {decided_up_to}"
@@ -77,30 +78,35 @@ impl fmt::Display for Event {
                     message => write!(f, "{message:?}"),
                 }
             }
-            Self::CrashIn(event) => write!(
-                f,
-                "{event}; it dies before its write is on disk, and starts again"
-            ),
-            Self::Stand { replica, round } => write!(f, "{replica} stands, above round {round}"),
-            Self::Beat(replica) => write!(f, "{replica} sends heartbeats"),
-            Self::Submit { replica, command } => {
-                write!(f, "{replica} is asked to log {:04x}", short(command) >> 48)
+            Self::CrashDuring(event) => {
+                write!(f, "{event}; it crashes before its write is synced, and restarts")
             }
-            Self::Rot { replica, slot } => {
+            Self::Campaign { replica, round } => {
+                write!(f, "{replica} starts an election above round {round}")
+            }
+            Self::Heartbeat(replica) => write!(f, "{replica} sends heartbeats"),
+            Self::Submit { replica, command } => {
                 write!(
                     f,
-                    "{replica} dies; the record of slot {slot} rots; it starts again"
+                    "{replica} receives the proposal {:04x}",
+                    short_hash(command) >> 48
                 )
             }
-            Self::Synced(replica) => write!(f, "{replica}: the write is on disk"),
+            Self::Corrupt { replica, slot } => {
+                write!(
+                    f,
+                    "{replica} crashes; the record of slot {slot} is corrupted; it restarts"
+                )
+            }
+            Self::Synced(replica) => write!(f, "{replica}: the write is synced"),
             Self::Crash {
                 replica,
                 is_kept: true,
-            } => write!(f, "{replica} dies; its write is on disk; it starts again"),
+            } => write!(f, "{replica} crashes; its write survives; it restarts"),
             Self::Crash {
                 replica,
                 is_kept: false,
-            } => write!(f, "{replica} dies; its write is lost; it starts again"),
+            } => write!(f, "{replica} crashes; its write is lost; it restarts"),
         }
     }
 }

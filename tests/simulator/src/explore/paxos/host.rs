@@ -1,104 +1,110 @@
-//! One replica with its directory, as a process of the pool: the real core, driven by its contract.
+//! One replica and its data directory as a model process: the real core, driven according to its contract.
 
+use crate::disk_model::{DiskModel, UnsyncedWrite};
 use crate::explore::fingerprint::Fingerprint;
-use crate::explore::paxos::Bounds;
-use crate::explore::paxos::event::Event;
-use crate::explore::pool::Process;
-use crate::store::{Store, UnsyncedWrite};
+use crate::explore::paxos::PaxosBounds;
+use crate::explore::paxos::event::PaxosEvent;
+use crate::explore::pool::ModelProcess;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{Hash, Hasher};
-use synod_coordinator_core::effects::{Effects, GroupCommit, Synced, Told, Unsynced};
-use synod_coordinator_core::paxos::{Ballot, Envelope, Finding, Message, Slot};
-use synod_coordinator_core::replica::{Admission, Config, Input, Replica, RoleName};
+use synod_coordinator_core::effects::{Effects, GroupCommit, OutgoingResponse, Synced, Unsynced};
+use synod_coordinator_core::paxos::{Ballot, Envelope, HandshakeResult, PeerMessage, Slot};
+use synod_coordinator_core::replica::{AdmissionState, Config, Replica, ReplicaInput, RoleName};
 use synod_coordinator_core::time::{Now, Timestamp};
-use synod_proto::ids::{Incarnation, Lineage, ProcessNonce, ReplicaId, RequestId, SessionId, UnixMillis};
-use synod_proto::session::{Decision, Outcome, Request, Response, Selection};
+use synod_proto::ids::{ClusterId, Incarnation, ProcessNonce, ReplicaId, RequestId, SessionId, UnixMillis};
+use synod_proto::session::{Decision, Outcome, SessionRequest, SessionResponse, TransactionFilter};
 
-/// The time of day, which never changes: the log depends only on ballots.
+/// The wall-clock time, which is constant so that the log depends only on ballots.
 pub const WALL: UnixMillis = UnixMillis(1_800_000_000_000);
 
-/// When a write is on disk.
+/// Determines when a write becomes durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Syncs {
-    /// At once, unless the process dies in the same step. What could happen in between is the same as with a slower
-    /// envelope, except for what a replica does in memory ahead of its disk.
-    AtOnce,
-    /// Whenever the explorer says so; what is done meanwhile waits for the next write.
+pub enum SyncTiming {
+    /// Immediately, unless the process crashes in the same step. Interleavings before the sync are equivalent
+    /// to slower messages, except for what a replica does in memory ahead of its disk.
+    Immediate,
+    /// At a separate event that the explorer schedules; changes in the meantime wait for the next write.
     AtAnyTime,
 }
 
-/// Which round the new ballot of a candidate exceeds.
+/// Determines the round that a candidate's new ballot exceeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rounds {
-    /// The highest there is: the granter of the pre-vote knew it. The candidate wins unless another stands later.
+pub enum RoundChoice {
+    /// The highest existing round, which the peer that granted the pre-vote knew. The candidate wins unless
+    /// another one starts later.
     Highest,
-    /// The highest that the candidate itself knows. Its peers may refuse it.
+    /// The highest round that the candidate itself knows. Its peers may reject the ballot.
     Own,
 }
 
-/// What a checker sees of a host.
+/// The observable state of a host, for invariant checks.
 #[derive(Clone, Debug)]
-pub struct Facts {
+pub struct ReplicaObservation {
     pub role: RoleName,
     pub is_admitted: bool,
-    /// Whether a write is under way.
+    /// Whether a write is in flight.
     pub is_writing: bool,
     /// The highest ballot promised, in memory.
     pub promised: Ballot,
-    /// The value ever taken as decided here, by slot from 1, as a fingerprint; crashes do not take it away.
+    /// Fingerprint of the value ever decided here in each slot, starting at slot 1; preserved across crashes.
     pub decided: Vec<Option<u64>>,
-    /// What is on disk, by slot from 1.
+    /// Ballot and value fingerprint on disk for each slot, starting at slot 1.
     pub on_disk: Vec<Option<(Ballot, u64)>>,
-    /// The applied slot and a fingerprint of the state there.
+    /// The applied slot and a fingerprint of the state at that slot.
     pub applied: (Slot, u64),
-    /// What sessions were ever told of the transaction.
-    pub told: BTreeSet<Outcome>,
-    /// What the register says of it.
+    /// Every outcome of the transaction that was ever reported to a session.
+    pub reported: BTreeSet<Outcome>,
+    /// The transaction's outcome in the outcome table.
     pub recorded: Option<Outcome>,
 }
 
 #[derive(Clone, Debug)]
-pub struct Host {
+pub struct PaxosHost {
     config: Config,
-    syncs: Syncs,
-    rounds: Rounds,
+    syncs: SyncTiming,
+    rounds: RoundChoice,
     replica: Replica,
     group: GroupCommit,
-    store: Store,
+    store: DiskModel,
     now: Timestamp,
-    /// For checkers: what was ever decided and told here. No crash takes it away.
+    /// History for the checkers: everything ever decided and reported here, preserved across crashes.
     decided: BTreeMap<Slot, Bytes>,
-    told: BTreeSet<Outcome>,
+    reported: BTreeSet<Outcome>,
 }
 
-/// All lives of a replica share a nonce: the handshake is not explored, and equal envelopes of two lives count as one.
+/// All runs of a replica share one nonce: the handshake is not explored, and equal messages from two runs
+/// count as one.
 fn process_of(replica: ReplicaId) -> ProcessNonce {
     ProcessNonce(u64::from(replica.0))
 }
 
-/// A value in a few bytes. Checkers compare it.
-pub(super) fn short(value: &impl Hash) -> u64 {
+/// Returns a 64-bit hash of a value, for comparison by the checkers.
+pub(super) fn short_hash(value: &impl Hash) -> u64 {
     let mut fingerprint = Fingerprint::new();
     value.hash(&mut fingerprint);
     fingerprint.finish()
 }
 
-/// What one event sends, and what is to be handled before it is over.
+/// The messages that one event sends, and the inputs to handle before it completes.
 #[derive(Debug, Default)]
-struct Output {
-    sent: Vec<Event>,
-    inputs: VecDeque<Input>,
-    /// Heartbeats leave only when their timer fires.
-    is_beat: bool,
+struct PaxosStepOutput {
+    sent: Vec<PaxosEvent>,
+    inputs: VecDeque<ReplicaInput>,
+    /// Heartbeats are sent only when their timer fires.
+    is_heartbeat: bool,
 }
 
-impl Host {
-    /// A host with an empty directory, started; and what it sends.
-    pub fn start(id: ReplicaId, replicas: &BTreeSet<ReplicaId>, bounds: &Bounds) -> (Self, Vec<Event>) {
-        let Bounds { syncs, rounds, .. } = *bounds;
+impl PaxosHost {
+    /// Starts a host on an empty data directory. Returns it with the messages that it sends.
+    pub fn start(
+        id: ReplicaId,
+        replicas: &BTreeSet<ReplicaId>,
+        bounds: &PaxosBounds,
+    ) -> (Self, Vec<PaxosEvent>) {
+        let PaxosBounds { syncs, rounds, .. } = *bounds;
         let config = Config::new(id, replicas.clone(), Incarnation([id.0; 16]));
-        let store = Store::new(config.incarnation);
+        let store = DiskModel::new(config.incarnation);
         let (recovered, _) = store.recover();
         let replica = Replica::new(config.clone(), recovered, process_of(id), u64::from(id.0));
         let mut host = Self {
@@ -110,18 +116,18 @@ impl Host {
             store,
             now: Timestamp(0),
             decided: BTreeMap::new(),
-            told: BTreeSet::new(),
+            reported: BTreeSet::new(),
         };
-        let mut output = Output::default();
+        let mut output = PaxosStepOutput::default();
         let effects = host.replica.start(host.read_clocks());
         host.route(effects, &mut output);
         host.settle(&mut output);
         (host, output.sent)
     }
 
-    /// The coordinator's lineage as this replica knows it.
-    pub fn lineage(&self) -> Option<Lineage> {
-        self.replica.machine().lineage()
+    /// Returns the cluster id as this replica knows it.
+    pub fn cluster_id(&self) -> Option<ClusterId> {
+        self.replica.machine().cluster_id()
     }
 
     fn read_clocks(&self) -> Now {
@@ -131,8 +137,8 @@ impl Host {
         }
     }
 
-    /// Steps until nothing is left to do but to wait.
-    fn settle(&mut self, output: &mut Output) {
+    /// Steps the replica until it is idle.
+    fn settle(&mut self, output: &mut PaxosStepOutput) {
         loop {
             while let Some(input) = output.inputs.pop_front() {
                 let effects = self.replica.step(self.read_clocks(), input);
@@ -140,7 +146,7 @@ impl Host {
             }
             if let Some(batch) = self.group.next_write() {
                 self.store.begin(batch);
-                if self.syncs == Syncs::AtOnce {
+                if self.syncs == SyncTiming::Immediate {
                     self.on_synced(output);
                 }
             }
@@ -150,28 +156,28 @@ impl Host {
         }
     }
 
-    fn on_synced(&mut self, output: &mut Output) {
+    fn on_synced(&mut self, output: &mut PaxosStepOutput) {
         self.store.complete();
         for synced in self.group.on_synced() {
             self.send_gated(synced, output);
         }
     }
 
-    fn route(&mut self, mut effects: Effects<Unsynced>, output: &mut Output) {
-        self.take_free(&mut effects, output);
+    fn route(&mut self, mut effects: Effects<Unsynced>, output: &mut PaxosStepOutput) {
+        self.take_ungated(&mut effects, output);
         if let Some(synced) = self.group.push(effects) {
             self.send_gated(synced, output);
         }
     }
 
-    /// Takes the effects that wait for no sync.
-    fn take_free(&mut self, effects: &mut Effects<Unsynced>, output: &mut Output) {
+    /// Takes the effects that are not gated on a sync.
+    fn take_ungated(&mut self, effects: &mut Effects<Unsynced>, output: &mut PaxosStepOutput) {
         for envelope in effects.take_early() {
             self.send(envelope, output);
         }
-        for Told { response, .. } in effects.take_told() {
-            if let Response::Recorded { decision, .. } = response {
-                self.told.insert(match decision {
+        for OutgoingResponse { response, .. } in effects.take_responses() {
+            if let SessionResponse::Recorded { decision, .. } = response {
+                self.reported.insert(match decision {
                     Decision::Committed | Decision::Mismatch => Outcome::Committed,
                     Decision::Aborted(_) | Decision::Expired | Decision::Done => Outcome::Aborted,
                 });
@@ -179,94 +185,103 @@ impl Host {
         }
     }
 
-    fn send_gated(&mut self, mut synced: Effects<Synced>, output: &mut Output) {
+    fn send_gated(&mut self, mut synced: Effects<Synced>, output: &mut PaxosStepOutput) {
         for fetch in synced.take_fetches() {
             let values = self.store.fetch(fetch);
-            output.inputs.push_back(Input::Fetched { fetch, values });
+            output.inputs.push_back(ReplicaInput::Fetched { fetch, values });
         }
         for envelope in synced.into_gated() {
             self.send(envelope, output);
         }
     }
 
-    fn send(&mut self, envelope: Envelope, output: &mut Output) {
+    fn send(&mut self, envelope: Envelope, output: &mut PaxosStepOutput) {
         if envelope.to == self.config.replica {
-            return output.inputs.push_back(Input::Envelope(envelope));
+            return output.inputs.push_back(ReplicaInput::Envelope(envelope));
         }
         match envelope.message {
-            // The clock's part of the protocol is played by the explorer: see the world's simplifications.
-            Message::PreVote { .. } | Message::PreVoteAnswer { .. } | Message::HeartbeatAnswer { .. } => {}
-            Message::Heartbeat { .. } if !output.is_beat => {}
-            Message::Hello { start, process, .. } => output.inputs.push_back(Input::Envelope(Envelope {
-                from: envelope.to,
-                process: process_of(envelope.to),
-                to: envelope.from,
-                message: Message::HelloAnswer {
-                    start,
-                    process,
-                    finding: Finding::Consistent,
-                    ballot: Ballot::ZERO,
-                    slot: Slot::ZERO,
-                    promised: Ballot::ZERO,
-                },
-            })),
-            _ => output.sent.push(Event::Arrival(envelope)),
+            // The explorer simulates the timing-related part of the protocol; see the model's
+            // simplifications.
+            PeerMessage::PreVote { .. }
+            | PeerMessage::PreVoteResponse { .. }
+            | PeerMessage::HeartbeatResponse { .. } => {}
+            PeerMessage::Heartbeat { .. } if !output.is_heartbeat => {}
+            PeerMessage::Hello { start, process, .. } => {
+                output.inputs.push_back(ReplicaInput::Envelope(Envelope {
+                    from: envelope.to,
+                    process: process_of(envelope.to),
+                    to: envelope.from,
+                    message: PeerMessage::HelloResponse {
+                        start,
+                        process,
+                        result: HandshakeResult::Consistent,
+                        ballot: Ballot::ZERO,
+                        slot: Slot::ZERO,
+                        promised: Ballot::ZERO,
+                    },
+                }));
+            }
+            _ => output.sent.push(PaxosEvent::Arrival(envelope)),
         }
     }
 
-    /// What an event gives to the core. Time passes where the event is a timer.
-    fn input_of(&mut self, event: &Event, output: &mut Output) -> Option<Input> {
+    /// Converts an event to an input of the core, advancing time if the event is a timer.
+    fn input_of(&mut self, event: &PaxosEvent, output: &mut PaxosStepOutput) -> Option<ReplicaInput> {
         match event {
-            Event::Arrival(envelope) => Some(Input::Envelope(envelope.clone())),
-            Event::Stand { round, .. } => self.stand(*round),
-            Event::Beat(_) => {
+            PaxosEvent::Arrival(envelope) => Some(ReplicaInput::Envelope(envelope.clone())),
+            PaxosEvent::Campaign { round, .. } => self.campaign(*round),
+            PaxosEvent::Heartbeat(_) => {
                 self.now = self.now.max(self.replica.next_timeout()?);
-                output.is_beat = true;
-                Some(Input::Tick)
+                output.is_heartbeat = true;
+                Some(ReplicaInput::Tick)
             }
-            Event::Submit { command, .. } => {
-                let request = Request::Decide {
+            PaxosEvent::Submit { command, .. } => {
+                let request = SessionRequest::Decide {
                     request: RequestId(1),
                     command: command.clone(),
                 };
-                Some(Input::Request {
+                Some(ReplicaInput::Request {
                     session: SessionId(1),
                     request,
                 })
             }
-            Event::Synced(_) | Event::Crash { .. } | Event::Rot { .. } | Event::CrashIn(_) => None,
+            PaxosEvent::Synced(_)
+            | PaxosEvent::Crash { .. }
+            | PaxosEvent::Corrupt { .. }
+            | PaxosEvent::CrashDuring(_) => None,
         }
     }
 
-    /// The election timer fires until a pre-vote has begun, and a peer says yes. A candidate first gives up.
-    fn stand(&mut self, round: u64) -> Option<Input> {
+    /// Fires the election timer until a pre-vote starts, and returns a peer's grant. A candidate first
+    /// abandons its election.
+    fn campaign(&mut self, round: u64) -> Option<ReplicaInput> {
         let peer = self
             .config
-            .founders
+            .initial_members
             .iter()
             .copied()
             .find(|one| *one != self.config.replica)?;
-        // Twice for a candidate, once more while a handshake is repeated.
+        // A candidate needs two timeouts, and one more while a handshake is being retried.
         for _ in 0..4 {
             self.now = self.now.max(self.replica.next_timeout()?);
-            let mut effects = self.replica.step(self.read_clocks(), Input::Tick);
-            let asked = effects
+            let mut effects = self.replica.step(self.read_clocks(), ReplicaInput::Tick);
+            let requested = effects
                 .take_early()
                 .into_iter()
                 .find_map(|envelope| match envelope.message {
-                    Message::PreVote { attempt } => Some(attempt),
+                    PeerMessage::PreVote { attempt } => Some(attempt),
                     _ => None,
                 });
-            // A greeting that is repeated meanwhile is lost; what is to be written is not.
+            // A handshake retried in the meantime is dropped; pending writes are kept.
             drop(self.group.push(effects));
-            if let Some(attempt) = asked {
-                let message = Message::PreVoteAnswer {
+            if let Some(attempt) = requested {
+                let message = PeerMessage::PreVoteResponse {
                     attempt,
                     granted: true,
                     round,
                     decided_up_to: Slot::ZERO,
                 };
-                return Some(Input::Envelope(Envelope {
+                return Some(ReplicaInput::Envelope(Envelope {
                     from: peer,
                     process: process_of(peer),
                     to: self.config.replica,
@@ -277,8 +292,8 @@ impl Host {
         None
     }
 
-    /// A new process on the same directory.
-    fn restart(&mut self, unsynced: UnsyncedWrite, output: &mut Output) {
+    /// Starts a new process on the same data directory.
+    fn restart(&mut self, unsynced: UnsyncedWrite, output: &mut PaxosStepOutput) {
         self.store.crash(unsynced);
         let (recovered, values) = self.store.recover();
         let seed = u64::from(self.config.replica.0) + 100 * (recovered.meta.start + 1);
@@ -294,17 +309,17 @@ impl Host {
         }
         let effects = self.replica.start(self.read_clocks());
         self.route(effects, output);
-        // A second crash, in the start, is not among the bounds: the count of starts is on disk at once.
+        // The bounds exclude a second crash during startup, so the start counter is synced immediately.
         while let Some(batch) = self.group.next_write() {
             self.store.begin(batch);
             self.on_synced(output);
         }
     }
 
-    /// The step that dies half way: what waits for no sync has left, and nothing is written.
-    fn die_in(&mut self, input: Input, output: &mut Output) {
+    /// Runs a step that crashes midway: ungated effects are sent, and nothing is written.
+    fn crash_during(&mut self, input: ReplicaInput, output: &mut PaxosStepOutput) {
         let mut effects = self.replica.step(self.read_clocks(), input);
-        self.take_free(&mut effects, output);
+        self.take_ungated(&mut effects, output);
         output.inputs.clear();
         self.restart(UnsyncedWrite::Lost, output);
     }
@@ -317,73 +332,71 @@ impl Host {
             };
             let first = self.decided.entry(slot).or_insert_with(|| value.clone());
             if first != value {
-                return Err(format!(
-                    "slot {slot} was decided here, and later with another value"
-                ));
+                return Err(format!("slot {slot} was decided here with two different values"));
             }
         }
         Ok(())
     }
 }
 
-impl Process for Host {
-    type Event = Event;
-    type Facts = Facts;
+impl ModelProcess for PaxosHost {
+    type Event = PaxosEvent;
+    type Observation = ReplicaObservation;
 
     fn fingerprint(&self) -> u128 {
         let mut fingerprint = Fingerprint::new();
         self.config.replica.hash(&mut fingerprint);
-        if self.rounds == Rounds::Own {
+        if self.rounds == RoundChoice::Own {
             self.replica.hash_state(&mut fingerprint);
         } else {
             self.replica.hash_log_state(&mut fingerprint);
         }
-        (&self.group, &self.store, &self.decided, &self.told).hash(&mut fingerprint);
+        (&self.group, &self.store, &self.decided, &self.reported).hash(&mut fingerprint);
         fingerprint.value()
     }
 
-    fn facts(&self) -> Facts {
+    fn observe(&self) -> ReplicaObservation {
         let status = self.replica.status();
         let machine = self.replica.machine();
         let slot_count = self.store.meta().accepted_up_to.max(status.decided_up_to).0;
-        // A rotten record was there once: the invariants are about all that was ever accepted.
+        // Include corrupt records, since the invariants cover everything that was ever accepted.
         let on_disk = |slot| {
             let record = self.store.records().get(&slot);
-            record.map(|(ballot, value)| (*ballot, short(value)))
+            record.map(|(ballot, value)| (*ballot, short_hash(value)))
         };
-        let page = machine.outcomes().page(None, Selection::All, 1);
+        let page = machine.outcomes().page(None, TransactionFilter::All, 1);
         let recorded = page.first().map(|(_, record)| match record.is_committed() {
             true => Outcome::Committed,
             false => Outcome::Aborted,
         });
-        Facts {
+        ReplicaObservation {
             role: status.role,
-            is_admitted: status.admission == Admission::Admitted,
+            is_admitted: status.admission == AdmissionState::Admitted,
             is_writing: self.group.is_writing(),
             promised: status.ballot,
             decided: (1..=slot_count)
-                .map(|slot| self.decided.get(&Slot(slot)).map(short))
+                .map(|slot| self.decided.get(&Slot(slot)).map(short_hash))
                 .collect(),
             on_disk: (1..=slot_count).map(|slot| on_disk(Slot(slot))).collect(),
-            applied: (machine.applied_up_to(), short(machine)),
-            told: self.told.clone(),
+            applied: (machine.applied_up_to(), short_hash(machine)),
+            reported: self.reported.clone(),
             recorded,
         }
     }
 
-    fn react(&mut self, event: &Event) -> Result<Vec<Event>, String> {
+    fn on_event(&mut self, event: &PaxosEvent) -> Result<Vec<PaxosEvent>, String> {
         let promised_before = self.store.meta().promised;
-        let mut output = Output::default();
+        let mut output = PaxosStepOutput::default();
         match event {
-            Event::Synced(_) => self.on_synced(&mut output),
-            Event::Crash { is_kept: true, .. } => self.restart(UnsyncedWrite::Kept, &mut output),
-            Event::Crash { is_kept: false, .. } => self.restart(UnsyncedWrite::Lost, &mut output),
-            Event::Rot { slot, .. } => {
+            PaxosEvent::Synced(_) => self.on_synced(&mut output),
+            PaxosEvent::Crash { is_kept: true, .. } => self.restart(UnsyncedWrite::Kept, &mut output),
+            PaxosEvent::Crash { is_kept: false, .. } => self.restart(UnsyncedWrite::Lost, &mut output),
+            PaxosEvent::Corrupt { slot, .. } => {
                 self.store.corrupt(*slot);
                 self.restart(UnsyncedWrite::Kept, &mut output);
             }
-            Event::CrashIn(event) => match self.input_of(event, &mut output) {
-                Some(input) => self.die_in(input, &mut output),
+            PaxosEvent::CrashDuring(event) => match self.input_of(event, &mut output) {
+                Some(input) => self.crash_during(input, &mut output),
                 None => return Ok(Vec::new()),
             },
             event => {
@@ -396,7 +409,7 @@ impl Process for Host {
         let promised = self.store.meta().promised;
         if promised < promised_before {
             return Err(format!(
-                "the promise on disk fell from {promised_before} to {promised}"
+                "the promise on disk decreased from {promised_before} to {promised}"
             ));
         }
         Ok(output.sent)

@@ -1,86 +1,91 @@
-//! The first world: three replicas, two of which may lead, and two values.
+//! The Paxos model: three replicas, two of which may lead, and two values.
 //!
-//! The replicas are real cores with the driver's real group commit over an explicit disk. A state of the world is the
-//! states of the replicas, the used part of the bounds, and every envelope ever sent, which may arrive at any later
-//! time, never, or again and again (as in Lamport's TLA+ specification of Paxos, where messages are a set that grows).
+//! The replicas are real cores with the driver's real group commit on an explicit disk. A global state
+//! consists of the replicas' states, the consumed part of the bounds, and every message ever sent. A message
+//! can arrive at any later time, never, or repeatedly (as in Lamport's TLA+ specification of Paxos, where the
+//! messages are a growing set).
 //!
-//! **Invariants**, after every step: no slot is ever decided with two values, by any replica at any time, across
-//! crashes; a decided value lies on the disks of a quorum; the promise on a disk never falls; no ballot has two values
-//! in a slot, on disk or on its way; two replicas do not lead in one ballot; the state machines are equal at equal
-//! slots; sessions are told one outcome, and that is the one in the log. The types let an envelope leave before its
-//! sync only if the core itself marked it so.
+//! **Invariants**, checked after every step: no slot is ever decided with two values, by any replica at any
+//! time, across crashes; a decided value is on the disks of a quorum; the promise on a disk never decreases;
+//! no ballot has two values in a slot, on disk or in flight; no two replicas lead in the same ballot; the
+//! state machines are equal at equal slots; sessions receive a single outcome, which is the one in the log.
+//! The types allow a message to be sent before its sync only if the core itself marked it as early.
 //!
-//! **Simplifications.** Loss, repetition and replay have no bounds of their own. A crashed process is back at once:
-//! being away is the same as slow envelopes. Time has no numbers: an election timer may fire at any moment. A pre-vote
-//! is always granted, without envelopes (safety must not rest on it). Heartbeats leave only when their timer fires, and
-//! their answers are dropped (they only keep a leader in office). The handshake after a start finds no contradiction:
-//! other tests cover it, and without loss of a directory there is nothing to find (L10). Only single records rot, each
-//! in a crash. A replica asks again for missing slots only after a timer has fired. With [`Syncs::AtOnce`] a write is
-//! on disk in the step that made it or, when the process dies in that step, not at all.
+//! **Simplifications.** Loss, duplication and replay have no bounds of their own. A crashed process restarts
+//! immediately, since downtime is equivalent to slow messages. Time is abstract: an election timer may fire
+//! at any point. A pre-vote is always granted, without messages (safety must not depend on it). Heartbeats
+//! are sent only when their timer fires, and their responses are dropped (they only keep a leader from
+//! stepping down). The startup handshake finds no contradiction: other tests cover it, and there is none to
+//! find unless a data directory is lost (L10). Only single records are corrupted, each in a crash. A replica
+//! requests missing slots again only after a timer has fired. With [`SyncTiming::Immediate`], a write is synced in
+//! the step that made it, or is lost if the process crashes in that step.
 //!
-//! **Ways to break it**: `tests/mutations/README.md` lists planted bugs that are found here. Worth trying by hand in the core:
-//! count an `Accepted` in `begin_leading`, accept below the promise, learn a value under the ballot of whoever told it,
-//! propose before the candidate has caught up with its promises (L5).
+//! **Ways to break it**: `tests/mutations/README.md` lists the mutations that this model detects. Other
+//! changes worth trying in the core: count an `Accepted` in `begin_leading`, accept below the promise, learn
+//! a value under the ballot of the replica that reported it, or propose before the candidate has caught up
+//! with its promises (L5).
 
 pub mod event;
 pub mod host;
 
 use super::fingerprint::Fingerprint;
-use super::pool::Troupe;
-use super::search::{Broken, Model, Successors};
+use super::pool::TransitionCache;
+use super::search::{ActionViolation, Model, Successors};
 use bytes::Bytes;
-use event::Event;
-use host::{Facts, Host, Rounds, Syncs, WALL};
+use event::PaxosEvent;
+use host::{PaxosHost, ReplicaObservation, RoundChoice, SyncTiming, WALL};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use synod_coordinator_core::paxos::{Ballot, Envelope, Message, Slot};
+use synod_coordinator_core::paxos::{Ballot, Envelope, PeerMessage, Slot};
 use synod_coordinator_core::replica::RoleName;
 use synod_proto::command::{Decide, Proposal};
-use synod_proto::ids::{Gtid, Lineage, ReplicaId};
+use synod_proto::ids::{ClusterId, Gtid, ReplicaId};
 use synod_proto::session::{AbortCause, AbortKind, Outcome};
 
 const REPLICA_COUNT: usize = 3;
-/// How many of them are a quorum.
+/// Quorum size.
 const QUORUM_COUNT: usize = 2;
-/// The words of a state before its messages: the replicas, then what is used up.
+/// Number of words in a state before its messages: the replicas, then the consumed bounds.
 const HEAD: usize = REPLICA_COUNT + 1;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Beginning {
-    /// Admitted replicas with an empty log: the first leader writes an entry of its own that no other would write.
+pub enum InitialState {
+    /// Admitted replicas with an empty log. The first leader writes an entry that no other leader would
+    /// write.
     Fresh,
-    /// The first replica leads and serves, and everybody has decided its first entry.
-    Led,
+    /// The first replica is the serving leader, and all replicas have decided its first entry.
+    WithLeader,
 }
 
-/// What may happen, and how often. Each below 16.
+/// Limits on how often each kind of event may occur. Each must be below 16.
 #[derive(Clone, Copy, Debug)]
-pub struct Bounds {
-    pub beginning: Beginning,
-    /// When writes are on disk.
-    pub syncs: Syncs,
-    /// Which round the new ballot of a candidate exceeds.
-    pub rounds: Rounds,
-    /// How often each replica may stand for election.
-    pub stand_count: [u32; REPLICA_COUNT],
-    /// How often a leader's heartbeat timer fires, in all.
-    pub beat_count: u32,
-    /// How many values sessions propose, at most two, each once: a commit and an abort of one transaction.
+pub struct PaxosBounds {
+    pub initial_state: InitialState,
+    /// Determines when writes become durable.
+    pub syncs: SyncTiming,
+    /// Determines the round that a candidate's new ballot exceeds.
+    pub rounds: RoundChoice,
+    /// Number of elections that each replica may start.
+    pub election_count: [u32; REPLICA_COUNT],
+    /// Total number of heartbeat timeouts.
+    pub heartbeat_count: u32,
+    /// Number of values that sessions propose, each once. At most two: a commit and an abort of one
+    /// transaction.
     pub value_count: usize,
-    /// How many crashes, of whichever replica.
+    /// Total number of crashes, of any replica.
     pub crash_count: u32,
-    /// How many crashes after which a record cannot be read.
-    pub rot_count: u32,
+    /// Number of crashes that leave a record unreadable.
+    pub corruption_count: u32,
 }
 
-/// What is used up, four bits each, in one word.
+/// The consumed part of each bound, packed into one word with four bits each.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Used(u32);
+struct PaxosBudget(u32);
 
-impl Used {
-    const BEAT: u32 = 3;
+impl PaxosBudget {
+    const HEARTBEAT: u32 = 3;
     const CRASH: u32 = 4;
     const VALUES: u32 = 5;
-    const ROT: u32 = 6;
+    const CORRUPTION: u32 = 6;
 
     fn count(self, what: u32) -> u32 {
         (self.0 >> (4 * what)) & 15
@@ -90,9 +95,9 @@ impl Used {
         Self(self.0 + (1 << (4 * what)))
     }
 
-    /// How often any replica stood. Each time raises the highest round by one.
-    fn stands(self) -> u32 {
-        (0..Self::BEAT).map(|replica| self.count(replica)).sum()
+    /// Returns the total number of elections started. Each raises the highest round by one.
+    fn elections(self) -> u32 {
+        (0..Self::HEARTBEAT).map(|replica| self.count(replica)).sum()
     }
 
     fn with_value(self, value: usize) -> Self {
@@ -104,39 +109,41 @@ impl Used {
     }
 }
 
-/// A request to accept: slot, ballot and the value's fingerprint.
-type Proposed = (Slot, Ballot, u128);
+/// An accept request: slot, ballot and the value's fingerprint.
+type AcceptRequest = (Slot, Ballot, u128);
 
 #[derive(Debug)]
-pub struct PaxosWorld {
-    bounds: Bounds,
-    troupe: Troupe<Host>,
+pub struct PaxosModel {
+    bounds: PaxosBounds,
+    transitions: TransitionCache<PaxosHost>,
     values: Vec<Bytes>,
-    /// What each message in flight, by its number, would have accepted.
-    accepts: BTreeMap<u32, Option<Proposed>>,
-    sights: BTreeSet<&'static str>,
+    /// The accept request, if any, of each message in flight, by message id.
+    accepts: BTreeMap<u32, Option<AcceptRequest>>,
+    observations: BTreeSet<&'static str>,
 }
 
-impl PaxosWorld {
-    pub fn new(bounds: Bounds) -> Self {
+impl PaxosModel {
+    pub fn new(bounds: PaxosBounds) -> Self {
         Self {
             bounds,
-            troupe: Troupe::new(),
+            transitions: TransitionCache::new(),
             values: Vec::new(),
             accepts: BTreeMap::new(),
-            sights: BTreeSet::new(),
+            observations: BTreeSet::new(),
         }
     }
 
-    /// What was seen at least once: invariants that hold because nothing ever happens are worth nothing.
-    pub fn sights(&self) -> &BTreeSet<&'static str> {
-        &self.sights
+    /// Returns the situations that were reached at least once. They guard against invariants that hold only
+    /// vacuously.
+    pub fn observations(&self) -> &BTreeSet<&'static str> {
+        &self.observations
     }
 
-    fn note_sights(&mut self, state: &[u32]) {
+    fn record_observations(&mut self, state: &[u32]) {
         let mut seen = Vec::new();
-        let hosts = [0, 1, 2].map(|place| self.facts(state, place));
-        let leads = |facts: &&&Facts| matches!(facts.role, RoleName::Leading | RoleName::Serving);
+        let hosts = [0, 1, 2].map(|index| self.facts(state, index));
+        let leads =
+            |facts: &&&ReplicaObservation| matches!(facts.role, RoleName::Leading | RoleName::Serving);
         if hosts.iter().filter(leads).count() == 2 {
             seen.push("two leaders at a time");
         }
@@ -149,7 +156,7 @@ impl PaxosWorld {
         if (0..4).any(|slot| values(slot).len() > 1) {
             seen.push("two values accepted in a slot");
         }
-        let is_behind = |facts: &Facts| {
+        let is_behind = |facts: &ReplicaObservation| {
             hosts
                 .iter()
                 .any(|other| other.applied.0.0 >= facts.applied.0.0 + 2)
@@ -166,133 +173,141 @@ impl PaxosWorld {
         seen.extend(
             hosts
                 .iter()
-                .flat_map(|facts| &facts.told)
+                .flat_map(|facts| &facts.reported)
                 .map(|outcome| match outcome {
-                    Outcome::Committed => "a session told of a commit",
-                    Outcome::Aborted => "a session told of an abort",
+                    Outcome::Committed => "a commit reported to a session",
+                    Outcome::Aborted => "an abort reported to a session",
                 }),
         );
-        self.sights.extend(seen);
+        self.observations.extend(seen);
     }
 
-    /// Adds the state that follows this event.
-    fn happen(&mut self, state: &[u32], event: u32, used: Used, next: &mut Successors) -> Result<(), Broken> {
-        let place = usize::from(self.troupe.event_of(event).replica().0) - 1;
-        if let Some(mut follower) = self.troupe.follower(state, HEAD, place, event)? {
-            follower[HEAD - 1] = used.0;
-            next.push(event, follower);
-        }
-        Ok(())
-    }
-
-    fn facts(&self, state: &[u32], place: usize) -> &Facts {
-        self.troupe.facts(state[place])
-    }
-
-    /// An event, and the same with a crash in the middle.
-    fn happen_or_die(
+    /// Adds the successor state for this event.
+    fn add_successor(
         &mut self,
         state: &[u32],
         event: u32,
-        used: Used,
+        used: PaxosBudget,
         next: &mut Successors,
-    ) -> Result<(), Broken> {
-        self.happen(state, event, used, next)?;
-        // Where writes take their time, a crash is an event of its own.
-        if used.count(Used::CRASH) < self.bounds.crash_count && self.bounds.syncs == Syncs::AtOnce {
-            let crash = Event::CrashIn(Box::new(self.troupe.event_of(event).clone()));
-            let crash = self.troupe.event(&crash);
-            self.happen(state, crash, used.one_more(Used::CRASH), next)?;
+    ) -> Result<(), ActionViolation> {
+        let index = usize::from(self.transitions.event_of(event).replica().0) - 1;
+        if let Some(mut successor) = self.transitions.successor(state, HEAD, index, event)? {
+            successor[HEAD - 1] = used.0;
+            next.push(event, successor);
         }
         Ok(())
     }
 
-    fn doings(
+    fn facts(&self, state: &[u32], index: usize) -> &ReplicaObservation {
+        self.transitions.observe(state[index])
+    }
+
+    /// Adds the successors for an event, with and without a crash during it.
+    fn add_successor_with_crash(
         &mut self,
         state: &[u32],
-        used: Used,
-        place: usize,
+        event: u32,
+        used: PaxosBudget,
         next: &mut Successors,
-    ) -> Result<(), Broken> {
-        let replica = ReplicaId(u8::try_from(place + 1).unwrap_or(u8::MAX));
-        let facts = self.facts(state, place);
+    ) -> Result<(), ActionViolation> {
+        self.add_successor(state, event, used, next)?;
+        // With delayed syncs, a crash is a separate event.
+        if used.count(PaxosBudget::CRASH) < self.bounds.crash_count
+            && self.bounds.syncs == SyncTiming::Immediate
+        {
+            let crash = PaxosEvent::CrashDuring(Box::new(self.transitions.event_of(event).clone()));
+            let crash = self.transitions.event(&crash);
+            self.add_successor(state, crash, used.one_more(PaxosBudget::CRASH), next)?;
+        }
+        Ok(())
+    }
+
+    fn add_local_successors(
+        &mut self,
+        state: &[u32],
+        used: PaxosBudget,
+        index: usize,
+        next: &mut Successors,
+    ) -> Result<(), ActionViolation> {
+        let replica = ReplicaId(u8::try_from(index + 1).unwrap_or(u8::MAX));
+        let facts = self.facts(state, index);
         let (role, is_admitted, is_writing) = (facts.role, facts.is_admitted, facts.is_writing);
         let is_leader = matches!(role, RoleName::Leading | RoleName::Serving);
-        let stand = u32::try_from(place).unwrap_or(0);
-        if is_admitted && !is_leader && used.count(stand) < self.bounds.stand_count[place] {
+        let election_counter = u32::try_from(index).unwrap_or(0);
+        if is_admitted && !is_leader && used.count(election_counter) < self.bounds.election_count[index] {
             let round = match self.bounds.rounds {
-                Rounds::Highest => {
-                    u64::from(used.stands() + u32::from(self.bounds.beginning == Beginning::Led))
-                }
-                Rounds::Own => 0,
+                RoundChoice::Highest => u64::from(
+                    used.elections() + u32::from(self.bounds.initial_state == InitialState::WithLeader),
+                ),
+                RoundChoice::Own => 0,
             };
-            let event = self.troupe.event(&Event::Stand { replica, round });
-            self.happen_or_die(state, event, used.one_more(stand), next)?;
+            let event = self.transitions.event(&PaxosEvent::Campaign { replica, round });
+            self.add_successor_with_crash(state, event, used.one_more(election_counter), next)?;
         }
-        if is_leader && used.count(Used::BEAT) < self.bounds.beat_count {
-            let event = self.troupe.event(&Event::Beat(replica));
-            self.happen(state, event, used.one_more(Used::BEAT), next)?;
+        if is_leader && used.count(PaxosBudget::HEARTBEAT) < self.bounds.heartbeat_count {
+            let event = self.transitions.event(&PaxosEvent::Heartbeat(replica));
+            self.add_successor(state, event, used.one_more(PaxosBudget::HEARTBEAT), next)?;
         }
-        // Which of the two values comes first makes no difference to the log.
+        // The order of the two values makes no difference to the log.
         if role == RoleName::Serving
             && let Some(value) = (0..self.bounds.value_count).find(|value| !used.has_value(*value))
         {
             let command = self.values[value].clone();
-            let event = self.troupe.event(&Event::Submit { replica, command });
-            self.happen_or_die(state, event, used.with_value(value), next)?;
+            let event = self.transitions.event(&PaxosEvent::Submit { replica, command });
+            self.add_successor_with_crash(state, event, used.with_value(value), next)?;
         }
         if is_writing {
-            let event = self.troupe.event(&Event::Synced(replica));
-            self.happen(state, event, used, next)?;
+            let event = self.transitions.event(&PaxosEvent::Synced(replica));
+            self.add_successor(state, event, used, next)?;
         }
-        if used.count(Used::ROT) < self.bounds.rot_count {
-            let on_disk = self.facts(state, place).on_disk.iter().zip(1..);
+        if used.count(PaxosBudget::CORRUPTION) < self.bounds.corruption_count {
+            let on_disk = self.facts(state, index).on_disk.iter().zip(1..);
             let slots: Vec<Slot> = on_disk
                 .filter(|(record, _)| record.is_some())
                 .map(|(_, slot)| Slot(slot))
                 .collect();
             for slot in slots {
-                let event = self.troupe.event(&Event::Rot { replica, slot });
-                self.happen(state, event, used.one_more(Used::ROT), next)?;
+                let event = self.transitions.event(&PaxosEvent::Corrupt { replica, slot });
+                self.add_successor(state, event, used.one_more(PaxosBudget::CORRUPTION), next)?;
             }
         }
-        if used.count(Used::CRASH) < self.bounds.crash_count {
-            let event = self.troupe.event(&Event::Crash {
+        if used.count(PaxosBudget::CRASH) < self.bounds.crash_count {
+            let event = self.transitions.event(&PaxosEvent::Crash {
                 replica,
                 is_kept: false,
             });
-            self.happen(state, event, used.one_more(Used::CRASH), next)?;
+            self.add_successor(state, event, used.one_more(PaxosBudget::CRASH), next)?;
             if is_writing {
-                let event = self.troupe.event(&Event::Crash {
+                let event = self.transitions.event(&PaxosEvent::Crash {
                     replica,
                     is_kept: true,
                 });
-                self.happen(state, event, used.one_more(Used::CRASH), next)?;
+                self.add_successor(state, event, used.one_more(PaxosBudget::CRASH), next)?;
             }
         }
         Ok(())
     }
 
     /// Runs without faults until no message is in flight.
-    fn run_quiet(&mut self, hosts: &mut [u32], letters: &mut VecDeque<u32>) {
-        while let Some(letter) = letters.pop_front() {
-            let place = usize::from(self.troupe.event_of(letter).replica().0) - 1;
-            let step = self.troupe.step(hosts[place], letter);
-            assert_eq!(step.broken, None, "the scripted start");
-            hosts[place] = step.local;
-            letters.extend(&step.sent);
-            // The start is not what is explored: writes end at once.
-            while self.troupe.facts(hosts[place]).is_writing {
-                let replica = ReplicaId(u8::try_from(place + 1).unwrap_or(u8::MAX));
-                let synced = self.troupe.event(&Event::Synced(replica));
-                let step = self.troupe.step(hosts[place], synced);
-                hosts[place] = step.local;
-                letters.extend(&step.sent);
+    fn run_quiet(&mut self, hosts: &mut [u32], messages: &mut VecDeque<u32>) {
+        while let Some(message_id) = messages.pop_front() {
+            let index = usize::from(self.transitions.event_of(message_id).replica().0) - 1;
+            let step = self.transitions.step(hosts[index], message_id);
+            assert_eq!(step.violation, None, "the scripted setup violated an invariant");
+            hosts[index] = step.local;
+            messages.extend(&step.sent);
+            // The setup is not explored, so writes complete immediately.
+            while self.transitions.observe(hosts[index]).is_writing {
+                let replica = ReplicaId(u8::try_from(index + 1).unwrap_or(u8::MAX));
+                let synced = self.transitions.event(&PaxosEvent::Synced(replica));
+                let step = self.transitions.step(hosts[index], synced);
+                hosts[index] = step.local;
+                messages.extend(&step.sent);
             }
         }
     }
 
-    fn propose_both(&mut self, lineage: Lineage) {
+    fn propose_both(&mut self, cluster_id: ClusterId) {
         let gtid = Gtid::new(WALL, [7; 10]);
         let cause = AbortCause::new(AbortKind::Requested, "the other value");
         let proposals = [
@@ -307,7 +322,7 @@ impl PaxosWorld {
         ];
         let encode = |proposal| {
             Decide {
-                lineage,
+                cluster_id,
                 gtid,
                 deadline: WALL.plus(30_000),
                 proposal,
@@ -318,14 +333,16 @@ impl PaxosWorld {
         self.values = proposals.map(encode).to_vec();
     }
 
-    fn accept_of(&mut self, letter: u32) -> Option<Proposed> {
-        let Self { accepts, troupe, .. } = self;
+    fn accept_of(&mut self, message_id: u32) -> Option<AcceptRequest> {
+        let Self {
+            accepts, transitions, ..
+        } = self;
         *accepts
-            .entry(letter)
-            .or_insert_with(|| match troupe.event_of(letter) {
-                Event::Arrival(Envelope {
+            .entry(message_id)
+            .or_insert_with(|| match transitions.event_of(message_id) {
+                PaxosEvent::Arrival(Envelope {
                     message:
-                        Message::Accept {
+                        PeerMessage::Accept {
                             ballot, slot, value, ..
                         },
                     ..
@@ -335,62 +352,62 @@ impl PaxosWorld {
     }
 }
 
-impl Model for PaxosWorld {
+impl Model for PaxosModel {
     fn initial(&mut self) -> Vec<u32> {
         let replicas: BTreeSet<ReplicaId> = (1..=3).map(ReplicaId).collect();
         let mut hosts = Vec::new();
-        let mut letters = VecDeque::new();
+        let mut messages = VecDeque::new();
         for replica in &replicas {
-            let (host, sent) = Host::start(*replica, &replicas, &self.bounds);
-            hosts.push(self.troupe.local(&host));
+            let (host, sent) = PaxosHost::start(*replica, &replicas, &self.bounds);
+            hosts.push(self.transitions.local(&host));
             for event in sent {
-                letters.push_back(self.troupe.event(&event));
+                messages.push_back(self.transitions.event(&event));
             }
         }
         for replica in &replicas {
-            letters.push_front(self.troupe.event(&Event::Synced(*replica)));
+            messages.push_front(self.transitions.event(&PaxosEvent::Synced(*replica)));
         }
-        if self.bounds.syncs == Syncs::AtOnce {
-            letters.drain(..REPLICA_COUNT);
+        if self.bounds.syncs == SyncTiming::Immediate {
+            messages.drain(..REPLICA_COUNT);
         }
-        self.run_quiet(&mut hosts, &mut letters);
+        self.run_quiet(&mut hosts, &mut messages);
         let first = ReplicaId(1);
-        if self.bounds.beginning == Beginning::Led {
+        if self.bounds.initial_state == InitialState::WithLeader {
             for event in [
-                Event::Stand {
+                PaxosEvent::Campaign {
                     replica: first,
                     round: 0,
                 },
-                Event::Beat(first),
+                PaxosEvent::Heartbeat(first),
             ] {
-                letters.push_back(self.troupe.event(&event));
-                self.run_quiet(&mut hosts, &mut letters);
+                messages.push_back(self.transitions.event(&event));
+                self.run_quiet(&mut hosts, &mut messages);
             }
         }
-        let lineage = self
-            .troupe
+        let cluster_id = self
+            .transitions
             .process(hosts[0])
-            .lineage()
-            .unwrap_or(Lineage([0; 16]));
-        self.propose_both(lineage);
-        hosts.push(Used::default().0);
+            .cluster_id()
+            .unwrap_or(ClusterId([0; 16]));
+        self.propose_both(cluster_id);
+        hosts.push(PaxosBudget::default().0);
         hosts
     }
 
-    fn expand(&mut self, state: &[u32], next: &mut Successors) -> Result<(), Broken> {
-        let used = Used(state[REPLICA_COUNT]);
-        for letter in &state[HEAD..] {
-            self.happen_or_die(state, *letter, used, next)?;
+    fn expand(&mut self, state: &[u32], next: &mut Successors) -> Result<(), ActionViolation> {
+        let used = PaxosBudget(state[REPLICA_COUNT]);
+        for message_id in &state[HEAD..] {
+            self.add_successor_with_crash(state, *message_id, used, next)?;
         }
-        for place in 0..REPLICA_COUNT {
-            self.doings(state, used, place, next)?;
+        for index in 0..REPLICA_COUNT {
+            self.add_local_successors(state, used, index, next)?;
         }
         Ok(())
     }
 
     fn check(&mut self, state: &[u32]) -> Result<(), String> {
-        self.note_sights(state);
-        let hosts = [0, 1, 2].map(|place| self.facts(state, place));
+        self.record_observations(state);
+        let hosts = [0, 1, 2].map(|index| self.facts(state, index));
         let slot_count = hosts.iter().map(|facts| facts.decided.len()).max().unwrap_or(0);
         for slot in 0..slot_count {
             let mut decided = hosts
@@ -403,7 +420,7 @@ impl Model for PaxosWorld {
                     slot + 1
                 ));
             }
-            let is_on_disk = |facts: &&&Facts| {
+            let is_on_disk = |facts: &&&ReplicaObservation| {
                 facts
                     .on_disk
                     .get(slot)
@@ -413,23 +430,23 @@ impl Model for PaxosWorld {
             };
             if hosts.iter().filter(is_on_disk).count() < QUORUM_COUNT {
                 return Err(format!(
-                    "slot {} is decided, and no quorum has its value on disk",
+                    "slot {} is decided, but its value is not on a quorum of disks",
                     slot + 1
                 ));
             }
         }
-        let mut told = hosts
+        let mut reported = hosts
             .iter()
-            .flat_map(|facts| facts.told.iter().map(|outcome| (*outcome, facts.recorded)));
-        if let Some((first, recorded)) = told.next() {
+            .flat_map(|facts| facts.reported.iter().map(|outcome| (*outcome, facts.recorded)));
+        if let Some((first, recorded)) = reported.next() {
             let recorded: BTreeSet<_> = hosts
                 .iter()
                 .filter_map(|facts| facts.recorded)
                 .chain(recorded)
                 .collect();
-            if told.any(|(other, _)| other != first) || recorded.iter().any(|one| *one != first) {
+            if reported.any(|(other, _)| other != first) || recorded.iter().any(|one| *one != first) {
                 return Err(format!(
-                    "told {first}, and somebody was told, or holds, something else"
+                    "{first} was reported, but another session or replica has a different outcome"
                 ));
             }
         }
@@ -438,7 +455,8 @@ impl Model for PaxosWorld {
                 if left.applied.0 == right.applied.0 && left.applied.1 != right.applied.1 {
                     return Err(format!("state machines differ at slot {}", left.applied.0));
                 }
-                let leads = |facts: &Facts| matches!(facts.role, RoleName::Leading | RoleName::Serving);
+                let leads =
+                    |facts: &ReplicaObservation| matches!(facts.role, RoleName::Leading | RoleName::Serving);
                 if leads(left) && leads(right) && left.promised == right.promised {
                     return Err(format!("two replicas lead in ballot {}", left.promised));
                 }
@@ -455,21 +473,21 @@ impl Model for PaxosWorld {
         self.check_accepts(state)
     }
 
-    fn at_rest(&mut self, _state: &[u32]) -> Result<(), String> {
+    fn check_terminal(&mut self, _state: &[u32]) -> Result<(), String> {
         Ok(())
     }
 
     fn describe(&self, action: u32) -> String {
-        self.troupe.event_of(action).to_string()
+        self.transitions.event_of(action).to_string()
     }
 }
 
-impl PaxosWorld {
-    /// One ballot, one value a slot, also among the requests in flight (L1).
+impl PaxosModel {
+    /// Checks that each ballot has one value per slot among the requests in flight too (L1).
     fn check_accepts(&mut self, state: &[u32]) -> Result<(), String> {
-        let mut proposed: Vec<Proposed> = Vec::new();
-        for letter in &state[HEAD..] {
-            let Some((slot, ballot, value)) = self.accept_of(*letter) else {
+        let mut proposed: Vec<AcceptRequest> = Vec::new();
+        for message_id in &state[HEAD..] {
+            let Some((slot, ballot, value)) = self.accept_of(*message_id) else {
                 continue;
             };
             if proposed

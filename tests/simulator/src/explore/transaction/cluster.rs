@@ -1,37 +1,38 @@
-//! The coordinator as one process of this world: one or three real replicas, which finish all work among them at once.
+//! The coordinator as a single process of the transaction model: one or three real replicas that complete all
+//! work among themselves within one step.
 //!
-//! The first world explores the order of envelopes between replicas. Here a request is decided in the step in which it
-//! arrives, unless the leader dies over it. Then the entry is on no disk, on the leader's own, or also on that of a
-//! follower, and the next leader may find it there or not.
+//! The Paxos model explores the order of messages between replicas. Here a request is decided in the step in
+//! which it arrives, unless the leader crashes while handling it. The entry is then on no disk, on the
+//! leader's disk only, or also on one follower's, and the next leader may or may not find it.
 
-use super::event::{BEGIN, Event, LATE, Place, Reach};
+use super::event::{BEGIN, EntryDurability, LATE, ProcessRole, TransactionEvent};
+use crate::disk_model::{DiskModel, UnsyncedWrite};
 use crate::explore::fingerprint::Fingerprint;
-use crate::store::{Store, UnsyncedWrite};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{Hash, Hasher};
-use synod_coordinator_core::effects::{Effects, GroupCommit, Synced, Told, Unsynced};
-use synod_coordinator_core::machine::outcomes::Verdict;
+use synod_coordinator_core::effects::{Effects, GroupCommit, OutgoingResponse, Synced, Unsynced};
 use synod_coordinator_core::paxos::Envelope;
-use synod_coordinator_core::replica::{Admission, Config, Input, Replica, RoleName};
+use synod_coordinator_core::replica::{AdmissionState, Config, Replica, ReplicaInput, RoleName};
+use synod_coordinator_core::state_machine::outcomes::RecordedOutcome;
 use synod_coordinator_core::time::{Now, Timestamp};
-use synod_proto::command::NamedBranch;
-use synod_proto::ids::{Gtid, Incarnation, Lineage, ProcessNonce, ReplicaId, SessionId};
-use synod_proto::session::{Outcome, Request, Response};
+use synod_proto::command::BranchRef;
+use synod_proto::ids::{ClusterId, Gtid, Incarnation, ProcessNonce, ReplicaId, SessionId};
+use synod_proto::session::{Outcome, SessionRequest, SessionResponse};
 
-/// The most timers that fire until there must be a result. An election takes a few dozen.
-const TIMER_COUNT_MAX: usize = 4000;
-/// Connections of one place; its sessions' numbers begin at this times the place.
-const CONNECTION_COUNT_MAX: u64 = 1000;
+/// Maximum number of timers fired while waiting for a result. An election takes a few dozen.
+const MAX_TIMERS: usize = 4000;
+/// Maximum number of connections per process. Its session ids start at this times its index.
+const MAX_CONNECTIONS: u64 = 1000;
 
-/// What the log says of the transaction.
+/// The transaction's outcome in the log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Recorded {
-    Committed(Vec<NamedBranch>),
+pub enum LoggedOutcome {
+    Committed(Vec<BranchRef>),
     Aborted,
 }
 
-impl Recorded {
-    /// Without the branches.
+impl LoggedOutcome {
+    /// Returns the outcome without the branches.
     pub fn outcome(&self) -> Outcome {
         match self {
             Self::Committed(_) => Outcome::Committed,
@@ -41,35 +42,35 @@ impl Recorded {
 }
 
 #[derive(Clone, Debug)]
-struct Host {
+struct ClusterHost {
     replica: Replica,
     group: GroupCommit,
-    store: Store,
+    store: DiskModel,
     is_up: bool,
 }
 
 #[derive(Clone, Debug)]
-pub struct Cluster {
+pub struct ModelCluster {
     gtid: Gtid,
-    hosts: Vec<Host>,
+    hosts: Vec<ClusterHost>,
     now: Timestamp,
     is_late: bool,
-    /// The stream of each place that the leader serves, and the last one that ended.
-    open: BTreeMap<Place, u64>,
-    closed: BTreeMap<Place, u64>,
-    /// For checkers: what the log ever said.
-    recorded: Option<Recorded>,
+    /// For each process, the stream that the leader serves, and the last one that was closed.
+    open: BTreeMap<ProcessRole, u64>,
+    closed: BTreeMap<ProcessRole, u64>,
+    /// History for the checkers: the outcome that the log has ever held.
+    recorded: Option<LoggedOutcome>,
 }
 
-/// What a step of the coordinator sets off.
+/// The events and messages that one step of the coordinator produces.
 #[derive(Debug, Default)]
-struct Output {
-    events: Vec<Event>,
+struct ClusterOutput {
+    events: Vec<TransactionEvent>,
     envelopes: VecDeque<Envelope>,
 }
 
-impl Cluster {
-    /// Replicas that have elected a leader which serves.
+impl ModelCluster {
+    /// Creates a cluster that has elected a serving leader.
     pub fn new(replica_count: u8, gtid: Gtid) -> Self {
         let replicas: BTreeSet<ReplicaId> = (1..=replica_count).map(ReplicaId).collect();
         let mut cluster = Self {
@@ -81,17 +82,17 @@ impl Cluster {
             closed: BTreeMap::new(),
             recorded: None,
         };
-        let mut output = Output::default();
+        let mut output = ClusterOutput::default();
         for id in &replicas {
             let config = Config::new(*id, replicas.clone(), Incarnation([id.0; 16]));
-            let store = Store::new(config.incarnation);
+            let store = DiskModel::new(config.incarnation);
             let replica = Replica::new(
                 config,
                 store.recover().0,
                 ProcessNonce(u64::from(id.0)),
                 u64::from(id.0),
             );
-            cluster.hosts.push(Host {
+            cluster.hosts.push(ClusterHost {
                 replica,
                 group: GroupCommit::default(),
                 store,
@@ -108,16 +109,16 @@ impl Cluster {
         cluster
     }
 
-    pub fn lineage(&self) -> Option<Lineage> {
-        self.hosts.first()?.replica.machine().lineage()
+    pub fn cluster_id(&self) -> Option<ClusterId> {
+        self.hosts.first()?.replica.machine().cluster_id()
     }
 
-    /// What the log ever said of the transaction.
-    pub fn recorded(&self) -> Option<&Recorded> {
+    /// Returns the outcome that the log has ever held for the transaction.
+    pub fn recorded(&self) -> Option<&LoggedOutcome> {
         self.recorded.as_ref()
     }
 
-    /// Whether every named branch is known to have acknowledged, where there is a commit.
+    /// Returns whether every named branch of a commit, if there is one, is known to have acknowledged.
     pub fn is_finished(&self) -> bool {
         self.leader()
             .is_some_and(|leader| self.hosts[leader].replica.machine().outcomes().unfinished_count() == 0)
@@ -127,16 +128,16 @@ impl Cluster {
         self.is_late
     }
 
-    /// The streams that have ended, whether or not the other side has heard of it.
-    pub fn ended(&self) -> Vec<Event> {
-        let lost = |(to, connection): (&Place, &u64)| Event::Lost {
+    /// Returns an event for each closed stream, whether or not the client has noticed.
+    pub fn ended(&self) -> Vec<TransactionEvent> {
+        let lost = |(to, connection): (&ProcessRole, &u64)| TransactionEvent::Lost {
             to: *to,
             connection: *connection,
         };
         self.closed.iter().map(lost).collect()
     }
 
-    /// Feeds what tells states apart.
+    /// Hashes everything that distinguishes states.
     pub fn hash_state(&self, fingerprint: &mut Fingerprint) {
         for host in &self.hosts {
             host.replica.hash_log_state(fingerprint);
@@ -146,38 +147,41 @@ impl Cluster {
         fingerprint.write_u8(u8::try_from(self.leader().unwrap_or(self.hosts.len())).unwrap_or(u8::MAX));
     }
 
-    /// Something happens. Returns what is on its way because of it.
-    pub fn react(&mut self, event: &Event) -> Result<Vec<Event>, String> {
-        let mut output = Output::default();
+    /// Handles an event. Returns the messages that it sends.
+    pub fn on_event(&mut self, event: &TransactionEvent) -> Result<Vec<TransactionEvent>, String> {
+        let mut output = ClusterOutput::default();
         match event {
-            Event::Ask {
+            TransactionEvent::Request {
                 from,
                 connection,
                 request,
-            } => self.on_ask(*from, *connection, request, &mut output),
-            Event::AskAndDie { ask, reach } => {
-                if let Event::Ask {
+            } => self.on_request(*from, *connection, request, &mut output),
+            TransactionEvent::RequestWithCrash {
+                request_event,
+                durability,
+            } => {
+                if let TransactionEvent::Request {
                     from,
                     connection,
                     request,
-                } = &**ask
+                } = &**request_event
                     && self.open.get(from) == Some(connection)
                 {
-                    self.on_ask_and_die(*from, *connection, request, *reach, &mut output);
+                    self.on_request_with_crash(*from, *connection, request, *durability, &mut output);
                 }
             }
-            Event::LeaderDies => self.kill_leader(UnsyncedWrite::Lost, &mut output),
-            Event::DeadlinePasses => {
+            TransactionEvent::LeaderCrash => self.kill_leader(UnsyncedWrite::Lost, &mut output),
+            TransactionEvent::DeadlinePasses => {
                 self.is_late = true;
-                // A round of heartbeats, so that the leader has heard of its peers' clocks.
+                // Run a heartbeat round, so that the leader learns its peers' clocks.
                 self.advance(&mut output, |_, output, fired| {
                     fired > 3 || !output.events.is_empty()
                 });
             }
-            Event::Wait => {
-                let fired_min = 2 * self.hosts.len();
+            TransactionEvent::CoordinatorTimers => {
+                let min_fired = 2 * self.hosts.len();
                 self.advance(&mut output, |cluster, output, fired| {
-                    !output.events.is_empty() || (fired >= fired_min && cluster.is_finished())
+                    !output.events.is_empty() || (fired >= min_fired && cluster.is_finished())
                 });
             }
             _ => {}
@@ -186,7 +190,13 @@ impl Cluster {
         Ok(output.events)
     }
 
-    fn on_ask(&mut self, from: Place, connection: u64, request: &Request, output: &mut Output) {
+    fn on_request(
+        &mut self,
+        from: ProcessRole,
+        connection: u64,
+        request: &SessionRequest,
+        output: &mut ClusterOutput,
+    ) {
         let last = self
             .open
             .get(&from)
@@ -194,18 +204,18 @@ impl Cluster {
             .copied()
             .unwrap_or(0);
         match request {
-            Request::Attach { .. } if connection > last => {
+            SessionRequest::Attach { .. } if connection > last => {
                 if let Some(earlier) = self.open.insert(from, connection) {
                     self.closed.insert(from, earlier);
-                    self.give(Input::SessionClosed(session_of(from, earlier)), output);
+                    self.step_leader(ReplicaInput::SessionClosed(session_of(from, earlier)), output);
                 }
             }
             _ if self.open.get(&from) == Some(&connection) => {}
-            // The stream is gone, and what it carried with it.
+            // The stream is closed, so its messages are lost.
             _ => return,
         }
-        self.give(
-            Input::Request {
+        self.step_leader(
+            ReplicaInput::Request {
                 session: session_of(from, connection),
                 request: request.clone(),
             },
@@ -213,17 +223,17 @@ impl Cluster {
         );
     }
 
-    fn on_ask_and_die(
+    fn on_request_with_crash(
         &mut self,
-        from: Place,
+        from: ProcessRole,
         connection: u64,
-        request: &Request,
-        reach: Reach,
-        output: &mut Output,
+        request: &SessionRequest,
+        reach: EntryDurability,
+        output: &mut ClusterOutput,
     ) {
         let Some(leader) = self.leader() else { return };
         let clocks = self.read_clocks();
-        let input = Input::Request {
+        let input = ReplicaInput::Request {
             session: session_of(from, connection),
             request: request.clone(),
         };
@@ -235,17 +245,17 @@ impl Cluster {
         {
             host.store.begin(batch);
         }
-        if reach == Reach::OneFollower {
+        if reach == EntryDurability::OneFollower {
             let follower = (leader + 1) % self.hosts.len();
-            let mut unheard = Output::default();
+            let mut discarded = ClusterOutput::default();
             for envelope in early
                 .into_iter()
                 .filter(|envelope| usize::from(envelope.to.0) == follower + 1)
             {
-                self.step(follower, Input::Envelope(envelope), &mut unheard);
+                self.step(follower, ReplicaInput::Envelope(envelope), &mut discarded);
             }
         }
-        let unsynced = if reach == Reach::Nowhere {
+        let unsynced = if reach == EntryDurability::Nowhere {
             UnsyncedWrite::Lost
         } else {
             UnsyncedWrite::Kept
@@ -253,14 +263,15 @@ impl Cluster {
         self.kill_leader(unsynced, output);
     }
 
-    /// The leader dies, another leads, and the dead one comes back and catches up. A lone replica comes back first.
-    fn kill_leader(&mut self, unsynced: UnsyncedWrite, output: &mut Output) {
+    /// Crashes the leader, elects another, and restarts the crashed replica, which catches up. A sole replica
+    /// restarts first.
+    fn kill_leader(&mut self, unsynced: UnsyncedWrite, output: &mut ClusterOutput) {
         let Some(leader) = self.leader() else { return };
         self.hosts[leader].is_up = false;
         self.hosts[leader].store.crash(unsynced);
         for (to, connection) in std::mem::take(&mut self.open) {
             self.closed.insert(to, connection);
-            output.events.push(Event::Lost { to, connection });
+            output.events.push(TransactionEvent::Lost { to, connection });
         }
         if self.hosts.len() > 1 {
             self.elect(output);
@@ -269,7 +280,7 @@ impl Cluster {
         self.elect(output);
     }
 
-    fn restart(&mut self, index: usize, output: &mut Output) {
+    fn restart(&mut self, index: usize, output: &mut ClusterOutput) {
         let id = ReplicaId(u8::try_from(index + 1).unwrap_or(u8::MAX));
         let replicas = (1..=self.hosts.len())
             .map(|id| ReplicaId(u8::try_from(id).unwrap_or(u8::MAX)))
@@ -290,15 +301,15 @@ impl Cluster {
         self.settle(output);
     }
 
-    /// Time passes until one replica serves, and all that are up have applied what it has.
-    fn elect(&mut self, output: &mut Output) {
+    /// Advances time until one replica is serving and all running replicas have applied the same slot.
+    fn elect(&mut self, output: &mut ClusterOutput) {
         self.advance(output, |cluster, _, fired| {
             let up = || cluster.hosts.iter().filter(|host| host.is_up);
             let applied: BTreeSet<_> = up().map(|host| host.replica.machine().applied_up_to()).collect();
-            let is_admitted = up().all(|host| host.replica.status().admission == Admission::Admitted);
+            let is_admitted = up().all(|host| host.replica.status().admission == AdmissionState::Admitted);
             fired > 0 && cluster.leader().is_some() && applied.len() == 1 && is_admitted
         });
-        assert!(self.leader().is_some(), "an election ends");
+        assert!(self.leader().is_some(), "the election did not complete");
     }
 
     fn leader(&self) -> Option<usize> {
@@ -307,9 +318,13 @@ impl Cluster {
             .position(|host| host.is_up && host.replica.status().role == RoleName::Serving)
     }
 
-    /// Timers fire in their order until it is enough.
-    fn advance(&mut self, output: &mut Output, is_enough: impl Fn(&Self, &Output, usize) -> bool) {
-        for fired in 0..TIMER_COUNT_MAX {
+    /// Fires timers in order until `is_enough` holds.
+    fn advance(
+        &mut self,
+        output: &mut ClusterOutput,
+        is_enough: impl Fn(&Self, &ClusterOutput, usize) -> bool,
+    ) {
+        for fired in 0..MAX_TIMERS {
             if is_enough(self, output, fired) {
                 return;
             }
@@ -319,7 +334,7 @@ impl Cluster {
                 .min();
             let Some((at, index)) = next else { return };
             self.now = self.now.max(at);
-            self.step(index, Input::Tick, output);
+            self.step(index, ReplicaInput::Tick, output);
             self.settle(output);
         }
     }
@@ -331,20 +346,24 @@ impl Cluster {
         }
     }
 
-    fn give(&mut self, input: Input, output: &mut Output) {
+    fn step_leader(&mut self, input: ReplicaInput, output: &mut ClusterOutput) {
         if let Some(leader) = self.leader() {
             self.step(leader, input, output);
             self.settle(output);
         }
     }
 
-    fn settle(&mut self, output: &mut Output) {
+    fn settle(&mut self, output: &mut ClusterOutput) {
         while let Some(envelope) = output.envelopes.pop_front() {
-            self.step(usize::from(envelope.to.0) - 1, Input::Envelope(envelope), output);
+            self.step(
+                usize::from(envelope.to.0) - 1,
+                ReplicaInput::Envelope(envelope),
+                output,
+            );
         }
     }
 
-    fn step(&mut self, index: usize, input: Input, output: &mut Output) {
+    fn step(&mut self, index: usize, input: ReplicaInput, output: &mut ClusterOutput) {
         if self.hosts[index].is_up {
             let clocks = self.read_clocks();
             let effects = self.hosts[index].replica.step(clocks, input);
@@ -352,9 +371,9 @@ impl Cluster {
         }
     }
 
-    fn route(&mut self, index: usize, mut effects: Effects<Unsynced>, output: &mut Output) {
+    fn route(&mut self, index: usize, mut effects: Effects<Unsynced>, output: &mut ClusterOutput) {
         output.envelopes.extend(effects.take_early());
-        let (told, ended) = (effects.take_told(), effects.take_ended());
+        let (responses, ended) = (effects.take_responses(), effects.take_closed_sessions());
         let host = &mut self.hosts[index];
         let mut open: Vec<Effects<Synced>> = host.group.push(effects).into_iter().collect();
         while let Some(batch) = host.group.next_write() {
@@ -365,32 +384,32 @@ impl Cluster {
         for mut synced in open {
             for fetch in synced.take_fetches() {
                 let values = self.hosts[index].store.fetch(fetch);
-                self.step(index, Input::Fetched { fetch, values }, output);
+                self.step(index, ReplicaInput::Fetched { fetch, values }, output);
             }
             output.envelopes.extend(synced.into_gated());
         }
-        for Told { session, response } in told {
-            self.tell(session, response, output);
+        for OutgoingResponse { session, response } in responses {
+            self.respond(session, response, output);
         }
         for session in ended {
-            if let Some((to, connection)) = place_of(session)
+            if let Some((to, connection)) = role_of(session)
                 && self.open.get(&to) == Some(&connection)
             {
                 self.open.remove(&to);
                 self.closed.insert(to, connection);
-                output.events.push(Event::Lost { to, connection });
+                output.events.push(TransactionEvent::Lost { to, connection });
             }
         }
     }
 
-    fn tell(&mut self, session: SessionId, response: Response, output: &mut Output) {
-        let Some((to, connection)) = place_of(session) else {
+    fn respond(&mut self, session: SessionId, response: SessionResponse, output: &mut ClusterOutput) {
+        let Some((to, connection)) = role_of(session) else {
             return;
         };
         if self.open.get(&to) != Some(&connection) {
             return;
         }
-        output.events.push(Event::Hear {
+        output.events.push(TransactionEvent::Response {
             to,
             connection,
             response,
@@ -402,28 +421,32 @@ impl Cluster {
             let record = host.replica.machine().outcomes().record(self.gtid);
             let Some(record) = record else { continue };
             let recorded = match (&record.verdict, &self.recorded) {
-                (Verdict::Committed { branches, .. }, _) => Recorded::Committed(branches.clone()),
-                // The shortened record still shows whether the branches are the same.
-                (Verdict::Delivered { branches, .. }, Some(Recorded::Committed(first)))
+                (RecordedOutcome::Committed { branches, .. }, _) => {
+                    LoggedOutcome::Committed(branches.clone())
+                }
+                // The compacted record still shows whether the branches are the same.
+                (RecordedOutcome::Delivered { branches, .. }, Some(LoggedOutcome::Committed(first)))
                     if branches.len() == first.len()
                         && first.iter().all(|named| branches.contains(&named.into())) =>
                 {
-                    Recorded::Committed(first.clone())
+                    LoggedOutcome::Committed(first.clone())
                 }
-                (Verdict::Delivered { branches, .. }, None) if branches.is_empty() => {
-                    Recorded::Committed(Vec::new())
+                (RecordedOutcome::Delivered { branches, .. }, None) if branches.is_empty() => {
+                    LoggedOutcome::Committed(Vec::new())
                 }
-                (Verdict::Delivered { .. }, first) => {
-                    return Err(format!("one outcome: the log said {first:?}, and now {record:?}"));
+                (RecordedOutcome::Delivered { .. }, first) => {
+                    return Err(format!(
+                        "the outcome changed: the log had {first:?}, and now has {record:?}"
+                    ));
                 }
-                (Verdict::Aborted(_), _) => Recorded::Aborted,
+                (RecordedOutcome::Aborted(_), _) => LoggedOutcome::Aborted,
             };
             match &self.recorded {
                 None => self.recorded = Some(recorded),
                 Some(first) if *first == recorded => {}
                 Some(first) => {
                     return Err(format!(
-                        "one outcome: the log said {first:?}, and now {recorded:?}"
+                        "the outcome changed: the log had {first:?}, and now has {recorded:?}"
                     ));
                 }
             }
@@ -432,11 +455,11 @@ impl Cluster {
     }
 }
 
-fn session_of(place: Place, connection: u64) -> SessionId {
-    SessionId(place as u64 * CONNECTION_COUNT_MAX + connection)
+fn session_of(role: ProcessRole, connection: u64) -> SessionId {
+    SessionId(role as u64 * MAX_CONNECTIONS + connection)
 }
 
-fn place_of(session: SessionId) -> Option<(Place, u64)> {
-    let place = usize::try_from(session.0 / CONNECTION_COUNT_MAX).ok()?;
-    Some((*Place::ALL.get(place)?, session.0 % CONNECTION_COUNT_MAX))
+fn role_of(session: SessionId) -> Option<(ProcessRole, u64)> {
+    let role = usize::try_from(session.0 / MAX_CONNECTIONS).ok()?;
+    Some((*ProcessRole::ALL.get(role)?, session.0 % MAX_CONNECTIONS))
 }

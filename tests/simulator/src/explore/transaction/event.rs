@@ -1,19 +1,20 @@
-//! What can happen in the world of one transaction, and where.
+//! Events and processes of the transaction model.
 
 use std::fmt;
-use synod_participant_core::transaction::Reply;
+use synod_participant_core::transaction::CallVotes;
 use synod_proto::ids::{CallId, UnixMillis};
-use synod_proto::session::{Request, Response};
+use synod_proto::session::{SessionRequest, SessionResponse};
 
-/// The time of day before the deadline. It stands still until the deadline passes.
+/// The wall-clock time before the deadline. It is constant until the deadline passes.
 pub const BEGIN: UnixMillis = UnixMillis(1_800_000_000_000);
 pub const DEADLINE: UnixMillis = BEGIN.plus(10);
-/// The time of day after the deadline. Replicas believe such a clock: more time passes between two heartbeats.
+/// The wall-clock time after the deadline. Replicas trust this jump, since it is shorter than a heartbeat
+/// interval.
 pub const LATE: UnixMillis = BEGIN.plus(20);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Place {
-    /// The coordinator: all its replicas.
+pub enum ProcessRole {
+    /// The coordinator, including all of its replicas.
     Coordinator,
     Initiator,
     /// The participant that is debited.
@@ -22,101 +23,102 @@ pub enum Place {
     Credit,
 }
 
-impl Place {
-    /// All, in the order of a state's words.
+impl ProcessRole {
+    /// All processes, in the order of a state's words.
     pub const ALL: [Self; 4] = [Self::Coordinator, Self::Initiator, Self::Debit, Self::Credit];
     pub const PARTICIPANTS: [Self; 2] = [Self::Debit, Self::Credit];
 
-    /// Its position among [`Place::ALL`].
+    /// Returns the position in [`ProcessRole::ALL`].
     pub const fn index(self) -> usize {
         self as usize
     }
 }
 
-/// How far the leader's work on a request gets before the leader dies.
+/// Durability of a request's log entry when the leader crashes while handling it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Reach {
-    /// Nowhere: not even onto its own disk.
+pub enum EntryDurability {
+    /// Not on any disk.
     Nowhere,
-    /// Onto its own disk.
+    /// On the leader's disk only.
     OwnDisk,
-    /// Onto its own disk and that of one follower.
+    /// On the disks of the leader and one follower.
     OneFollower,
 }
 
-/// One thing that happens. A request, response, call or reply on its way is the event of its arrival.
+/// An event of the transaction model. A request, response, call or reply in flight is represented by the
+/// event of its arrival.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Event {
+pub enum TransactionEvent {
     /// A session's request reaches the leader.
-    Ask {
-        from: Place,
+    Request {
+        from: ProcessRole,
         connection: u64,
-        request: Request,
+        request: SessionRequest,
     },
-    /// A request reaches the leader, and the leader dies over it; another leads afterwards.
-    AskAndDie {
-        ask: Box<Event>,
-        /// How far it got.
-        reach: Reach,
+    /// A request reaches the leader, which crashes while handling it; a new leader takes over.
+    RequestWithCrash {
+        request_event: Box<TransactionEvent>,
+        /// Durability of the request's entry at the crash.
+        durability: EntryDurability,
     },
-    /// The leader dies; another leads, and the dead one is back.
-    LeaderDies,
+    /// The leader crashes, a new leader takes over, and the crashed replica restarts.
+    LeaderCrash,
     /// The replicas' clocks pass the deadline.
     DeadlinePasses,
-    /// The coordinator's timers fire until it says something, or has nothing left to repeat.
-    Wait,
-    /// A response of the coordinator reaches a session.
-    Hear {
-        to: Place,
+    /// The coordinator's timers fire until it sends something or has nothing left to retry.
+    CoordinatorTimers,
+    /// A response from the coordinator reaches a session.
+    Response {
+        to: ProcessRole,
         connection: u64,
-        response: Response,
+        response: SessionResponse,
     },
-    /// A session's stream has ended.
-    Lost { to: Place, connection: u64 },
-    /// A business call reaches its participant: again and again, if the transport retries or hedges it.
-    Call { to: Place, call: CallId },
-    /// The reply of a call reaches the initiator.
+    /// A session's stream has closed.
+    Lost { to: ProcessRole, connection: u64 },
+    /// A business call reaches its participant; repeatedly if the transport retries or hedges it.
+    Call { to: ProcessRole, call: CallId },
+    /// The response to a call reaches the initiator.
     Reply {
         call: CallId,
-        /// With its vote.
-        reply: Reply,
+        /// The response, including its vote.
+        reply: CallVotes,
     },
     /// The next timer of this process's session fires.
-    Timer(Place),
-    /// So much time passes that every timer of this process's session fires.
-    Silence(Place),
-    /// The process dies and starts again on what its database holds.
-    Crash(Place),
-    /// The initiator's user asks for commit.
+    Timer(ProcessRole),
+    /// Enough time passes for every timer of this process's session to fire.
+    AllTimers(ProcessRole),
+    /// The process crashes and recovers from its database.
+    Crash(ProcessRole),
+    /// The application requests the commit.
     Commit,
-    /// The initiator's user gives the transaction up.
+    /// The application aborts the transaction.
     Abandon,
 }
 
-impl Event {
-    pub fn place(&self) -> Place {
+impl TransactionEvent {
+    pub fn role(&self) -> ProcessRole {
         match self {
-            Self::Ask { .. }
-            | Self::AskAndDie { .. }
-            | Self::LeaderDies
+            Self::Request { .. }
+            | Self::RequestWithCrash { .. }
+            | Self::LeaderCrash
             | Self::DeadlinePasses
-            | Self::Wait => Place::Coordinator,
-            Self::Hear { to, .. } | Self::Lost { to, .. } | Self::Call { to, .. } => *to,
-            Self::Reply { .. } | Self::Commit | Self::Abandon => Place::Initiator,
-            Self::Timer(place) | Self::Silence(place) | Self::Crash(place) => *place,
+            | Self::CoordinatorTimers => ProcessRole::Coordinator,
+            Self::Response { to, .. } | Self::Lost { to, .. } | Self::Call { to, .. } => *to,
+            Self::Reply { .. } | Self::Commit | Self::Abandon => ProcessRole::Initiator,
+            Self::Timer(role) | Self::AllTimers(role) | Self::Crash(role) => *role,
         }
     }
 }
 
-impl fmt::Display for Event {
+impl fmt::Display for TransactionEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Ask {
+            Self::Request {
                 from,
                 connection,
                 request,
             } => match request {
-                Request::Decide { request, command } => {
+                SessionRequest::Decide { request, command } => {
                     let proposal =
                         synod_proto::command::Decide::decode(command).map(|decide| decide.proposal);
                     write!(
@@ -126,17 +128,23 @@ impl fmt::Display for Event {
                 }
                 request => write!(f, "{from:?}#{connection} -> coordinator: {request:?}"),
             },
-            Self::AskAndDie { ask, reach } => {
-                write!(f, "{ask}; the leader dies over it, which got to {reach:?}")
+            Self::RequestWithCrash {
+                request_event,
+                durability,
+            } => {
+                write!(
+                    f,
+                    "{request_event}; the leader crashes while handling it (durability: {durability:?})"
+                )
             }
-            Self::Hear {
+            Self::Response {
                 to,
                 connection,
                 response,
             } => write!(f, "coordinator -> {to:?}#{connection}: {response:?}"),
-            Self::Lost { to, connection } => write!(f, "{to:?}#{connection} has ended"),
+            Self::Lost { to, connection } => write!(f, "{to:?}#{connection} is closed"),
             Self::Call { to, call } => write!(f, "initiator -> {to:?}: call {call:?}"),
-            Self::Reply { call, reply } => write!(f, "reply of call {call:?} -> initiator: {reply:?}"),
+            Self::Reply { call, reply } => write!(f, "response to call {call:?} -> initiator: {reply:?}"),
             event => write!(f, "{event:?}"),
         }
     }

@@ -1,110 +1,117 @@
-//! The initiator: the real ledger, the real session, and a user who asks for commit, gives up, or does neither.
+//! The model's initiator: the real vote tracking, the real session, and an application that commits, aborts
+//! or does neither.
 
-use super::event::{DEADLINE, Event, Place};
-use super::line::Line;
+use super::event::{DEADLINE, ProcessRole, TransactionEvent};
+use super::session::ModelSession;
 use std::collections::BTreeSet;
 use std::hash::{Hash, Hasher};
 use std::time::Duration;
-use synod_participant_core::session::{Effect, Failure, Input, Question, Reply, Ticket};
-use synod_participant_core::transaction::{Ledger, State};
+use synod_participant_core::session::{
+    CallerReply, CallerRequest, RequestError, RequestTicket, SessionEffect, SessionInput,
+};
+use synod_participant_core::transaction::{TransactionState, VoteSet};
 use synod_proto::command::Decide;
-use synod_proto::ids::{Gtid, Lineage};
+use synod_proto::ids::{ClusterId, Gtid};
 use synod_proto::session::{AbortCause, AbortKind, Decision, Outcome, TransactionStatus};
 
-/// How long the initiator waits for an answer before it calls the transaction in doubt.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Time that the initiator waits for a response before it considers the transaction in doubt.
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug)]
-pub struct Initiator {
+pub struct ModelInitiator {
     gtid: Gtid,
-    line: Line,
-    ledger: Ledger,
+    session: ModelSession,
+    ledger: VoteSet,
     ticket_count: u64,
-    /// It was told "undecided", or nothing, and asks again (T7: `resolve`).
+    /// The initiator received "undecided" or no response, and will ask again (T7: `resolve`).
     is_resolving: bool,
-    has_asked: bool,
+    has_proposed: bool,
     proposed: Option<Decide>,
-    told: BTreeSet<Outcome>,
+    outcomes: BTreeSet<Outcome>,
 }
 
-impl Initiator {
-    /// An initiator that has begun a transaction and made a call to each participant; and what it sends.
-    pub fn new(gtid: Gtid, lineage: Lineage) -> Result<(Self, Vec<Event>), String> {
+impl ModelInitiator {
+    /// Creates an initiator that has begun a transaction and called each participant. Returns it with the
+    /// messages that it sends.
+    pub fn new(gtid: Gtid, cluster_id: ClusterId) -> Result<(Self, Vec<TransactionEvent>), String> {
         let mut initiator = Self {
             gtid,
-            line: Line::new(Place::Initiator, 0),
-            ledger: Ledger::new(Some(lineage), gtid, DEADLINE, 7),
+            session: ModelSession::new(ProcessRole::Initiator, 0),
+            ledger: VoteSet::new(Some(cluster_id), gtid, DEADLINE, 7),
             ticket_count: 0,
             is_resolving: false,
-            has_asked: false,
+            has_proposed: false,
             proposed: None,
-            told: BTreeSet::new(),
+            outcomes: BTreeSet::new(),
         };
         let mut sent = Vec::new();
-        initiator.line.step(Input::Tick, &mut sent)?;
-        for to in Place::PARTICIPANTS {
-            let call = initiator.ledger.call().map_err(|refused| format!("{refused}"))?;
-            sent.push(Event::Call { to, call });
+        initiator.session.step(SessionInput::Tick, &mut sent)?;
+        for to in ProcessRole::PARTICIPANTS {
+            let call = initiator
+                .ledger
+                .call()
+                .map_err(|rejected| format!("{rejected}"))?;
+            sent.push(TransactionEvent::Call { to, call });
         }
         Ok((initiator, sent))
     }
 
-    pub fn told(&self) -> &BTreeSet<Outcome> {
-        &self.told
+    pub fn outcomes(&self) -> &BTreeSet<Outcome> {
+        &self.outcomes
     }
 
-    /// Whether it waits for the outcome.
-    pub fn has_asked(&self) -> bool {
-        self.has_asked
+    /// Returns whether the initiator has proposed an outcome.
+    pub fn has_proposed(&self) -> bool {
+        self.has_proposed
     }
 
-    /// Whether the user may still choose.
+    /// Returns whether the application can still commit or abort.
     pub fn is_open(&self) -> bool {
-        *self.ledger.state() == State::Open
+        *self.ledger.state() == TransactionState::Open
     }
 
-    /// Feeds what tells states apart.
+    /// Hashes everything that distinguishes states.
     pub fn hash_state(&self, state: &mut impl Hasher) {
-        self.line.hash_state(state);
+        self.session.hash_state(state);
         (
             &self.ledger,
             self.ticket_count,
             self.is_resolving,
-            self.has_asked,
-            &self.told,
+            self.has_proposed,
+            &self.outcomes,
         )
             .hash(state);
     }
 
-    /// Something happens. Returns what is on its way because of it.
-    pub fn react(&mut self, event: &Event) -> Result<Vec<Event>, String> {
+    /// Handles an event. Returns the messages that it sends.
+    pub fn on_event(&mut self, event: &TransactionEvent) -> Result<Vec<TransactionEvent>, String> {
         let mut sent = Vec::new();
         match event {
-            // A reply that is no news changes nothing (T2: the first execution that answers is the one named).
-            Event::Reply { call, reply } => {
+            // A duplicate response changes nothing (T2: the commit names the first execution that responds).
+            TransactionEvent::Reply { call, reply } => {
                 let _ = self.ledger.on_reply(*call, reply.clone());
             }
-            Event::Commit => {
-                if let Ok(commit) = self.ledger.hand_over() {
+            TransactionEvent::Commit => {
+                if let Ok(commit) = self.ledger.submit_commit() {
                     self.propose(&commit.decide, &mut sent)?;
                 }
             }
-            Event::Abandon if self.is_open() => {
-                let cause = AbortCause::new(AbortKind::Requested, "given up");
+            TransactionEvent::Abandon if self.is_open() => {
+                let cause = AbortCause::new(AbortKind::Requested, "aborted by the application");
                 let decide = self.ledger.propose_abort(cause);
                 self.propose(&decide, &mut sent)?;
             }
-            Event::Hear { .. } | Event::Lost { .. } => {
-                if let Some(input) = self.line.input_of(event) {
+            TransactionEvent::Response { .. } | TransactionEvent::Lost { .. } => {
+                if let Some(input) = self.session.input_of(event) {
                     self.step(input, &mut sent)?;
                 }
             }
-            Event::Timer(_) | Event::Silence(_) => {
-                let is_long = matches!(event, Event::Silence(_));
+            TransactionEvent::Timer(_) | TransactionEvent::AllTimers(_) => {
+                let is_long = matches!(event, TransactionEvent::AllTimers(_));
                 let effects = if is_long {
-                    self.line.fire_all(&mut sent)
+                    self.session.fire_all(&mut sent)
                 } else {
-                    self.line.fire(&mut sent)
+                    self.session.fire(&mut sent)
                 }?;
                 self.serve(effects)?;
                 if self.is_resolving {
@@ -117,11 +124,11 @@ impl Initiator {
         Ok(sent)
     }
 
-    fn propose(&mut self, decide: &Decide, sent: &mut Vec<Event>) -> Result<(), String> {
-        self.has_asked = true;
+    fn propose(&mut self, decide: &Decide, sent: &mut Vec<TransactionEvent>) -> Result<(), String> {
+        self.has_proposed = true;
         self.proposed = Some(decide.clone());
-        self.ask(
-            Question::Decide {
+        self.request(
+            CallerRequest::Decide {
                 gtid: self.gtid,
                 command: decide.encode(),
             },
@@ -129,90 +136,94 @@ impl Initiator {
         )
     }
 
-    /// Asks what became of the transaction, and proposes the same again, in turn (T7).
-    fn resolve(&mut self, sent: &mut Vec<Event>) -> Result<(), String> {
+    /// Alternates between querying the outcome and repeating the proposal (T7).
+    fn resolve(&mut self, sent: &mut Vec<TransactionEvent>) -> Result<(), String> {
         let again = self
             .proposed
             .as_ref()
             .filter(|_| self.ticket_count.is_multiple_of(2))
             .map(Decide::encode);
-        let question = match again {
-            Some(command) => Question::Decide {
+        let request = match again {
+            Some(command) => CallerRequest::Decide {
                 gtid: self.gtid,
                 command,
             },
-            None => Question::Outcome(self.gtid),
+            None => CallerRequest::Outcome(self.gtid),
         };
-        self.ask(question, sent)
+        self.request(request, sent)
     }
 
-    fn ask(&mut self, question: Question, sent: &mut Vec<Event>) -> Result<(), String> {
+    fn request(&mut self, body: CallerRequest, sent: &mut Vec<TransactionEvent>) -> Result<(), String> {
         self.ticket_count += 1;
-        let ticket = Ticket(self.ticket_count);
+        let ticket = RequestTicket(self.ticket_count);
         self.step(
-            Input::Ask {
+            SessionInput::Request {
                 ticket,
-                question,
-                patience: PATIENCE,
+                body,
+                timeout: TIMEOUT,
             },
             sent,
         )
     }
 
-    fn step(&mut self, input: Input, sent: &mut Vec<Event>) -> Result<(), String> {
-        let effects = self.line.step(input, sent)?;
+    fn step(&mut self, input: SessionInput, sent: &mut Vec<TransactionEvent>) -> Result<(), String> {
+        let effects = self.session.step(input, sent)?;
         self.serve(effects)
     }
 
-    fn serve(&mut self, effects: Vec<Effect>) -> Result<(), String> {
+    fn serve(&mut self, effects: Vec<SessionEffect>) -> Result<(), String> {
         for effect in effects {
-            if let Effect::Reply { reply, .. } = effect {
+            if let SessionEffect::Reply { reply, .. } = effect {
                 self.on_reply(reply)?;
             }
         }
         Ok(())
     }
 
-    fn on_reply(&mut self, reply: Reply) -> Result<(), String> {
+    fn on_reply(&mut self, reply: CallerReply) -> Result<(), String> {
         let outcome = match reply {
-            Reply::Recorded(decision) => {
+            CallerReply::Recorded(decision) => {
                 let outcome = match &decision {
                     Decision::Committed => Outcome::Committed,
                     Decision::Aborted(_) => Outcome::Aborted,
-                    // The log cannot hold another commit than this initiator's, nor be past its watermark.
-                    other => return Err(format!("the initiator is told {other:?}")),
+                    // The log can hold no commit other than this initiator's, and its watermark cannot have
+                    // passed the transaction.
+                    other => return Err(format!("the initiator received {other:?}")),
                 };
                 self.ledger
                     .on_decision(decision)
                     .map_err(|ignored| format!("a second decision: {ignored:?}"))?;
                 outcome
             }
-            Reply::Status(TransactionStatus::Committed { .. }) => Outcome::Committed,
-            Reply::Status(TransactionStatus::Aborted(_)) => Outcome::Aborted,
-            Reply::Status(TransactionStatus::Expired) => {
-                return Err("expired within the deadline".to_string());
+            CallerReply::Status(TransactionStatus::Committed { .. }) => Outcome::Committed,
+            CallerReply::Status(TransactionStatus::Aborted(_)) => Outcome::Aborted,
+            CallerReply::Status(TransactionStatus::Expired) => {
+                return Err("the transaction expired before its deadline".to_string());
             }
-            Reply::Locks(answer) => return Err(format!("nobody asked about locks: {answer:?}")),
-            Reply::Status(TransactionStatus::Undecided) | Reply::Delivered => {
+            CallerReply::Locks(response) => return Err(format!("unexpected lock response: {response:?}")),
+            CallerReply::Status(TransactionStatus::Undecided) | CallerReply::Delivered => {
                 self.is_resolving = true;
                 return Ok(());
             }
-            Reply::Failed(Failure::NotHandedOver { .. } | Failure::Refused(_)) if !self.is_in_doubt() => {
-                self.ledger.take_back();
-                self.has_asked = false;
+            CallerReply::Failed(RequestError::NotSent { .. } | RequestError::Rejected(_))
+                if !self.is_in_doubt() =>
+            {
+                self.ledger.retract_commit();
+                self.has_proposed = false;
                 return Ok(());
             }
-            Reply::Failed(_) => {
+            CallerReply::Failed(_) => {
                 self.is_resolving = true;
                 return Ok(());
             }
         };
-        self.told.insert(outcome);
+        self.outcomes.insert(outcome);
         self.is_resolving = false;
         Ok(())
     }
 
-    /// A question about an outcome that fails says nothing about the proposal before it.
+    /// Returns whether the outcome is in doubt. A failed later request says nothing about the earlier
+    /// proposal.
     fn is_in_doubt(&self) -> bool {
         self.ticket_count > 1
     }

@@ -1,80 +1,81 @@
-//! The second world: one transaction of two branches, from the first call to the last acknowledgement.
+//! The transaction model: one transaction with two branches, from the first call to the last acknowledgement.
 //!
-//! Four processes: the coordinator (one or three real replicas, see [`cluster`]), an initiator (the real ledger and
-//! session), two participants (the real session, the real gate between prepare and vote, a database of a few rows). It
-//! begins when the sessions are attached and the two calls are on their way. As in the first world, whatever was sent
-//! may arrive at any later time, never, or again and again: calls (which run as further executions, T2), replies with
-//! votes, requests, answers, deliveries, acknowledgements; only a stream that has ended carries nothing more.
+//! There are four processes: the coordinator (one or three real replicas, see [`cluster`]), an initiator (the
+//! real vote tracking and session), and two participants (the real session, the real gate between prepare and
+//! vote, and a database of a few rows). In the initial state, the sessions are attached and both calls are in
+//! flight. As in the Paxos model, any message can arrive at any later time, never, or repeatedly: calls
+//! (which then run as further executions, T2), their responses with votes, coordinator requests and
+//! responses, deliveries and acknowledgements. Only a closed stream delivers nothing more.
 //!
-//! **Invariants**, after every step: the log never says two outcomes; a branch has committed only if the record names
-//! it; it was rolled back only if the log says so, by an abort or by a commit that does not name it; a named branch is
-//! prepared or committed; one execution of a call takes effect at most; the initiator is told what the log says, and
-//! only after that; a commit names both calls; a commit counts as delivered only when both branches have committed.
-//! **From every state** looked at (all that are at rest, and every [`Bounds::heal_every`]th) there is a way to the end:
-//! after the faults, with and without the initiator, every branch is settled, the register has nothing unfinished, the
-//! initiator knows the outcome, and the money is conserved.
+//! **Invariants**, checked after every step: the log never holds two outcomes; a branch has committed only if
+//! the record names it; it has rolled back only if the log holds an abort, or a commit that does not name it;
+//! a named branch is prepared or committed; at most one execution of a call commits; the initiator receives
+//! the log's outcome, and only after it is logged; a commit names both calls; a commit counts as delivered
+//! only when both branches have committed. **Liveness** is checked from every terminal state and every
+//! [`TransactionBounds::heal_every`]th state: once faults stop, with or without the initiator, every branch is resolved,
+//! the outcome table has nothing unfinished, the initiator knows the outcome, and money is conserved.
 //!
-//! **Simplifications.** The coordinator answers a request in the step in which it arrives, or dies over it; questions
-//! to followers are not asked. A branch prepares in the step in which its call arrives; work that was cancelled half
-//! way, read-only branches and votes to abort from the work itself are left to other tests. A database answers at once.
-//! A participant's wall clock stands still. Of a session's timers the next one fires, or after a long silence all of
-//! them: states that differ only in the lengths of delays count as one.
+//! **Simplifications.** The coordinator responds to a request in the step in which it arrives, or crashes
+//! while handling it; followers are not queried. A branch prepares in the step in which its call arrives;
+//! cancelled work, read-only branches and abort votes from the work itself are left to other tests. A
+//! database responds immediately. A participant's wall clock is constant. Either a session's next timer fires
+//! or, after a long delay, all of them do; states that differ only in the lengths of delays count as one.
 //!
-//! **Ways to break it**: `tests/mutations/README.md` lists planted bugs that are found here. By hand in the core: let the last
-//! `Decide` win, answer `Inquire` by gtid, finish a delivery on the first acknowledgement, drop unfinished deliveries
-//! when the leader changes.
+//! **Ways to break it**: `tests/mutations/README.md` lists the mutations that this model detects. Other
+//! changes worth trying in the core: let the last `Decide` win, respond to `Inquire` per gtid, finish a
+//! delivery on the first acknowledgement, or drop unfinished deliveries when the leader changes.
 
 pub mod cluster;
 pub mod event;
 pub mod initiator;
-pub mod line;
 pub mod participant;
-pub mod player;
+pub mod process;
+pub mod session;
 
-use super::pool::Troupe;
-use super::search::{Broken, Model, Successors};
-use cluster::{Cluster, Recorded};
-use event::{BEGIN, Event, Place, Reach};
-use initiator::Initiator;
-use participant::{Participant, Row};
-use player::{Facts, Player};
+use super::pool::TransitionCache;
+use super::search::{ActionViolation, Model, Successors};
+use cluster::{LoggedOutcome, ModelCluster};
+use event::{BEGIN, EntryDurability, ProcessRole, TransactionEvent};
+use initiator::ModelInitiator;
+use participant::{ModelBranchState, ModelParticipant};
+use process::{ProcessObservation, TransactionProcess};
 use std::collections::{BTreeSet, VecDeque};
-use synod_proto::command::NamedBranch;
-use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid, Lineage};
+use synod_proto::command::BranchRef;
+use synod_proto::ids::{BranchId, CallId, ClusterId, ExecutionId, Gtid};
 use synod_proto::session::Outcome;
 
-/// The words of a state before its messages: the processes, then what is used up.
+/// Number of words in a state before its messages: the processes, then the consumed bounds.
 const HEAD: usize = 5;
-/// Rounds of every timer until all must be settled.
-const HEAL_ROUND_COUNT_MAX: usize = 40;
-/// Messages in one such round.
-const HEAL_MESSAGE_COUNT_MAX: usize = 2000;
+/// Maximum number of rounds of all timers until every branch must be resolved.
+const MAX_HEAL_ROUNDS: usize = 40;
+/// Maximum number of messages in one such round.
+const MAX_HEAL_MESSAGES: usize = 2000;
 
-/// What may happen, and how often. Each below 16.
+/// Limits on how often each kind of event may occur. Each must be below 16.
 #[derive(Clone, Copy, Debug)]
-pub struct Bounds {
-    /// Replicas of the coordinator.
+pub struct TransactionBounds {
+    /// Number of coordinator replicas.
     pub replica_count: u8,
-    /// How often each call may run, at most.
-    pub execution_count_max: u64,
-    /// How many timers of sessions fire, in all.
+    /// Maximum number of executions per call.
+    pub max_executions: u64,
+    /// Total number of session timeouts.
     pub timer_count: u32,
-    /// How often the coordinator's timers do.
+    /// Number of times that the coordinator's timers fire.
     pub wait_count: u32,
-    pub leader_death_count: u32,
+    pub leader_crash_count: u32,
     pub crash_count: u32,
     pub may_be_late: bool,
-    /// From one in so many states, the way to the end is looked for.
+    /// Liveness is checked from one in this many states.
     pub heal_every: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Used(u32);
+struct TransactionBudget(u32);
 
-impl Used {
+impl TransactionBudget {
     const TIMER: u32 = 0;
     const WAIT: u32 = 1;
-    const DEATH: u32 = 2;
+    const LEADER_CRASH: u32 = 2;
     const CRASH: u32 = 3;
 
     fn count(self, what: u32) -> u32 {
@@ -87,106 +88,109 @@ impl Used {
 }
 
 #[derive(Debug)]
-pub struct TransactionWorld {
-    bounds: Bounds,
-    troupe: Troupe<Player>,
+pub struct TransactionModel {
+    bounds: TransactionBounds,
+    transitions: TransitionCache<TransactionProcess>,
     checked_count: u64,
-    sights: BTreeSet<&'static str>,
+    observations: BTreeSet<&'static str>,
 }
 
-impl TransactionWorld {
-    pub fn new(bounds: Bounds) -> Self {
+impl TransactionModel {
+    pub fn new(bounds: TransactionBounds) -> Self {
         Self {
             bounds,
-            troupe: Troupe::new(),
+            transitions: TransitionCache::new(),
             checked_count: 0,
-            sights: BTreeSet::new(),
+            observations: BTreeSet::new(),
         }
     }
 
-    /// What was seen at least once: invariants that hold because nothing ever happens are worth nothing.
-    pub fn sights(&self) -> &BTreeSet<&'static str> {
-        &self.sights
+    /// Returns the situations that were reached at least once. They guard against invariants that hold only
+    /// vacuously.
+    pub fn observations(&self) -> &BTreeSet<&'static str> {
+        &self.observations
     }
 
-    fn note_sights(&mut self, locals: &[u32]) {
+    fn record_observations(&mut self, locals: &[u32]) {
         let mut seen = Vec::new();
         let (recorded, is_finished, is_late) = self.recorded(locals);
         let rows = || {
-            Place::PARTICIPANTS
+            ProcessRole::PARTICIPANTS
                 .into_iter()
-                .flat_map(|place| self.rows(locals, place))
+                .flat_map(|role| self.rows(locals, role))
         };
         match recorded {
-            Some(Recorded::Committed(_)) => {
+            Some(LoggedOutcome::Committed(_)) => {
                 seen.push("a commit in the log");
                 if is_finished {
                     seen.push("a commit delivered everywhere");
                 }
                 if is_late {
-                    seen.push("a commit before the deadline that has passed");
+                    seen.push("a commit in the log after the deadline");
                 }
-                if rows().any(|(_, row)| *row == Row::RolledBack) {
+                if rows().any(|(_, row)| *row == ModelBranchState::RolledBack) {
                     seen.push("an execution that the commit does not name, rolled back");
                 }
             }
-            Some(Recorded::Aborted) => {
+            Some(LoggedOutcome::Aborted) => {
                 seen.push("an abort in the log");
                 if matches!(
-                    self.troupe.facts(locals[Place::Initiator.index()]),
-                    Facts::Initiator { is_open: true, .. }
+                    self.transitions.observe(locals[ProcessRole::Initiator.index()]),
+                    ProcessObservation::Initiator { is_open: true, .. }
                 ) {
                     seen.push("an abort by an inquiry");
                 }
             }
             None => {}
         }
-        if let Facts::Initiator { told, .. } = self.troupe.facts(locals[Place::Initiator.index()]) {
-            seen.extend(told.iter().map(|outcome| match outcome {
-                Outcome::Committed => "an initiator told of a commit",
-                Outcome::Aborted => "an initiator told of an abort",
+        if let ProcessObservation::Initiator { outcomes, .. } =
+            self.transitions.observe(locals[ProcessRole::Initiator.index()])
+        {
+            seen.extend(outcomes.iter().map(|outcome| match outcome {
+                Outcome::Committed => "a commit reported to the initiator",
+                Outcome::Aborted => "an abort reported to the initiator",
             }));
         }
-        self.sights.extend(seen);
+        self.observations.extend(seen);
     }
 
-    fn happen(
+    fn add_successor(
         &mut self,
         state: &[u32],
-        event: &Event,
-        used: Used,
+        event: &TransactionEvent,
+        used: TransactionBudget,
         next: &mut Successors,
-    ) -> Result<(), Broken> {
-        let event = self.troupe.event(event);
-        self.happen_by_number(state, event, used, next)
+    ) -> Result<(), ActionViolation> {
+        let event = self.transitions.event(event);
+        self.add_successor_by_id(state, event, used, next)
     }
 
-    fn happen_by_number(
+    fn add_successor_by_id(
         &mut self,
         state: &[u32],
         event: u32,
-        used: Used,
+        used: TransactionBudget,
         next: &mut Successors,
-    ) -> Result<(), Broken> {
-        let place = self.troupe.event_of(event).place().index();
-        let follower = self.troupe.follower(state, HEAD, place, event)?;
-        if let Some(mut follower) = follower {
-            follower[HEAD - 1] = used.0;
-            next.push(event, follower);
+    ) -> Result<(), ActionViolation> {
+        let index = self.transitions.event_of(event).role().index();
+        let successor = self.transitions.successor(state, HEAD, index, event)?;
+        if let Some(mut successor) = successor {
+            successor[HEAD - 1] = used.0;
+            next.push(event, successor);
         }
         Ok(())
     }
 
-    fn rows<'a>(&'a self, locals: &[u32], place: Place) -> &'a [(BranchId, Row)] {
-        match self.troupe.facts(locals[place.index()]) {
-            Facts::Participant(rows) => rows,
+    fn rows<'a>(&'a self, locals: &[u32], role: ProcessRole) -> &'a [(BranchId, ModelBranchState)] {
+        match self.transitions.observe(locals[role.index()]) {
+            ProcessObservation::Participant(rows) => rows,
             _ => &[],
         }
     }
 
-    fn recorded<'a>(&'a self, locals: &[u32]) -> (Option<&'a Recorded>, bool, bool) {
-        match self.troupe.facts(locals[Place::Coordinator.index()]) {
-            Facts::Coordinator {
+    fn recorded<'a>(&'a self, locals: &[u32]) -> (Option<&'a LoggedOutcome>, bool, bool) {
+        match self.transitions.observe(locals[ProcessRole::Coordinator.index()]) {
+            ProcessObservation::Coordinator {
                 recorded,
                 is_finished,
                 is_late,
@@ -195,135 +199,147 @@ impl TransactionWorld {
         }
     }
 
-    fn look(&self, locals: &[u32]) -> Result<(), String> {
+    fn check_invariants(&self, locals: &[u32]) -> Result<(), String> {
         let (recorded, is_finished, _) = self.recorded(locals);
-        for place in Place::PARTICIPANTS {
-            let rows = self.rows(locals, place);
+        for role in ProcessRole::PARTICIPANTS {
+            let rows = self.rows(locals, role);
             for (branch, row) in rows {
                 let is_named = names(recorded, *branch);
                 match row {
-                    Row::Committed if !is_named => {
+                    ModelBranchState::Committed if !is_named => {
                         return Err(format!(
-                            "{place:?} committed {branch}, and the log says {recorded:?}"
+                            "{role:?} committed {branch}, but the log has {recorded:?}"
                         ));
                     }
-                    Row::RolledBack if is_named || recorded.is_none() => {
+                    ModelBranchState::RolledBack if is_named || recorded.is_none() => {
                         return Err(format!(
-                            "{place:?} rolled back {branch}, and the log says {recorded:?}"
+                            "{role:?} rolled back {branch}, but the log has {recorded:?}"
                         ));
                     }
                     _ => {}
                 }
             }
-            if rows.iter().filter(|(_, row)| *row == Row::Committed).count() > 1 {
-                return Err(format!("T2: {place:?}'s call took effect twice"));
+            if rows
+                .iter()
+                .filter(|(_, row)| *row == ModelBranchState::Committed)
+                .count()
+                > 1
+            {
+                return Err(format!("T2: the call to {role:?} committed twice"));
             }
-            let Some(Recorded::Committed(branches)) = recorded else {
+            let Some(LoggedOutcome::Committed(branches)) = recorded else {
                 continue;
             };
             let named = branches
                 .iter()
-                .find(|named| named.resource == Participant::resource(place));
+                .find(|named| named.resource == ModelParticipant::resource(role));
             let Some(named) = named else {
-                return Err(format!(
-                    "T4: a commit leaves out the call to {place:?}: {branches:?}"
-                ));
+                return Err(format!("T4: a commit omits the call to {role:?}: {branches:?}"));
             };
             let held = rows
                 .iter()
                 .find(|(branch, _)| is_same(*branch, named))
                 .map(|(_, row)| *row);
-            if !matches!(held, Some(Row::Prepared | Row::Committed)) {
+            if !matches!(
+                held,
+                Some(ModelBranchState::Prepared | ModelBranchState::Committed)
+            ) {
                 return Err(format!(
-                    "C1: the log names {named:?}, and {place:?} holds {held:?}"
+                    "C1: the log names {named:?}, but {role:?} holds {held:?}"
                 ));
             }
-            if is_finished && held != Some(Row::Committed) {
+            if is_finished && held != Some(ModelBranchState::Committed) {
                 return Err(format!(
-                    "the commit counts as delivered, and {place:?} holds {held:?}"
+                    "the commit counts as delivered, but {role:?} holds {held:?}"
                 ));
             }
         }
-        if let Facts::Initiator { told, .. } = self.troupe.facts(locals[Place::Initiator.index()])
-            && let Some(outcome) = told
+        if let ProcessObservation::Initiator { outcomes, .. } =
+            self.transitions.observe(locals[ProcessRole::Initiator.index()])
+            && let Some(outcome) = outcomes
                 .iter()
-                .find(|told| recorded.map(Recorded::outcome) != Some(**told))
+                .find(|outcomes| recorded.map(LoggedOutcome::outcome) != Some(**outcomes))
         {
             return Err(format!(
-                "the initiator was told {outcome}, and the log says {recorded:?}"
+                "the initiator received {outcome}, but the log has {recorded:?}"
             ));
         }
         Ok(())
     }
 
     fn is_settled(&self, locals: &[u32], with_initiator: bool) -> bool {
-        let is_quiet = |place| {
-            self.rows(locals, place)
+        let is_quiet = |role| {
+            self.rows(locals, role)
                 .iter()
-                .all(|(_, row)| *row != Row::Prepared)
+                .all(|(_, row)| *row != ModelBranchState::Prepared)
         };
-        let knows = match self.troupe.facts(locals[Place::Initiator.index()]) {
-            Facts::Initiator { told, has_asked, .. } => !with_initiator || !has_asked || !told.is_empty(),
+        let knows = match self.transitions.observe(locals[ProcessRole::Initiator.index()]) {
+            ProcessObservation::Initiator {
+                outcomes,
+                has_proposed,
+                ..
+            } => !with_initiator || !has_proposed || !outcomes.is_empty(),
             _ => true,
         };
-        self.recorded(locals).1 && knows && Place::PARTICIPANTS.into_iter().all(is_quiet)
+        self.recorded(locals).1 && knows && ProcessRole::PARTICIPANTS.into_iter().all(is_quiet)
     }
 
-    /// The faults are over, what was on its way is lost, and every timer fires in turn until all is settled.
+    /// Checks liveness: stops faults, drops the messages in flight, and fires every timer in turn until every
+    /// branch is resolved.
     fn heal(&mut self, state: &[u32], with_initiator: bool) -> Result<(), String> {
         let mut locals = state[..HEAD - 1].to_vec();
         let mut events: VecDeque<u32> = VecDeque::new();
-        // Sooner or later, every transport reports the end of a stream.
-        if let Player::Coordinator(cluster) = self.troupe.process(locals[0]) {
+        // Every transport eventually reports a closed stream.
+        if let TransactionProcess::Coordinator(cluster) = self.transitions.process(locals[0]) {
             for event in cluster.ended() {
-                events.push_back(self.troupe.event(&event));
+                events.push_back(self.transitions.event(&event));
             }
         }
         if !self.recorded(&locals).2 {
-            events.push_back(self.troupe.event(&Event::DeadlinePasses));
+            events.push_back(self.transitions.event(&TransactionEvent::DeadlinePasses));
         }
-        for _ in 0..HEAL_ROUND_COUNT_MAX {
-            for _ in 0..HEAL_MESSAGE_COUNT_MAX {
+        for _ in 0..MAX_HEAL_ROUNDS {
+            for _ in 0..MAX_HEAL_MESSAGES {
                 let Some(event) = events.pop_front() else { break };
-                let place = self.troupe.event_of(event).place();
-                if place == Place::Initiator && !with_initiator {
+                let role = self.transitions.event_of(event).role();
+                if role == ProcessRole::Initiator && !with_initiator {
                     continue;
                 }
-                let step = self.troupe.step(locals[place.index()], event);
-                if let Some(text) = &step.broken {
-                    return Err(format!("on the way to the end: {text}"));
+                let step = self.transitions.step(locals[role.index()], event);
+                if let Some(text) = &step.violation {
+                    return Err(format!("while converging: {text}"));
                 }
-                locals[place.index()] = step.local;
+                locals[role.index()] = step.local;
                 events.extend(&step.sent);
-                self.look(&locals)
-                    .map_err(|text| format!("on the way to the end: {text}"))?;
+                self.check_invariants(&locals)
+                    .map_err(|text| format!("while converging: {text}"))?;
             }
             if self.is_settled(&locals, with_initiator) {
-                return self.look_at_money(&locals);
+                return self.check_money(&locals);
             }
-            for place in [Place::Debit, Place::Credit, Place::Initiator] {
-                events.push_back(self.troupe.event(&Event::Silence(place)));
+            for role in [ProcessRole::Debit, ProcessRole::Credit, ProcessRole::Initiator] {
+                events.push_back(self.transitions.event(&TransactionEvent::AllTimers(role)));
             }
-            events.push_back(self.troupe.event(&Event::Wait));
+            events.push_back(self.transitions.event(&TransactionEvent::CoordinatorTimers));
         }
-        let rows = Place::PARTICIPANTS.map(|place| self.rows(&locals, place).to_vec());
-        let facts = self.troupe.facts(locals[Place::Initiator.index()]);
-        let who = if with_initiator {
+        let rows = ProcessRole::PARTICIPANTS.map(|role| self.rows(&locals, role).to_vec());
+        let facts = self.transitions.observe(locals[ProcessRole::Initiator.index()]);
+        let scenario = if with_initiator {
             "the initiator"
         } else {
             "no initiator"
         };
         Err(format!(
-            "with {who} it is never settled: {:?}, {rows:?}, {facts:?}",
+            "with {scenario}, the transaction is never resolved: {:?}, {rows:?}, {facts:?}",
             self.recorded(&locals)
         ))
     }
 
-    fn look_at_money(&self, locals: &[u32]) -> Result<(), String> {
-        let moved = Place::PARTICIPANTS.map(|place| {
-            self.rows(locals, place)
+    fn check_money(&self, locals: &[u32]) -> Result<(), String> {
+        let moved = ProcessRole::PARTICIPANTS.map(|role| {
+            self.rows(locals, role)
                 .iter()
-                .filter(|(_, row)| *row == Row::Committed)
+                .filter(|(_, row)| *row == ModelBranchState::Committed)
                 .count()
         });
         if moved[0] != moved[1] {
@@ -341,109 +357,146 @@ impl TransactionWorld {
     }
 }
 
-fn is_same(branch: BranchId, named: &NamedBranch) -> bool {
+fn is_same(branch: BranchId, named: &BranchRef) -> bool {
     let key: (CallId, ExecutionId) = (branch.call, branch.execution);
     key == (named.call, named.execution)
 }
 
-fn names(recorded: Option<&Recorded>, branch: BranchId) -> bool {
+fn names(recorded: Option<&LoggedOutcome>, branch: BranchId) -> bool {
     match recorded {
-        Some(Recorded::Committed(branches)) => branches.iter().any(|named| is_same(branch, named)),
+        Some(LoggedOutcome::Committed(branches)) => branches.iter().any(|named| is_same(branch, named)),
         _ => false,
     }
 }
 
-impl Model for TransactionWorld {
+impl Model for TransactionModel {
     fn initial(&mut self) -> Vec<u32> {
         let gtid = Gtid::new(BEGIN, [7; 10]);
-        let cluster = Cluster::new(self.bounds.replica_count, gtid);
-        let lineage = cluster.lineage().unwrap_or(Lineage([0; 16]));
-        let max = self.bounds.execution_count_max;
-        let debit = Participant::new(Place::Debit, gtid, lineage, max).expect("starts");
-        let credit = Participant::new(Place::Credit, gtid, lineage, max).expect("starts");
-        let initiator = Initiator::new(gtid, lineage).expect("starts");
+        let cluster = ModelCluster::new(self.bounds.replica_count, gtid);
+        let cluster_id = cluster.cluster_id().unwrap_or(ClusterId([0; 16]));
+        let max = self.bounds.max_executions;
+        let debit = ModelParticipant::new(ProcessRole::Debit, gtid, cluster_id, max).expect("starts");
+        let credit = ModelParticipant::new(ProcessRole::Credit, gtid, cluster_id, max).expect("starts");
+        let initiator = ModelInitiator::new(gtid, cluster_id).expect("starts");
         let mut sent = Vec::new();
-        let mut players = vec![Player::Coordinator(Box::new(cluster))];
-        players.push(Player::Initiator(Box::new(initiator.0)));
+        let mut processes = vec![TransactionProcess::Coordinator(Box::new(cluster))];
+        processes.push(TransactionProcess::Initiator(Box::new(initiator.0)));
         sent.extend(initiator.1);
-        for (participant, asks) in [debit, credit] {
-            players.push(Player::Participant(Box::new(participant)));
-            sent.extend(asks);
+        for (participant, participant_requests) in [debit, credit] {
+            processes.push(TransactionProcess::Participant(Box::new(participant)));
+            sent.extend(participant_requests);
         }
-        let mut state: Vec<u32> = players.iter().map(|player| self.troupe.local(player)).collect();
-        // The calls are what is explored; everybody's attachment comes before.
-        let (calls, rest): (Vec<Event>, Vec<Event>) = sent
+        let mut state: Vec<u32> = processes
+            .iter()
+            .map(|process| self.transitions.local(process))
+            .collect();
+        // Only the calls are explored; all sessions attach beforehand.
+        let (calls, rest): (Vec<TransactionEvent>, Vec<TransactionEvent>) = sent
             .into_iter()
-            .partition(|event| matches!(event, Event::Call { .. }));
-        let mut events: VecDeque<u32> = rest.iter().map(|event| self.troupe.event(event)).collect();
+            .partition(|event| matches!(event, TransactionEvent::Call { .. }));
+        let mut events: VecDeque<u32> = rest.iter().map(|event| self.transitions.event(event)).collect();
         while let Some(event) = events.pop_front() {
-            let place = self.troupe.event_of(event).place().index();
-            let step = self.troupe.step(state[place], event);
-            assert_eq!(step.broken, None, "the scripted start");
-            state[place] = step.local;
+            let index = self.transitions.event_of(event).role().index();
+            let step = self.transitions.step(state[index], event);
+            assert_eq!(step.violation, None, "the scripted setup violated an invariant");
+            state[index] = step.local;
             events.extend(&step.sent);
         }
-        state.push(Used::default().0);
-        let mut letters: Vec<u32> = calls.iter().map(|event| self.troupe.event(event)).collect();
-        letters.sort_unstable();
-        state.extend(letters);
+        state.push(TransactionBudget::default().0);
+        let mut messages: Vec<u32> = calls.iter().map(|event| self.transitions.event(event)).collect();
+        messages.sort_unstable();
+        state.extend(messages);
         state
     }
 
-    fn expand(&mut self, state: &[u32], next: &mut Successors) -> Result<(), Broken> {
-        let used = Used(state[HEAD - 1]);
+    fn expand(&mut self, state: &[u32], next: &mut Successors) -> Result<(), ActionViolation> {
+        let used = TransactionBudget(state[HEAD - 1]);
         let bounds = self.bounds;
-        let may_die = used.count(Used::DEATH) < bounds.leader_death_count;
-        for letter in &state[HEAD..] {
-            self.happen_by_number(state, *letter, used, next)?;
-            let ask = self.troupe.event_of(*letter).clone();
-            if may_die && matches!(ask, Event::Ask { .. }) {
-                let reaches: &[Reach] = match bounds.replica_count {
-                    1 => &[Reach::Nowhere, Reach::OwnDisk],
-                    _ => &[Reach::Nowhere, Reach::OwnDisk, Reach::OneFollower],
+        let may_crash = used.count(TransactionBudget::LEADER_CRASH) < bounds.leader_crash_count;
+        for message_id in &state[HEAD..] {
+            self.add_successor_by_id(state, *message_id, used, next)?;
+            let message = self.transitions.event_of(*message_id).clone();
+            if may_crash && matches!(message, TransactionEvent::Request { .. }) {
+                let reaches: &[EntryDurability] = match bounds.replica_count {
+                    1 => &[EntryDurability::Nowhere, EntryDurability::OwnDisk],
+                    _ => &[
+                        EntryDurability::Nowhere,
+                        EntryDurability::OwnDisk,
+                        EntryDurability::OneFollower,
+                    ],
                 };
                 for reach in reaches {
-                    let event = Event::AskAndDie {
-                        ask: Box::new(ask.clone()),
-                        reach: *reach,
+                    let event = TransactionEvent::RequestWithCrash {
+                        request_event: Box::new(message.clone()),
+                        durability: *reach,
                     };
-                    self.happen(state, &event, used.one_more(Used::DEATH), next)?;
+                    self.add_successor(
+                        state,
+                        &event,
+                        used.one_more(TransactionBudget::LEADER_CRASH),
+                        next,
+                    )?;
                 }
             }
         }
-        if may_die {
-            self.happen(state, &Event::LeaderDies, used.one_more(Used::DEATH), next)?;
+        if may_crash {
+            self.add_successor(
+                state,
+                &TransactionEvent::LeaderCrash,
+                used.one_more(TransactionBudget::LEADER_CRASH),
+                next,
+            )?;
         }
         if bounds.may_be_late && !self.recorded(state).2 {
-            self.happen(state, &Event::DeadlinePasses, used, next)?;
+            self.add_successor(state, &TransactionEvent::DeadlinePasses, used, next)?;
         }
-        if used.count(Used::WAIT) < bounds.wait_count {
-            self.happen(state, &Event::Wait, used.one_more(Used::WAIT), next)?;
+        if used.count(TransactionBudget::WAIT) < bounds.wait_count {
+            self.add_successor(
+                state,
+                &TransactionEvent::CoordinatorTimers,
+                used.one_more(TransactionBudget::WAIT),
+                next,
+            )?;
         }
-        if used.count(Used::TIMER) < bounds.timer_count {
-            for place in [Place::Initiator, Place::Debit, Place::Credit] {
-                self.happen(state, &Event::Timer(place), used.one_more(Used::TIMER), next)?;
-                self.happen(state, &Event::Silence(place), used.one_more(Used::TIMER), next)?;
+        if used.count(TransactionBudget::TIMER) < bounds.timer_count {
+            for role in [ProcessRole::Initiator, ProcessRole::Debit, ProcessRole::Credit] {
+                self.add_successor(
+                    state,
+                    &TransactionEvent::Timer(role),
+                    used.one_more(TransactionBudget::TIMER),
+                    next,
+                )?;
+                self.add_successor(
+                    state,
+                    &TransactionEvent::AllTimers(role),
+                    used.one_more(TransactionBudget::TIMER),
+                    next,
+                )?;
             }
         }
-        if used.count(Used::CRASH) < bounds.crash_count {
-            for place in Place::PARTICIPANTS {
-                self.happen(state, &Event::Crash(place), used.one_more(Used::CRASH), next)?;
+        if used.count(TransactionBudget::CRASH) < bounds.crash_count {
+            for role in ProcessRole::PARTICIPANTS {
+                self.add_successor(
+                    state,
+                    &TransactionEvent::Crash(role),
+                    used.one_more(TransactionBudget::CRASH),
+                    next,
+                )?;
             }
         }
         if matches!(
-            self.troupe.facts(state[Place::Initiator.index()]),
-            Facts::Initiator { is_open: true, .. }
+            self.transitions.observe(state[ProcessRole::Initiator.index()]),
+            ProcessObservation::Initiator { is_open: true, .. }
         ) {
-            self.happen(state, &Event::Commit, used, next)?;
-            self.happen(state, &Event::Abandon, used, next)?;
+            self.add_successor(state, &TransactionEvent::Commit, used, next)?;
+            self.add_successor(state, &TransactionEvent::Abandon, used, next)?;
         }
         Ok(())
     }
 
     fn check(&mut self, state: &[u32]) -> Result<(), String> {
-        self.look(state)?;
-        self.note_sights(state);
+        self.check_invariants(state)?;
+        self.record_observations(state);
         self.checked_count += 1;
         if self.checked_count.is_multiple_of(self.bounds.heal_every) {
             self.heal_both(state)
@@ -452,11 +505,11 @@ impl Model for TransactionWorld {
         }
     }
 
-    fn at_rest(&mut self, state: &[u32]) -> Result<(), String> {
+    fn check_terminal(&mut self, state: &[u32]) -> Result<(), String> {
         self.heal_both(state)
     }
 
     fn describe(&self, action: u32) -> String {
-        self.troupe.event_of(action).to_string()
+        self.transitions.event_of(action).to_string()
     }
 }

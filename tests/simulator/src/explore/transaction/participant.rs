@@ -1,58 +1,58 @@
-//! A participant: the real session, and a database of a few rows.
+//! The model's participant: the real session and a database of a few rows.
 
-use super::event::{BEGIN, DEADLINE, Event, Place};
-use super::line::Line;
+use super::event::{BEGIN, DEADLINE, ProcessRole, TransactionEvent};
+use super::session::ModelSession;
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{Hash, Hasher};
-use synod_participant_core::branch::{Caller, Voted, may_prepare};
-use synod_participant_core::session::{Effect, Input};
-use synod_participant_core::store::{self, BranchContext, InDoubtBranch, Prepared};
-use synod_participant_core::transaction::Reply;
-use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid, Lineage, ResourceId};
+use synod_participant_core::branch::{CallerStatus, LocalVote, may_prepare};
+use synod_participant_core::session::{SessionEffect, SessionInput};
+use synod_participant_core::store::{self, BranchContext, InDoubtBranch, PrepareResult};
+use synod_participant_core::transaction::CallVotes;
+use synod_proto::ids::{BranchId, CallId, ClusterId, ExecutionId, Gtid, ResourceId};
 use synod_proto::session::Outcome;
 
-/// What every branch votes with.
+/// The proof in every branch's vote.
 const PROOF: u64 = 762;
 
-/// What the database holds of a branch.
+/// The state of a branch in the database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Row {
+pub enum ModelBranchState {
     /// Durable and able to commit.
     Prepared,
-    /// Its effect is there, and a marker row proves it.
+    /// Committed, as a commit marker proves.
     Committed,
-    /// Rolled back; the database knows nothing of it any more. For checkers.
+    /// Rolled back. The database itself has no record of the branch; this state exists for the checkers.
     RolledBack,
 }
 
 #[derive(Clone, Debug)]
-pub struct Participant {
-    place: Place,
+pub struct ModelParticipant {
+    role: ProcessRole,
     gtid: Gtid,
-    lineage: Lineage,
-    execution_count_max: u64,
-    line: Line,
-    /// Never reused, whatever crashes: a real one is random.
+    cluster_id: ClusterId,
+    max_executions: u64,
+    session: ModelSession,
+    /// Execution ids are never reused, even across crashes, like the real random ones.
     execution_count: u64,
-    rows: BTreeMap<BranchId, Row>,
+    rows: BTreeMap<BranchId, ModelBranchState>,
 }
 
-impl Participant {
-    /// A participant with an empty database; and what it sends.
+impl ModelParticipant {
+    /// Creates a participant with an empty database. Returns it with the messages that it sends.
     pub fn new(
-        place: Place,
+        role: ProcessRole,
         gtid: Gtid,
-        lineage: Lineage,
-        execution_count_max: u64,
-    ) -> Result<(Self, Vec<Event>), String> {
-        let line = Line::new(place, 0);
+        cluster_id: ClusterId,
+        max_executions: u64,
+    ) -> Result<(Self, Vec<TransactionEvent>), String> {
+        let session = ModelSession::new(role, 0);
         let rows = BTreeMap::new();
         let mut participant = Self {
-            place,
+            role,
             gtid,
-            lineage,
-            execution_count_max,
-            line,
+            cluster_id,
+            max_executions,
+            session,
             execution_count: 0,
             rows,
         };
@@ -61,44 +61,45 @@ impl Participant {
         Ok((participant, sent))
     }
 
-    pub fn resource(place: Place) -> ResourceId {
-        ResourceId([place as u8; 16])
+    pub fn resource(role: ProcessRole) -> ResourceId {
+        ResourceId([role as u8; 16])
     }
 
-    pub fn rows(&self) -> &BTreeMap<BranchId, Row> {
+    pub fn rows(&self) -> &BTreeMap<BranchId, ModelBranchState> {
         &self.rows
     }
 
-    /// Feeds what tells states apart.
+    /// Hashes everything that distinguishes states.
     pub fn hash_state(&self, state: &mut impl Hasher) {
-        self.line.hash_state(state);
+        self.session.hash_state(state);
         (self.execution_count, &self.rows).hash(state);
     }
 
-    /// Something happens. Returns what is on its way because of it.
+    /// Handles an event. Returns the messages that it sends.
     ///
     /// # Errors
-    /// A branch that committed is told to roll back, or one that was rolled back to commit.
-    pub fn react(&mut self, event: &Event) -> Result<Vec<Event>, String> {
+    ///
+    /// Fails if a committed branch receives an abort, or a rolled-back one receives a commit.
+    pub fn on_event(&mut self, event: &TransactionEvent) -> Result<Vec<TransactionEvent>, String> {
         let mut sent = Vec::new();
         match event {
-            Event::Call { call, .. } => self.on_call(*call, &mut sent)?,
-            Event::Hear { .. } | Event::Lost { .. } => {
-                if let Some(input) = self.line.input_of(event) {
+            TransactionEvent::Call { call, .. } => self.on_call(*call, &mut sent)?,
+            TransactionEvent::Response { .. } | TransactionEvent::Lost { .. } => {
+                if let Some(input) = self.session.input_of(event) {
                     self.step(input, &mut sent)?;
                 }
             }
-            Event::Timer(_) | Event::Silence(_) => {
-                let is_long = matches!(event, Event::Silence(_));
+            TransactionEvent::Timer(_) | TransactionEvent::AllTimers(_) => {
+                let is_long = matches!(event, TransactionEvent::AllTimers(_));
                 let effects = if is_long {
-                    self.line.fire_all(&mut sent)
+                    self.session.fire_all(&mut sent)
                 } else {
-                    self.line.fire(&mut sent)
+                    self.session.fire(&mut sent)
                 }?;
                 self.serve(effects, &mut sent)?;
             }
-            Event::Crash(_) => {
-                self.line = Line::new(self.place, self.line.life() + 1);
+            TransactionEvent::Crash(_) => {
+                self.session = ModelSession::new(self.role, self.session.start_count() + 1);
                 self.attach(&mut sent)?;
             }
             _ => {}
@@ -106,77 +107,78 @@ impl Participant {
         Ok(sent)
     }
 
-    fn attach(&mut self, sent: &mut Vec<Event>) -> Result<(), String> {
+    fn attach(&mut self, sent: &mut Vec<TransactionEvent>) -> Result<(), String> {
         self.step(
-            Input::Attach {
-                resource: Self::resource(self.place).into(),
+            SessionInput::Attach {
+                resource: Self::resource(self.role).into(),
                 restore_count: 0,
             },
             sent,
         )
     }
 
-    /// Steps 2 and 3: the work runs as a fresh execution (T2), prepares, and its vote returns with the reply.
-    fn on_call(&mut self, call: CallId, sent: &mut Vec<Event>) -> Result<(), String> {
-        if self.execution_count >= self.execution_count_max {
+    /// Steps 2 and 3: the work runs as a new execution (T2) and prepares, and its vote is returned with the
+    /// response.
+    fn on_call(&mut self, call: CallId, sent: &mut Vec<TransactionEvent>) -> Result<(), String> {
+        if self.execution_count >= self.max_executions {
             return Ok(());
         }
         self.execution_count += 1;
-        let execution = ExecutionId(100 * self.place as u64 + self.execution_count);
+        let execution = ExecutionId(100 * self.role as u64 + self.execution_count);
         let id = BranchId {
             gtid: self.gtid,
             call,
             execution,
         };
-        let resource = Self::resource(self.place);
-        let voted = if self.line.session().is_settled(self.gtid) {
-            Voted::to_abort(id, resource, "the transaction is decided already".to_string())
+        let resource = Self::resource(self.role);
+        let voted = if self.session.session().is_decided(self.gtid) {
+            LocalVote::to_abort(id, resource, "the transaction is already decided".to_string())
         } else {
-            let preparing = may_prepare((id, resource), Caller::Waits, DEADLINE, BEGIN);
+            let preparing = may_prepare((id, resource), CallerStatus::Waiting, DEADLINE, BEGIN);
             let preparing = preparing.map_err(|given_up| format!("{given_up:?}"))?;
-            self.step(Input::Started { branch: id }, sent)?;
-            self.rows.insert(id, Row::Prepared);
+            self.step(SessionInput::Started { branch: id }, sent)?;
+            self.rows.insert(id, ModelBranchState::Prepared);
             let context = self.context(id);
-            let prepared = Input::Prepared {
+            let prepared = SessionInput::Prepared {
                 resource,
                 context,
                 proof: PROOF,
             };
             self.step(prepared, sent)?;
-            preparing.answered(Prepared::Durable { proof: PROOF })
+            preparing.complete(PrepareResult::Durable { proof: PROOF })
         };
-        let reply = Reply::of(voted);
-        sent.push(Event::Reply { call, reply });
+        let reply = CallVotes::from_vote(voted);
+        sent.push(TransactionEvent::Reply { call, reply });
         Ok(())
     }
 
-    fn step(&mut self, input: Input, sent: &mut Vec<Event>) -> Result<(), String> {
-        let effects = self.line.step(input, sent)?;
+    fn step(&mut self, input: SessionInput, sent: &mut Vec<TransactionEvent>) -> Result<(), String> {
+        let effects = self.session.step(input, sent)?;
         self.serve(effects, sent)
     }
 
-    fn serve(&mut self, effects: Vec<Effect>, sent: &mut Vec<Event>) -> Result<(), String> {
+    fn serve(&mut self, effects: Vec<SessionEffect>, sent: &mut Vec<TransactionEvent>) -> Result<(), String> {
         let mut effects = VecDeque::from(effects);
         while let Some(effect) = effects.pop_front() {
             let input = match effect {
-                Effect::List { resource } => Input::Listed {
+                SessionEffect::List { resource } => SessionInput::Listed {
                     resource,
                     branches: Some(self.list()),
                 },
-                Effect::Finish {
+                SessionEffect::Finish {
                     branch,
                     outcome: Outcome::Committed,
                     proof,
                     ..
                 } if proof != PROOF => return Err(format!("branch {branch} commits with proof {proof}")),
-                Effect::Finish { branch, outcome, .. } => Input::Finished {
+                SessionEffect::Finish { branch, outcome, .. } => SessionInput::Finished {
                     branch,
                     outcome,
                     finished: Ok(self.finish(branch, outcome)?),
                 },
                 _ => continue,
             };
-            effects.extend(self.line.step(input, sent)?);
+            effects.extend(self.session.step(input, sent)?);
         }
         Ok(())
     }
@@ -184,14 +186,17 @@ impl Participant {
     fn context(&self, branch: BranchId) -> BranchContext {
         BranchContext {
             branch,
-            lineage: self.lineage,
+            cluster_id: self.cluster_id,
             deadline: DEADLINE,
         }
     }
 
     fn list(&self) -> Vec<InDoubtBranch> {
-        let prepared = self.rows.iter().filter(|(_, row)| **row == Row::Prepared);
-        let listed = |(branch, _): (&BranchId, &Row)| InDoubtBranch {
+        let prepared = self
+            .rows
+            .iter()
+            .filter(|(_, row)| **row == ModelBranchState::Prepared);
+        let listed = |(branch, _): (&BranchId, &ModelBranchState)| InDoubtBranch {
             context: self.context(*branch),
             prepared_at: None,
             proof: PROOF,
@@ -199,18 +204,20 @@ impl Participant {
         prepared.map(listed).collect()
     }
 
-    fn finish(&mut self, branch: BranchId, outcome: Outcome) -> Result<store::Effect, String> {
-        let unknown = store::Effect::Unknown("no such branch".to_string());
+    fn finish(&mut self, branch: BranchId, outcome: Outcome) -> Result<store::FinishResult, String> {
+        let unknown = store::FinishResult::Unknown("no such branch".to_string());
         let Some(row) = self.rows.get_mut(&branch) else {
             return Ok(unknown);
         };
         match (*row, outcome) {
-            (Row::Prepared, Outcome::Committed) => *row = Row::Committed,
-            (Row::Prepared, Outcome::Aborted) => *row = Row::RolledBack,
-            (Row::Committed, Outcome::Committed) => return Ok(store::Effect::AlreadyApplied),
-            (Row::RolledBack, Outcome::Aborted) => return Ok(unknown),
-            (row, outcome) => return Err(format!("branch {branch} is {row:?} and was told {outcome}")),
+            (ModelBranchState::Prepared, Outcome::Committed) => *row = ModelBranchState::Committed,
+            (ModelBranchState::Prepared, Outcome::Aborted) => *row = ModelBranchState::RolledBack,
+            (ModelBranchState::Committed, Outcome::Committed) => {
+                return Ok(store::FinishResult::AlreadyApplied);
+            }
+            (ModelBranchState::RolledBack, Outcome::Aborted) => return Ok(unknown),
+            (row, outcome) => return Err(format!("branch {branch} is {row:?}, but received {outcome}")),
         }
-        Ok(store::Effect::Applied)
+        Ok(store::FinishResult::Applied)
     }
 }

@@ -1,4 +1,4 @@
-//! The checker finds what must not happen.
+//! Tests that the messaging checker detects violations.
 
 use super::*;
 
@@ -6,8 +6,8 @@ fn id(number: u8) -> MessageId {
     MessageId([number; 16])
 }
 
-fn business(topic: &str, number: u64) -> Business {
-    Business {
+fn business(topic: &str, number: u64) -> PublishedRow {
+    PublishedRow {
         topic: topic.to_string(),
         key: "a".to_string(),
         number,
@@ -15,8 +15,9 @@ fn business(topic: &str, number: u64) -> Business {
     }
 }
 
-/// Three messages of one key, of which the consumer has had these, in this order; and what operators did.
-fn check(policy: DeadLetterPolicy, effects: &[u8], requeued: &[u8], discarded: &[u8]) -> Check {
+/// Checks three messages of one key, given the order in which the consumer applied them and the operators'
+/// actions.
+fn check(policy: DeadLetterPolicy, effects: &[u8], requeued: &[u8], discarded: &[u8]) -> CheckKind {
     let published = (1..=3).map(|number| (id(number), business("moved", number.into())));
     let effects = effects
         .iter()
@@ -27,23 +28,23 @@ fn check(policy: DeadLetterPolicy, effects: &[u8], requeued: &[u8], discarded: &
             .map(|number| ("billing".to_string(), id(*number).to_string()))
             .collect()
     };
-    let record = Record {
+    let record = OperatorActions {
         requeued: named(requeued),
         discarded: named(discarded),
     };
-    let pair = Pair {
+    let pair = SourceConsumerPair {
         text: "test".to_string(),
         consumer: "billing".to_string(),
         policy,
         topics: &["moved"],
     };
-    let applied = Applied::from([(b"moved a".to_vec(), effects.collect())]);
+    let applied = AppliedMessages::from([(b"moved a".to_vec(), effects.collect())]);
     pair.check(&published.collect(), &record, &applied)
 }
 
-/// H1, H7, H9: once, in order, and all of them but for what was given up.
+/// H1, H7, H9: every message that was not discarded is applied exactly once, in order.
 #[test]
-fn a_consumer_has_had_everything_once_and_in_order() {
+fn messages_are_applied_exactly_once_in_order() {
     use DeadLetterPolicy::{HoldKey, Skip};
     assert!(check(HoldKey, &[1, 2, 3], &[], &[]).is_ok());
     assert!(check(HoldKey, &[1, 3], &[], &[2]).is_ok());
@@ -65,23 +66,23 @@ fn a_consumer_has_had_everything_once_and_in_order() {
     }
 }
 
-/// H14: scheduled messages go in the order of their times, and those of one time in the order of publishing. A message
-/// that is published after others have gone comes behind them.
+/// H14: scheduled messages are delivered in order of their times, and those with equal times in publishing
+/// order. A message published after others were sent comes after them.
 #[test]
-fn h14_messages_with_times_keep_the_order_that_is_promised() {
-    // Each message's number, from 1 in the order of publishing, and its time.
+fn h14_scheduled_messages_keep_guaranteed_order() {
+    // Each message is given by its number (from 1, in publishing order) and its time.
     let check = |effects: &[(u8, u64)]| {
         let effects: Vec<_> = effects
             .iter()
             .map(|(number, at)| {
-                let business = Business {
+                let business = PublishedRow {
                     at: *at,
                     ..business("later", (*number).into())
                 };
                 (id(*number), business)
             })
             .collect();
-        let pair = Pair {
+        let pair = SourceConsumerPair {
             text: "test".to_string(),
             consumer: "billing".to_string(),
             policy: DeadLetterPolicy::HoldKey,

@@ -2,19 +2,21 @@
 
 use super::super::super::*;
 use super::store::{name, topic};
-use super::{Frame, Said, World};
-use crate::inbox::{Decision, Inbox, InboxStream, Origin, Refused, decide, raise};
+use super::{ConsumerFrame, ModelFrame, RelayModel};
+use crate::inbox::{
+    DeliveryDecision, DeliveryRejection, InboxCore, InboxStream, Origin, decide, merge_watermark,
+};
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use synod_proto::ids::{MessageId, ResourceId};
-use synod_proto::message::Answer;
+use synod_proto::message::DeliveryResult;
 
 /// The content of the consumer's database.
 #[derive(Clone, Default)]
-pub(super) struct Consumer {
+pub(super) struct ModelConsumer {
     /// The messages that are known to have taken effect.
     pub(super) rows: BTreeSet<u64>,
-    pub(super) watermark: Watermark,
+    pub(super) watermark: OutboxWatermark,
     pub(super) effects: Vec<u64>,
 }
 
@@ -25,59 +27,62 @@ fn origin() -> Origin {
     }
 }
 
-impl World {
+impl RelayModel {
     pub(super) fn crash_consumer(&mut self) {
         while !self.streams.is_empty() {
             self.break_stream(0);
         }
-        self.zombies.clear();
+        self.late_frames.clear();
         self.waiting.clear();
         self.running.clear();
-        self.inbox = Inbox::new();
+        self.inbox = InboxCore::new();
         if self.below(2) == 0 {
-            self.copy = self.consumer.clone();
+            self.backup = self.consumer.clone();
         }
     }
 
-    pub(super) fn arrive(&mut self, stream: RelayStream, frame: Frame) {
+    pub(super) fn arrive(&mut self, stream: RelayStream, frame: ModelFrame) {
         match frame {
-            Frame::Delivery(send) => {
-                if !self.is_healed && self.below(4) == 0 {
+            ModelFrame::Delivery(send) => {
+                if !self.faults_stopped && self.below(4) == 0 {
                     let text = ["no room", "no handler"][usize::from(self.below(2) == 0)].into();
-                    return self.answer(stream, &send, Answer::Busy { text });
+                    return self.respond(stream, &send, DeliveryResult::Busy { text });
                 }
                 let key = self.store.key(send.position.0);
                 let stream_here = InboxStream(stream.0);
                 match self
                     .inbox
-                    .on_delivery(stream_here, &origin(), &topic(key), &name(key), send.fence, 1)
+                    .on_delivery(stream_here, &origin(), &topic(key), &name(key), send.send_id, 1)
                 {
                     Ok(ticket) => drop(self.waiting.insert(ticket, (stream, send))),
-                    Err(refused) => {
-                        assert_eq!(refused, Refused::Stale);
-                        self.answer(stream, &send, Answer::Stale);
+                    Err(rejected) => {
+                        assert_eq!(rejected, DeliveryRejection::Stale);
+                        self.respond(stream, &send, DeliveryResult::Stale);
                     }
                 }
             }
-            Frame::Watermark(watermark) => {
-                if let Some(raised) = raise(&self.consumer.watermark, &watermark) {
+            ModelFrame::Watermark(watermark) => {
+                if let Some(raised) = merge_watermark(&self.consumer.watermark, &watermark) {
                     self.consumer
                         .rows
                         .retain(|row| !raised.is_settled(Position(*row)));
                     self.consumer.watermark = raised;
                 }
-                self.say(stream, Said::WatermarkReached(watermark.up_to));
+                self.send_to_relay(stream, ConsumerFrame::WatermarkReached(watermark.up_to));
             }
         }
     }
 
-    fn answer(&mut self, stream: RelayStream, send: &Send, answer: Answer) {
-        self.say(stream, Said::Answer(send.position, send.fence, answer));
+    fn respond(&mut self, stream: RelayStream, send: &SendCommand, result: DeliveryResult) {
+        self.send_to_relay(
+            stream,
+            ConsumerFrame::Response(send.position, send.send_id, result),
+        );
     }
 
-    fn say(&mut self, stream: RelayStream, said: Said) {
+    fn send_to_relay(&mut self, stream: RelayStream, frame: ConsumerFrame) {
         if let Some(stream) = self.streams.iter_mut().find(|one| one.id == stream) {
-            stream.answers.push_back(said);
+            stream.responses.push_back(frame);
         }
     }
 
@@ -102,7 +107,7 @@ impl World {
         let rows = &self.consumer.rows;
         let row = rows.contains(&position).then_some(id);
         let has_previous = send.previous.is_none_or(|previous| rows.contains(&previous.0));
-        let answer = match decide(
+        let result = match decide(
             id,
             send.position,
             send.previous,
@@ -110,28 +115,28 @@ impl World {
             &self.consumer.watermark,
             has_previous,
         ) {
-            Decision::Next => {
+            DeliveryDecision::Next => {
                 let poison = self.poison.entry(position).or_default();
                 if *poison > 0 {
                     *poison -= 1;
-                    Answer::Failed {
+                    DeliveryResult::Failed {
                         text: "poison".into(),
                     }
                 } else {
                     self.consumer.rows.insert(position);
                     self.apply(position);
-                    Answer::Applied
+                    DeliveryResult::Applied
                 }
             }
-            Decision::Duplicate => Answer::Duplicate,
+            DeliveryDecision::Duplicate => DeliveryResult::Duplicate,
             other => panic!("{other:?}: nobody lost data"),
         };
-        self.inbox.on_finished(ticket, answer == Answer::Applied);
-        self.answer(stream, &send, answer);
+        self.inbox.on_finished(ticket, result == DeliveryResult::Applied);
+        self.respond(stream, &send, result);
     }
 
     fn is_exempt(&self, position: u64) -> bool {
-        self.policy == DeadLetterPolicy::Skip && self.died.contains(&position)
+        self.policy == DeadLetterPolicy::Skip && self.dead_lettered.contains(&position)
     }
 
     fn apply(&mut self, position: u64) {
@@ -142,7 +147,7 @@ impl World {
         );
         let key = self.store.key(position);
         // A dead letter that was skipped may come later; all others of the key keep their order.
-        if self.policy == DeadLetterPolicy::HoldKey || !self.died.contains(&position) {
+        if self.policy == DeadLetterPolicy::HoldKey || !self.dead_lettered.contains(&position) {
             let last = effects
                 .iter()
                 .rev()

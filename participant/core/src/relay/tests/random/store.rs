@@ -1,17 +1,17 @@
 //! The model's outbox database. Like the real store it keeps messages, dead letters and the watermark.
 
 use super::super::super::*;
-use super::super::is_asked;
+use super::super::matches_read;
 use alloc::collections::BTreeSet;
 use alloc::vec;
 use alloc::vec::Vec;
 
 /// The content of the outbox's database.
 #[derive(Default)]
-pub(super) struct Store {
+pub(super) struct ModelOutboxStore {
     pub(super) keys: Vec<u64>,
     /// The messages that the consumer has not got, with their attempts.
-    pub(super) owed: BTreeMap<u64, Attempts>,
+    pub(super) pending: BTreeMap<u64, AttemptHistory>,
     pub(super) discarded: BTreeSet<u64>,
     /// Messages that were dropped when their topic was taken away from the consumer.
     pub(super) dropped: BTreeSet<u64>,
@@ -23,10 +23,10 @@ pub(super) struct Store {
 
 /// The attempts with a message so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Attempts {
+pub(super) struct AttemptHistory {
     pub(super) is_dead: bool,
     failed_count: u32,
-    /// The message has failed, or was refused.
+    /// The message has failed, or was rejected.
     has_reason: bool,
 }
 
@@ -43,14 +43,14 @@ pub(super) fn topic(key: u64) -> Bytes {
     Bytes::copy_from_slice(&topic_number(key).to_be_bytes())
 }
 
-impl Store {
+impl ModelOutboxStore {
     pub(super) fn key(&self, position: u64) -> u64 {
         self.keys[usize::try_from(position - 1).unwrap()]
     }
 
-    pub(super) fn row(&self, position: u64) -> Row {
-        let attempts = self.owed.get(&position).copied().unwrap_or_default();
-        Row {
+    pub(super) fn row(&self, position: u64) -> OutboxRow {
+        let attempts = self.pending.get(&position).copied().unwrap_or_default();
+        OutboxRow {
             position: Position(position),
             topic: topic(self.key(position)),
             key: name(self.key(position)),
@@ -60,37 +60,38 @@ impl Store {
         }
     }
 
-    pub(super) fn find(&self, asked: &Read) -> Rows {
-        let mut rows = Rows {
+    pub(super) fn find(&self, request: &ReadRequest) -> RowPage {
+        let mut rows = RowPage {
             rows: vec![],
-            up_to: asked.after,
+            up_to: request.after,
             is_end: true,
         };
-        for position in asked.after.0 + 1..=self.keys.len() as u64 {
+        for position in request.after.0 + 1..=self.keys.len() as u64 {
             // The real store may end a page early, too.
-            if rows.rows.len() == asked.count_max.min(3) {
+            if rows.rows.len() == request.limit.min(3) {
                 rows.is_end = false;
                 break;
             }
             let row = self.row(position);
-            if is_asked(asked, &row) {
+            if matches_read(request, &row) {
                 rows.up_to = row.position;
-                rows.rows.extend(self.owed.contains_key(&position).then_some(row));
+                rows.rows
+                    .extend(self.pending.contains_key(&position).then_some(row));
             }
         }
         rows
     }
 
     /// As the driver does it.
-    pub(super) fn advance(&mut self) -> Watermark {
+    pub(super) fn advance(&mut self) -> OutboxWatermark {
         let (keys, up_to) = (&self.keys, Position(self.watermark));
         let next = Position(keys.len() as u64 + 1);
         let tracker = self
             .tracker
             .get_or_insert_with(|| WatermarkTracker::new(up_to, next));
         let is_stopped = self
-            .owed
-            .range(tracker.looked_up_to().0 + 1..)
+            .pending
+            .range(tracker.scanned_up_to().0 + 1..)
             .any(|(position, attempts)| {
                 let key = name(keys[usize::try_from(position - 1).unwrap()]);
                 !tracker.pass(Position(*position), &key, attempts.has_reason)
@@ -105,20 +106,20 @@ impl Store {
 
     /// The consumer is not owed this message any more.
     pub(super) fn remove(&mut self, position: u64) {
-        self.owed.remove(&position);
+        self.pending.remove(&position);
         if let Some(tracker) = &mut self.tracker {
             tracker.settle(Position(position));
         }
     }
 
-    pub(super) fn settle(&mut self, settlement: &Settlement) -> Watermark {
+    pub(super) fn settle(&mut self, settlement: &AckBatch) -> OutboxWatermark {
         for Position(position) in &settlement.delivered {
             self.remove(*position);
         }
         let failed = settlement.failed.iter().map(|failure| (failure, false));
         for (failure, is_dead) in failed.chain(settlement.dead.iter().map(|failure| (failure, true))) {
-            if let Some(attempts) = self.owed.get_mut(&failure.position.0) {
-                *attempts = Attempts {
+            if let Some(attempts) = self.pending.get_mut(&failure.position.0) {
+                *attempts = AttemptHistory {
                     is_dead,
                     failed_count: failure.failed_count,
                     has_reason: true,
@@ -129,9 +130,9 @@ impl Store {
     }
 
     /// Drops all messages of a topic, and returns the dead letters among them.
-    pub(super) fn drop_topic(&mut self, topic: u64) -> (Vec<Row>, Watermark) {
-        let owed = self.owed.keys().copied();
-        let left: Vec<u64> = owed
+    pub(super) fn drop_topic(&mut self, topic: u64) -> (Vec<OutboxRow>, OutboxWatermark) {
+        let pending = self.pending.keys().copied();
+        let left: Vec<u64> = pending
             .filter(|position| topic_number(self.key(*position)) == topic)
             .collect();
         let rows = left.iter().map(|position| self.row(*position));
@@ -147,15 +148,15 @@ impl Store {
         self.run += 1;
         self.tracker = None;
         let options = RelayOptions {
-            attempt_count_max: 1 + u32::try_from(seed % 3).unwrap(),
+            max_attempts: 1 + u32::try_from(seed % 3).unwrap(),
             policy,
             // These limits are so low that topics are left in the store and read later all the time.
-            waiting_count_max: 1 + usize::try_from(seed / 3 % 3).unwrap(),
-            topic_window_count_max: [2, 5, TOPIC_WINDOW_COUNT_MAX][usize::try_from(seed / 9 % 3).unwrap()],
+            max_waiting_keys: 1 + usize::try_from(seed / 3 % 3).unwrap(),
+            max_topic_window_size: [2, 5, MAX_TOPIC_WINDOW_SIZE][usize::try_from(seed / 9 % 3).unwrap()],
             ..RelayOptions::default()
         };
         let watermark = self.advance();
         let began_at = Position(self.keys.len() as u64 + 1);
-        Relay::new(options, seed, Fence(self.run << 40), began_at, watermark)
+        Relay::new(options, seed, SendId(self.run << 40), began_at, watermark)
     }
 }

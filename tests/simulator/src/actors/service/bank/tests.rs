@@ -1,17 +1,18 @@
-//! No drawn transaction makes or loses money.
+//! Checks that every generated transaction conserves money.
 
 use super::*;
-use crate::actors::service::Setup;
+use crate::actors::service::ServiceSetup;
 
-fn sum<'a>(parts: impl Iterator<Item = &'a Part>) -> i64 {
+fn sum<'a>(parts: impl Iterator<Item = &'a TransferPart>) -> i64 {
     let legs = parts.flat_map(|part| part.work.legs());
     legs.filter_map(|leg| leg.delta()).sum()
 }
 
-/// T4 lets a transaction commit without a call that was taken out by name, and no money may be missed then.
+/// T4 lets a transaction commit without a call that it explicitly discarded, so the total must not depend on
+/// such calls.
 #[test]
-fn no_money_is_made_or_lost_whichever_optional_calls_a_transaction_does_without() {
-    let setup = Setup {
+fn money_is_conserved_when_optional_calls_are_discarded() {
+    let setup = ServiceSetup {
         replicas: Vec::new(),
         store: None,
         transactions: (0, 0),
@@ -19,22 +20,22 @@ fn no_money_is_made_or_lost_whichever_optional_calls_a_transaction_does_without(
             .map(|number| (ActorId(number), ResourceId([0; 16])))
             .collect(),
         seed: 0,
-        books: SharedBooks::default(),
-        stop: None,
+        history: SharedBankHistory::default(),
+        crash_point: None,
         messages: None,
     };
     let mut random = Random::new(7_100_268);
-    let mut optional_open_count = 0;
+    let mut optional_shared_count = 0;
     for number in 0..5_000 {
-        let shape = Shape::draw(&mut random, &setup, number % 2 == 0);
+        let shape = TransferPlan::draw(&mut random, &setup, number % 2 == 0);
         assert_eq!(sum(shape.parts.iter()), 0, "{shape:?}");
         for part in shape.parts.iter().filter(|part| part.is_optional) {
             assert_eq!(sum(std::iter::once(part)), 0, "{part:?} of {shape:?}");
-            optional_open_count += u32::from(part.work.is_open);
+            optional_shared_count += u32::from(part.work.is_shared);
         }
     }
     assert!(
-        optional_open_count > 50,
-        "{optional_open_count} optional calls in open branches"
+        optional_shared_count > 50,
+        "only {optional_shared_count} optional calls on shared branches"
     );
 }

@@ -1,9 +1,10 @@
-//! The inbox of one process: streams from relays, the real core that orders deliveries, and the tasks that apply them.
+//! The inbox of one process: streams from relays, the real core that orders deliveries, and the tasks that
+//! apply them.
 
-use super::stream::{Frame, Incoming};
-use super::{Message, Messages, work};
+use super::stream::{ReassemblyBuffer, StreamFrame};
+use super::{Messaging, ServiceMessage, work};
 use crate::actors::ActorId;
-use crate::actors::service::desk::Desk;
+use crate::actors::service::process_state::ProcessState;
 use crate::schedule::Micros;
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -12,64 +13,66 @@ use std::sync::Arc;
 use synod::inbox::simulation;
 use synod::inbox::store::{InboxStore as _, InboxTables};
 use synod::resource::ResourceError;
-use synod_participant_core::inbox::{Inbox, InboxStream, Origin, RUNNING_COUNT_MAX, Refused, Ticket};
-use synod_proto::message::{Answer, Answered, Delivery, InboxFrame, RelayFrame};
+use synod_participant_core::inbox::{
+    DeliveryRejection, DeliveryTicket, InboxCore, InboxStream, MAX_RUNNING, Origin,
+};
+use synod_proto::message::{DeliveryResponse, DeliveryResult, InboxFrame, MessageDelivery, RelayFrame};
 
-/// How long a service takes at most to notice that a stream is dead whose relay has come back on another one.
-const NOTICE_US_MAX: Micros = 8_000_000;
+/// Maximum time to detect that a stream is dead after its relay has reconnected on another one.
+const MAX_DETECTION_US: Micros = 8_000_000;
 
-/// A stream, at its service.
+/// Identifies a stream by the relay's service and its stream id.
 type StreamKey = (ActorId, u64);
 
 #[derive(Default)]
-struct Stream {
-    incoming: Incoming<RelayFrame>,
+struct InboundStream {
+    incoming: ReassemblyBuffer<RelayFrame>,
     sent_count: u64,
-    /// After the hello.
+    /// Set once the hello has been accepted.
     id: Option<(InboxStream, Origin)>,
     queue: VecDeque<RelayFrame>,
     is_busy: bool,
 }
 
-struct Waiting {
+struct PendingDelivery {
     stream: StreamKey,
     origin: Origin,
-    delivery: Delivery,
+    delivery: MessageDelivery,
 }
 
 #[derive(Default)]
-struct State {
-    core: Inbox,
-    streams: BTreeMap<StreamKey, Stream>,
-    /// Streams that have ended: what comes late is not the beginning of another.
+struct SimInboxState {
+    core: InboxCore,
+    streams: BTreeMap<StreamKey, InboundStream>,
+    /// Closed streams, kept so that a late frame does not open a new one.
     ended: BTreeSet<StreamKey>,
-    waiting: BTreeMap<Ticket, Waiting>,
+    waiting: BTreeMap<DeliveryTicket, PendingDelivery>,
     stream_count: u64,
 }
 
-pub(super) struct InboxSide {
+pub(super) struct SimInbox {
     names: BTreeSet<String>,
     tables: OnceCell<Arc<dyn InboxTables>>,
-    state: RefCell<State>,
-    /// Effects that are on disk, and not answered yet.
-    unanswered_count: Cell<usize>,
+    state: RefCell<SimInboxState>,
+    /// Number of deliveries that are committed but not yet acknowledged.
+    unacknowledged_count: Cell<usize>,
 }
 
-impl InboxSide {
+impl SimInbox {
     pub(super) fn new(name: &str) -> Self {
         Self {
             names: BTreeSet::from([name.to_string()]),
             tables: OnceCell::new(),
             state: RefCell::default(),
-            unanswered_count: Cell::new(0),
+            unacknowledged_count: Cell::new(0),
         }
     }
 
-    pub(super) fn has_unanswered(&self) -> bool {
-        self.unanswered_count.get() > 0
+    pub(super) fn has_unacknowledged(&self) -> bool {
+        self.unacknowledged_count.get() > 0
     }
 
-    pub(super) fn is_at_rest(&self) -> bool {
+    pub(super) fn is_quiescent(&self) -> bool {
         let state = self.state.borrow();
         state.core.counts() == (0, 0)
             && state
@@ -84,12 +87,12 @@ impl InboxSide {
         times.min()
     }
 
-    /// Does what can be done now.
-    pub(super) fn pump(&self, messages: &Rc<Messages>, desk: &Rc<Desk>) {
-        let now = desk.clock.now();
+    /// Makes all progress that is possible now.
+    pub(super) fn pump(&self, messages: &Rc<Messaging>, process: &Rc<ProcessState>) {
+        let now = process.clock.now();
         let (late, ready) = {
             let state = self.state.borrow();
-            let is_late = |one: &Stream| one.incoming.breaks_at().is_some_and(|at| at <= now);
+            let is_late = |one: &InboundStream| one.incoming.breaks_at().is_some_and(|at| at <= now);
             let late: Vec<StreamKey> = state
                 .streams
                 .iter()
@@ -105,22 +108,22 @@ impl InboxSide {
             (late, ready)
         };
         for key in late {
-            messages.count("a stream of messages broke");
-            self.end(messages, desk, key);
+            messages.count("relay stream broken");
+            self.end(messages, process, key);
         }
         for key in ready {
             if let Some(stream) = self.state.borrow_mut().streams.get_mut(&key) {
                 stream.is_busy = true;
-                let (messages, desk_of_task) = (messages.clone(), desk.clone());
-                desk.spawn(async move { receive(&messages, &desk_of_task, key).await });
+                let (messages, task_process) = (messages.clone(), process.clone());
+                process.spawn(async move { receive(&messages, &task_process, key).await });
             }
         }
     }
 
     pub(super) fn on_frame(
         &self,
-        messages: &Rc<Messages>,
-        desk: &Desk,
+        messages: &Rc<Messaging>,
+        process: &ProcessState,
         from: ActorId,
         (stream, number): (u64, u64),
         frame: RelayFrame,
@@ -129,42 +132,48 @@ impl InboxSide {
         let mut state = self.state.borrow_mut();
         let is_known = state.streams.contains_key(&key);
         if !is_known && (number > 0 || state.ended.contains(&key)) {
-            // The stream belongs to an earlier life of this process, or was given up.
+            // The stream belongs to a previous run of this process, or was closed.
             state.ended.insert(key);
             drop(state);
-            return say_lost(desk, key);
+            return send_stream_lost(process, key);
         }
         let one = state.streams.entry(key).or_default();
-        let ready = one.incoming.take(desk.clock.now(), number, frame);
+        let ready = one.incoming.take(process.clock.now(), number, frame);
         one.queue.extend(ready);
         let count = one.queue.len();
-        if count > RUNNING_COUNT_MAX * 16 {
-            let text = format!("{count} frames wait on one stream");
-            messages.setup.books.borrow_mut().violations.push(text);
+        if count > MAX_RUNNING * 16 {
+            let text = format!("{count} frames are queued on one stream");
+            messages.setup.history.borrow_mut().violations.push(text);
         }
     }
 
-    /// A relay asks whether its stream is heard.
-    pub(super) fn on_alive(&self, desk: &Desk, key: StreamKey, count: u64) {
+    /// Handles a keep-alive from a relay.
+    pub(super) fn on_alive(&self, process: &ProcessState, key: StreamKey, count: u64) {
         let mut state = self.state.borrow_mut();
         let Some(one) = state.streams.get_mut(&key) else {
-            return say_lost(desk, key);
+            return send_stream_lost(process, key);
         };
-        one.incoming.expect(desk.clock.now(), count);
-        let alive = Message::StreamAlive {
+        one.incoming.expect(process.clock.now(), count);
+        let alive = ServiceMessage::StreamAlive {
             stream: key.1,
             count: one.sent_count,
             is_to_inbox: false,
         };
-        desk.say(key.0, alive);
+        process.send(key.0, alive);
     }
 
-    /// The other end says that the stream is gone.
-    pub(super) fn on_lost(&self, messages: &Rc<Messages>, desk: &Desk, from: ActorId, stream: u64) {
-        self.end(messages, desk, (from, stream));
+    /// Handles the relay's notification that the stream has closed.
+    pub(super) fn on_lost(
+        &self,
+        messages: &Rc<Messaging>,
+        process: &ProcessState,
+        from: ActorId,
+        stream: u64,
+    ) {
+        self.end(messages, process, (from, stream));
     }
 
-    fn end(&self, messages: &Messages, desk: &Desk, key: StreamKey) {
+    fn end(&self, messages: &Messaging, process: &ProcessState, key: StreamKey) {
         let mut state = self.state.borrow_mut();
         state.ended.insert(key);
         let Some(stream) = state.streams.remove(&key) else {
@@ -180,26 +189,26 @@ impl InboxSide {
                 .any(|one| one.id.as_ref().is_some_and(|(_, open)| *open == origin));
             if is_idle {
                 state.core.on_origin_idle(&origin);
-                messages.count("an origin without a stream");
+                messages.count("origin without a stream");
             }
         }
         drop(state);
-        say_lost(desk, key);
+        send_stream_lost(process, key);
     }
 
-    fn say(&self, desk: &Desk, key: StreamKey, frame: InboxFrame) {
+    fn send_frame(&self, process: &ProcessState, key: StreamKey, frame: InboxFrame) {
         let mut state = self.state.borrow_mut();
-        // If the stream is gone, the relay asks again on the next one.
+        // If the stream has closed, the relay retries on the next one.
         let Some(stream) = state.streams.get_mut(&key) else {
             return;
         };
-        let message = Message::Frame {
+        let message = ServiceMessage::Frame {
             stream: key.1,
             number: stream.sent_count,
-            frame: Frame::ToRelay(frame),
+            frame: StreamFrame::ToRelay(frame),
         };
         stream.sent_count += 1;
-        desk.say(key.0, message);
+        process.send(key.0, message);
     }
 
     fn next_frame(&self, key: StreamKey) -> Option<RelayFrame> {
@@ -226,18 +235,23 @@ impl InboxSide {
         older
     }
 
-    /// Takes a delivery, or says why not.
-    fn take(&self, messages: &Messages, key: StreamKey, delivery: Delivery) -> Option<Answered> {
+    /// Queues a delivery, or returns the response that rejects it.
+    fn take(
+        &self,
+        messages: &Messaging,
+        key: StreamKey,
+        delivery: MessageDelivery,
+    ) -> Option<DeliveryResponse> {
         let mut state = self.state.borrow_mut();
         let (id, origin) = state.streams.get(&key)?.id.clone()?;
-        let (name, topic) = simulation::names_of(&delivery);
-        let (position, fence) = (delivery.position, delivery.fence);
+        let (name, topic) = simulation::ordering_keys(&delivery);
+        let (position, send_id) = (delivery.position, delivery.send_id);
         let taken = state
             .core
-            .on_delivery(id, &origin, &topic, &name, fence, delivery.body.len());
-        let answer = match taken {
+            .on_delivery(id, &origin, &topic, &name, send_id, delivery.body.len());
+        let result = match taken {
             Ok(ticket) => {
-                let waiting = Waiting {
+                let waiting = PendingDelivery {
                     stream: key,
                     origin,
                     delivery,
@@ -245,59 +259,64 @@ impl InboxSide {
                 state.waiting.insert(ticket, waiting);
                 return None;
             }
-            Err(Refused::Stale) => {
-                messages.count("a delivery that a later one had overtaken");
-                Answer::Stale
+            Err(DeliveryRejection::Stale) => {
+                messages.count("stale delivery");
+                DeliveryResult::Stale
             }
-            Err(Refused::Busy) => Answer::Busy {
+            Err(DeliveryRejection::Busy) => DeliveryResult::Busy {
                 text: "too many messages are waiting".to_string(),
             },
-            Err(Refused::Overdue) => unreachable!("no handler here blocks its thread"),
+            Err(DeliveryRejection::Overdue) => unreachable!("simulated handlers never block their thread"),
         };
-        Some(Answered {
+        Some(DeliveryResponse {
             position,
-            fence,
-            answer,
+            send_id,
+            result,
         })
     }
 
-    fn start_ready(&self, messages: &Rc<Messages>, desk: &Rc<Desk>) {
+    fn start_ready(&self, messages: &Rc<Messaging>, process: &Rc<ProcessState>) {
         loop {
             let mut group: Vec<_> = {
                 let state = &mut *self.state.borrow_mut();
                 let tickets = state.core.poll_start().into_iter();
-                let mut waiting = |ticket| state.waiting.remove(&ticket).expect("what has a ticket waits");
+                let mut waiting = |ticket| {
+                    state
+                        .waiting
+                        .remove(&ticket)
+                        .expect("every ticket has a pending delivery")
+                };
                 tickets.map(|ticket| (ticket, waiting(ticket))).collect()
             };
             if group.is_empty() {
                 return;
             }
             group.sort_unstable_by_key(|(_, waiting)| waiting.delivery.position);
-            start(messages, desk, group);
+            start(messages, process, group);
         }
     }
 }
 
-fn say_lost(desk: &Desk, (from, stream): StreamKey) {
-    let lost = Message::StreamLost {
+fn send_stream_lost(process: &ProcessState, (from, stream): StreamKey) {
+    let lost = ServiceMessage::StreamLost {
         stream,
         is_to_inbox: false,
     };
-    desk.say(from, lost);
+    process.send(from, lost);
 }
 
-/// Reads what has come on a stream, one frame after the other.
-async fn receive(messages: &Rc<Messages>, desk: &Rc<Desk>, key: StreamKey) {
+/// Processes the frames received on a stream, in order.
+async fn receive(messages: &Rc<Messaging>, process: &Rc<ProcessState>, key: StreamKey) {
     let inbox = &messages.inbox;
-    let Some(store) = &desk.store else { return };
+    let Some(store) = &process.store else { return };
     let tables = inbox
         .tables
-        .get_or_init(|| store.redb.inbox().expect("one for each life"));
+        .get_or_init(|| store.redb.inbox().expect("the inbox is opened once per run"));
     while let Some(frame) = inbox.next_frame(key) {
         match frame {
             RelayFrame::Hello(hello) => {
-                let pause = desk.random(|random| random.between(1, 2_000));
-                desk.clock.sleep(pause).await;
+                let pause = process.random(|random| random.between(1, 2_000));
+                process.clock.sleep(pause).await;
                 match simulation::admit(&**tables, &inbox.names, &hello).await {
                     Ok(welcome) => {
                         let origin = Origin {
@@ -305,117 +324,127 @@ async fn receive(messages: &Rc<Messages>, desk: &Rc<Desk>, key: StreamKey) {
                             consumer: hello.consumer,
                         };
                         for older in inbox.open(key, origin) {
-                            end_later(messages, desk, older);
+                            end_later(messages, process, older);
                         }
-                        inbox.say(desk, key, InboxFrame::Welcome(welcome));
+                        inbox.send_frame(process, key, InboxFrame::Welcome(welcome));
                     }
                     Err(text) => {
-                        if text.contains("mend the") {
-                            let text = format!("an inbox refuses its own outbox: {text}");
-                            messages.setup.books.borrow_mut().violations.push(text);
+                        if text.contains("address") {
+                            let text = format!("an inbox rejected its own outbox: {text}");
+                            messages.setup.history.borrow_mut().violations.push(text);
                         }
-                        return inbox.end(messages, desk, key);
+                        return inbox.end(messages, process, key);
                     }
                 }
             }
             RelayFrame::Deliver(deliveries) => {
                 for delivery in deliveries {
-                    if let Some(refused) = inbox.take(messages, key, delivery) {
-                        inbox.say(desk, key, InboxFrame::Answers(vec![refused]));
+                    if let Some(rejected) = inbox.take(messages, key, delivery) {
+                        inbox.send_frame(process, key, InboxFrame::Responses(vec![rejected]));
                     }
                 }
-                inbox.start_ready(messages, desk);
+                inbox.start_ready(messages, process);
             }
             RelayFrame::Watermark(watermark) => {
                 let open = inbox.state.borrow().streams.get(&key).map(|one| one.id.clone());
                 let Some(Some((_, origin))) = open else { return };
                 let up_to = watermark.up_to;
-                desk.work_on_disk().await;
+                process.disk_latency().await;
                 let done = async {
-                    while tables.raise(&origin, &watermark).await? {}
+                    while tables.raise_watermark(&origin, &watermark).await? {}
                     Ok::<_, ResourceError>(())
                 };
                 let done = done.await;
-                desk.work_on_disk().await;
+                process.disk_latency().await;
                 match done {
-                    Ok(()) => inbox.say(desk, key, InboxFrame::WatermarkReached(up_to)),
-                    Err(_) => return inbox.end(messages, desk, key),
+                    Ok(()) => inbox.send_frame(process, key, InboxFrame::WatermarkAcked(up_to)),
+                    Err(_) => return inbox.end(messages, process, key),
                 }
             }
         }
     }
 }
 
-/// The other end of an older stream is gone, which this end notices after a while. Until then it works on what came.
-fn end_later(messages: &Rc<Messages>, desk: &Rc<Desk>, key: StreamKey) {
-    let (messages, desk_of_task) = (messages.clone(), desk.clone());
-    desk.spawn(async move {
-        let notice = desk_of_task.random(|random| random.between(1, NOTICE_US_MAX));
-        desk_of_task.clock.sleep(notice).await;
-        messages.inbox.end(&messages, &desk_of_task, key);
+/// Closes a superseded stream after a detection delay. Until then, its queued frames are still processed.
+fn end_later(messages: &Rc<Messaging>, process: &Rc<ProcessState>, key: StreamKey) {
+    let (messages, task_process) = (messages.clone(), process.clone());
+    process.spawn(async move {
+        let notice = task_process.random(|random| random.between(1, MAX_DETECTION_US));
+        task_process.clock.sleep(notice).await;
+        messages.inbox.end(&messages, &task_process, key);
     });
 }
 
-fn start(messages: &Rc<Messages>, desk: &Rc<Desk>, group: Vec<(Ticket, Waiting)>) {
-    let (messages, desk_of_task) = (messages.clone(), desk.clone());
-    desk.spawn(async move { run(&messages, &desk_of_task, group).await });
+fn start(
+    messages: &Rc<Messaging>,
+    process: &Rc<ProcessState>,
+    group: Vec<(DeliveryTicket, PendingDelivery)>,
+) {
+    let (messages, task_process) = (messages.clone(), process.clone());
+    process.spawn(async move { run(&messages, &task_process, group).await });
 }
 
-/// Applies deliveries in one local transaction, whatever becomes of their streams meanwhile.
-async fn run(messages: &Rc<Messages>, desk: &Rc<Desk>, group: Vec<(Ticket, Waiting)>) {
+/// Applies deliveries in one local transaction, regardless of what happens to their streams meanwhile.
+async fn run(
+    messages: &Rc<Messaging>,
+    process: &Rc<ProcessState>,
+    group: Vec<(DeliveryTicket, PendingDelivery)>,
+) {
     let inbox = &messages.inbox;
-    let Some(store) = &desk.store else { return };
-    desk.work_on_disk().await;
+    let Some(store) = &process.store else { return };
+    process.disk_latency().await;
     let origin = group[0].1.origin.clone();
-    for (_, Waiting { delivery, .. }) in &group {
-        let place = (origin.source, origin.consumer.clone(), delivery.position);
-        let mut books = messages.setup.books.borrow_mut();
-        books.positions.insert(place, delivery.id);
+    for (_, PendingDelivery { delivery, .. }) in &group {
+        let position_key = (origin.source, origin.consumer.clone(), delivery.position);
+        let mut history = messages.setup.history.borrow_mut();
+        history.positions.insert(position_key, delivery.id);
     }
     let deliveries = group
         .iter()
         .map(|(_, waiting)| waiting.delivery.clone())
         .collect();
-    let handle = |delivery, tx| work::handle(messages, desk, delivery, tx);
-    let answers = simulation::apply(&store.redb, &origin, deliveries, handle).await;
-    let applied = answers.iter().filter(|answer| **answer == Some(Answer::Applied));
+    let handle = |delivery, tx| work::handle(messages, process, delivery, tx);
+    let results = simulation::apply(&store.redb, &origin, deliveries, handle).await;
+    let applied = results
+        .iter()
+        .filter(|result| **result == Some(DeliveryResult::Applied));
     let applied_count = applied.count();
     if applied_count > 1 {
-        messages.count("deliveries applied together");
+        messages.count("deliveries batched");
     }
     inbox
-        .unanswered_count
-        .set(inbox.unanswered_count.get() + applied_count);
-    desk.work_on_disk().await;
+        .unacknowledged_count
+        .set(inbox.unacknowledged_count.get() + applied_count);
+    process.disk_latency().await;
     inbox
-        .unanswered_count
-        .set(inbox.unanswered_count.get() - applied_count);
-    for ((ticket, waiting), answer) in group.into_iter().zip(answers) {
-        let Some(answer) = answer else {
-            messages.count("a delivery left over by others");
-            start(messages, desk, vec![(ticket, waiting)]);
+        .unacknowledged_count
+        .set(inbox.unacknowledged_count.get() - applied_count);
+    for ((ticket, waiting), result) in group.into_iter().zip(results) {
+        let Some(result) = result else {
+            messages.count("delivery deferred from a batch");
+            start(messages, process, vec![(ticket, waiting)]);
             continue;
         };
-        messages.count(match &answer {
-            Answer::Applied => "applied",
-            Answer::Duplicate => "a duplicate answered from the inbox",
-            Answer::Failed { .. } => "a handler failed",
-            Answer::Busy { .. } => "a delivery that its store could not serve",
-            Answer::Gap { .. } => "a gap answered",
-            Answer::Stale => "a delivery that a later one had overtaken",
+        messages.count(match &result {
+            DeliveryResult::Applied => "applied",
+            DeliveryResult::Duplicate => "duplicate detected by the inbox",
+            DeliveryResult::Failed { .. } => "handler failed",
+            DeliveryResult::Busy { .. } => "delivery rejected: database busy",
+            DeliveryResult::Gap { .. } => "gap reported",
+            DeliveryResult::Stale => "stale delivery",
         });
-        if let Answer::Gap { missing } = answer {
-            let text = format!("an inbox that lost nothing misses message {missing}");
-            messages.setup.books.borrow_mut().violations.push(text);
+        if let DeliveryResult::Gap { missing } = result {
+            let text = format!("an inbox that lost no data reports message {missing} as missing");
+            messages.setup.history.borrow_mut().violations.push(text);
         }
-        // Reports every delivery as quick, so that most share their local transactions, whatever goes wrong.
+        // Report every delivery as fast, so that most share a local transaction despite faults.
         inbox.state.borrow_mut().core.on_finished(ticket, true);
-        let answered = Answered {
+        let response = DeliveryResponse {
             position: waiting.delivery.position,
-            fence: waiting.delivery.fence,
-            answer,
+            send_id: waiting.delivery.send_id,
+            result,
         };
-        inbox.say(desk, waiting.stream, InboxFrame::Answers(vec![answered]));
+        inbox.send_frame(process, waiting.stream, InboxFrame::Responses(vec![response]));
     }
-    inbox.start_ready(messages, desk);
+    inbox.start_ready(messages, process);
 }

@@ -1,214 +1,214 @@
-//! A service's outbox and inbox: the real cores over the real rows of the store, with frames that travel like
-//! everything else that services say.
+//! A service's outbox and inbox: the real cores on the resource manager's real tables, with frames that
+//! travel over the simulated network.
 //!
-//! | file | plays |
+//! | file | simulates |
 //! |---|---|
-//! | here | `outbox/mod.rs`: opening, scheduled messages, the operator |
+//! | this one | `outbox/mod.rs`: opening, scheduled messages, the operator |
 //! | `worker` | `outbox/worker.rs`, `outbox/relay.rs`: the relay to one consumer |
-//! | `inbox` | `inbox/server.rs`: streams from relays, and what runs when |
-//! | `stream` | gRPC: frames in order, or the stream breaks |
-//! | `work` | a user's code: what is published, and its handlers |
-//! | `books` | nothing: what the checkers know of it |
+//! | `inbox` | `inbox/server.rs`: streams from relays, and delivery scheduling |
+//! | `stream` | gRPC: frames arrive in order, or the stream breaks |
+//! | `work` | application code: publishing and handlers |
+//! | `message_history` | nothing: it records the history for the checkers |
 
-mod books;
 mod inbox;
+mod message_history;
 mod stream;
 mod work;
 mod worker;
 
-pub use books::{Handled, MessageBooks, SharedMessageBooks};
-pub use stream::Frame;
+pub use message_history::{HandlerInvocation, MessageHistory, SharedMessageHistory};
+pub use stream::StreamFrame;
 pub(crate) use work::{APPLIED, NOTED, PUBLISHED, TOPICS};
 
-use super::Message;
-use super::desk::Desk;
+use super::ServiceMessage;
+use super::process_state::ProcessState;
 use crate::actors::ActorId;
-use crate::actors::databases::{Databases, RowState};
+use crate::actors::databases::{ModelDatabases, RowState};
 use crate::schedule::Micros;
 use futures::FutureExt as _;
-use inbox::InboxSide;
+use inbox::SimInbox;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::rc::Rc;
 use std::time::Duration;
-use synod::outbox::simulation::{Action, OpenStore, Operation};
-use synod::outbox::store::Find;
+use synod::outbox::simulation::{AdminAction, AdminOperation, SimulatedOutbox};
+use synod::outbox::store::QueueFilter;
 use synod::stores::redb::{RedbResource, RedbTransaction};
 use synod_participant_core::relay::RelayOptions;
 use synod_proto::ids::{BranchId, Position, ResourceId};
-use worker::ConsumerWorker;
+use worker::SimConsumerWorker;
 
-/// How long the opening of an outbox, or of a store that fails, is left alone.
+/// Retry delay after opening the outbox or a database operation has failed.
 const RETRY_US: Micros = 200_000;
 
-/// The longest sleep until a scheduled message is due, as the library has it.
-const DUE_SLEEP_MAX: Duration = Duration::from_secs(1);
+/// Maximum sleep until a scheduled message is due, as in the library.
+const MAX_DUE_SLEEP: Duration = Duration::from_secs(1);
 
-/// Dead letters that an operator looks at in one go.
-const LETTERS_MAX: usize = 16;
+/// Maximum number of dead letters that an operator processes at a time.
+const MAX_DEAD_LETTERS: usize = 16;
 
-/// A consumer of a service's messages.
+/// Configuration of a consumer of a service's messages.
 #[derive(Clone, Debug)]
 pub struct ConsumerSetup {
-    /// Its name, which is that of its inbox.
+    /// Name of the consumer and of its inbox.
     pub name: String,
     pub to: ActorId,
     pub topics: Vec<&'static str>,
-    /// How patiently it is served.
+    /// Timeouts and retry limits of its relay.
     pub options: RelayOptions,
 }
 
-/// What a service has to do with messages.
+/// Messaging configuration of a service.
 #[derive(Clone, Debug)]
 pub struct MessageSetup {
     pub name: String,
-    /// The consumers of what the service publishes.
+    /// The consumers of the messages that the service publishes.
     pub consumers: Vec<ConsumerSetup>,
-    /// How many local transactions of its own publish, and the longest pause before each.
+    /// Number of local transactions that publish, and the maximum delay before each.
     pub local: (u64, Micros),
-    /// How many of a million messages meet a handler that fails for a while, or for good.
+    /// Share of messages whose handler fails temporarily or permanently, in parts per million.
     pub poison_ppm: u64,
-    pub books: SharedMessageBooks,
+    pub history: SharedMessageHistory,
 }
 
-/// The outbox and the inbox of one life of a process.
-pub(super) struct Messages {
+/// The outbox and inbox of one run of a process.
+pub(super) struct Messaging {
     setup: MessageSetup,
     resource: ResourceId,
-    /// Counts over all lives of the service.
+    /// Counted across all runs of the service.
     begun_count: Rc<Cell<u64>>,
-    is_resting: Rc<Cell<bool>>,
-    outbox: RefCell<Option<Rc<OpenStore<RedbResource>>>>,
-    workers: RefCell<BTreeMap<String, Rc<ConsumerWorker>>>,
-    inbox: InboxSide,
-    /// When to look for scheduled messages next.
-    due_look_at: Cell<Micros>,
+    is_quiescing: Rc<Cell<bool>>,
+    outbox: RefCell<Option<Rc<SimulatedOutbox<RedbResource>>>>,
+    workers: RefCell<BTreeMap<String, Rc<SimConsumerWorker>>>,
+    inbox: SimInbox,
+    /// Time of the next check for scheduled messages.
+    next_due_check_at: Cell<Micros>,
     is_numbering: Cell<bool>,
-    /// What the tables still held, if nothing was done since.
+    /// Cached description of the rows left in the tables; cleared by any activity.
     left_in_store: Cell<Option<Option<&'static str>>>,
 }
 
-impl fmt::Debug for Messages {
+impl fmt::Debug for Messaging {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Messages")
+        f.debug_struct("Messaging")
             .field("name", &self.setup.name)
             .finish_non_exhaustive()
     }
 }
 
-impl Messages {
+impl Messaging {
     pub(super) fn new(
         setup: &MessageSetup,
         resource: ResourceId,
         begun_count: &Rc<Cell<u64>>,
-        is_resting: &Rc<Cell<bool>>,
+        is_quiescing: &Rc<Cell<bool>>,
     ) -> Rc<Self> {
         Rc::new(Self {
             setup: setup.clone(),
             resource,
             begun_count: begun_count.clone(),
-            is_resting: is_resting.clone(),
+            is_quiescing: is_quiescing.clone(),
             outbox: RefCell::default(),
             workers: RefCell::default(),
-            inbox: InboxSide::new(&setup.name),
-            due_look_at: Cell::new(0),
+            inbox: SimInbox::new(&setup.name),
+            next_due_check_at: Cell::new(0),
             is_numbering: Cell::new(false),
             left_in_store: Cell::new(None),
         })
     }
 
     fn count(&self, what: &'static str) {
-        self.setup.books.borrow_mut().count(what);
+        self.setup.history.borrow_mut().count(what);
     }
 
-    /// Opens the outbox, and begins to publish.
-    pub(super) fn begin(self: &Rc<Self>, desk: &Rc<Desk>) {
-        let (own, desk_of_task) = (self.clone(), desk.clone());
-        desk.spawn(async move {
-            while own.open(&desk_of_task).await.is_none() {
-                desk_of_task.clock.sleep(RETRY_US).await;
+    /// Opens the outbox and starts publishing.
+    pub(super) fn begin(self: &Rc<Self>, process: &Rc<ProcessState>) {
+        let (own, task_process) = (self.clone(), process.clone());
+        process.spawn(async move {
+            while own.open(&task_process).await.is_none() {
+                task_process.clock.sleep(RETRY_US).await;
             }
-            work::publish_locally(&own, &desk_of_task).await;
+            work::publish_locally(&own, &task_process).await;
         });
     }
 
-    async fn open(&self, desk: &Desk) -> Option<()> {
-        let store = &desk.store.as_ref()?.redb;
-        desk.work_on_disk().await;
+    async fn open(&self, process: &ProcessState) -> Option<()> {
+        let store = &process.store.as_ref()?.redb;
+        process.disk_latency().await;
         let named = self.setup.consumers.iter().map(|one| {
             let topics = one.topics.iter().map(ToString::to_string).collect();
             (one.name.clone(), topics)
         });
-        let outbox = Rc::new(OpenStore::open(store, named.collect()).await.ok()?);
+        let outbox = Rc::new(SimulatedOutbox::open(store, named.collect()).await.ok()?);
         let mut workers = BTreeMap::new();
         for consumer in &self.setup.consumers {
-            let seed = desk.random(synod_coordinator_core::random::Random::next_u64);
+            let seed = process.random(synod_coordinator_core::random::Random::next_u64);
             let begun = outbox.relay(&consumer.name, consumer.options.clone(), seed).await;
             let Ok(begun) = begun else {
                 outbox.tables().close();
                 return None;
             };
-            workers.insert(consumer.name.clone(), ConsumerWorker::new(consumer, begun));
+            workers.insert(consumer.name.clone(), SimConsumerWorker::new(consumer, begun));
         }
         *self.workers.borrow_mut() = workers;
         *self.outbox.borrow_mut() = Some(outbox);
         Some(())
     }
 
-    fn workers(&self) -> Vec<Rc<ConsumerWorker>> {
+    fn workers(&self) -> Vec<Rc<SimConsumerWorker>> {
         self.workers.borrow().values().cloned().collect()
     }
 
-    /// Does what can be done now.
-    pub(super) fn pump(self: &Rc<Self>, desk: &Rc<Desk>) {
+    /// Makes all progress that is possible now.
+    pub(super) fn pump(self: &Rc<Self>, process: &Rc<ProcessState>) {
         self.left_in_store.set(None);
-        self.inbox.pump(self, desk);
+        self.inbox.pump(self, process);
         let Some(outbox) = self.outbox.borrow().clone() else {
             return;
         };
         for worker in self.workers() {
-            worker.pump(self, desk, &outbox);
+            worker.pump(self, process, &outbox);
         }
-        self.number(desk, &outbox);
+        self.number(process, &outbox);
     }
 
-    /// Gives messages their positions, when some may have become visible or the time of one has come.
-    fn number(self: &Rc<Self>, desk: &Rc<Desk>, outbox: &Rc<OpenStore<RedbResource>>) {
+    /// Assigns positions to messages when some may have become visible or a scheduled one is due.
+    fn number(self: &Rc<Self>, process: &Rc<ProcessState>, outbox: &Rc<SimulatedOutbox<RedbResource>>) {
         let is_published = outbox.tables().published().now_or_never().is_some();
-        if self.is_numbering.get() || !is_published && self.due_look_at.get() > desk.clock.now() {
+        if self.is_numbering.get() || !is_published && self.next_due_check_at.get() > process.clock.now() {
             return;
         }
         self.is_numbering.set(true);
-        let (own, desk_of_task, outbox) = (self.clone(), desk.clone(), outbox.clone());
-        desk.spawn(async move {
-            let wait = match outbox.tables().number().await {
+        let (own, task_process, outbox) = (self.clone(), process.clone(), outbox.clone());
+        process.spawn(async move {
+            let wait = match outbox.tables().assign_positions().await {
                 Ok(numbered) => {
                     if numbered.has_new {
                         own.workers().iter().for_each(|worker| worker.on_published());
                     }
                     if numbered.next_due == Some(Duration::ZERO) {
-                        own.count("a scheduled message released");
-                        desk_of_task.work_on_disk().await;
+                        own.count("scheduled message released");
+                        task_process.disk_latency().await;
                     }
-                    let due = numbered.next_due.map(|due| due.min(DUE_SLEEP_MAX).as_micros());
+                    let due = numbered.next_due.map(|due| due.min(MAX_DUE_SLEEP).as_micros());
                     due.map(|due| Micros::try_from(due).expect("short"))
                 }
                 Err(_) => {
-                    desk_of_task.clock.sleep(RETRY_US).await;
+                    task_process.clock.sleep(RETRY_US).await;
                     Some(0)
                 }
             };
-            own.due_look_at
-                .set(wait.map_or(Micros::MAX, |wait| desk_of_task.clock.now() + wait));
+            own.next_due_check_at
+                .set(wait.map_or(Micros::MAX, |wait| task_process.clock.now() + wait));
             own.is_numbering.set(false);
         });
     }
 
     pub(super) fn next_timeout(&self) -> Option<Micros> {
         let outbox = self.outbox.borrow();
-        let due = Some(self.due_look_at.get()).filter(|at| {
-            // The numbering itself looks at it again when it is done.
+        let due = Some(self.next_due_check_at.get()).filter(|at| {
+            // A running numbering task reschedules the check when it finishes.
             outbox.is_some() && !self.is_numbering.get() && *at < Micros::MAX
         });
         let workers = self.workers.borrow();
@@ -219,133 +219,140 @@ impl Messages {
             .min()
     }
 
-    pub(super) fn on_message(self: &Rc<Self>, desk: &Rc<Desk>, from: ActorId, message: Message) {
+    pub(super) fn on_message(
+        self: &Rc<Self>,
+        process: &Rc<ProcessState>,
+        from: ActorId,
+        message: ServiceMessage,
+    ) {
         match message {
-            Message::Frame {
+            ServiceMessage::Frame {
                 stream,
                 number,
-                frame: Frame::ToInbox(frame),
-            } => self.inbox.on_frame(self, desk, from, (stream, number), frame),
-            Message::Frame {
+                frame: StreamFrame::ToInbox(frame),
+            } => self.inbox.on_frame(self, process, from, (stream, number), frame),
+            ServiceMessage::Frame {
                 stream,
                 number,
-                frame: Frame::ToRelay(frame),
+                frame: StreamFrame::ToRelay(frame),
             } => {
                 let workers = self.workers();
-                let worker = workers.iter().find(|worker| worker.is_of(stream));
+                let worker = workers.iter().find(|worker| worker.owns_stream(stream));
                 match worker {
-                    Some(worker) => worker.on_frame(self, desk, (stream, number), frame),
-                    None => desk.say(
+                    Some(worker) => worker.on_frame(self, process, (stream, number), frame),
+                    None => process.send(
                         from,
-                        Message::StreamLost {
+                        ServiceMessage::StreamLost {
                             stream,
                             is_to_inbox: true,
                         },
                     ),
                 }
             }
-            Message::StreamAlive {
+            ServiceMessage::StreamAlive {
                 stream,
                 count,
                 is_to_inbox: true,
-            } => self.inbox.on_alive(desk, (from, stream), count),
-            Message::StreamAlive {
+            } => self.inbox.on_alive(process, (from, stream), count),
+            ServiceMessage::StreamAlive {
                 stream,
                 count,
                 is_to_inbox: false,
             } => {
-                for worker in self.workers().iter().filter(|worker| worker.is_of(stream)) {
-                    worker.on_alive(desk, count);
+                for worker in self.workers().iter().filter(|worker| worker.owns_stream(stream)) {
+                    worker.on_alive(process, count);
                 }
             }
-            Message::StreamLost {
+            ServiceMessage::StreamLost {
                 stream,
                 is_to_inbox: true,
-            } => self.inbox.on_lost(self, desk, from, stream),
-            Message::StreamLost {
+            } => self.inbox.on_lost(self, process, from, stream),
+            ServiceMessage::StreamLost {
                 stream,
                 is_to_inbox: false,
             } => {
-                for worker in self.workers().iter().filter(|worker| worker.is_of(stream)) {
-                    worker.lose_stream(self, desk);
+                for worker in self.workers().iter().filter(|worker| worker.owns_stream(stream)) {
+                    worker.lose_stream(self, process);
                 }
             }
-            Message::Operate => self.operate(desk),
-            Message::Request { .. } | Message::Answer { .. } | Message::Gone { .. } => {}
+            ServiceMessage::ProcessDeadLetters => self.process_dead_letters(process),
+            ServiceMessage::Request { .. }
+            | ServiceMessage::Response { .. }
+            | ServiceMessage::CallerGone { .. } => {}
         }
     }
 
-    /// An operator looks at dead letters, and sends them again or gives them up.
-    fn operate(self: &Rc<Self>, desk: &Rc<Desk>) {
+    /// Acts as an operator that requeues or discards the dead letters.
+    fn process_dead_letters(self: &Rc<Self>, process: &Rc<ProcessState>) {
         let Some(outbox) = self.outbox.borrow().clone() else {
             return;
         };
         for worker in self.workers() {
-            let (own, desk_of_task, outbox) = (self.clone(), desk.clone(), outbox.clone());
-            desk.spawn(async move {
-                let dead = Find {
+            let (own, task_process, outbox) = (self.clone(), process.clone(), outbox.clone());
+            process.spawn(async move {
+                let dead = QueueFilter {
                     is_dead: true,
-                    count_max: LETTERS_MAX,
-                    ..Find::default()
+                    max_count: MAX_DEAD_LETTERS,
+                    ..QueueFilter::default()
                 };
                 let letters = outbox.tables().find(worker.consumer(), &dead).await;
                 for letter in letters.map_or(Vec::new(), |page| page.rows) {
-                    let requeues = desk_of_task.happens(500_000);
-                    if requeues && desk_of_task.happens(700_000) {
-                        // The cause of the handler's failure is mended first.
-                        let mut books = own.setup.books.borrow_mut();
-                        books.mend(own.resource, worker.consumer(), letter.position);
+                    let requeues = task_process.happens(500_000);
+                    if requeues && task_process.happens(700_000) {
+                        // Fix the cause of the handler's failure first.
+                        let mut history = own.setup.history.borrow_mut();
+                        history.fix_handler(own.resource, worker.consumer(), letter.position);
                     }
-                    let operation = Operation {
-                        find: Find {
+                    let operation = AdminOperation {
+                        filter: QueueFilter {
                             after: Position(letter.position.0 - 1),
                             id: Some(letter.message.id),
-                            count_max: 1,
+                            max_count: 1,
                             ..dead.clone()
                         },
                         action: if requeues {
-                            Action::Requeue
+                            AdminAction::Requeue
                         } else {
-                            Action::Discard
+                            AdminAction::Discard
                         },
                         author: "an operator".to_owned(),
-                        reason: "a look".to_owned(),
+                        reason: "review".to_owned(),
                     };
-                    desk_of_task.work_on_disk().await;
-                    match worker.operate(&desk_of_task, &operation).await {
+                    task_process.disk_latency().await;
+                    match worker.operate(&task_process, &operation).await {
                         Ok(0) => {}
-                        Ok(_) if requeues => own.count("a dead letter requeued"),
-                        Ok(_) => own.count("a dead letter discarded"),
-                        Err(_) => own.count("an operator's call that the store could not answer"),
+                        Ok(_) if requeues => own.count("dead letter requeued"),
+                        Ok(_) => own.count("dead letter discarded"),
+                        Err(_) => own.count("operator call failed"),
                     }
                 }
             });
         }
     }
 
-    /// A branch's work publishes, now and then.
+    /// Occasionally publishes a message in a branch.
     pub(super) async fn publish_in_branch(
         &self,
-        desk: &Desk,
+        process: &ProcessState,
         tx: &mut RedbTransaction,
         branch: BranchId,
     ) -> Result<(), String> {
         let Some(outbox) = self.outbox.borrow().clone() else {
             return Ok(());
         };
-        work::publish_in_branch(self, desk, &outbox, tx, branch).await
+        work::publish_in_branch(self, process, &outbox, tx, branch).await
     }
 
-    /// What is left to publish, to deliver or to forget, if anything.
-    pub(super) fn unfinished(&self, desk: &Desk) -> Option<&'static str> {
-        let is_begun_out = self.is_resting.get() || self.begun_count.get() >= self.setup.local.0;
+    /// Describes what remains to be published, delivered or deleted, if anything.
+    pub(super) fn unfinished(&self, process: &ProcessState) -> Option<&'static str> {
+        let is_begun_out = self.is_quiescing.get() || self.begun_count.get() >= self.setup.local.0;
         if !is_begun_out {
             return Some("messages to publish");
         }
         if self.outbox.borrow().is_none() {
             return Some("an outbox to open");
         }
-        if !self.inbox.is_at_rest() {
+        if !self.inbox.is_quiescent() {
             return Some("messages to apply");
         }
         if let Some(left) = self
@@ -359,13 +366,16 @@ impl Messages {
         if let Some(known) = self.left_in_store.get() {
             return known;
         }
-        let found = Self::look_for_rest(desk);
+        let found = Self::find_leftover_rows(process);
         self.left_in_store.set(Some(found));
         found
     }
 
-    fn look_for_rest(desk: &Desk) -> Option<&'static str> {
-        let store = desk.store.as_ref().expect("it has an outbox");
+    fn find_leftover_rows(process: &ProcessState) -> Option<&'static str> {
+        let store = process
+            .store
+            .as_ref()
+            .expect("a service with an outbox has a database");
         let is_empty = |table: &str| {
             let page = store
                 .redb
@@ -373,40 +383,37 @@ impl Messages {
                 .and_then(|snapshot| snapshot.scan_page(table, [], None, 1));
             page.is_ok_and(|page| page.is_empty())
         };
-        let tables = [
-            ("synod:outbox", "rows of the outbox"),
-            ("synod:inbox", "rows of the inbox"),
-        ];
+        let tables = [("synod:outbox", "outbox rows"), ("synod:inbox", "inbox rows")];
         let left = tables.into_iter().find(|(table, _)| !is_empty(table));
         left.map(|(_, what)| what)
     }
 
-    /// Nothing that a branch published may be seen before the branch has committed (H2).
-    pub(super) fn look(&self, databases: &mut Databases) {
-        let mut books = self.setup.books.borrow_mut();
-        for Handled { source, branch, id } in std::mem::take(&mut books.handled) {
+    /// Checks that no message is delivered before the branch that published it has committed (H2).
+    pub(super) fn check(&self, databases: &mut ModelDatabases) {
+        let mut history = self.setup.history.borrow_mut();
+        for HandlerInvocation { source, branch, id } in std::mem::take(&mut history.handled) {
             let state = branch.and_then(|branch| databases.state(source, branch));
             if branch.is_some() && state != Some(RowState::Committed) {
-                let text = format!("message {id} was delivered, and its branch {branch:?} is {state:?}");
-                books.violations.push(text);
+                let text = format!("message {id} was delivered, but its branch {branch:?} is {state:?}");
+                history.violations.push(text);
             }
             let in_doubt = databases.in_doubt(source);
-            if in_doubt.iter().any(|(branch, _)| books.has_published(*branch)) {
-                books.count("a message delivered while a branch in doubt held its own back");
+            if in_doubt.iter().any(|(branch, _)| history.has_published(*branch)) {
+                history.count("message delivered while an in-doubt branch withheld others");
             }
         }
-        for text in books.violations.drain(..) {
+        for text in history.violations.drain(..) {
             databases.note_violation(text);
         }
     }
 
-    /// Counts what the process was in the middle of when it ended.
-    pub(super) fn count_end(&self) {
+    /// Counts the operations that a crash interrupted.
+    pub(super) fn count_interrupted(&self) {
         if self.workers().iter().any(|worker| worker.has_unwritten()) {
-            self.count("a relay killed between an acknowledgement and its record");
+            self.count("relay crashed before persisting an acknowledgement");
         }
-        if self.inbox.has_unanswered() {
-            self.count("a consumer killed between an effect and its answer");
+        if self.inbox.has_unacknowledged() {
+            self.count("consumer crashed between commit and acknowledgement");
         }
     }
 }

@@ -1,33 +1,34 @@
-//! Streams between two services: each frame arrives once and in order, whatever the network does, or the stream breaks.
+//! Ordered streams between two services: each frame arrives exactly once and in order despite network faults,
+//! or the stream breaks.
 
 use crate::schedule::Micros;
 use std::collections::BTreeMap;
 use synod_proto::message::{InboxFrame, RelayFrame};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Frame {
+pub enum StreamFrame {
     ToInbox(RelayFrame),
     ToRelay(InboxFrame),
 }
 
-/// How long a transport waits for what is missing before it gives its stream up.
-const PATIENCE_US: Micros = 1_500_000;
+/// Time that the transport waits for a missing frame before it closes the stream.
+const TIMEOUT_US: Micros = 1_500_000;
 
-/// How often a relay asks whether the other end is there, and after how long a silence it is gone.
-pub(super) const ALIVE_US: Micros = 3_000_000;
-/// See [`ALIVE_US`].
-pub(super) const SILENCE_US_MAX: Micros = 8_000_000;
+/// Interval between a relay's keep-alives.
+pub(super) const KEEPALIVE_US: Micros = 3_000_000;
+/// Time without a keep-alive (see [`KEEPALIVE_US`]) after which the peer is considered dead.
+pub(super) const KEEPALIVE_TIMEOUT_US: Micros = 8_000_000;
 
-/// One direction of a stream, at its receiver.
+/// Reassembly buffer for one direction of a stream.
 #[derive(Debug)]
-pub(super) struct Incoming<T> {
+pub(super) struct ReassemblyBuffer<T> {
     next: u64,
     early: BTreeMap<u64, T>,
-    /// Since when a frame is missing.
+    /// Time since which a frame has been missing.
     missing_since: Option<Micros>,
 }
 
-impl<T> Default for Incoming<T> {
+impl<T> Default for ReassemblyBuffer<T> {
     fn default() -> Self {
         Self {
             next: 0,
@@ -37,8 +38,8 @@ impl<T> Default for Incoming<T> {
     }
 }
 
-impl<T> Incoming<T> {
-    /// A frame has come; returns what can be read now.
+impl<T> ReassemblyBuffer<T> {
+    /// Accepts a frame and returns the frames that can now be read in order.
     pub(super) fn take(&mut self, now: Micros, number: u64, frame: T) -> Vec<T> {
         if number >= self.next {
             self.early.insert(number, frame);
@@ -56,15 +57,15 @@ impl<T> Incoming<T> {
         ready
     }
 
-    /// The other end has sent so many frames.
+    /// Records that the peer has sent `count` frames.
     pub(super) fn expect(&mut self, now: Micros, count: u64) {
         if self.next < count {
             self.missing_since.get_or_insert(now);
         }
     }
 
-    /// When the stream breaks.
+    /// Returns the time at which the stream breaks if a frame stays missing.
     pub(super) fn breaks_at(&self) -> Option<Micros> {
-        self.missing_since.map(|since| since + PATIENCE_US)
+        self.missing_since.map(|since| since + TIMEOUT_US)
     }
 }

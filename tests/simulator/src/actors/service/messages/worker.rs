@@ -1,83 +1,87 @@
-//! The relay to one consumer: the real core, with its reads, its writes and its stream. This module decides nothing.
+//! Drives the real relay core for one consumer: its reads, writes and stream. This module makes no decisions.
 
-use super::stream::{ALIVE_US, Frame, Incoming, SILENCE_US_MAX};
-use super::{ConsumerSetup, Message, Messages, RETRY_US};
-use crate::actors::service::desk::Desk;
-use crate::actors::service::tasks::at_once;
+use super::stream::{KEEPALIVE_TIMEOUT_US, KEEPALIVE_US, ReassemblyBuffer, StreamFrame};
+use super::{ConsumerSetup, Messaging, RETRY_US, ServiceMessage};
+use crate::actors::service::process_state::ProcessState;
+use crate::actors::service::tasks::poll_ready;
 use crate::schedule::Micros;
 use futures::lock::Mutex;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
-use synod::outbox::simulation::{Action, OpenStore, Operation, Queue, QueueWriter, Told, row};
+use synod::outbox::simulation::{
+    AdminAction, AdminOperation, ConsumerProgress, ConsumerQueue, QueueWriter, SimulatedOutbox, row,
+};
 use synod::resource::ResourceError;
 use synod::stores::redb::RedbResource;
 use synod_coordinator_core::random::Random;
 use synod_participant_core::Timestamp;
-use synod_participant_core::relay::{KEY_QUEUE_COUNT_MAX, Relay, RelayStream, Send};
+use synod_participant_core::relay::{MAX_QUEUED_PER_KEY, Relay, RelayStream, SendCommand};
 use synod_proto::ids::Position;
-use synod_proto::message::{Answer, Answered, InboxFrame, RelayFrame, Watermark, Welcome};
+use synod_proto::message::{
+    DeliveryResponse, DeliveryResult, InboxFrame, InboxWelcome, OutboxWatermark, RelayFrame,
+};
 
-/// How long a consumer may take for its welcome.
+/// Timeout for the consumer's welcome.
 const WELCOME_US: Micros = 3_000_000;
 
-/// The waits between two attempts to reach a consumer.
+/// Minimum and maximum backoff between connection attempts.
 const RECONNECT_US: (Micros, Micros) = (50_000, 2_000_000);
 
-enum Order {
-    Send(Send),
-    Watermark(Watermark),
+enum OutboundItem {
+    Send(SendCommand),
+    Watermark(OutboxWatermark),
 }
 
-struct Stream {
+struct OutboundStream {
     id: u64,
     sent_count: u64,
-    incoming: Incoming<InboxFrame>,
-    /// What the consumer had told before.
-    told: Told,
-    /// After the welcome.
+    incoming: ReassemblyBuffer<InboxFrame>,
+    /// The consumer's progress as it was known before this stream.
+    progress: ConsumerProgress,
+    /// Set once the welcome has been accepted.
     opened: Option<RelayStream>,
-    orders: VecDeque<Order>,
+    outbound: VecDeque<OutboundItem>,
     is_sending: bool,
-    /// Until when the other end must have been heard.
-    heard_by: Micros,
-    /// When the other end is asked again whether it is there.
-    alive_at: Micros,
+    /// Deadline for the next message from the peer.
+    timeout_at: Micros,
+    /// Time of the next keep-alive.
+    keepalive_at: Micros,
 }
 
-struct State {
+struct RelayWorkerState {
     relay: Relay,
-    stream: Option<Stream>,
+    stream: Option<OutboundStream>,
     stream_count: u64,
     reconnect_at: Micros,
     reconnect_us: Micros,
     is_reading: bool,
     is_settling: bool,
-    /// An operator's call has failed, but may have taken effect all the same.
+    /// An operator's call failed, but may still have taken effect.
     is_broken: bool,
-    /// The highest watermark that the inbox has confirmed in this life.
+    /// The highest watermark that the inbox has acknowledged in this run.
     confirmed_watermark: Position,
-    /// Acknowledged, and not on disk yet.
+    /// Number of acknowledgements that are not yet on disk.
     unwritten_count: usize,
 }
 
-pub(super) struct ConsumerWorker {
+pub(super) struct SimConsumerWorker {
     consumer: ConsumerSetup,
-    queue: Queue,
+    queue: ConsumerQueue,
     writer: Mutex<QueueWriter>,
-    state: RefCell<State>,
+    state: RefCell<RelayWorkerState>,
 }
 
-impl ConsumerWorker {
+impl SimConsumerWorker {
     pub(super) fn new(
         consumer: &ConsumerSetup,
-        (queue, writer, relay): (Queue, QueueWriter, Relay),
+        (queue, writer, relay): (ConsumerQueue, QueueWriter, Relay),
     ) -> Rc<Self> {
         Rc::new(Self {
             consumer: consumer.clone(),
             queue,
             writer: Mutex::new(writer),
-            state: RefCell::new(State {
+            state: RefCell::new(RelayWorkerState {
                 relay,
                 stream: None,
                 stream_count: 0,
@@ -96,7 +100,7 @@ impl ConsumerWorker {
         &self.consumer.name
     }
 
-    pub(super) fn is_of(&self, stream: u64) -> bool {
+    pub(super) fn owns_stream(&self, stream: u64) -> bool {
         let state = self.state.borrow();
         state.stream.as_ref().is_some_and(|one| one.id == stream)
     }
@@ -118,7 +122,7 @@ impl ConsumerWorker {
             return Some("results to write");
         }
         let is_confirmed = state.confirmed_watermark == state.relay.watermark().up_to;
-        (!is_confirmed).then_some("a watermark that the consumer has not confirmed")
+        (!is_confirmed).then_some("an unacknowledged watermark")
     }
 
     pub(super) fn next_timeout(&self) -> Option<Micros> {
@@ -127,21 +131,24 @@ impl ConsumerWorker {
             None => Some(state.reconnect_at),
             Some(one) => {
                 let breaks_at = one.incoming.breaks_at();
-                breaks_at.into_iter().chain([one.heard_by, one.alive_at]).min()
+                breaks_at
+                    .into_iter()
+                    .chain([one.timeout_at, one.keepalive_at])
+                    .min()
             }
         };
         let core = state.relay.next_timeout().map(|at| at.0);
         core.into_iter().chain(of_stream).min()
     }
 
-    /// Does what can be done now.
+    /// Makes all progress that is possible now.
     pub(super) fn pump(
         self: &Rc<Self>,
-        messages: &Rc<Messages>,
-        desk: &Rc<Desk>,
-        outbox: &Rc<OpenStore<RedbResource>>,
+        messages: &Rc<Messaging>,
+        process: &Rc<ProcessState>,
+        outbox: &Rc<SimulatedOutbox<RedbResource>>,
     ) {
-        let now = desk.clock.now();
+        let now = process.clock.now();
         let is_late = {
             let mut state = self.state.borrow_mut();
             if state.relay.next_timeout().is_some_and(|at| at.0 <= now) {
@@ -149,123 +156,123 @@ impl ConsumerWorker {
             }
             match &state.stream {
                 None => false,
-                Some(one) => one.heard_by <= now || one.incoming.breaks_at().is_some_and(|at| at <= now),
+                Some(one) => one.timeout_at <= now || one.incoming.breaks_at().is_some_and(|at| at <= now),
             }
         };
         if is_late {
-            messages.count("a stream of messages broke");
-            self.lose_stream(messages, desk);
+            messages.count("relay stream broken");
+            self.lose_stream(messages, process);
         }
-        self.keep_up(messages, desk);
-        self.connect(desk, outbox);
-        self.keep_alive(desk);
-        self.give_orders(messages, desk);
-        self.send(desk);
-        self.read(desk);
-        self.settle(messages, desk);
+        self.reload_if_broken(messages, process);
+        self.connect(process, outbox);
+        self.keep_alive(process);
+        self.queue_outbound(messages, process);
+        self.send(process);
+        self.read(process);
+        self.settle(messages, process);
         let count = self.state.borrow().relay.counts().0;
-        if count > self.count_max() {
+        if count > self.max_count() {
             let text = format!("a relay holds {count} messages in memory");
-            messages.setup.books.borrow_mut().violations.push(text);
+            messages.setup.history.borrow_mut().violations.push(text);
         }
     }
 
-    /// The most that the relay may hold in memory (A20): of each topic its window, one message of each key that waits,
-    /// and what came with one read or was taken again out of its turn.
-    fn count_max(&self) -> usize {
+    /// Returns the maximum number of messages that the relay may hold in memory (A20). Per topic, these are
+    /// its window, one message per waiting key, and those from one read or requeued out of order.
+    fn max_count(&self) -> usize {
         let options = &self.consumer.options;
-        let of_topic = options.topic_window_count_max + options.waiting_count_max + KEY_QUEUE_COUNT_MAX;
+        let of_topic = options.max_topic_window_size + options.max_waiting_keys + MAX_QUEUED_PER_KEY;
         self.consumer.topics.len() * of_topic
     }
 
-    // ---- the stream ----
+    // ---- stream ----
 
-    fn connect(&self, desk: &Desk, outbox: &OpenStore<RedbResource>) {
+    fn connect(&self, process: &ProcessState, outbox: &SimulatedOutbox<RedbResource>) {
         let mut state = self.state.borrow_mut();
-        let now = desk.clock.now();
+        let now = process.clock.now();
         if state.stream.is_some() || state.reconnect_at > now {
             return;
         }
-        let Ok(told) = at_once(self.queue.told()) else {
+        let Ok(progress) = poll_ready(self.queue.progress()) else {
             state.reconnect_at = now + RETRY_US;
             return;
         };
-        let id = desk.next();
-        let mut stream = Stream {
+        let id = process.next();
+        let mut stream = OutboundStream {
             id,
             sent_count: 0,
-            incoming: Incoming::default(),
-            told,
+            incoming: ReassemblyBuffer::default(),
+            progress,
             opened: None,
-            orders: VecDeque::new(),
+            outbound: VecDeque::new(),
             is_sending: false,
-            heard_by: now + WELCOME_US,
-            alive_at: now + ALIVE_US,
+            timeout_at: now + WELCOME_US,
+            keepalive_at: now + KEEPALIVE_US,
         };
         let hello = outbox.hello(&self.consumer.name);
-        self.say(desk, &mut stream, RelayFrame::Hello(hello));
+        self.send_frame(process, &mut stream, RelayFrame::Hello(hello));
         state.stream = Some(stream);
     }
 
-    fn keep_alive(&self, desk: &Desk) {
+    fn keep_alive(&self, process: &ProcessState) {
         let mut state = self.state.borrow_mut();
-        let now = desk.clock.now();
-        let Some(stream) = state.stream.as_mut().filter(|one| one.alive_at <= now) else {
+        let now = process.clock.now();
+        let Some(stream) = state.stream.as_mut().filter(|one| one.keepalive_at <= now) else {
             return;
         };
-        stream.alive_at = now + ALIVE_US;
+        stream.keepalive_at = now + KEEPALIVE_US;
         if stream.opened.is_some() {
-            let alive = Message::StreamAlive {
+            let alive = ServiceMessage::StreamAlive {
                 stream: stream.id,
                 count: stream.sent_count,
                 is_to_inbox: true,
             };
-            desk.say(self.consumer.to, alive);
+            process.send(self.consumer.to, alive);
         }
     }
 
-    pub(super) fn on_alive(&self, desk: &Desk, count: u64) {
+    pub(super) fn on_alive(&self, process: &ProcessState, count: u64) {
         let mut state = self.state.borrow_mut();
-        let now = desk.clock.now();
+        let now = process.clock.now();
         if let Some(stream) = state.stream.as_mut().filter(|one| one.opened.is_some()) {
             stream.incoming.expect(now, count);
-            stream.heard_by = now + SILENCE_US_MAX;
+            stream.timeout_at = now + KEEPALIVE_TIMEOUT_US;
         }
     }
 
-    fn say(&self, desk: &Desk, stream: &mut Stream, frame: RelayFrame) {
-        let message = Message::Frame {
+    fn send_frame(&self, process: &ProcessState, stream: &mut OutboundStream, frame: RelayFrame) {
+        let message = ServiceMessage::Frame {
             stream: stream.id,
             number: stream.sent_count,
-            frame: Frame::ToInbox(frame),
+            frame: StreamFrame::ToInbox(frame),
         };
         stream.sent_count += 1;
-        desk.say(self.consumer.to, message);
+        process.send(self.consumer.to, message);
     }
 
-    /// The stream is gone, or is given up here; the other end hears of it, if the network lets it.
-    pub(super) fn lose_stream(&self, messages: &Messages, desk: &Desk) {
+    /// Closes the stream and notifies the peer, if the network permits.
+    pub(super) fn lose_stream(&self, messages: &Messaging, process: &ProcessState) {
         let mut state = self.state.borrow_mut();
         let Some(stream) = state.stream.take() else { return };
         if let Some(id) = stream.opened {
-            let now = Timestamp(desk.clock.now());
+            let now = Timestamp(process.clock.now());
             state.relay.on_stream_closed(now, id);
-            messages.count("a stream of a relay ended");
+            messages.count("relay stream closed");
         }
-        let lost = Message::StreamLost {
+        let lost = ServiceMessage::StreamLost {
             stream: stream.id,
             is_to_inbox: true,
         };
-        desk.say(self.consumer.to, lost);
-        let wait = state.reconnect_us / 2 + desk.random(|random| random.between(0, RECONNECT_US.0));
-        state.reconnect_at = desk.clock.now() + wait;
+        process.send(self.consumer.to, lost);
+        let wait = state.reconnect_us / 2 + process.random(|random| random.between(0, RECONNECT_US.0));
+        state.reconnect_at = process.clock.now() + wait;
         state.reconnect_us = (state.reconnect_us * 2).min(RECONNECT_US.1);
     }
 
     pub(super) fn on_frame(
         &self,
-        messages: &Messages,
-        desk: &Desk,
+        messages: &Messaging,
+        process: &ProcessState,
         (stream, number): (u64, u64),
         frame: InboxFrame,
     ) {
@@ -274,153 +281,156 @@ impl ConsumerWorker {
             let Some(one) = state.stream.as_mut().filter(|one| one.id == stream) else {
                 return;
             };
-            one.incoming.take(desk.clock.now(), number, frame)
+            one.incoming.take(process.clock.now(), number, frame)
         };
         for frame in ready {
             match frame {
-                InboxFrame::Welcome(welcome) => self.on_welcome(messages, desk, &welcome),
-                InboxFrame::Answers(answers) => self.on_answers(messages, desk, answers),
-                InboxFrame::WatermarkReached(watermark) => {
-                    messages.count("a watermark passed");
+                InboxFrame::Welcome(welcome) => self.on_welcome(messages, process, &welcome),
+                InboxFrame::Responses(responses) => self.on_responses(messages, process, responses),
+                InboxFrame::WatermarkAcked(watermark) => {
+                    messages.count("watermark acknowledged");
                     let mut state = self.state.borrow_mut();
                     state.confirmed_watermark = watermark;
                     let id = state.stream.as_ref().and_then(|one| one.opened);
                     if let Some(id) = id {
-                        state.relay.on_watermark_reached(id, watermark);
+                        state.relay.on_watermark_acked(id, watermark);
                     }
                 }
             }
         }
     }
 
-    fn on_welcome(&self, messages: &Messages, desk: &Desk, welcome: &Welcome) {
-        let told = self.state.borrow().stream.as_ref().map(|one| one.told);
-        let Some(told) = told else { return };
-        if let Err(error) = at_once(self.queue.check(told, welcome)) {
+    fn on_welcome(&self, messages: &Messaging, process: &ProcessState, welcome: &InboxWelcome) {
+        let progress = self.state.borrow().stream.as_ref().map(|one| one.progress);
+        let Some(progress) = progress else { return };
+        if let Err(error) = poll_ready(self.queue.check(progress, welcome)) {
             if error.downcast_ref::<ResourceError>().is_none() {
-                messages.setup.books.borrow_mut().violations.push(format!(
-                    "an outbox refuses its consumer, which lost nothing: {error}"
+                messages.setup.history.borrow_mut().violations.push(format!(
+                    "an outbox rejected its consumer, which lost no data: {error}"
                 ));
             }
-            return self.lose_stream(messages, desk);
+            return self.lose_stream(messages, process);
         }
         let mut state = self.state.borrow_mut();
         state.stream_count += 1;
         let id = RelayStream(state.stream_count);
-        state.relay.on_database_met(welcome.resource);
+        state.relay.on_consumer_identified(welcome.resource);
         state.reconnect_us = RECONNECT_US.0;
         if let Some(stream) = &mut state.stream {
             stream.opened = Some(id);
-            stream.heard_by = desk.clock.now() + SILENCE_US_MAX;
+            stream.timeout_at = process.clock.now() + KEEPALIVE_TIMEOUT_US;
         }
-        let now = Timestamp(desk.clock.now());
+        let now = Timestamp(process.clock.now());
         state.relay.on_stream_opened(now, id);
     }
 
-    fn on_answers(&self, messages: &Messages, desk: &Desk, answers: Vec<Answered>) {
+    fn on_responses(&self, messages: &Messaging, process: &ProcessState, responses: Vec<DeliveryResponse>) {
         let mut state = self.state.borrow_mut();
         let Some(id) = state.stream.as_ref().and_then(|one| one.opened) else {
             return;
         };
-        for answered in answers {
-            let is_done = matches!(answered.answer, Answer::Applied | Answer::Duplicate);
-            let Answered {
+        for response in responses {
+            let is_done = matches!(
+                response.result,
+                DeliveryResult::Applied | DeliveryResult::Duplicate
+            );
+            let DeliveryResponse {
                 position,
-                fence,
-                answer,
-            } = answered;
-            let now = Timestamp(desk.clock.now());
-            match state.relay.on_answer(now, id, position, fence, answer) {
+                send_id,
+                result,
+            } = response;
+            let now = Timestamp(process.clock.now());
+            match state.relay.on_response(now, id, position, send_id, result) {
                 Ok(()) if is_done => state.unwritten_count += 1,
                 Ok(()) => {}
-                Err(_) => messages.count("an answer that came too late"),
+                Err(_) => messages.count("late response"),
             }
         }
     }
 
-    /// Takes from the core what it wants to send.
-    fn give_orders(&self, messages: &Messages, desk: &Desk) {
-        let now = Timestamp(desk.clock.now());
+    /// Moves the core's pending sends to the stream's queue.
+    fn queue_outbound(&self, messages: &Messaging, process: &ProcessState) {
+        let now = Timestamp(process.clock.now());
         let mut is_lost = false;
         {
             let mut state = self.state.borrow_mut();
-            let State { relay, stream, .. } = &mut *state;
-            let mut tell = |id: RelayStream, order: Order| {
+            let RelayWorkerState { relay, stream, .. } = &mut *state;
+            let mut enqueue = |id: RelayStream, order: OutboundItem| {
                 if let Some(one) = stream.as_mut().filter(|one| one.opened == Some(id)) {
-                    one.orders.push_back(order);
+                    one.outbound.push_back(order);
                 }
             };
             while let Some(send) = relay.poll_send(now) {
-                tell(send.stream, Order::Send(send));
+                enqueue(send.stream, OutboundItem::Send(send));
             }
             while let Some((id, watermark)) = relay.poll_watermark() {
-                tell(id, Order::Watermark(watermark));
+                enqueue(id, OutboundItem::Watermark(watermark));
             }
-            while let Some(id) = relay.poll_lost() {
+            while let Some(id) = relay.poll_timed_out() {
                 is_lost |= stream.as_ref().is_some_and(|one| one.opened == Some(id));
             }
         }
         if is_lost {
-            messages.count("a consumer that answered nothing for too long");
-            self.lose_stream(messages, desk);
+            messages.count("consumer unresponsive");
+            self.lose_stream(messages, process);
         }
     }
 
-    /// Sends what was ordered, in its order.
-    fn send(self: &Rc<Self>, desk: &Rc<Desk>) {
+    /// Sends the queued items in order.
+    fn send(self: &Rc<Self>, process: &Rc<ProcessState>) {
         let mut state = self.state.borrow_mut();
         let Some(stream) = state
             .stream
             .as_mut()
-            .filter(|one| !one.is_sending && !one.orders.is_empty())
+            .filter(|one| !one.is_sending && !one.outbound.is_empty())
         else {
             return;
         };
         stream.is_sending = true;
         let id = stream.id;
-        let (own, desk_of_task) = (self.clone(), desk.clone());
-        desk.spawn(async move {
-            while let Some((sends, watermark)) = own.take_orders(id) {
+        let (own, task_process) = (self.clone(), process.clone());
+        process.spawn(async move {
+            while let Some((sends, watermark)) = own.take_outbound(id) {
                 let found = own.queue.frames(sends).await;
                 // Time passes between the read and the sending.
-                let pause = desk_of_task.random(|random| random.between(1, 2_000));
-                desk_of_task.clock.sleep(pause).await;
+                let pause = task_process.random(|random| random.between(1, 2_000));
+                task_process.clock.sleep(pause).await;
                 let mut state = own.state.borrow_mut();
-                let State { relay, stream, .. } = &mut *state;
+                let RelayWorkerState { relay, stream, .. } = &mut *state;
                 let Some(one) = stream.as_mut().filter(|one| one.id == id) else {
                     return;
                 };
                 let Ok(found) = found else {
-                    // As the library does it: the stream ends, and another begins.
-                    one.heard_by = 0;
+                    // As in the library, close the stream and reconnect.
+                    one.timeout_at = 0;
                     if let Some(id) = one.opened.take() {
-                        let now = Timestamp(desk_of_task.clock.now());
+                        let now = Timestamp(task_process.clock.now());
                         relay.on_stream_closed(now, id);
                     }
                     return;
                 };
                 for send in &found.dropped {
-                    let now = Timestamp(desk_of_task.clock.now());
-                    let _late = relay.on_dropped(now, send.stream, send.position, send.fence);
+                    let now = Timestamp(task_process.clock.now());
+                    let _late = relay.on_dropped(now, send.stream, send.position, send.send_id);
                 }
                 for frame in found.frames {
-                    own.say(&desk_of_task, one, RelayFrame::Deliver(frame));
+                    own.send_frame(&task_process, one, RelayFrame::Deliver(frame));
                 }
                 if let Some(watermark) = watermark {
-                    own.say(&desk_of_task, one, RelayFrame::Watermark(watermark));
+                    own.send_frame(&task_process, one, RelayFrame::Watermark(watermark));
                 }
             }
         });
     }
 
-    fn take_orders(&self, stream: u64) -> Option<(Vec<Send>, Option<Watermark>)> {
+    fn take_outbound(&self, stream: u64) -> Option<(Vec<SendCommand>, Option<OutboxWatermark>)> {
         let mut state = self.state.borrow_mut();
         let one = state.stream.as_mut().filter(|one| one.id == stream)?;
         let mut sends = Vec::new();
         loop {
-            match one.orders.pop_front() {
-                Some(Order::Send(send)) => sends.push(send),
-                Some(Order::Watermark(watermark)) => return Some((sends, Some(watermark))),
+            match one.outbound.pop_front() {
+                Some(OutboundItem::Send(send)) => sends.push(send),
+                Some(OutboundItem::Watermark(watermark)) => return Some((sends, Some(watermark))),
                 None if sends.is_empty() => {
                     one.is_sending = false;
                     return None;
@@ -430,10 +440,11 @@ impl ConsumerWorker {
         }
     }
 
-    // ---- the store ----
+    // ---- database ----
 
-    /// Begins again with what the store has, if an operator's call has failed: it may be done all the same.
-    fn keep_up(&self, messages: &Messages, desk: &Desk) {
+    /// Reloads the relay from the database after an operator's call has failed, since the call may still have
+    /// taken effect.
+    fn reload_if_broken(&self, messages: &Messaging, process: &ProcessState) {
         let is_due = {
             let state = self.state.borrow();
             state.is_broken && !state.is_reading && !state.is_settling
@@ -441,92 +452,96 @@ impl ConsumerWorker {
         let Some(mut writer) = self.writer.try_lock().filter(|_| is_due) else {
             return;
         };
-        let seed = desk.random(Random::next_u64);
-        // The store has failed, and will be reopened.
-        let Ok((relay, _)) = at_once(writer.begin(self.consumer.options.clone(), seed)) else {
+        let seed = process.random(Random::next_u64);
+        // The database has failed and will be reopened.
+        let Ok((relay, _)) = poll_ready(writer.begin(self.consumer.options.clone(), seed)) else {
             return;
         };
-        messages.count("a relay that began again after an operator's call had failed");
-        self.lose_stream(messages, desk);
+        messages.count("relay reloaded after a failed operator call");
+        self.lose_stream(messages, process);
         let mut state = self.state.borrow_mut();
         state.relay = relay;
         state.is_broken = false;
         state.unwritten_count = 0;
     }
 
-    fn read(self: &Rc<Self>, desk: &Rc<Desk>) {
+    fn read(self: &Rc<Self>, process: &Rc<ProcessState>) {
         let mut state = self.state.borrow_mut();
         if state.is_reading {
             return;
         }
-        let Some(asked) = state.relay.poll_read() else {
+        let Some(query) = state.relay.poll_read() else {
             return;
         };
         state.is_reading = true;
-        let (own, desk_of_task) = (self.clone(), desk.clone());
-        desk.spawn(async move {
-            let found = own.queue.find(&asked).await;
-            let pause = desk_of_task.random(|random| random.between(1, 2_000));
-            desk_of_task.clock.sleep(pause).await;
+        let (own, task_process) = (self.clone(), process.clone());
+        process.spawn(async move {
+            let found = own.queue.find(&query).await;
+            let pause = task_process.random(|random| random.between(1, 2_000));
+            task_process.clock.sleep(pause).await;
             match found {
                 Ok(found) => own.state.borrow_mut().relay.on_rows(&found),
                 Err(_) => {
                     own.state.borrow_mut().relay.on_read_failed();
-                    desk_of_task.clock.sleep(RETRY_US).await;
+                    task_process.clock.sleep(RETRY_US).await;
                 }
             }
             own.state.borrow_mut().is_reading = false;
         });
     }
 
-    /// Writes the results of attempts: all that have gathered while the last write synced.
-    fn settle(self: &Rc<Self>, messages: &Rc<Messages>, desk: &Rc<Desk>) {
+    /// Writes the results of all delivery attempts that accumulated during the previous sync.
+    fn settle(self: &Rc<Self>, messages: &Rc<Messaging>, process: &Rc<ProcessState>) {
         let mut state = self.state.borrow_mut();
         if state.is_settling {
             return;
         }
-        let Some(settlement) = state.relay.poll_settlement() else {
+        let Some(settlement) = state.relay.poll_acks() else {
             return;
         };
         state.is_settling = true;
-        let (own, messages, desk_of_task) = (self.clone(), messages.clone(), desk.clone());
-        desk.spawn(async move {
+        let (own, messages, task_process) = (self.clone(), messages.clone(), process.clone());
+        process.spawn(async move {
             let mut writer = own.writer.lock().await;
-            desk_of_task.work_on_disk().await;
+            task_process.disk_latency().await;
             let written = writer.settle(&settlement).await;
-            desk_of_task.work_on_disk().await;
+            task_process.disk_latency().await;
             match written {
                 Ok(watermark) => {
                     let mut state = own.state.borrow_mut();
                     state.unwritten_count = state.unwritten_count.saturating_sub(settlement.delivered.len());
                     if !settlement.dead.is_empty() {
-                        messages.count("a dead letter");
+                        messages.count("dead letter");
                     }
-                    let now = Timestamp(desk_of_task.clock.now());
-                    state.relay.on_settled(now, &settlement, watermark);
+                    let now = Timestamp(task_process.clock.now());
+                    state.relay.on_acks_written(now, &settlement, watermark);
                 }
                 Err(_) => {
-                    messages.count("results of a relay that could not be written at first");
-                    own.state.borrow_mut().relay.on_settle_failed(settlement);
-                    desk_of_task.clock.sleep(RETRY_US).await;
+                    messages.count("relay results write failed");
+                    own.state.borrow_mut().relay.on_acks_write_failed(settlement);
+                    task_process.clock.sleep(RETRY_US).await;
                 }
             }
             own.state.borrow_mut().is_settling = false;
         });
     }
 
-    /// Does what an operator says. Returns how many messages that concerned.
-    pub(super) async fn operate(&self, desk: &Desk, operation: &Operation) -> Result<usize, ResourceError> {
+    /// Executes an operator's command. Returns the number of affected messages.
+    pub(super) async fn operate(
+        &self,
+        process: &ProcessState,
+        operation: &AdminOperation,
+    ) -> Result<usize, ResourceError> {
         let mut writer = self.writer.lock().await;
         let done = writer.operate(operation).await;
-        desk.work_on_disk().await;
+        process.disk_latency().await;
         let mut state = self.state.borrow_mut();
         state.is_broken |= done.is_err();
         let (page, watermark) = done?;
         for (row, watermark) in page.rows.iter().map(row).zip(watermark) {
-            let now = Timestamp(desk.clock.now());
+            let now = Timestamp(process.clock.now());
             match operation.action {
-                Action::Requeue => state.relay.on_requeued(now, &row, watermark),
+                AdminAction::Requeue => state.relay.on_requeued(now, &row, watermark),
                 _ => state.relay.on_discarded(now, &row, watermark),
             }
         }

@@ -1,0 +1,55 @@
+//! Error messages for failed RPCs. The caller adds the server's address.
+
+use std::error::Error as _;
+use tonic::{Code, Status};
+
+/// Message for a server that does not implement an RPC that every replica serves.
+pub(crate) const NOT_A_REPLICA: &str =
+    "this gRPC server is not a coordinator replica; `--endpoints` takes the addresses of the replicas";
+
+/// Formats the error of an RPC to a replica.
+pub(crate) fn format_replica_error(status: &Status) -> String {
+    match status.code() {
+        Code::Unimplemented => NOT_A_REPLICA.to_owned(),
+        _ => format_status(status),
+    }
+}
+
+/// Returns the server's message or, if no server responded, the transport error, which tonic's message omits.
+pub(crate) fn format_status(status: &Status) -> String {
+    let mut source = status.source();
+    let mut text = match status.message() {
+        "" => status.code().description().to_owned(),
+        message if source.is_some() => format!("no gRPC response: {message}"),
+        message => message.to_owned(),
+    };
+    while let Some(cause) = source {
+        let cause_text = cause.to_string();
+        if !text.contains(&cause_text) {
+            text = format!("{text}: {cause_text}");
+        }
+        source = cause.source();
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn message_is_never_empty() {
+        assert_eq!(format_replica_error(&Status::unimplemented("")), NOT_A_REPLICA);
+        assert_eq!(
+            format_replica_error(&Status::unavailable("")),
+            "The service is currently unavailable"
+        );
+        assert_eq!(format_replica_error(&Status::internal("no")), "no");
+        let refused = std::io::Error::other("connection refused");
+        let status = Status::from_error(Box::new(refused));
+        assert!(
+            format_status(&status).contains("connection refused"),
+            "{status:?}"
+        );
+    }
+}

@@ -1,0 +1,153 @@
+//! The leader's work after an entry is applied: responding to proposers and delivering outcomes to branches
+//! (steps 4 and 5). The leader starts serving once its own first entry is applied.
+
+use super::deliveries::CompletionSource;
+use super::queue::CommandOrigin;
+use super::restore_recovery::RestoreRecovery;
+use super::{LeaderContext, LeaderState};
+use crate::clocks::LogClock;
+use crate::effects::Notice;
+use crate::paxos::Slot;
+use crate::state_machine::ApplyResult;
+use alloc::format;
+use synod_proto::command::BranchRef;
+use synod_proto::ids::Gtid;
+use synod_proto::session::{Decision, Rejection, SessionResponse};
+
+impl LeaderState {
+    /// Handles the result of one applied command. `named` lists the branches in the command.
+    pub(crate) fn on_applied(
+        &mut self,
+        cx: &mut LeaderContext<'_>,
+        applied: ApplyResult,
+        named: &[BranchRef],
+        origin: CommandOrigin,
+    ) {
+        match (applied, origin) {
+            (
+                ApplyResult::Outcome {
+                    gtid,
+                    decision,
+                    first,
+                },
+                origin,
+            ) => {
+                self.deliver(cx, gtid, (&decision, first), named);
+                self.inquiries.unresolved.forget(gtid);
+                self.conclude_voting(cx, gtid, &decision);
+                match origin {
+                    CommandOrigin::Session(session, request) => {
+                        cx.effects
+                            .respond(session, SessionResponse::Recorded { request, decision });
+                    }
+                    CommandOrigin::Inquiry(gtid) => self.respond_to_inquiries(cx, gtid),
+                    CommandOrigin::Internal | CommandOrigin::Attach(..) => {}
+                }
+            }
+            (ApplyResult::Settled(branch, is_settled), CommandOrigin::Session(session, request)) => {
+                let response = if is_settled {
+                    self.finish(cx, branch, CompletionSource::Operator);
+                    let decision = Decision::Done;
+                    SessionResponse::Recorded { request, decision }
+                } else {
+                    let text = format!("branch {branch} is not part of an unfinished commit");
+                    let rejection = Rejection::NotFound { text };
+                    SessionResponse::Rejected { request, rejection }
+                };
+                cx.effects.respond(session, response);
+            }
+            (ApplyResult::MembersChanged, CommandOrigin::Session(session, request)) => {
+                let slot = cx.machine.applied_up_to().0;
+                cx.effects
+                    .respond(session, SessionResponse::MembersChanged { request, slot });
+            }
+            (ApplyResult::Attached, CommandOrigin::Attach(session, request, resources))
+                if self.attaching.contains(&session) =>
+            {
+                self.attach(cx, (session, request), &resources);
+            }
+            (ApplyResult::Locks(body), CommandOrigin::Session(session, request)) => {
+                cx.effects
+                    .respond(session, SessionResponse::Locks { request, body });
+            }
+            (ApplyResult::ClaimQueued(lease, claim), CommandOrigin::Session(session, request)) => {
+                self.on_claim_queued(lease, claim, (session, request));
+            }
+            (ApplyResult::ForeignClusterId, CommandOrigin::Session(session, request)) => {
+                let rejection = Rejection::ForeignClusterId {
+                    expected: cx.cluster_id(),
+                };
+                cx.effects
+                    .respond(session, SessionResponse::Rejected { request, rejection });
+            }
+            (
+                ApplyResult::ClocksConfirmed | ApplyResult::RestoreEnded,
+                CommandOrigin::Session(session, request),
+            ) => {
+                // Log time may have been moved back.
+                self.clock = LogClock::new(cx.now.monotonic, cx.machine.timestamp(), cx.machine.watermark());
+                let decision = Decision::Done;
+                cx.effects
+                    .respond(session, SessionResponse::Recorded { request, decision });
+            }
+            _ => {}
+        }
+    }
+
+    /// Called after all commands of an entry are applied. `has_aborted` is set if the entry contained a bulk
+    /// abort.
+    pub(crate) fn on_entry_applied(&mut self, cx: &mut LeaderContext<'_>, slot: Slot, has_aborted: bool) {
+        if has_aborted {
+            self.on_aborted_before(cx);
+        }
+        if self.is_serving {
+            self.on_locks_applied(cx);
+        }
+        if !self.is_serving && slot >= self.first_own_slot {
+            self.begin_serving(cx);
+        }
+    }
+
+    /// Delivers an outcome to the branches. Does nothing before `begin_serving`, which resumes all unfinished
+    /// commits.
+    fn deliver(
+        &mut self,
+        cx: &mut LeaderContext<'_>,
+        gtid: Gtid,
+        (decision, first): (&Decision, bool),
+        branches: &[BranchRef],
+    ) {
+        if !self.is_serving {
+            return;
+        }
+        if let Decision::Aborted(_) = decision {
+            let branches = branches.iter().map(|named| (named.id(gtid), named.resource));
+            self.deliveries.send_abort(branches, cx.effects);
+        } else if first {
+            self.deliveries
+                .add(gtid, branches.iter(), cx.now.monotonic, cx.effects);
+        }
+    }
+
+    /// Starts serving once the leader's first entry is applied: resumes unfinished deliveries and parked
+    /// requests.
+    fn begin_serving(&mut self, cx: &mut LeaderContext<'_>) {
+        self.is_serving = true;
+        self.inquiries.unresolved.begin(cx.now.wall);
+        self.restore_recovery = RestoreRecovery::new(cx.now.monotonic);
+        self.start_backlog(cx);
+        self.begin_leases(cx);
+        cx.effects.notice(Notice::Leading(self.paxos.ballot));
+        if let Some(ahead_ms) = cx.clock.unconfirmed_ms(cx.machine.latest()) {
+            cx.effects.notice(Notice::ClocksUnconfirmed { ahead_ms });
+        }
+        self.retry_parked(cx);
+    }
+
+    /// Retries all parked requests.
+    pub(super) fn retry_parked(&mut self, cx: &mut LeaderContext<'_>) {
+        for (session, request) in self.parked.take() {
+            self.on_request(cx, session, request);
+        }
+    }
+}

@@ -1,0 +1,246 @@
+//! Validation and admission control for proposed outcomes (step 4).
+
+use super::queue::CommandOrigin;
+use super::reads::ReadQuery;
+use super::requests::{Requester, invalid, overloaded};
+use super::{LeaderContext, LeaderState};
+use crate::effects::{Effects, Unsynced};
+use crate::state_machine::StateMachine;
+use crate::state_machine::audit::is_operator_abort;
+use alloc::boxed::Box;
+use alloc::format;
+use alloc::vec::Vec;
+use bytes::Bytes;
+use synod_proto::command::{Decide, Proposal};
+use synod_proto::limits::{MAX_BRANCHES, MAX_DEADLINE_MS};
+use synod_proto::session::{Decision, Rejection, SessionRequest, SessionResponse, SharedBranch};
+
+/// A full outcome table still accepts operator aborts, up to its limit divided by this number beyond the
+/// limit. Nothing else can abort a transaction whose start time is in the future.
+const OPERATOR_RESERVE_DIVISOR: usize = 8;
+
+impl LeaderState {
+    /// Handles a proposed outcome. A request that is rejected here has not entered the log and never will.
+    pub(super) fn on_decide(
+        &mut self,
+        cx: &mut LeaderContext<'_>,
+        requester: Requester,
+        command: Bytes,
+    ) -> Result<(), Rejection> {
+        let decide = decode(&command)?;
+        if self.try_respond_without_entry(cx, requester, &decide, &[])? {
+            return Ok(());
+        }
+        let (limits, (session, request)) = (&cx.config.limits, requester);
+        let reserve = match is_operator_abort(&decide) {
+            true => limits.max_outcomes / OPERATOR_RESERVE_DIVISOR + 1,
+            false => 0,
+        };
+        if self.has_outcome_capacity(cx, reserve) {
+            return self
+                .queue
+                .push(command, CommandOrigin::Session(session, request), limits);
+        }
+        if is_operator_abort(&decide) {
+            return Err(outcome_table_full());
+        }
+        self.bulk_abort.want_abort(decide.gtid);
+        match decide.proposal {
+            Proposal::Commit { .. } => Err(outcome_table_full()),
+            Proposal::Abort { .. } => {
+                let again = SessionRequest::Decide { request, command };
+                self.parked.push(session, again, limits)
+            }
+        }
+    }
+
+    /// Handles a commit with shared branches, which are asked to prepare first. If the request is rejected
+    /// here, it has not contacted any branch.
+    pub(super) fn on_prepare_and_decide(
+        &mut self,
+        cx: &mut LeaderContext<'_>,
+        requester: Requester,
+        command: Bytes,
+        shared: Vec<SharedBranch>,
+    ) -> Result<(), Rejection> {
+        let decide = decode(&command)?;
+        check_shared_branches(&decide, &shared)?;
+        if self.try_respond_without_entry(cx, requester, &decide, &shared)? {
+            return Ok(());
+        }
+        if !self.has_outcome_capacity(cx, 0) {
+            self.bulk_abort.want_abort(decide.gtid);
+            return Err(outcome_table_full());
+        }
+        let now = cx.now.monotonic;
+        self.voting
+            .begin(now, requester, (command, decide), shared, cx.effects)
+    }
+
+    /// Handles a proposal that needs no log entry, and returns whether it did. A duplicate is served from the
+    /// outcome record.
+    fn try_respond_without_entry(
+        &mut self,
+        cx: &mut LeaderContext<'_>,
+        requester: Requester,
+        decide: &Decide,
+        shared: &[SharedBranch],
+    ) -> Result<bool, Rejection> {
+        let record = cx.machine.outcomes().record(decide.gtid);
+        let known = record.map(|record| record.decision_for(&decide.proposal, shared));
+        self.check_decide(cx, decide, shared, known.as_ref())?;
+        // A deposed leader may not know about a newly attached database, so reject only after a quorum has
+        // confirmed leadership.
+        if let Some(rejection) = check_attached(cx.machine, decide, shared) {
+            self.read(cx, requester, ReadQuery::Rejected(rejection));
+            return Ok(true);
+        }
+        let Some(decision) = known else {
+            let outcomes = cx.machine.outcomes();
+            let is_over = outcomes.outcome_without_record(decide.gtid).is_some();
+            if is_over {
+                self.read(cx, requester, ReadQuery::Proposal(Box::new(decide.clone())));
+            }
+            return Ok(is_over);
+        };
+        let (session, request) = requester;
+        cx.effects
+            .respond(session, SessionResponse::Recorded { request, decision });
+        Ok(true)
+    }
+
+    /// Returns the outcome of a transaction without a record, and notifies its branches if it was
+    /// bulk-aborted.
+    pub(super) fn outcome_without_record(
+        &self,
+        machine: &StateMachine,
+        decide: &Decide,
+        effects: &mut Effects<Unsynced>,
+    ) -> Option<Decision> {
+        let decision = machine.outcomes().outcome_without_record(decide.gtid)?;
+        if matches!(decision, Decision::Aborted(_)) {
+            let branches = decide.branches().iter();
+            let branches = branches.map(|named| (named.id(decide.gtid), named.resource));
+            self.deliveries.send_abort(branches, effects);
+        }
+        Some(decision)
+    }
+
+    fn check_decide(
+        &self,
+        cx: &LeaderContext<'_>,
+        decide: &Decide,
+        shared: &[SharedBranch],
+        known: Option<&Decision>,
+    ) -> Result<(), Rejection> {
+        let expected = cx.cluster_id();
+        if decide.cluster_id != expected {
+            return Err(Rejection::ForeignClusterId { expected });
+        }
+        // An operator may abort a transaction from the future; after a clock jump, it would otherwise hold
+        // its locks until that time. Later proposals get the recorded outcome.
+        if known.is_none() && !is_operator_abort(decide) {
+            self.check_not_from_future(cx, decide.gtid)?;
+            // Reject commits too: this may be a retry, and a database may have received an outcome before the
+            // restore.
+            if cx.machine.outcomes().may_be_lost(decide.gtid) {
+                return Err(maybe_lost());
+            }
+        }
+        if is_operator_abort(decide) && self.inquiries.unresolved.is_proven(decide.gtid) {
+            return Err(invalid(format!(
+                "{} has already committed in another database; use `--commit` to commit its in-doubt \
+                 branches",
+                decide.gtid
+            )));
+        }
+        let began_at = decide.gtid.began_at();
+        if decide.deadline > began_at.plus(MAX_DEADLINE_MS) {
+            return Err(invalid(format!(
+                "the deadline is more than {MAX_DEADLINE_MS} ms after the start of the transaction"
+            )));
+        }
+        if let Proposal::Commit {
+            branches,
+            read_only_count: 0,
+        } = &decide.proposal
+            && branches.is_empty()
+            && shared.is_empty()
+        {
+            return Err(invalid(
+                "a commit must have at least one branch or read-only vote",
+            ));
+        }
+        Ok(())
+    }
+}
+
+fn decode(command: &Bytes) -> Result<Decide, Rejection> {
+    Decide::decode(command).map_err(|error| invalid(format!("malformed proposal: {error}")))
+}
+
+/// Returns a rejection if the commit refers to a database that was never attached.
+fn check_attached(machine: &StateMachine, decide: &Decide, shared: &[SharedBranch]) -> Option<Rejection> {
+    let Proposal::Commit { branches, .. } = &decide.proposal else {
+        return None;
+    };
+    let voted = branches.iter().map(|one| (one.call, one.execution, one.resource));
+    let shared_keys = shared.iter().map(|one| (one.call, one.execution, one.resource));
+    let (call, execution, resource) = voted
+        .chain(shared_keys)
+        .find(|(_, _, resource)| !machine.databases().contains(*resource))?;
+    Some(invalid(format!(
+        "branch {:016x}/{:016x} belongs to resource {resource}, which was never attached to this \
+         coordinator",
+        call.0, execution.0
+    )))
+}
+
+/// Checks a commit's shared branches: at least one, sorted by call, without duplicates, and within the branch
+/// limit.
+fn check_shared_branches(decide: &Decide, shared: &[SharedBranch]) -> Result<(), Rejection> {
+    let Proposal::Commit { branches, .. } = &decide.proposal else {
+        return Err(invalid("only a commit can have branches to prepare"));
+    };
+    if shared.is_empty() {
+        return Err(invalid(
+            "the request has no shared branch; propose the commit directly",
+        ));
+    }
+    if branches.len() + shared.len() > MAX_BRANCHES {
+        return Err(invalid(format!(
+            "more than {MAX_BRANCHES} branches in one transaction"
+        )));
+    }
+    if shared.windows(2).any(|pair| pair[0].call >= pair[1].call) {
+        return Err(invalid(
+            "the shared branches are not in strictly ascending order of their calls",
+        ));
+    }
+    let voted =
+        |shared_branch: &&SharedBranch| branches.iter().any(|branch| branch.call == shared_branch.call);
+    if let Some(twice) = shared.iter().find(voted) {
+        return Err(invalid(format!(
+            "call {:016x} is listed both as voted and as a shared branch; its work would be committed \
+             twice",
+            twice.call.0
+        )));
+    }
+    if let Some(uncounted) = shared.iter().find(|one| one.call_count == 0) {
+        return Err(invalid(format!(
+            "shared branch {:016x}/{:016x} has a call count of zero",
+            uncounted.call.0, uncounted.execution.0
+        )));
+    }
+    Ok(())
+}
+
+pub(super) fn maybe_lost() -> Rejection {
+    let text = "the coordinator was restored from a backup and this transaction's outcome may be lost; an \
+         operator must resolve it";
+    Rejection::ReadOnly { text: text.into() }
+}
+
+fn outcome_table_full() -> Rejection {
+    overloaded("outcomes in the outcome table")
+}

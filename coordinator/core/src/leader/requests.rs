@@ -1,0 +1,359 @@
+//! Dispatches session requests. Proposed outcomes go to `proposals`, and linearizable reads to `reads`.
+
+use super::deliveries::CompletionSource;
+use super::proposals::maybe_lost;
+use super::queue::CommandOrigin;
+use super::reads::ReadQuery;
+use super::{LeaderContext, LeaderState};
+use crate::effects::Notice;
+use crate::ignored::IgnoreReason;
+use crate::state_machine::outcomes::RecordedOutcome;
+use crate::state_machine::queries::page_length;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use synod_proto::command::Command;
+use synod_proto::database::Database;
+use synod_proto::ids::{BranchId, ClusterId, Gtid, RequestId, ResourceId, SessionId};
+use synod_proto::limits::MAX_RESOURCES;
+use synod_proto::session::{
+    AbortCause, DeliveryStatus, OperatorAction, Rejection, SessionRequest, SessionResponse,
+};
+use synod_proto::text::{AuditInfo, truncate_text};
+
+/// The requesting session and the request id for the response.
+pub(super) type Requester = (SessionId, RequestId);
+
+impl LeaderState {
+    pub(crate) fn on_request(
+        &mut self,
+        cx: &mut LeaderContext<'_>,
+        session: SessionId,
+        request: SessionRequest,
+    ) {
+        let number = request.id();
+        if let Err(rejection) = self.dispatch_request(cx, session, request)
+            && let Some(request) = number
+        {
+            cx.effects
+                .respond(session, SessionResponse::Rejected { request, rejection });
+        }
+    }
+
+    fn dispatch_request(
+        &mut self,
+        cx: &mut LeaderContext<'_>,
+        session: SessionId,
+        request: SessionRequest,
+    ) -> Result<(), Rejection> {
+        if let Some(response) = cx.machine.query(&request, &|branch| self.delivery(branch)) {
+            cx.effects.respond(session, response);
+            return Ok(());
+        }
+        if !self.is_serving {
+            return self.parked.push(session, request, &cx.config.limits);
+        }
+        match request {
+            SessionRequest::Attach {
+                request,
+                cluster_id,
+                resources,
+            } => return self.on_attach(cx, (session, request), cluster_id, resources),
+            SessionRequest::Decide { request, command } => {
+                return self.on_decide(cx, (session, request), command);
+            }
+            SessionRequest::PrepareAndDecide {
+                request,
+                command,
+                shared,
+            } => return self.on_prepare_and_decide(cx, (session, request), command, shared),
+            SessionRequest::Introduce { instance } => {
+                self.voting
+                    .introduce(session, instance, cx.now.monotonic, cx.effects);
+            }
+            SessionRequest::Voted(voted) => self.on_voted(cx, session, voted),
+            SessionRequest::Inquire {
+                branch,
+                resource,
+                cluster_id,
+                deadline,
+            } => self.on_inquire(cx, session, (branch, resource), cluster_id, deadline),
+            SessionRequest::Acknowledge { branch, resource } => self.on_acknowledge(cx, branch, resource),
+            SessionRequest::Hazard {
+                branch,
+                resource,
+                text,
+            } => self.on_hazard(cx, branch, resource, text),
+            SessionRequest::Proved { resource, query_id } => {
+                self.restore_recovery.on_proved(resource, query_id);
+            }
+            SessionRequest::Outcome { request, gtid } => {
+                self.check_not_from_future(cx, gtid)?;
+                self.read(cx, (session, request), ReadQuery::Outcome(gtid));
+            }
+            SessionRequest::ListInDoubt {
+                request,
+                after,
+                max_count,
+            } => {
+                let max_count = page_length(max_count);
+                self.read(cx, (session, request), ReadQuery::InDoubt { after, max_count });
+            }
+            SessionRequest::List {
+                request,
+                after,
+                filter,
+                max_count,
+            } => {
+                let max_count = page_length(max_count);
+                let query_id = ReadQuery::Transactions {
+                    after,
+                    selection: filter,
+                    max_count,
+                };
+                self.read(cx, (session, request), query_id);
+            }
+            SessionRequest::AwaitDelivery { request, gtid } => {
+                if !self.respond_when_delivered(cx, (session, request), gtid)? {
+                    self.read(cx, (session, request), ReadQuery::Delivery(gtid));
+                }
+            }
+            SessionRequest::Intervene {
+                request,
+                action,
+                audit_info,
+            } => {
+                return self.on_intervention(
+                    cx,
+                    (session, request),
+                    action,
+                    validate_audit_info(audit_info)?,
+                );
+            }
+            SessionRequest::Locks { request, body } => return self.on_locks(cx, (session, request), body),
+        }
+        Ok(())
+    }
+
+    /// Handles an operator command, rejecting it if it would violate a guarantee.
+    fn on_intervention(
+        &mut self,
+        cx: &mut LeaderContext<'_>,
+        requester: Requester,
+        intervention: OperatorAction,
+        mut audit_info: AuditInfo,
+    ) -> Result<(), Rejection> {
+        let command = match intervention {
+            OperatorAction::Settle(branch) => {
+                // The leader forgets a settled branch, so append its database's hazard report to the
+                // operator's reason in the log, truncated to fit.
+                if let DeliveryStatus::Hazard(text) = self.delivery(branch) {
+                    let reason = format!("{}; its database reported: {text}", audit_info.reason);
+                    audit_info.reason = truncate_text(reason);
+                }
+                Command::Settle(branch, audit_info)
+            }
+            OperatorAction::ConfirmClocks => Command::ConfirmClocks(self.time_to_confirm(cx)?, audit_info),
+            OperatorAction::CommitLost(gtid) => {
+                self.check_inquiry_grace_elapsed(cx)?;
+                let branches = self.inquiries.unresolved.to_commit(gtid);
+                if branches.is_empty() || !cx.machine.outcomes().may_be_lost(gtid) {
+                    return Err(invalid(format!(
+                        "{gtid} has no in-doubt branch whose outcome was lost in a restore; see `synod \
+                         txn list --in-doubt`"
+                    )));
+                }
+                Command::CommitLost(gtid, branches, audit_info)
+            }
+            OperatorAction::EndRestore => {
+                self.check_release(cx)?;
+                Command::EndRestore(audit_info)
+            }
+            OperatorAction::ChangeMember(action, replica) => {
+                return self.on_change_member(cx, requester, (action, replica), audit_info);
+            }
+        };
+        self.push(cx, &command, requester)
+    }
+
+    /// Queues a command for the log. The session gets a response when it is applied.
+    pub(super) fn push(
+        &mut self,
+        cx: &LeaderContext<'_>,
+        command: &Command,
+        (session, request): Requester,
+    ) -> Result<(), Rejection> {
+        self.check_version(cx, command)?;
+        let origin = CommandOrigin::Session(session, request);
+        self.queue.push(command.encode(), origin, &cx.config.limits)
+    }
+
+    fn on_attach(
+        &mut self,
+        cx: &mut LeaderContext<'_>,
+        (session, request): Requester,
+        cluster_id: Option<ClusterId>,
+        databases: Vec<Database>,
+    ) -> Result<(), Rejection> {
+        let expected = cx.cluster_id();
+        if cluster_id.is_some_and(|cluster_id| cluster_id != expected) {
+            return Err(Rejection::ForeignClusterId { expected });
+        }
+        if databases.len() > MAX_RESOURCES {
+            return Err(invalid(format!(
+                "more than {MAX_RESOURCES} databases in one request"
+            )));
+        }
+        let (known, limits) = (cx.machine.databases(), &cx.config.limits);
+        let resources: Vec<ResourceId> = databases.iter().map(|database| database.id).collect();
+        let unknown_count = resources.iter().filter(|id| !known.contains(**id)).count();
+        if known.count() + unknown_count > limits.max_resources {
+            return Err(overloaded("attached databases"));
+        }
+        let changed: Vec<Database> = databases
+            .into_iter()
+            .filter(|one| known.would_change(one))
+            .collect();
+        if changed.is_empty() {
+            self.attach(cx, (session, request), &resources);
+            return Ok(());
+        }
+        let origin = CommandOrigin::Attach(session, request, resources);
+        self.queue
+            .push(Command::Attach(changed).encode(), origin, limits)?;
+        self.attaching.insert(session);
+        Ok(())
+    }
+
+    /// Attaches the session to these databases, so that it receives their deliveries.
+    pub(super) fn attach(
+        &mut self,
+        cx: &mut LeaderContext<'_>,
+        (session, request): Requester,
+        resources: &[ResourceId],
+    ) {
+        // Respond first: a session accepts no delivery until it knows that it is attached.
+        let cluster_id = cx.cluster_id();
+        let attached = SessionResponse::Attached {
+            request,
+            cluster_id,
+            restore_count: cx.machine.restore_count(),
+        };
+        cx.effects.respond(session, attached);
+        self.deliveries
+            .attach(session, resources, cx.now.monotonic, cx.effects);
+    }
+
+    fn on_acknowledge(&mut self, cx: &mut LeaderContext<'_>, branch: BranchId, resource: ResourceId) {
+        if !self.finish(cx, branch, CompletionSource::Database(resource))
+            && !self.note_proof(cx, branch, resource)
+        {
+            // The branch already acknowledged, possibly to a previous leader, or this is not its database.
+            cx.ignore(IgnoreReason::UnknownDelivery);
+        }
+    }
+
+    /// Stops delivery to a branch. Returns whether it was being delivered.
+    pub(super) fn finish(
+        &mut self,
+        cx: &mut LeaderContext<'_>,
+        branch: BranchId,
+        by: CompletionSource,
+    ) -> bool {
+        self.resume_early(cx, branch.gtid);
+        let is_last = self.deliveries.finish(branch, by, cx.now.monotonic, cx.effects);
+        if is_last == Some(true) {
+            self.queue.push_delivered(branch.gtid);
+        }
+        is_last.is_some()
+    }
+
+    fn on_hazard(
+        &mut self,
+        cx: &mut LeaderContext<'_>,
+        branch: BranchId,
+        resource: ResourceId,
+        text: String,
+    ) {
+        let text = truncate_text(text);
+        self.resume_early(cx, branch.gtid);
+        match self.deliveries.note_hazard(branch, resource, text.clone()) {
+            Some(true) => cx.effects.notice(Notice::Hazard { branch, text }),
+            Some(false) => {}
+            None => cx.ignore(IgnoreReason::UnknownDelivery),
+        }
+    }
+
+    /// Returns the delivery status of a branch, as known to this leader.
+    pub(super) fn delivery(&self, branch: BranchId) -> DeliveryStatus {
+        match self.is_serving {
+            true => self.deliveries.status(branch),
+            false => DeliveryStatus::Pending,
+        }
+    }
+
+    /// Responds once the transaction is delivered to all branches. Returns `false` if this leader does not
+    /// know the transaction. That needs a quorum's confirmation: with a deposed leader, the client would
+    /// mistake a new commit for one delivered long ago.
+    pub(super) fn respond_when_delivered(
+        &mut self,
+        cx: &mut LeaderContext<'_>,
+        (session, request): Requester,
+        gtid: Gtid,
+    ) -> Result<bool, Rejection> {
+        self.resume_early(cx, gtid);
+        if self.deliveries.is_open(gtid) {
+            if let Some(request) = self.deliveries.await_delivery(gtid, session, request) {
+                let rejection = overloaded("requests of this session awaiting delivery");
+                cx.effects
+                    .respond(session, SessionResponse::Rejected { request, rejection });
+            }
+            return Ok(true);
+        }
+        let outcomes = cx.machine.outcomes();
+        let record = outcomes.record(gtid);
+        match record.as_ref().map(|record| &record.verdict) {
+            Some(RecordedOutcome::Committed { .. } | RecordedOutcome::Delivered { .. }) => {
+                cx.effects
+                    .respond(session, SessionResponse::Delivered { request, gtid });
+                Ok(true)
+            }
+            Some(RecordedOutcome::Aborted(cause)) => Err(not_delivered(gtid, cause)),
+            // `NotFound` would imply that delivery is complete.
+            None if outcomes.may_be_lost(gtid) => Err(maybe_lost()),
+            None => Ok(false),
+        }
+    }
+}
+
+/// Checks that an operator command has an author and a reason, and truncates them for the log.
+pub(super) fn validate_audit_info(audit_info: AuditInfo) -> Result<AuditInfo, Rejection> {
+    let AuditInfo { author, reason } = audit_info;
+    if author.trim().is_empty() || reason.trim().is_empty() {
+        return Err(invalid("an operator command requires an author and a reason"));
+    }
+    Ok(AuditInfo::new(truncate_text(author), truncate_text(reason)))
+}
+
+/// Returns the rejection for an invalid request.
+pub(super) fn invalid(text: impl Into<String>) -> Rejection {
+    Rejection::Invalid { text: text.into() }
+}
+
+pub(super) fn overloaded(what: &str) -> Rejection {
+    Rejection::Overloaded {
+        what: what.to_string(),
+    }
+}
+
+pub(super) fn not_delivered(gtid: Gtid, cause: &AbortCause) -> Rejection {
+    invalid(format!(
+        "{gtid} was aborted ({cause}), so there is nothing to deliver"
+    ))
+}
+
+pub(super) fn not_found(gtid: Gtid) -> Rejection {
+    Rejection::NotFound {
+        text: format!("no outcome is recorded for {gtid}"),
+    }
+}

@@ -1,0 +1,402 @@
+//! Vote collection for shared branches (step 3, phase 1 of two-phase commit). Their local transactions are
+//! still open at commit, so the leader asks them to prepare.
+//!
+//! The leader sends all requests in parallel, each to the branch's *instance*: the process that holds the
+//! local transaction. It proposes commit when all branches have voted, and abort as soon as a branch votes
+//! abort, an instance disappears or the deadline passes. Nothing is logged before the proposal: after a
+//! failover, the initiator resends its request, the new leader asks again, and the instances repeat their
+//! votes. Votes decide nothing: the first outcome in the log wins, regardless of later votes.
+
+use super::queue::CommandOrigin;
+use super::requests::{Requester, invalid, overloaded};
+use super::{LeaderContext, LeaderState};
+use crate::clocks::DeadlineClock;
+use crate::effects::{Effects, Unsynced};
+use crate::ignored::IgnoreReason;
+use crate::time::Timestamp;
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+use bytes::Bytes;
+use synod_proto::command::{BranchRef, Decide, Proposal};
+use synod_proto::ids::{CallId, ExecutionId, Gtid, InstanceId, SessionId};
+use synod_proto::limits::MAX_DEADLINE_MS;
+use synod_proto::session::{
+    AbortCause, AbortKind, BranchVote, Decision, Outcome, Rejection, SessionResponse, SharedBranch, Vote,
+};
+
+/// Maximum number of commit requests collecting votes. Further ones are rejected as overloaded.
+const MAX_PENDING: usize = 16_384;
+
+/// Interval between prepare retries, in microseconds. A live session loses no messages, and a new session of
+/// the same instance is asked immediately, so this timer only covers undetected losses.
+const PREPARE_RETRY_US: u64 = 1_000_000;
+
+/// Time without a session after which an instance's branches count as lost, in microseconds: enough to find a
+/// new leader, but well below the default deadline. A restarted process is a new instance without those
+/// branches.
+const ABSENCE_US: u64 = 3_000_000;
+
+const _: () = assert!(PREPARE_RETRY_US < ABSENCE_US && ABSENCE_US < MAX_DEADLINE_MS * 1000);
+
+type BranchKey = (CallId, ExecutionId);
+
+/// Voting state of one shared branch.
+#[derive(Clone, Debug, Hash)]
+struct AwaitedVote {
+    shared: SharedBranch,
+    vote: Option<Vote>,
+    sent_at: Option<Timestamp>,
+    absent_since: Option<Timestamp>,
+}
+
+/// A commit request waiting for votes or for the log.
+#[derive(Clone, Debug, Hash)]
+struct VotingCommit {
+    /// The initiator's encoded proposal, with the branches that had already voted. A retry has the same
+    /// bytes.
+    command: Bytes,
+    decide: Decide,
+    awaited: BTreeMap<BranchKey, AwaitedVote>,
+    waiting: Vec<Requester>,
+    since: Timestamp,
+    /// The cause, once the transaction must be aborted.
+    abort: Option<AbortCause>,
+    is_proposed: bool,
+}
+
+impl VotingCommit {
+    fn shared_branches(&self) -> impl Iterator<Item = SharedBranch> + '_ {
+        self.awaited.values().map(|one| one.shared)
+    }
+
+    /// Returns the outcome to propose, if the votes determine one.
+    fn proposal(&self) -> Option<Decide> {
+        let Proposal::Commit {
+            branches,
+            read_only_count,
+        } = &self.decide.proposal
+        else {
+            return None;
+        };
+        let proposal = if let Some(cause) = &self.abort {
+            // Omit the shared branches: only their instances know them, and those are notified through their
+            // own sessions.
+            let (cause, branches) = (cause.clone(), branches.clone());
+            Proposal::Abort { cause, branches }
+        } else {
+            let mut branches = branches.clone();
+            let mut read_only_count = *read_only_count;
+            for one in self.awaited.values() {
+                match one.vote.as_ref()? {
+                    Vote::Commit { proof } => branches.push(BranchRef {
+                        call: one.shared.call,
+                        execution: one.shared.execution,
+                        resource: one.shared.resource,
+                        proof: *proof,
+                    }),
+                    Vote::ReadOnly => read_only_count = read_only_count.saturating_add(1),
+                    Vote::Abort { .. } => return None,
+                }
+            }
+            branches.sort_by_key(|branch| (branch.call, branch.execution));
+            Proposal::Commit {
+                branches,
+                read_only_count,
+            }
+        };
+        Some(Decide {
+            proposal,
+            ..self.decide.clone()
+        })
+    }
+
+    fn set_abort_cause(&mut self, kind: AbortKind, shared: SharedBranch, text: impl Into<String>) {
+        self.abort
+            .get_or_insert_with(|| AbortCause::new(kind, text).with_branch(shared.call, shared.execution));
+    }
+}
+
+/// The commit requests waiting for votes, and the session of each instance.
+#[derive(Clone, Debug, Default, Hash)]
+pub(super) struct VoteCollector {
+    pending: BTreeMap<Gtid, VotingCommit>,
+    instances: BTreeMap<InstanceId, SessionId>,
+    sessions: BTreeMap<SessionId, InstanceId>,
+}
+
+impl VoteCollector {
+    pub(super) fn count(&self) -> usize {
+        self.pending.len()
+    }
+
+    /// Asks the shared branches of a commit request to prepare, each at its own instance. A duplicate request
+    /// joins the pending one.
+    pub(super) fn begin(
+        &mut self,
+        now: Timestamp,
+        requester: Requester,
+        (command, decide): (Bytes, Decide),
+        shared_branches: Vec<SharedBranch>,
+        effects: &mut Effects<Unsynced>,
+    ) -> Result<(), Rejection> {
+        let gtid = decide.gtid;
+        if let Some(pending) = self.pending.get_mut(&gtid) {
+            if pending.command != command || !pending.shared_branches().eq(shared_branches) {
+                let text = format!("a commit of {gtid} with different branches is already being prepared");
+                return Err(invalid(text));
+            }
+            // A retry, on a new session of the same process or after a lost response.
+            if !pending.waiting.contains(&requester) {
+                pending.waiting.push(requester);
+            }
+            return Ok(());
+        }
+        if self.pending.len() >= MAX_PENDING {
+            return Err(overloaded("commits waiting for votes"));
+        }
+        let awaited = shared_branches.into_iter().map(|branch| {
+            let one = AwaitedVote {
+                shared: branch,
+                vote: None,
+                sent_at: None,
+                absent_since: None,
+            };
+            ((branch.call, branch.execution), one)
+        });
+        let mut pending = VotingCommit {
+            command,
+            decide,
+            awaited: awaited.collect(),
+            waiting: Vec::from([requester]),
+            since: now,
+            abort: None,
+            is_proposed: false,
+        };
+        for one in pending.awaited.values_mut() {
+            send_prepare(&self.instances, gtid, one, now, effects);
+        }
+        self.pending.insert(gtid, pending);
+        Ok(())
+    }
+
+    /// Associates the session with the instance, and asks the instance's branches that have not voted to
+    /// prepare.
+    pub(super) fn introduce(
+        &mut self,
+        session: SessionId,
+        instance: InstanceId,
+        now: Timestamp,
+        effects: &mut Effects<Unsynced>,
+    ) {
+        if let Some(previous) = self.sessions.insert(session, instance)
+            && previous != instance
+            && self.instances.get(&previous) == Some(&session)
+        {
+            self.instances.remove(&previous);
+        }
+        if self.instances.insert(instance, session) == Some(session) {
+            return;
+        }
+        for (gtid, pending) in &mut self.pending {
+            for one in pending.awaited.values_mut() {
+                if one.shared.instance == instance && one.vote.is_none() {
+                    send_prepare(&self.instances, *gtid, one, now, effects);
+                }
+            }
+        }
+    }
+
+    /// Records a vote. The first one counts, and the instance repeats it on retries. Ignores a vote that is
+    /// late, a duplicate, or from the wrong instance.
+    fn note_vote(&mut self, session: SessionId, voted: BranchVote) -> Result<(), IgnoreReason> {
+        let BranchVote {
+            branch,
+            resource,
+            vote,
+        } = voted;
+        let unknown = IgnoreReason::UnknownVote;
+        let pending = self.pending.get_mut(&branch.gtid).ok_or(unknown)?;
+        let key = (branch.call, branch.execution);
+        let one = pending.awaited.get_mut(&key).ok_or(unknown)?;
+        let is_from_owner = self.sessions.get(&session) == Some(&one.shared.instance);
+        if !is_from_owner || one.shared.resource != resource || one.vote.is_some() || pending.is_proposed {
+            return Err(unknown);
+        }
+        let shared = one.shared;
+        let abort = match &vote {
+            Vote::Abort { cause } => Some(cause.clone()),
+            Vote::Commit { .. } | Vote::ReadOnly => None,
+        };
+        one.vote = Some(vote);
+        if let Some(cause) = abort {
+            pending.set_abort_cause(AbortKind::VotedAbort, shared, cause);
+        }
+        Ok(())
+    }
+
+    /// Retries prepare requests, and aborts on an expired deadline or a lost instance. Deadlines are checked
+    /// against `clock`.
+    fn on_heartbeat(&mut self, now: Timestamp, clock: DeadlineClock, effects: &mut Effects<Unsynced>) {
+        for (gtid, pending) in &mut self.pending {
+            if pending.is_proposed || pending.abort.is_some() {
+                continue;
+            }
+            let is_late = clock.time_for(*gtid) >= pending.decide.deadline
+                || now.since(pending.since) >= MAX_DEADLINE_MS * 1000;
+            let mut lost = None;
+            for one in pending.awaited.values_mut() {
+                if one.vote.is_some() {
+                    continue;
+                }
+                if is_late {
+                    lost = Some((
+                        AbortKind::Deadline,
+                        one.shared,
+                        "the branch did not vote before the deadline",
+                    ));
+                    break;
+                }
+                if self.instances.contains_key(&one.shared.instance) {
+                    one.absent_since = None;
+                    if one.sent_at.is_none_or(|at| now.since(at) >= PREPARE_RETRY_US) {
+                        send_prepare(&self.instances, *gtid, one, now, effects);
+                    }
+                } else if now.since(*one.absent_since.get_or_insert(now)) >= ABSENCE_US {
+                    let text = "the instance that holds the shared branch is gone";
+                    lost = Some((AbortKind::VotedAbort, one.shared, text));
+                    break;
+                }
+            }
+            if let Some((kind, shared, text)) = lost {
+                let text = if kind == AbortKind::VotedAbort {
+                    format!("{text} ({})", shared.instance)
+                } else {
+                    text.into()
+                };
+                pending.set_abort_cause(kind, shared, text);
+            }
+        }
+    }
+
+    fn ready(&self, gtid: Gtid) -> Option<Decide> {
+        let pending = self.pending.get(&gtid)?;
+        (!pending.is_proposed).then(|| pending.proposal()).flatten()
+    }
+
+    /// Sends the abort to the request's instances, once. A shared branch that misses it ends on its own.
+    fn send_abort(&self, pending: &VotingCommit, effects: &mut Effects<Unsynced>) {
+        for shared in pending.shared_branches() {
+            if let Some(session) = self.instances.get(&shared.instance) {
+                let response = SessionResponse::Deliver {
+                    branch: pending.decide.gtid.branch(shared.call, shared.execution),
+                    resource: shared.resource,
+                    outcome: Outcome::Aborted,
+                    proof: 0,
+                };
+                effects.respond(*session, response);
+            }
+        }
+    }
+
+    /// Removes the session's waiters. Its commit requests continue, since they were already submitted.
+    pub(super) fn close_session(&mut self, session: SessionId) {
+        if let Some(instance) = self.sessions.remove(&session)
+            && self.instances.get(&instance) == Some(&session)
+        {
+            self.instances.remove(&instance);
+        }
+        for pending in self.pending.values_mut() {
+            pending.waiting.retain(|(waiting, _)| *waiting != session);
+        }
+    }
+
+    pub(super) fn take_waiting(&mut self) -> Vec<Requester> {
+        core::mem::take(&mut self.pending)
+            .into_values()
+            .flat_map(|pending| pending.waiting)
+            .collect()
+    }
+}
+
+impl LeaderState {
+    pub(super) fn on_voted(&mut self, cx: &mut LeaderContext<'_>, session: SessionId, voted: BranchVote) {
+        let gtid = voted.branch.gtid;
+        match self.voting.note_vote(session, voted) {
+            Ok(()) => self.propose_prepared(cx, gtid),
+            Err(reason) => cx.ignore(reason),
+        }
+    }
+
+    /// Runs at each heartbeat: retries or times out branches, and retries proposals that found the queue
+    /// full.
+    pub(super) fn advance_voting(&mut self, cx: &mut LeaderContext<'_>) {
+        if self.voting.count() == 0 {
+            return;
+        }
+        let clock = self.deadline_clock(cx);
+        self.voting.on_heartbeat(cx.now.monotonic, clock, cx.effects);
+        for gtid in self.voting.pending.keys().copied().collect::<Vec<_>>() {
+            self.propose_prepared(cx, gtid);
+        }
+    }
+
+    /// Proposes the outcome once the votes determine it. If the queue is full, the next heartbeat retries:
+    /// the branches are already prepared, so a rejection would not help.
+    fn propose_prepared(&mut self, cx: &LeaderContext<'_>, gtid: Gtid) {
+        if let Some(decide) = self.voting.ready(gtid) {
+            let pushed = self
+                .queue
+                .push(decide.encode(), CommandOrigin::Internal, &cx.config.limits);
+            if let Some(pending) = self.voting.pending.get_mut(&gtid) {
+                pending.is_proposed = pushed.is_ok();
+            }
+        }
+    }
+
+    /// Completes the commit request once the log has an outcome, regardless of who proposed it.
+    pub(super) fn conclude_voting(&mut self, cx: &mut LeaderContext<'_>, gtid: Gtid, decision: &Decision) {
+        let Some(pending) = self.voting.pending.remove(&gtid) else {
+            return;
+        };
+        // Without a record, the gtid fell below the watermark while in flight, which the decision reports.
+        let decision = cx.machine.outcomes().record(gtid).map_or_else(
+            || decision.clone(),
+            |record| {
+                let shared_branches: Vec<SharedBranch> = pending.shared_branches().collect();
+                record.decision_for(&pending.decide.proposal, &shared_branches)
+            },
+        );
+        for (session, request) in &pending.waiting {
+            let (request, decision) = (*request, decision.clone());
+            cx.effects
+                .respond(*session, SessionResponse::Recorded { request, decision });
+        }
+        if matches!(decision, Decision::Aborted(_)) {
+            self.voting.send_abort(&pending, cx.effects);
+        }
+    }
+}
+
+/// Sends `Prepare` to the branch's instance, if it has a session.
+fn send_prepare(
+    instances: &BTreeMap<InstanceId, SessionId>,
+    gtid: Gtid,
+    one: &mut AwaitedVote,
+    now: Timestamp,
+    effects: &mut Effects<Unsynced>,
+) {
+    let shared = one.shared;
+    let Some(session) = instances.get(&shared.instance) else {
+        return;
+    };
+    one.sent_at = Some(now);
+    let response = SessionResponse::Prepare {
+        branch: gtid.branch(shared.call, shared.execution),
+        resource: shared.resource,
+        token: shared.token,
+        call_count: shared.call_count,
+    };
+    effects.respond(*session, response);
+}

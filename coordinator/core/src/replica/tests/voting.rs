@@ -1,0 +1,317 @@
+//! Vote collection (T3): which instances the leader asks to prepare, how it uses their votes, and that only
+//! the log decides.
+
+use super::*;
+use synod_proto::ids::{InstanceId, SharedBranchToken};
+use synod_proto::limits::MAX_BRANCHES;
+use synod_proto::session::{BranchVote, SharedBranch, Vote};
+
+const INSTANCE: InstanceId = InstanceId([4; 16]);
+const HOST: SessionId = SessionId(8);
+
+fn shared_branch(call: u64) -> SharedBranch {
+    SharedBranch {
+        call: CallId(call),
+        execution: ExecutionId(call + 100),
+        resource: DATABASE,
+        instance: INSTANCE,
+        token: SharedBranchToken(call + 1000),
+        call_count: 2,
+    }
+}
+
+fn request(number: u64, voted: &[u64], calls: &[u64]) -> SessionRequest {
+    SessionRequest::PrepareAndDecide {
+        request: RequestId(number),
+        command: commit(voted).encode(),
+        shared: calls.iter().map(|call| shared_branch(*call)).collect(),
+    }
+}
+
+fn prepare_sent(call: u64) -> OutgoingResponse {
+    let response = SessionResponse::Prepare {
+        branch: branch(call),
+        resource: DATABASE,
+        token: SharedBranchToken(call + 1000),
+        call_count: 2,
+    };
+    sent_to(HOST, response)
+}
+
+fn voting(call: u64, vote: Vote) -> SessionRequest {
+    SessionRequest::Voted(BranchVote {
+        branch: branch(call),
+        resource: DATABASE,
+        vote,
+    })
+}
+
+fn to_commit(call: u64) -> SessionRequest {
+    let proof = named(call).proof;
+    voting(call, Vote::Commit { proof })
+}
+
+fn abort_vote(text: &str) -> Vote {
+    Vote::Abort {
+        cause: text.to_string(),
+    }
+}
+
+fn voted_abort(call: u64, text: &str) -> Decision {
+    let cause =
+        AbortCause::new(AbortKind::VotedAbort, text).with_branch(CallId(call), ExecutionId(call + 100));
+    Decision::Aborted(cause)
+}
+
+impl ReplicaFixture {
+    fn host(&mut self, request: SessionRequest) -> Vec<OutgoingResponse> {
+        self.request_and_sync(HOST, request)
+    }
+
+    fn initiator(&mut self, request: SessionRequest) -> Vec<OutgoingResponse> {
+        self.request_and_sync(SESSION, request)
+    }
+}
+
+/// Returns a serving replica with the instance connected.
+fn hosted() -> ReplicaFixture {
+    let mut bench = serving();
+    assert_eq!(
+        bench.host(SessionRequest::Introduce { instance: INSTANCE }),
+        vec![]
+    );
+    bench
+}
+
+/// T3: on a commit request, the leader sends `Prepare` to each branch's instance, in parallel. Nothing is
+/// logged before the last vote; one entry then commits the voted and the shared branches.
+#[test]
+fn t3_shared_branches_are_prepared_in_parallel_and_committed_in_one_entry() {
+    let mut bench = hosted();
+    let slots = bench.replica.status().decided_up_to;
+    assert_eq!(
+        bench.initiator(request(1, &[1], &[2, 3])),
+        vec![prepare_sent(2), prepare_sent(3)]
+    );
+    assert_eq!(bench.host(to_commit(3)), vec![]);
+    assert_eq!(bench.replica.status().decided_up_to, slots, "no entry yet");
+    let sent = bench.host(to_commit(2));
+    assert_eq!(sent, vec![deliver(1), deliver(2), deliver(3), committed(1)]);
+    assert_eq!(bench.replica.status().decided_up_to, slots.next());
+    // B8: retry the request, then send a plain commit of the same branches.
+    assert_eq!(bench.initiator(request(2, &[1], &[2, 3])), vec![committed(2)]);
+    assert_eq!(bench.decide(3, &commit(&[1, 2, 3])), vec![committed(3)]);
+    // T5: different branches are a mismatch.
+    assert_eq!(
+        bench.initiator(request(4, &[1], &[2])),
+        vec![decided(4, Decision::Mismatch)]
+    );
+}
+
+/// T5, T15: a read-only vote is counted, not listed. An entirely read-only commit is logged with its count.
+#[test]
+fn t15_read_only_votes_are_counted() {
+    let mut bench = hosted();
+    bench.initiator(request(1, &[], &[2, 3]));
+    bench.host(voting(2, Vote::ReadOnly));
+    let sent = bench.host(voting(3, Vote::ReadOnly));
+    assert_eq!(sent, vec![committed(1)]);
+    assert_eq!(bench.decide(2, &commit_of(vec![], 2)), vec![committed(2)]);
+    assert_eq!(
+        bench.initiator(request(3, &[], &[2])),
+        vec![decided(3, Decision::Mismatch)]
+    );
+}
+
+/// T3, T6: one abort vote aborts immediately, through the log. The other branches are notified through their
+/// instances.
+#[test]
+fn t3_a_vote_to_abort_aborts_without_the_others() {
+    let mut bench = hosted();
+    bench.initiator(request(1, &[], &[2, 3]));
+    let sent = bench.host(voting(2, abort_vote("counts differ")));
+    let rolled_back = |call| OutgoingResponse {
+        session: HOST,
+        ..rolled_back(branch(call))
+    };
+    assert_eq!(
+        sent,
+        vec![
+            decided(1, voted_abort(2, "counts differ")),
+            rolled_back(2),
+            rolled_back(3)
+        ]
+    );
+    // A late vote changes nothing.
+    assert_eq!(bench.host(to_commit(3)), vec![]);
+    assert_eq!(bench.replica.ignored(), [IgnoreReason::UnknownVote]);
+    let inquiry = inquire(branch(3), UnixMillis(0));
+    let result = InquiryResult::Aborted;
+    assert_eq!(
+        bench.host(inquiry),
+        vec![OutgoingResponse {
+            session: HOST,
+            ..inquiry_response(branch(3), result)
+        }]
+    );
+}
+
+/// B7, T9: an abort that is logged during vote collection wins, and the initiator receives it.
+#[test]
+fn b7_an_outcome_that_comes_first_wins_over_the_votes() {
+    let mut bench = hosted();
+    bench.initiator(request(1, &[], &[2]));
+    let sent = bench.decide(2, &abort());
+    let abort_decision = Decision::Aborted(AbortCause::new(AbortKind::Requested, "why"));
+    assert_eq!(sent[0], decided(1, abort_decision.clone()));
+    assert!(sent.contains(&decided(2, abort_decision.clone())), "{sent:?}");
+    assert_eq!(bench.host(to_commit(2)), vec![]);
+    assert_eq!(
+        bench.initiator(request(3, &[], &[2])),
+        vec![decided(3, abort_decision)]
+    );
+}
+
+/// T1: a retry after a lost response or a reconnect joins the pending request, and no branch is asked twice.
+/// B4: with different branches it is a different request.
+#[test]
+fn retry_joins_the_pending_request_and_a_different_one_is_rejected() {
+    let mut bench = hosted();
+    bench.initiator(request(1, &[], &[2]));
+    assert_eq!(bench.initiator(request(2, &[], &[2])), vec![]);
+    let other = bench.initiator(request(3, &[], &[2, 3]));
+    assert!(invalid_in(&other).contains("with different branches"));
+    let sent = bench.host(to_commit(2));
+    assert_eq!(sent, vec![deliver(2), committed(1), committed(2)]);
+}
+
+/// T7: a submitted commit request continues even if the initiator disconnects.
+#[test]
+fn t7_commit_continues_without_its_initiator() {
+    let mut bench = hosted();
+    bench.initiator(request(1, &[], &[2]));
+    bench.step(ReplicaInput::SessionClosed(SESSION));
+    assert_eq!(bench.host(to_commit(2)), vec![], "no session is left to notify");
+    let known = bench.initiator(request(2, &[], &[2]));
+    assert_eq!(known, vec![committed(2)]);
+}
+
+/// T3: a leader change loses no votes: the next leader asks again and gets the same ones. If the previous
+/// leader's entry was decided, the record provides the response.
+#[test]
+fn next_leader_prepares_again_or_uses_the_record() {
+    let mut previous = hosted();
+    previous.initiator(request(1, &[], &[2]));
+    let out = previous.step(ReplicaInput::Drain);
+    let rejection = Rejection::NotLeader { leader: None };
+    let rejected = rejected(1, rejection);
+    assert!(out.responses.contains(&rejected), "{out:?}");
+
+    let mut next = hosted();
+    assert_eq!(next.initiator(request(1, &[], &[2])), vec![prepare_sent(2)]);
+    let sent = next.host(to_commit(2));
+    assert_eq!(sent, vec![deliver(2), committed(1)]);
+
+    let (mut with_record, _) = serving_after(&[Command::Decide(commit(&[2]))]);
+    assert_eq!(with_record.initiator(request(1, &[], &[2])), vec![committed(1)]);
+}
+
+/// After a leader change, the initiator may reconnect before the instance. The leader waits for the instance,
+/// and treats its branch as lost after a timeout.
+#[test]
+fn absent_instance_is_awaited_until_a_timeout() {
+    let mut bench = serving();
+    assert_eq!(bench.initiator(request(1, &[], &[2])), vec![]);
+    assert_eq!(bench.wait_and_sync(1_000_000), vec![]);
+    assert_eq!(
+        bench.host(SessionRequest::Introduce { instance: INSTANCE }),
+        vec![prepare_sent(2)]
+    );
+    // `Prepare` is retried while the instance is silent, since it may have been lost.
+    assert_eq!(bench.wait_and_sync(1_000_000), vec![prepare_sent(2)]);
+    bench.step(ReplicaInput::SessionClosed(HOST));
+    // The first heartbeat detects the absence, which times out 3 s later.
+    for _ in 0..4 {
+        assert_eq!(bench.wait_and_sync(900_000), vec![]);
+    }
+    let sent = bench.wait_and_sync(900_000);
+    let text = "the instance that holds the shared branch is gone";
+    let gone = voted_abort(2, &alloc::format!("{text} ({INSTANCE})"));
+    assert_eq!(sent, vec![decided(1, gone)]);
+}
+
+/// T3: vote collection ends at the transaction's deadline.
+#[test]
+fn deadline_ends_vote_collection() {
+    let mut bench = hosted();
+    bench.initiator(request(1, &[], &[2]));
+    let mut sent = Vec::new();
+    for _ in 0..31 {
+        sent = bench.wait_and_sync(1_000_000);
+        if sent != [prepare_sent(2)] {
+            break;
+        }
+    }
+    let cause = AbortCause::new(AbortKind::Deadline, "the branch did not vote before the deadline")
+        .with_branch(CallId(2), ExecutionId(102));
+    assert_eq!(sent[0], decided(1, Decision::Aborted(cause)));
+}
+
+/// T11: only the instance that was asked can vote, and only for the database in the request.
+#[test]
+fn only_the_instance_that_was_asked_votes() {
+    let mut bench = hosted();
+    bench.initiator(request(1, &[], &[2]));
+    assert_eq!(bench.initiator(to_commit(2)), vec![], "another session");
+    assert_eq!(bench.replica.ignored(), [IgnoreReason::UnknownVote]);
+    let elsewhere = SessionRequest::Voted(BranchVote {
+        branch: branch(2),
+        resource: ResourceId([7; 16]),
+        vote: Vote::Commit { proof: 0 },
+    });
+    assert_eq!(bench.host(elsewhere), vec![]);
+    assert_eq!(bench.replica.ignored(), [IgnoreReason::UnknownVote]);
+    // The instance reconnects and votes through its new session.
+    let next = SessionId(9);
+    let introduced = bench.request_and_sync(next, SessionRequest::Introduce { instance: INSTANCE });
+    let again = OutgoingResponse {
+        session: next,
+        ..prepare_sent(2)
+    };
+    assert_eq!(introduced, vec![again]);
+    bench.step(ReplicaInput::SessionClosed(HOST));
+    let sent = bench.request_and_sync(next, to_commit(2));
+    assert_eq!(sent, vec![deliver(2), committed(1)]);
+}
+
+/// B5, T2, A20: a malformed prepare request is rejected with a reason, and no branch is contacted.
+#[test]
+fn malformed_requests_are_rejected() {
+    let mut bench = hosted();
+    let mut rejected = |command: &Decide, shared: Vec<SharedBranch>| {
+        let sent = bench.initiator(SessionRequest::PrepareAndDecide {
+            request: RequestId(1),
+            command: command.encode(),
+            shared,
+        });
+        invalid_in(&sent)
+    };
+    assert!(rejected(&commit(&[1]), vec![]).contains("no shared branch"));
+    assert!(rejected(&abort(), vec![shared_branch(2)]).contains("only a commit"));
+    assert!(rejected(&commit(&[]), vec![shared_branch(3), shared_branch(2)]).contains("order"));
+    assert!(rejected(&commit(&[2]), vec![shared_branch(2)]).contains("committed twice"));
+    let uncounted = SharedBranch {
+        call_count: 0,
+        ..shared_branch(2)
+    };
+    assert!(rejected(&commit(&[]), vec![uncounted]).contains("has a call count of zero"));
+    let unknown = SharedBranch {
+        resource: ResourceId([7; 16]),
+        ..shared_branch(2)
+    };
+    assert!(rejected(&commit(&[]), vec![unknown]).contains("never attached"));
+    let many = (1..=MAX_BRANCHES as u64).map(shared_branch).collect();
+    assert!(rejected(&commit(&[0]), many).contains("more than 64"));
+    assert_eq!(named(2).call, CallId(2));
+    assert_eq!(bench.replica.machine().outcomes().record(gtid()), None);
+}

@@ -1,0 +1,33 @@
+//! The README's example: one atomic transaction across two databases. Run these commands in two terminals:
+//!
+//! ```text
+//! cargo run --bin synod -- dev
+//! cargo run --bin quickstart
+//! ```
+//!
+//! The example creates `wallets.redb` and `orders.redb` in the current directory. Each file is bound to the
+//! first coordinator it is used with. `synod dev` without `--data` starts a new coordinator every time, so
+//! delete the files after restarting it.
+
+use synod::{BoxError, Participant, RetryOptions, stores::redb::RedbResource};
+
+#[tokio::main]
+async fn main() -> Result<(), BoxError> {
+    let replicas = ["http://127.0.0.1:7401", "http://127.0.0.1:7402", "http://127.0.0.1:7403"];
+    let participant = Participant::builder().coordinators(replicas).connect().await?;
+    let wallets = participant.attach(RedbResource::open("wallets.redb")?).await?;
+    let orders = participant.attach(RedbResource::open("orders.redb")?).await?;
+
+    let buying = synod::retry(&participant, RetryOptions::default(), async |txn| {
+        txn.branch(&orders, async |mut tx| Ok(tx.put("orders", "order-1", "2 bolts").await?)).await?;
+        let paying = txn.branch(&wallets, async |mut tx| {
+            let cents = tx.get_u64_for_update("wallets", "ada").await?.unwrap_or(1000);
+            Ok(tx.put_u64("wallets", "ada", cents.checked_sub(450).ok_or("insufficient funds")?).await?)
+        });
+        Ok(paying.await?)
+    });
+    let (_, committed) = buying.await?; // Atomic across both databases.
+    println!("committed order-1 and its payment in transaction {}", committed.gtid());
+    participant.shutdown().await;
+    Ok(())
+}

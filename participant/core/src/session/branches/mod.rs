@@ -1,0 +1,563 @@
+//! Phase 2 for prepared branches: the session inquires about the outcome, has the resource manager apply it,
+//! and acknowledges a proven commit.
+//!
+//! ```text
+//!   Working --Prepared--> InDoubt --delivery or inquiry--> Decided --proof--> acknowledged, removed
+//!      |                     ^                              ^  |
+//!      `--Ended--> removed   |                              |  `--error or Unknown--> Decided (retried)
+//!                  listed by a database        delivery for an untracked branch
+//! ```
+
+mod delivery;
+
+use super::{Session, SessionEffect, SessionIgnoreReason, SessionNotice, SessionTimer, UnfinishedBranch};
+use crate::store::{BranchContext, InDoubtBranch};
+use alloc::collections::BTreeSet;
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::hash::{Hash, Hasher};
+use core::ops::RangeBounds;
+use core::time::Duration;
+use synod_proto::database::{Database, DatabaseName};
+use synod_proto::ids::{BranchId, CallId, ClusterId, ExecutionId, Gtid, RequestId, ResourceId, UnixMillis};
+use synod_proto::session::{InquiryResult, Outcome, Rejection, SessionRequest};
+use synod_proto::time::{Now, Timestamp};
+
+/// Number of consecutive listings that must omit a branch before it is considered gone from its database.
+pub(super) const MIN_ABSENT_LISTINGS: u32 = 2;
+
+/// Jitter for the inquiries that branches send just after their deadline.
+const DEADLINE_JITTER: Duration = Duration::from_millis(250);
+
+#[derive(Clone, Debug, Hash)]
+pub(super) struct ResourceState {
+    /// Display name in the coordinator's listings.
+    pub(super) name: DatabaseName,
+    /// Start time of the listing in progress, if any.
+    listing_since: Option<Timestamp>,
+    pub(super) attachment: AttachmentState,
+    /// The coordinator's restore count as recorded in this database.
+    pub(super) restore_count: u32,
+    /// Whether a listing has succeeded. The first one contains branches of previous runs, which inquire
+    /// immediately.
+    is_listed: bool,
+    /// Time of the last warning about long in-doubt branches.
+    warned_at: Option<Timestamp>,
+}
+
+/// Whether a database is registered with the coordinator, which accepts commits only for registered
+/// databases.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum AttachmentState {
+    New,
+    Attached,
+    Rejected,
+}
+
+#[derive(Clone, Debug, Hash)]
+pub(super) enum TrackedBranch {
+    /// The branch is running in this process and nothing is durable yet.
+    Working,
+    InDoubt(InDoubtEntry),
+    Decided(KnownOutcome),
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct InDoubtEntry {
+    resource: ResourceId,
+    cluster_id: ClusterId,
+    deadline: UnixMillis,
+    proof: u64,
+    prepared_at: UnixMillis,
+    inquiry_count: u32,
+    /// Whether this process prepared the branch. Another process's branch is dropped once the database stops
+    /// listing it.
+    is_own: bool,
+    absent_count: u32,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct KnownOutcome {
+    resource: ResourceId,
+    outcome: Outcome,
+    proof: u64,
+    prepared_at: UnixMillis,
+    inquiry_count: u32,
+    is_in_flight: bool,
+    attempt_count: u32,
+    unknown: Option<SuspectedHazard>,
+    hazard: Option<String>,
+    /// The request to complete when the transaction's last branch is applied, if all its branches are local.
+    awaited_by: Option<RequestId>,
+}
+
+/// A branch that must commit but that the resource manager reports as unknown. The session verifies this
+/// before it reports a hazard.
+#[derive(Clone, Debug)]
+struct SuspectedHazard {
+    since: Timestamp,
+    absent_count: u32,
+}
+
+/// For model checking; see [`Session::hash_state`].
+impl Hash for InDoubtEntry {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        (
+            self.resource,
+            self.cluster_id,
+            self.deadline,
+            self.proof,
+            self.is_own,
+        )
+            .hash(state);
+        self.absent_count.min(MIN_ABSENT_LISTINGS).hash(state);
+    }
+}
+
+/// For model checking; see [`Session::hash_state`].
+impl Hash for KnownOutcome {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        let absent_count = |unknown: &SuspectedHazard| unknown.absent_count.min(MIN_ABSENT_LISTINGS);
+        (self.resource, self.outcome, self.proof, self.is_in_flight).hash(state);
+        (
+            self.unknown.as_ref().map(absent_count),
+            &self.hazard,
+            self.awaited_by,
+        )
+            .hash(state);
+    }
+}
+
+impl KnownOutcome {
+    fn finish(&self, branch: BranchId) -> SessionEffect {
+        SessionEffect::Finish {
+            branch,
+            resource: self.resource,
+            outcome: self.outcome,
+            proof: self.proof,
+        }
+    }
+}
+
+impl TrackedBranch {
+    pub(super) fn unfinished(&self, branch: BranchId, wall: UnixMillis) -> Option<UnfinishedBranch> {
+        let (resource, prepared_at, inquiry_count, decided) = match self {
+            Self::Working => return None,
+            Self::InDoubt(known) => (known.resource, known.prepared_at, known.inquiry_count, None),
+            Self::Decided(decided) => (
+                decided.resource,
+                decided.prepared_at,
+                decided.inquiry_count,
+                Some(decided),
+            ),
+        };
+        Some(UnfinishedBranch {
+            branch,
+            resource,
+            age_ms: wall.0.saturating_sub(prepared_at.0),
+            outcome: decided.map(|decided| decided.outcome),
+            inquiry_count,
+            hazard: decided.and_then(|decided| decided.hazard.clone()),
+        })
+    }
+}
+
+impl Session {
+    // ---- databases ----
+
+    pub(super) fn on_attach(
+        &mut self,
+        now: Now,
+        database: Database,
+        restore_count: u32,
+        effects: &mut Vec<SessionEffect>,
+    ) {
+        let Database { id: resource, name } = database;
+        if let Some(known) = self.resources.get(&resource) {
+            effects.push(SessionEffect::Ignored(SessionIgnoreReason::DuplicateResource));
+            return match known.attachment {
+                AttachmentState::Attached => effects.push(SessionEffect::Attached { resource }),
+                AttachmentState::New | AttachmentState::Rejected => self.attach_late(resource, effects),
+            };
+        }
+        let state = ResourceState {
+            name,
+            listing_since: Some(now.monotonic),
+            attachment: AttachmentState::New,
+            restore_count,
+            is_listed: false,
+            warned_at: None,
+        };
+        self.resources.insert(resource, state);
+        self.compare_restores(now, restore_count, effects);
+        effects.push(SessionEffect::List { resource });
+        self.attach_late(resource, effects);
+    }
+
+    pub(super) fn on_list_timer(&mut self, now: Now, resource: ResourceId, effects: &mut Vec<SessionEffect>) {
+        if let Some(state) = self.resources.get_mut(&resource)
+            && state.listing_since.is_none()
+        {
+            state.listing_since = Some(now.monotonic);
+            effects.push(SessionEffect::List { resource });
+            if state.attachment == AttachmentState::Rejected {
+                self.attach_late(resource, effects);
+            }
+        }
+    }
+
+    pub(super) fn mark_attached(&mut self, offered: &[ResourceId], effects: &mut Vec<SessionEffect>) {
+        for resource in offered {
+            if let Some(state) = self.resources.get_mut(resource)
+                && state.attachment != AttachmentState::Attached
+            {
+                state.attachment = AttachmentState::Attached;
+                effects.push(SessionEffect::Attached { resource: *resource });
+            }
+        }
+    }
+
+    pub(super) fn mark_attachment_rejected(
+        &mut self,
+        offered: &[ResourceId],
+        rejection: &Rejection,
+        effects: &mut Vec<SessionEffect>,
+    ) {
+        for resource in offered {
+            if let Some(state) = self.resources.get_mut(resource)
+                && state.attachment != AttachmentState::Attached
+            {
+                state.attachment = AttachmentState::Rejected;
+                let (resource, rejection) = (*resource, rejection.clone());
+                effects.push(SessionEffect::AttachmentRejected { resource, rejection });
+            }
+        }
+    }
+
+    pub(super) fn on_listed(
+        &mut self,
+        now: Now,
+        resource: ResourceId,
+        branches: Option<Vec<InDoubtBranch>>,
+        effects: &mut Vec<SessionEffect>,
+    ) {
+        let Some(state) = self.resources.get_mut(&resource) else {
+            return effects.push(SessionEffect::Ignored(SessionIgnoreReason::UnknownResource));
+        };
+        let requested_at = state.listing_since.take().unwrap_or(now.monotonic);
+        let interval = self.random.jittered(self.config.list_interval);
+        self.timers.set(
+            SessionTimer::List(resource),
+            now.monotonic.plus_duration(interval),
+        );
+        let Some(branches) = branches else {
+            return effects.push(SessionEffect::Ignored(SessionIgnoreReason::ListFailed));
+        };
+        let is_first = !state.is_listed;
+        state.is_listed = true;
+
+        let present: BTreeSet<BranchId> = branches.iter().map(|listed| listed.context.branch).collect();
+        for listed in branches {
+            self.adopt(now, resource, listed, is_first, effects);
+        }
+        self.track_absent(resource, &present, requested_at);
+        self.warn_long_in_doubt(now, resource, effects);
+    }
+
+    /// Warns about branches that have been in doubt for a long time, since they hold locks and could go
+    /// unnoticed.
+    fn warn_long_in_doubt(&mut self, now: Now, resource: ResourceId, effects: &mut Vec<SessionEffect>) {
+        let ages = self.branches.iter().filter_map(|(branch, state)| match state {
+            TrackedBranch::InDoubt(known) if known.resource == resource => {
+                Some((now.wall.0.saturating_sub(known.prepared_at.0), *branch))
+            }
+            _ => None,
+        });
+        let count = ages.clone().count();
+        let Some((age_ms, branch)) = ages.max() else {
+            return;
+        };
+        let timeout = self.config.in_doubt_warning_interval;
+        let Some(state) = self.resources.get_mut(&resource) else {
+            return;
+        };
+        let recently_warned = state
+            .warned_at
+            .is_some_and(|at| now.monotonic < at.plus_duration(timeout));
+        if Duration::from_millis(age_ms) >= timeout && !recently_warned {
+            state.warned_at = Some(now.monotonic);
+            effects.push(SessionEffect::Notice(SessionNotice::LongInDoubt {
+                resource,
+                branch,
+                age_ms,
+                count,
+            }));
+        }
+    }
+
+    /// Adopts a listed branch. This process resolves every prepared branch in its database, including those
+    /// of other processes.
+    fn adopt(
+        &mut self,
+        now: Now,
+        resource: ResourceId,
+        listed: InDoubtBranch,
+        is_first: bool,
+        effects: &mut Vec<SessionEffect>,
+    ) {
+        let InDoubtBranch {
+            context,
+            prepared_at,
+            proof,
+        } = listed;
+        let BranchContext {
+            branch,
+            cluster_id,
+            deadline,
+        } = context;
+        // The branch belongs to another coordinator, which this session cannot query.
+        if self.cluster_id.is_some_and(|ours| ours != cluster_id) {
+            return;
+        }
+        let is_full = self.branches.len() >= self.config.max_branches;
+        let is_working = match self.branches.get_mut(&branch) {
+            Some(TrackedBranch::InDoubt(known)) => {
+                known.absent_count = 0;
+                return;
+            }
+            Some(TrackedBranch::Decided(decided)) => {
+                // The branch exists in the database after all.
+                decided.unknown = None;
+                return;
+            }
+            // The branch is prepared and `SessionInput::Prepared` has yet to arrive.
+            Some(TrackedBranch::Working) => true,
+            None if is_full => {
+                return effects.push(SessionEffect::Ignored(SessionIgnoreReason::TooManyBranches));
+            }
+            None => false,
+        };
+        let in_doubt = InDoubtEntry {
+            resource,
+            cluster_id,
+            deadline,
+            proof,
+            prepared_at: prepared_at.unwrap_or(branch.gtid.began_at()),
+            inquiry_count: 0,
+            is_own: is_working,
+            absent_count: 0,
+        };
+        self.branches.insert(branch, TrackedBranch::InDoubt(in_doubt));
+        if is_first && !is_working {
+            self.inquire(now, branch, effects);
+        } else {
+            self.schedule_inquiry(now, branch);
+        }
+    }
+
+    fn track_absent(&mut self, resource: ResourceId, present: &BTreeSet<BranchId>, requested_at: Timestamp) {
+        let mut unlisted = Vec::new();
+        for (branch, entry) in &mut self.branches {
+            match entry {
+                TrackedBranch::InDoubt(known) if known.resource == resource && !present.contains(branch) => {
+                    known.absent_count += 1;
+                    // Another process has finished the branch. A branch of this process ends only through its
+                    // outcome.
+                    if !known.is_own && known.absent_count >= MIN_ABSENT_LISTINGS {
+                        unlisted.push(*branch);
+                    }
+                }
+                TrackedBranch::Decided(decided)
+                    if decided.resource == resource && !present.contains(branch) =>
+                {
+                    if let Some(unknown) = decided
+                        .unknown
+                        .as_mut()
+                        .filter(|unknown| unknown.since <= requested_at)
+                    {
+                        unknown.absent_count += 1;
+                    }
+                }
+                TrackedBranch::Working | TrackedBranch::InDoubt(_) | TrackedBranch::Decided(_) => {}
+            }
+        }
+        for branch in unlisted {
+            self.branches.remove(&branch);
+            self.timers.cancel(SessionTimer::Branch(branch));
+        }
+    }
+
+    // ---- work and prepare ----
+
+    pub(super) fn on_started(&mut self, branch: BranchId, effects: &mut Vec<SessionEffect>) {
+        if self.branches.contains_key(&branch) {
+            return effects.push(SessionEffect::Ignored(SessionIgnoreReason::DuplicateBranch));
+        }
+        self.branches.insert(branch, TrackedBranch::Working);
+        if self.decided.contains(&branch.gtid) {
+            effects.push(SessionEffect::Cancel { branch });
+        }
+    }
+
+    pub(super) fn on_prepared(
+        &mut self,
+        now: Now,
+        resource: ResourceId,
+        context: &BranchContext,
+        proof: u64,
+        effects: &mut Vec<SessionEffect>,
+    ) {
+        let BranchContext {
+            branch,
+            cluster_id,
+            deadline,
+        } = *context;
+        match self.branches.get_mut(&branch) {
+            Some(TrackedBranch::InDoubt(listed)) => {
+                listed.is_own = true;
+                listed.proof = proof;
+                return effects.push(SessionEffect::Ignored(SessionIgnoreReason::DuplicateBranch));
+            }
+            Some(TrackedBranch::Decided(_)) => {
+                return effects.push(SessionEffect::Ignored(SessionIgnoreReason::DuplicateBranch));
+            }
+            Some(TrackedBranch::Working) | None => {}
+        }
+        let in_doubt = InDoubtEntry {
+            resource,
+            cluster_id,
+            deadline,
+            proof,
+            prepared_at: now.wall,
+            inquiry_count: 0,
+            is_own: true,
+            absent_count: 0,
+        };
+        self.branches.insert(branch, TrackedBranch::InDoubt(in_doubt));
+        // The transaction was decided before this vote, so the coordinator can respond immediately.
+        if self.decided.contains(&branch.gtid) {
+            self.inquire(now, branch, effects);
+        } else {
+            self.schedule_inquiry(now, branch);
+        }
+    }
+
+    pub(super) fn on_ended(&mut self, branch: BranchId, effects: &mut Vec<SessionEffect>) {
+        match self.branches.get(&branch) {
+            Some(TrackedBranch::Working) => {
+                self.branches.remove(&branch);
+            }
+            Some(TrackedBranch::InDoubt(_) | TrackedBranch::Decided(_)) => {
+                effects.push(SessionEffect::Ignored(SessionIgnoreReason::InDoubt));
+            }
+            None => effects.push(SessionEffect::Ignored(SessionIgnoreReason::UnknownBranch)),
+        }
+    }
+
+    // ---- inquiries ----
+
+    pub(super) fn on_branch_timer(&mut self, now: Now, branch: BranchId, effects: &mut Vec<SessionEffect>) {
+        match self.branches.get_mut(&branch) {
+            Some(TrackedBranch::InDoubt(_)) => self.inquire(now, branch, effects),
+            Some(TrackedBranch::Decided(decided)) if !decided.is_in_flight => {
+                decided.is_in_flight = true;
+                effects.push(decided.finish(branch));
+            }
+            Some(TrackedBranch::Working | TrackedBranch::Decided(_)) | None => {}
+        }
+    }
+
+    /// Inquires about all in-doubt branches after attaching. Messages from the previous leader, especially
+    /// aborts, may have been lost, and the branches hold locks until they learn their outcome.
+    pub(super) fn send_inquiries(&mut self, now: Now, effects: &mut Vec<SessionEffect>) {
+        for branch in self.in_doubt(..) {
+            self.inquire(now, branch, effects);
+        }
+    }
+
+    /// Returns the in-doubt branches in this range.
+    fn in_doubt(&self, range: impl RangeBounds<BranchId>) -> Vec<BranchId> {
+        let branches = self.branches.range(range);
+        let in_doubt = branches.filter(|(_, entry)| matches!(entry, TrackedBranch::InDoubt(_)));
+        in_doubt.map(|(branch, _)| *branch).collect()
+    }
+
+    fn inquire(&mut self, now: Now, branch: BranchId, effects: &mut Vec<SessionEffect>) {
+        let is_serving = self.connection.serving().is_some();
+        let Some(TrackedBranch::InDoubt(known)) = self.branches.get_mut(&branch) else {
+            return;
+        };
+        if !is_serving {
+            return;
+        }
+        known.inquiry_count = known.inquiry_count.saturating_add(1);
+        let InDoubtEntry {
+            resource,
+            cluster_id,
+            deadline,
+            ..
+        } = *known;
+        effects.push(SessionEffect::Send(SessionRequest::Inquire {
+            branch,
+            resource,
+            cluster_id,
+            deadline,
+        }));
+        self.schedule_inquiry(now, branch);
+    }
+
+    /// Schedules the next inquiry after a backoff, or just after the deadline if that is earlier, since an
+    /// inquiry after the deadline forces an outcome.
+    fn schedule_inquiry(&mut self, now: Now, branch: BranchId) {
+        let Some(TrackedBranch::InDoubt(known)) = self.branches.get(&branch) else {
+            return;
+        };
+        // Doubled because jitter removes up to half: the first inquiry comes one to two backoff intervals
+        // after the prepare.
+        let first = self.config.inquire_backoff.saturating_mul(2);
+        let mut delay = self
+            .random
+            .backoff(known.inquiry_count, first, self.config.max_inquire_backoff);
+        if known.deadline > now.wall {
+            let until_deadline = Duration::from_millis(known.deadline.0 - now.wall.0);
+            delay = delay.min(until_deadline + self.random.jittered(DEADLINE_JITTER));
+        }
+        self.timers
+            .set(SessionTimer::Branch(branch), now.monotonic.plus_duration(delay));
+    }
+
+    pub(super) fn on_inquiry_response(
+        &mut self,
+        now: Now,
+        branch: BranchId,
+        result: InquiryResult,
+        effects: &mut Vec<SessionEffect>,
+    ) {
+        let outcome = match (self.branches.get(&branch), result) {
+            (None | Some(TrackedBranch::Working), _) => {
+                return effects.push(SessionEffect::Ignored(SessionIgnoreReason::UnknownBranch));
+            }
+            (Some(_), InquiryResult::Undecided) => {
+                return effects.push(SessionEffect::Ignored(SessionIgnoreReason::Undecided));
+            }
+            (Some(_), InquiryResult::Committed) => Outcome::Committed,
+            (Some(_), InquiryResult::Aborted) => Outcome::Aborted,
+        };
+        self.apply_outcome(now, branch, None, outcome, effects);
+        self.mark_decided(branch.gtid, effects);
+    }
+}
+
+fn range_of(gtid: Gtid) -> core::ops::RangeInclusive<BranchId> {
+    let first = BranchId {
+        gtid,
+        call: CallId(0),
+        execution: ExecutionId(0),
+    };
+    let last = BranchId {
+        gtid,
+        call: CallId(u64::MAX),
+        execution: ExecutionId(u64::MAX),
+    };
+    first..=last
+}

@@ -1,0 +1,460 @@
+//! The session's connection to a replica. The session follows leader hints, and otherwise tries each address
+//! in turn with exponential backoff. On a new connection it attaches its databases and verifies the cluster
+//! id and restore count.
+//!
+//! After a restore from backup, a replica of the old cluster may come back and report outcomes that differ
+//! from the restored cluster's. Every database therefore persists the restore count before the session
+//! accepts anything else from the restored cluster, and sessions disconnect from a replica with a lower
+//! count.
+
+use super::branches::{AttachmentState, ResourceState};
+use super::{ConnectionId, Session, SessionEffect, SessionIgnoreReason, SessionNotice, SessionTimer};
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::hash::{Hash, Hasher};
+use synod_proto::database::Database;
+use synod_proto::ids::{ClusterId, RequestId, ResourceId};
+use synod_proto::session::{Rejection, SessionRequest};
+use synod_proto::time::{Now, Timestamp};
+
+/// Maximum number of leader hints followed without backoff. A fresh hint is almost always right, but replicas
+/// that have missed an election can cause a redirect loop.
+const MAX_REDIRECTS: u32 = 3;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ConnectionState {
+    /// Disconnected until the connection timer fires.
+    Waiting,
+    /// The driver is opening the stream, bounded by the connection timer.
+    Opening,
+    /// `Attach` was sent; the wait is bounded by the connection timer.
+    Attaching { request: RequestId },
+    /// The replica is the leader and has attached the session.
+    Serving { last_received: Timestamp },
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct SessionConnection {
+    state: ConnectionState,
+    id: ConnectionId,
+    address: String,
+    /// The previous attached stream. Its late responses are accepted because they come from the same
+    /// coordinator.
+    previous: Option<ConnectionId>,
+    /// The databases offered by each pending `Attach` request on this stream.
+    attachments: BTreeMap<RequestId, Vec<ResourceId>>,
+    /// The response to the first `Attach`, deferred until every database has recorded the restore.
+    deferred_attach: Option<(RequestId, ClusterId, u32)>,
+    /// Replica addresses learned from the last leader, excluding the configured ones.
+    discovered: Vec<String>,
+    next_address: usize,
+    hint: Option<String>,
+    hop_count: u32,
+    attempt_count: u32,
+}
+
+/// For model checking; see [`Session::hash_state`].
+impl Hash for SessionConnection {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        core::mem::discriminant(&self.state).hash(state);
+        (self.id, &self.address, self.previous, &self.attachments).hash(state);
+        (self.deferred_attach, &self.discovered, self.next_address).hash(state);
+        (&self.hint, self.hop_count).hash(state);
+    }
+}
+
+impl SessionConnection {
+    pub(super) const fn new() -> Self {
+        Self {
+            state: ConnectionState::Waiting,
+            id: ConnectionId(0),
+            address: String::new(),
+            previous: None,
+            attachments: BTreeMap::new(),
+            deferred_attach: None,
+            discovered: Vec::new(),
+            next_address: 0,
+            hint: None,
+            hop_count: 0,
+            attempt_count: 0,
+        }
+    }
+
+    /// Returns the attached stream on which requests may be sent, if any.
+    pub(super) fn serving(&self) -> Option<ConnectionId> {
+        matches!(self.state, ConnectionState::Serving { .. }).then_some(self.id)
+    }
+
+    pub(super) fn last_received(&self) -> Timestamp {
+        if let ConnectionState::Serving { last_received } = self.state {
+            last_received
+        } else {
+            Timestamp(0)
+        }
+    }
+
+    pub(super) fn is_attaching(&self, connection: ConnectionId) -> bool {
+        connection == self.id && matches!(self.state, ConnectionState::Attaching { .. })
+    }
+
+    /// Returns whether to accept a response on this stream, and records the receive time if it is the
+    /// attached stream.
+    pub(super) fn accept_response(&mut self, now: Now, connection: ConnectionId) -> bool {
+        if let ConnectionState::Serving { last_received } = &mut self.state
+            && connection == self.id
+        {
+            *last_received = now.monotonic;
+            return true;
+        }
+        self.is_attaching(connection) || self.previous == Some(connection)
+    }
+}
+
+impl Session {
+    pub(super) fn on_connection_timer(&mut self, now: Now, effects: &mut Vec<SessionEffect>) {
+        match self.connection.state {
+            ConnectionState::Waiting => {
+                // The hop limit resets after a backoff.
+                self.connection.hop_count = 0;
+                self.connect(now, effects);
+            }
+            ConnectionState::Opening | ConnectionState::Attaching { .. } => {
+                self.close_connection(
+                    now,
+                    String::from("timed out attaching the session to the replica"),
+                    effects,
+                );
+            }
+            ConnectionState::Serving { .. } => {}
+        }
+    }
+
+    pub(super) fn on_opened(&mut self, connection: ConnectionId, effects: &mut Vec<SessionEffect>) {
+        if connection != self.connection.id || self.connection.state != ConnectionState::Opening {
+            return effects.push(SessionEffect::Ignored(SessionIgnoreReason::StaleConnection));
+        }
+        let request = self.next_request();
+        self.connection.state = ConnectionState::Attaching { request };
+        // A previously rejected database is offered separately, so that it cannot block the others.
+        let taken = self
+            .resources
+            .iter()
+            .filter(|(_, state)| state.attachment != AttachmentState::Rejected);
+        let resources: Vec<ResourceId> = taken.map(|(resource, _)| *resource).collect();
+        self.attach(request, resources, effects);
+    }
+
+    fn attach(&mut self, request: RequestId, resources: Vec<ResourceId>, effects: &mut Vec<SessionEffect>) {
+        let database = |id: &ResourceId| Database {
+            id: *id,
+            name: self
+                .resources
+                .get(id)
+                .map(|state| state.name.clone())
+                .unwrap_or_default(),
+        };
+        effects.push(SessionEffect::Send(SessionRequest::Attach {
+            request,
+            cluster_id: self.cluster_id,
+            resources: resources.iter().map(database).collect(),
+        }));
+        self.connection.attachments.insert(request, resources);
+    }
+
+    pub(super) fn on_attached(
+        &mut self,
+        now: Now,
+        connection: ConnectionId,
+        request: RequestId,
+        (cluster_id, restore_count): (ClusterId, u32),
+        effects: &mut Vec<SessionEffect>,
+    ) {
+        if connection != self.connection.id {
+            return effects.push(SessionEffect::Ignored(SessionIgnoreReason::StaleConnection));
+        }
+        let Some(offered) = self.connection.attachments.remove(&request) else {
+            return effects.push(SessionEffect::Ignored(SessionIgnoreReason::UnknownRequest));
+        };
+        if self.connection.serving().is_some() {
+            return self.mark_attached(&offered, effects);
+        }
+        if self.cluster_id.is_some_and(|expected| expected != cluster_id) {
+            let reason = self.report_foreign(cluster_id, effects);
+            return self.close_connection(now, reason, effects);
+        }
+        if restore_count < self.restore_count {
+            let text = format!(
+                "this replica belongs to the cluster from before a restore; stop it or, if an older \
+                 backup has been restored since, restore that backup again with `--number {}`",
+                self.restore_count + 1
+            );
+            return self.on_session_rejected(now, &Rejection::Invalid { text }, None, effects);
+        }
+        self.restore_count = restore_count;
+        let lagging_databases = self.lagging_databases();
+        if !lagging_databases.is_empty() {
+            // Attachment resumes once every database has persisted the count. If that times out, the
+            // connection timer closes the stream and the next attachment retries.
+            self.connection.attachments.insert(request, offered);
+            self.connection.deferred_attach = Some((request, cluster_id, restore_count));
+            let note = |resource| SessionEffect::RecordRestore {
+                resource,
+                restore_count,
+            };
+            return effects.extend(lagging_databases.into_iter().map(note));
+        }
+        self.cluster_id = Some(cluster_id);
+        self.connection.state = ConnectionState::Serving {
+            last_received: now.monotonic,
+        };
+        self.connection.hop_count = 0;
+        self.connection.attempt_count = 0;
+        self.timers.cancel(SessionTimer::Connection);
+        self.last_status = format!("connected to {}", self.connection.address);
+        effects.push(SessionEffect::Ready(cluster_id));
+        self.mark_attached(&offered, effects);
+        self.attach_missing(&offered, effects);
+        // Must precede the pending requests, which may include a commit of shared branches held by this
+        // process.
+        if let Some(instance) = self.instance {
+            effects.push(SessionEffect::Send(SessionRequest::Introduce { instance }));
+        }
+        self.send_pending_requests(now, effects);
+        self.send_inquiries(now, effects);
+    }
+
+    /// Returns the databases that have not persisted the latest restore count.
+    fn lagging_databases(&self) -> Vec<ResourceId> {
+        let lagging_databases =
+            |(_, state): &(&ResourceId, &ResourceState)| state.restore_count < self.restore_count;
+        let resources = self.resources.iter().filter(lagging_databases);
+        resources.map(|(resource, _)| *resource).collect()
+    }
+
+    pub(super) fn on_restore_recorded(
+        &mut self,
+        now: Now,
+        resource: ResourceId,
+        restore_count: u32,
+        effects: &mut Vec<SessionEffect>,
+    ) {
+        let Some(state) = self.resources.get_mut(&resource) else {
+            return effects.push(SessionEffect::Ignored(SessionIgnoreReason::UnknownResource));
+        };
+        state.restore_count = restore_count;
+        self.compare_restores(now, restore_count, effects);
+        if self.lagging_databases().is_empty()
+            && let Some((request, cluster_id, restore_count)) = self.connection.deferred_attach.take()
+        {
+            let connection = self.connection.id;
+            self.on_attached(now, connection, request, (cluster_id, restore_count), effects);
+        }
+    }
+
+    /// Reconciles a database's restore count with the session's, and reconnects if they differ.
+    pub(super) fn compare_restores(
+        &mut self,
+        now: Now,
+        restore_count: u32,
+        effects: &mut Vec<SessionEffect>,
+    ) {
+        let is_the_same = restore_count == self.restore_count;
+        self.restore_count = self.restore_count.max(restore_count);
+        if self.connection.serving().is_some() && !is_the_same {
+            let reason = "a database has a different restore count; reattaching the session";
+            self.close_connection(now, String::from(reason), effects);
+        }
+    }
+
+    /// Updates the replica addresses from a leader's response. They may differ from the configured ones.
+    pub(super) fn on_addresses_updated(&mut self, addresses: Vec<String>) {
+        // Accept addresses only from a leader that this session trusts.
+        if self.connection.serving().is_none() && self.connection.deferred_attach.is_none() {
+            return;
+        }
+        let located = addresses.into_iter().map(|address| self.uri(address));
+        let discovered = located.filter(|address| !self.config.addresses.contains(address));
+        self.connection.discovered = discovered.collect();
+    }
+
+    pub(super) fn on_lost(
+        &mut self,
+        now: Now,
+        connection: ConnectionId,
+        reason: String,
+        effects: &mut Vec<SessionEffect>,
+    ) {
+        if connection != self.connection.id || self.connection.state == ConnectionState::Waiting {
+            return effects.push(SessionEffect::Ignored(SessionIgnoreReason::StaleConnection));
+        }
+        self.reconnect(now, reason, None, effects);
+    }
+
+    /// Handles a rejected `Attach`. The session disconnects if the replica is not the leader or rejects the
+    /// first attachment. A later rejection affects only the offered database.
+    pub(super) fn on_attachment_rejected(
+        &mut self,
+        now: Now,
+        request: RequestId,
+        rejection: &Rejection,
+        leader: Option<String>,
+        effects: &mut Vec<SessionEffect>,
+    ) {
+        let offered = self.connection.attachments.remove(&request).unwrap_or_default();
+        let is_first = self.connection.serving().is_none();
+        if !matches!(rejection, Rejection::NotLeader { .. }) {
+            self.mark_attachment_rejected(&offered, rejection, effects);
+            if !is_first {
+                return;
+            }
+        }
+        self.on_session_rejected(now, rejection, leader, effects);
+    }
+
+    /// Closes the stream to a replica that rejected the session or is not the leader.
+    pub(super) fn on_session_rejected(
+        &mut self,
+        now: Now,
+        rejection: &Rejection,
+        leader: Option<String>,
+        effects: &mut Vec<SessionEffect>,
+    ) {
+        let connection = self.connection.id;
+        effects.push(SessionEffect::Disconnect { connection });
+        let (reason, hint) = match rejection {
+            Rejection::NotLeader { .. } => (String::from("the replica is not the leader"), leader),
+            Rejection::ForeignClusterId { expected: found } => (self.report_foreign(*found, effects), None),
+            rejected => {
+                let address = self.connection.address.clone();
+                effects.push(SessionEffect::Notice(SessionNotice::Rejected {
+                    address,
+                    rejection: rejection.clone(),
+                }));
+                (format!("the replica rejected the session: {rejected}"), None)
+            }
+        };
+        self.reconnect(now, reason, hint, effects);
+    }
+
+    /// Reports a replica that belongs to a different coordinator, and returns the disconnect reason.
+    fn report_foreign(&self, found: ClusterId, effects: &mut Vec<SessionEffect>) -> String {
+        if let Some(expected) = self.cluster_id {
+            let address = self.connection.address.clone();
+            effects.push(SessionEffect::Notice(SessionNotice::ForeignCoordinator {
+                address,
+                expected,
+                found,
+            }));
+        }
+        format!("the replica belongs to coordinator {found}")
+    }
+
+    pub(super) fn is_attachment(&self, connection: ConnectionId, request: RequestId) -> bool {
+        connection == self.connection.id && self.connection.attachments.contains_key(&request)
+    }
+
+    /// Closes an unresponsive or misbehaving stream.
+    pub(super) fn close_connection(&mut self, now: Now, reason: String, effects: &mut Vec<SessionEffect>) {
+        let connection = self.connection.id;
+        effects.push(SessionEffect::Disconnect { connection });
+        self.reconnect(now, reason, None, effects);
+    }
+
+    /// Attaches an additional database on an established session.
+    pub(super) fn attach_late(&mut self, resource: ResourceId, effects: &mut Vec<SessionEffect>) {
+        let is_offered = self
+            .connection
+            .attachments
+            .values()
+            .any(|offered| offered.contains(&resource));
+        if self.connection.serving().is_some() && !is_offered {
+            let request = self.next_request();
+            self.attach(request, Vec::from([resource]), effects);
+        }
+    }
+
+    /// Offers the databases that were added during the first attachment or were previously rejected.
+    fn attach_missing(&mut self, offered: &[ResourceId], effects: &mut Vec<SessionEffect>) {
+        let missing: Vec<ResourceId> = self
+            .resources
+            .keys()
+            .filter(|resource| !offered.contains(resource))
+            .copied()
+            .collect();
+        for resource in missing {
+            self.attach_late(resource, effects);
+        }
+    }
+
+    fn reconnect(
+        &mut self,
+        now: Now,
+        reason: String,
+        hint: Option<String>,
+        effects: &mut Vec<SessionEffect>,
+    ) {
+        if self.connection.serving().is_some() {
+            self.connection.previous = Some(self.connection.id);
+        }
+        self.connection.state = ConnectionState::Waiting;
+        self.connection.attachments.clear();
+        self.connection.deferred_attach = None;
+        let address = self.connection.address.clone();
+        self.last_status = format!("{address}: {reason}");
+        effects.push(SessionEffect::Notice(SessionNotice::Lost { address, reason }));
+
+        self.connection.hint = hint
+            .map(|hint| self.uri(hint))
+            .filter(|hint| *hint != self.connection.address);
+        let is_hop = self.connection.hint.is_some() && self.connection.hop_count < MAX_REDIRECTS;
+        if is_hop {
+            self.connection.hop_count += 1;
+            return self.connect(now, effects);
+        }
+        let (first, cap) = (self.config.connect_backoff, self.config.max_connect_backoff);
+        let delay = self.random.backoff(self.connection.attempt_count, first, cap);
+        self.connection.attempt_count = self.connection.attempt_count.saturating_add(1);
+        self.timers
+            .set(SessionTimer::Connection, now.monotonic.plus_duration(delay));
+    }
+
+    fn connect(&mut self, now: Now, effects: &mut Vec<SessionEffect>) {
+        let address = if let Some(hint) = self.connection.hint.take() {
+            hint
+        } else {
+            let known: Vec<&String> = self
+                .config
+                .addresses
+                .iter()
+                .chain(&self.connection.discovered)
+                .collect();
+            let address = known[self.connection.next_address % known.len()].clone();
+            self.connection.next_address = (self.connection.next_address + 1) % known.len();
+            address
+        };
+        self.connection.id = ConnectionId(self.connection.id.0 + 1);
+        self.connection.state = ConnectionState::Opening;
+        self.connection.address.clone_from(&address);
+        self.timers.set(
+            SessionTimer::Connection,
+            now.monotonic.plus_duration(self.config.attach_timeout),
+        );
+        effects.push(SessionEffect::Connect {
+            connection: self.connection.id,
+            address,
+        });
+    }
+
+    /// Converts a `host:port` hint to a URI with the scheme of the configured addresses.
+    fn uri(&self, hint: String) -> String {
+        if hint.contains("://") {
+            return hint;
+        }
+        let scheme = self.config.addresses[0]
+            .split_once("://")
+            .map_or("http", |(scheme, _)| scheme);
+        format!("{scheme}://{hint}")
+    }
+}

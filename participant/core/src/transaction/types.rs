@@ -1,0 +1,225 @@
+//! Inputs and outputs of a vote set: calls, replies, the commit request and errors.
+
+use alloc::vec::Vec;
+use core::fmt;
+use serde::{Deserialize, Serialize};
+use synod_proto::command::{BranchRef, Decide, Proposal};
+use synod_proto::ids::{CallId, ExecutionId};
+use synod_proto::limits::MAX_BRANCHES;
+use synod_proto::session::{AbortCause, Decision, SharedBranch};
+
+/// Maximum number of calls that one participant may make in a transaction, including discarded ones. Every
+/// call is kept in memory, so an endless retry loop must be stopped.
+pub const MAX_CALLS: usize = 1024;
+
+const _: () = assert!(MAX_CALLS >= MAX_BRANCHES);
+
+/// The number of a transaction's calls that ran on one shared branch, as counted by their callers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct SharedBranchCalls {
+    /// The branch, with the number of calls counted here.
+    pub branch: SharedBranch,
+    /// The branch's own call count when it replied to the last of these calls. If it exceeds the callers'
+    /// count, a reply was lost.
+    pub count_seen: u32,
+}
+
+impl SharedBranchCalls {
+    /// Returns whether both refer to the same local transaction.
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        let uncounted = |one: &Self| SharedBranch {
+            call_count: 0,
+            ..one.branch
+        };
+        uncounted(self) == uncounted(other)
+    }
+
+    pub(super) fn branch_ref(&self) -> BranchRef {
+        let SharedBranch {
+            call,
+            execution,
+            resource,
+            ..
+        } = self.branch;
+        BranchRef {
+            call,
+            execution,
+            resource,
+            proof: 0,
+        }
+    }
+}
+
+/// A commit request that is ready to be sent.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CommitSubmission {
+    /// The proposal, listing the branches that have voted. It is complete if there are no shared branches.
+    pub decide: Decide,
+    /// The shared branches, which must be prepared first, in id order.
+    pub shared: Vec<SharedBranch>,
+}
+
+impl CommitSubmission {
+    /// Returns an upper bound on the number of branches that will commit; shared branches may turn out to be
+    /// read-only.
+    #[must_use]
+    pub fn branch_count(&self) -> usize {
+        let voted = match &self.decide.proposal {
+            Proposal::Commit { branches, .. } => branches.len(),
+            Proposal::Abort { .. } => 0,
+        };
+        voted + self.shared.len()
+    }
+}
+
+/// A call that failed or did not complete and was not discarded. It prevents the commit.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct FailedCall {
+    pub call: CallId,
+    /// The failure, which also becomes the cause of a resulting abort.
+    pub cause: AbortCause,
+}
+
+/// The transaction metadata in a call's reply: the votes of the execution and all its nested calls, and any
+/// failures that prevent a commit.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct CallVotes {
+    /// The execution that produced the reply.
+    pub execution: ExecutionId,
+    /// Branches in the call tree that voted to commit. A commit must include them.
+    pub branches: Vec<BranchRef>,
+    /// Branches that voted read-only. A commit records only their number.
+    pub read_only: Vec<(CallId, ExecutionId)>,
+    /// Calls in the call tree that failed, did not complete or voted to abort.
+    pub failed: Vec<FailedCall>,
+    /// Shared branches in the call tree, each with the calls that ran on it.
+    pub shared: Vec<SharedBranchCalls>,
+    /// Prepared branches of discarded or failed calls, which a commit must not include. An abort is delivered
+    /// to them immediately; otherwise they learn the outcome by inquiry.
+    pub excluded: Vec<BranchRef>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum TransactionState {
+    /// Calls may be made. Dropping the transaction aborts it.
+    Open,
+    /// The commit request was passed to the transport, so only the log determines the outcome.
+    CommitSubmitted,
+    /// An abort was proposed and no commit request was ever submitted.
+    AbortProposed,
+    Recorded(Decision),
+}
+
+/// Error returned when a call cannot be added to a transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum CallRejection {
+    /// The transaction is already committing, aborting or decided, so a new call cannot be part of it.
+    Closed,
+    /// The transaction would exceed [`MAX_CALLS`] calls.
+    TooManyCalls,
+    /// The transaction began before its coordinator was known.
+    NoCoordinator,
+}
+
+impl fmt::Display for CallRejection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Closed => f.write_str("the transaction was already committed or aborted; begin a new one"),
+            Self::TooManyCalls => write!(f, "more than {MAX_CALLS} calls in one transaction"),
+            Self::NoCoordinator => {
+                f.write_str("the coordinator was not reached before the transaction began")
+            }
+        }
+    }
+}
+
+impl core::error::Error for CallRejection {}
+
+/// Error returned when a transaction cannot be committed. Nothing was sent to the coordinator.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum CommitRejection {
+    /// A call is still pending. Await it or discard it explicitly.
+    PendingCall { call: CallId },
+    /// A call failed or voted to abort. Abort the transaction or discard the call explicitly.
+    RollbackOnly(FailedCall),
+    /// The transaction has more branches than a commit record can hold.
+    TooManyBranches { count: usize },
+    /// A shared branch ran more calls than are counted here, because a call was discarded or its reply was
+    /// lost. The branch cannot roll back a single call.
+    CallCount {
+        /// The call that opened the branch.
+        call: CallId,
+        /// Number of calls counted here.
+        counted: u32,
+        /// Number of calls counted by the branch's process.
+        seen: u32,
+    },
+    /// No branch voted, so there is nothing to commit. This is never treated as success.
+    Empty,
+    /// Two replies report different executions or content for one call, which indicates a bug in a
+    /// participant.
+    Contradiction { call: CallId },
+    /// The transaction is already committing, aborting or decided.
+    Closed,
+}
+
+impl fmt::Display for CommitRejection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::PendingCall { call } => write!(f, "call {:016x} has not completed", call.0),
+            Self::RollbackOnly(failed) => write!(f, "call {:016x} failed: {}", failed.call.0, failed.cause),
+            Self::TooManyBranches { count } => {
+                write!(
+                    f,
+                    "the transaction has {count} branches; the maximum is {MAX_BRANCHES}"
+                )
+            }
+            Self::CallCount { call, counted, seen } => write!(
+                f,
+                "the shared branch of call {:016x} ran {seen} calls, but only {counted} are accounted \
+                 for",
+                call.0
+            ),
+            Self::Empty => f.write_str("no branch voted, so there is nothing to commit"),
+            Self::Contradiction { call } => {
+                write!(f, "received contradictory replies for call {:016x}", call.0)
+            }
+            Self::Closed => f.write_str("the transaction was already committed or aborted"),
+        }
+    }
+}
+
+impl core::error::Error for CommitRejection {}
+
+/// The reason that a vote set ignored an input.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum VoteIgnoreReason {
+    UnknownCall,
+    /// This execution's reply was already recorded.
+    DuplicateReply,
+    /// Another execution of the call was recorded, so this one is never committed.
+    OtherExecution,
+    /// The caller has already seen this call fail and may have acted on that.
+    AfterFailure,
+    Discarded,
+    /// The transaction is closed and its set of branches is fixed.
+    Closed,
+}
+
+impl fmt::Display for VoteIgnoreReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::UnknownCall => "this process made no such call in this transaction",
+            Self::DuplicateReply => "this reply was already recorded",
+            Self::OtherExecution => "another execution of the call was already recorded",
+            Self::AfterFailure => "the call has already failed",
+            Self::Discarded => "the call was discarded",
+            Self::Closed => "the transaction was already committed or aborted",
+        })
+    }
+}
+
+impl core::error::Error for VoteIgnoreReason {}

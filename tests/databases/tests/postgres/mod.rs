@@ -1,0 +1,100 @@
+//! Tests of the PostgreSQL prepared-transaction behavior that Synod relies on. `conformance.rs` covers the
+//! contract common to all resource managers.
+
+mod outages;
+mod outcomes;
+mod participant;
+mod pooler;
+mod servers;
+mod work;
+
+use std::sync::LazyLock;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use sqlx::{AssertSqlSafe, Connection as _, PgConnection};
+use synod::BranchId;
+use synod::resource::{BranchContext, PrepareResult, ResourceError, ResourceManager as _};
+use synod::stores::postgres::{PostgresOptions, PostgresResource, PostgresTransaction};
+use synod_conformance::PrivateServer;
+
+use crate::{CLUSTER_ID, COUNT, branch};
+
+const SELL: &str = "UPDATE items SET count = count - 1 WHERE name = 'bolt'";
+
+/// Server shared by the tests that neither reconfigure nor restart it.
+static SERVER: LazyLock<PrivateServer> = LazyLock::new(|| PrivateServer::postgres().unwrap());
+
+async fn connect(url: &str) -> PgConnection {
+    PgConnection::connect(url).await.unwrap()
+}
+
+async fn run(connection: &mut PgConnection, sql: &str) -> Result<(), sqlx::Error> {
+    let sql = sqlx::raw_sql(AssertSqlSafe(sql.to_owned()));
+    sql.execute(connection).await.map(drop)
+}
+
+async fn text(connection: &mut PgConnection, query: &str) -> String {
+    let query = sqlx::query_scalar(AssertSqlSafe(format!("SELECT ({query})::text")));
+    let text: Option<String> = query.fetch_one(connection).await.unwrap();
+    text.unwrap_or_default()
+}
+
+/// A database with one item, `bolt`, and a stock of 3.
+struct PostgresShop {
+    url: String,
+    store: PostgresResource,
+    /// A connection that belongs to no branch.
+    admin: PgConnection,
+}
+
+impl PostgresShop {
+    async fn new(server: &PrivateServer) -> Self {
+        let name = format!("shop_{}", COUNT.fetch_add(1, Ordering::Relaxed));
+        let url = server.create_database(&name).unwrap();
+        let mut admin = connect(&url).await;
+        let items =
+            "CREATE TABLE items (name TEXT PRIMARY KEY, count BIGINT); INSERT INTO items VALUES ('bolt', 3)";
+        run(&mut admin, items).await.unwrap();
+        let store = open(&url).await.unwrap();
+        Self { url, store, admin }
+    }
+
+    async fn begin(&self) -> (BranchContext, PostgresTransaction) {
+        let context = branch(Duration::from_secs(60));
+        let tx = self.store.begin(&context).await.unwrap();
+        (context, tx)
+    }
+
+    /// Runs statements in a branch and tries to prepare it.
+    async fn branch(&self, sql: &str) -> (BranchId, Result<PrepareResult, ResourceError>) {
+        let (context, mut tx) = self.begin().await;
+        run(&mut tx, sql).await.unwrap();
+        (context.branch, self.store.prepare(&context, tx).await)
+    }
+
+    /// Runs statements in a branch and leaves it prepared (in doubt).
+    async fn prepared(&self, sql: &str) -> (BranchId, u64) {
+        match self.branch(sql).await {
+            (branch, Ok(PrepareResult::Durable { proof })) => (branch, proof),
+            (_, vote) => panic!("{sql}: {vote:?}"),
+        }
+    }
+
+    async fn count_of(&mut self, item: &str) -> String {
+        text(
+            &mut self.admin,
+            &format!("SELECT count FROM items WHERE name = '{item}'"),
+        )
+        .await
+    }
+}
+
+async fn open(url: &str) -> Result<PostgresResource, ResourceError> {
+    let store = PostgresOptions::default()
+        .lock_timeout(Duration::from_secs(1))
+        .open(url)
+        .await?;
+    store.identity(Some(CLUSTER_ID)).await?;
+    Ok(store)
+}

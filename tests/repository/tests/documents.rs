@@ -1,0 +1,84 @@
+//! Checks that the tests and source paths that the documents name exist.
+
+use crate::support::{assert_no_errors, files, read, root, section, table_rows, test_names};
+
+/// Inline code that starts with one of these is a path from the root of the repository.
+const PATH_PREFIXES: [&str; 6] = [
+    "coordinator/",
+    "examples/",
+    "findings/",
+    "participant/",
+    "proto/",
+    "tests/",
+];
+
+#[test]
+fn every_guarantee_has_conditions_and_tests_that_run() {
+    let readme = read("tests/README.md");
+    let rows = table_rows(section(&readme, "Guarantees"));
+    assert!(rows.len() >= 15, "parsed only {} guarantees", rows.len());
+    assert_no_errors(&check_rows(&rows));
+}
+
+#[test]
+fn every_server_behavior_that_the_library_relies_on_has_tests_that_run() {
+    let stores = read("tests/STORES.md");
+    let rows = table_rows(&stores);
+    assert!(rows.len() > 25, "parsed only {} server behaviors", rows.len());
+    assert_no_errors(&check_rows(&rows));
+}
+
+#[test]
+fn source_paths_in_the_coordinator_docs_exist() {
+    let mut errors = Vec::new();
+    let mut path_count = 0;
+    for document in files(&root().join("coordinator/docs"), "md") {
+        for path in source_paths(&read(&document)) {
+            path_count += 1;
+            if !root().join(path).exists() {
+                errors.push(format!("{}: `{path}` does not exist", document.display()));
+            }
+        }
+    }
+    assert_no_errors(&errors);
+    assert!(path_count > 25, "parsed only {path_count} paths");
+}
+
+/// Checks that each row has three cells, none of them empty, and that the last one links to tests that run.
+/// Link targets are relative to `tests/`.
+fn check_rows(rows: &[Vec<&str>]) -> Vec<String> {
+    let mut errors = Vec::new();
+    for row in rows {
+        let [subject, details, tests] = row[..] else {
+            errors.push(format!("expected three cells: {row:?}"));
+            continue;
+        };
+        if subject.is_empty() || details.is_empty() {
+            errors.push(format!("empty cell; write `–` if nothing applies: {row:?}"));
+        }
+        if links(tests).next().is_none() {
+            errors.push(format!("no test: {subject}"));
+        }
+        for (name, path) in links(tests) {
+            if !test_names(&read(format!("tests/{path}"))).contains(&name.trim_matches('`')) {
+                errors.push(format!("{path} has no test {name} that runs: {subject}"));
+            }
+        }
+    }
+    errors
+}
+
+/// Returns the text and target of each Markdown link.
+fn links(text: &str) -> impl Iterator<Item = (&str, &str)> {
+    text.split('[')
+        .skip(1)
+        .filter_map(|link| link.split_once(')')?.0.split_once("]("))
+}
+
+/// Returns the inline code spans that are paths in the repository.
+fn source_paths(text: &str) -> impl Iterator<Item = &str> {
+    let spans = text.split('`').skip(1).step_by(2);
+    spans.filter(|span| {
+        PATH_PREFIXES.iter().any(|prefix| span.starts_with(prefix)) && !span.contains(char::is_whitespace)
+    })
+}

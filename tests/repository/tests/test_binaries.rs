@@ -1,0 +1,50 @@
+//! Test files are modules of a few test binaries. Cargo does not discover them, so a file that no binary
+//! declares never runs.
+
+use std::fs;
+use std::path::Path;
+
+#[test]
+fn every_test_file_belongs_to_a_test_binary() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let mut forgotten = Vec::new();
+    let mut found = 0;
+    for package in [
+        "coordinator",
+        "coordinator/cli",
+        "examples",
+        "participant",
+        "proto",
+        "tests/databases",
+        "tests/processes",
+        "tests/repository",
+        "tests/simulator",
+    ] {
+        let manifest = fs::read_to_string(root.join(package).join("Cargo.toml")).expect("a package");
+        let binaries: Vec<&str> = manifest
+            .lines()
+            .filter_map(|line| line.strip_prefix("path = \"tests/")?.strip_suffix('"'))
+            .collect();
+        assert!(!binaries.is_empty(), "{package} declares no test binaries");
+        let directory = root.join(package).join("tests");
+        let texts = binaries.iter().map(|binary| {
+            fs::read_to_string(directory.join(binary)).unwrap_or_else(|error| panic!("{binary}: {error}"))
+        });
+        let texts = texts.collect::<String>();
+        for entry in fs::read_dir(&directory).expect("a directory") {
+            let name = entry.expect("the directory entry is readable").file_name();
+            let name = name.to_str().expect("the file name is valid UTF-8").to_owned();
+            let is_binary = binaries
+                .iter()
+                .any(|binary| *binary == name || binary.starts_with(&format!("{name}/")));
+            let module = format!("mod {};", name.trim_end_matches(".rs"));
+            found += 1;
+            let is_data = name == "fixtures";
+            if !is_data && !is_binary && !texts.lines().any(|line| line == module) {
+                forgotten.push(format!("{package}/tests/{name}"));
+            }
+        }
+    }
+    assert!(forgotten.is_empty(), "no test binary declares {forgotten:?}");
+    assert!(found > 60, "{found} files");
+}

@@ -1,0 +1,103 @@
+//! Notifies replicas when peer connections are established and lost. A peer's new process is accepted only
+//! after the connection to its previous process has been detected as broken (L10).
+
+use super::{SimEvent, World};
+use crate::schedule::Micros;
+use synod_coordinator_core::replica::{Replica, ReplicaInput};
+use synod_proto::ids::{ProcessNonce, ReplicaId};
+use synod_proto::version::ProtocolVersion;
+
+/// Maximum time until peers notice that a terminating process has closed its connections.
+const MAX_CLOSED_US: Micros = 20_000;
+
+/// Range of the idle timeout of a connection, which is the only way to detect a vanished machine or a cut.
+const IDLE_TIMEOUT_US: (Micros, Micros) = (3_000_000, 4_000_000);
+
+/// One in this many terminating processes does not close its connections.
+const SILENT_EVERY: u64 = 8;
+
+impl World {
+    /// Notifies both replicas of the connection after `delay`.
+    pub(super) fn connect(&mut self, one: ReplicaId, other: ReplicaId, delay: Micros) {
+        for (replica, peer) in [(one, other), (other, one)] {
+            self.schedule.after(delay, SimEvent::Connected { replica, peer });
+        }
+    }
+
+    pub(super) fn on_connected(&mut self, replica: ReplicaId, peer: ReplicaId) {
+        let is_up = self.hosts[&replica].process.is_some();
+        if let Some(process) = self.process_of(peer)
+            && is_up
+            && self.is_linked(replica, peer)
+        {
+            let version = self.version_between(replica, peer);
+            self.enqueue_input(
+                replica,
+                ReplicaInput::PeerConnected {
+                    peer,
+                    process,
+                    version,
+                },
+            );
+        }
+    }
+
+    pub(super) fn on_disconnected(&mut self, replica: ReplicaId, peer: ReplicaId, process: ProcessNonce) {
+        // The cut was healed before the connection timed out.
+        if self.process_of(peer) == Some(process) && self.is_linked(replica, peer) {
+            return;
+        }
+        self.enqueue_input(replica, ReplicaInput::PeerDisconnected { peer, process });
+    }
+
+    /// Schedules the disconnect notifications for a replica whose process is about to terminate.
+    pub(super) fn break_connections(&mut self, id: ReplicaId) {
+        let Some(process) = self.process_of(id) else {
+            return;
+        };
+        let is_scripted = self.setup.max_input_delay_us == 0;
+        for peer in self.replicas().into_iter().filter(|peer| *peer != id) {
+            let is_silent = !self.is_linked(id, peer) || self.links_random.between(1, SILENT_EVERY) == 1;
+            let delay = match is_silent && !is_scripted {
+                true => self.links_random.between(IDLE_TIMEOUT_US.0, IDLE_TIMEOUT_US.1),
+                false => self.links_random.between(0, MAX_CLOSED_US),
+            };
+            let event = SimEvent::Disconnected {
+                replica: peer,
+                peer: id,
+                process,
+            };
+            self.schedule.after(if is_scripted { 0 } else { delay }, event);
+        }
+    }
+
+    /// Schedules connection timeouts for two replicas whose link is cut in at least one direction. They take
+    /// effect if the cut lasts.
+    pub(super) fn time_out_connections(&mut self, one: ReplicaId, other: ReplicaId) {
+        for (replica, peer) in [(one, other), (other, one)] {
+            if let Some(process) = self.process_of(peer) {
+                let delay = self.links_random.between(IDLE_TIMEOUT_US.0, IDLE_TIMEOUT_US.1);
+                let event = SimEvent::Disconnected {
+                    replica,
+                    peer,
+                    process,
+                };
+                self.schedule.after(delay, event);
+            }
+        }
+    }
+
+    /// Returns the protocol version that two replicas use: the newest that both binaries support.
+    pub(super) fn version_between(&self, one: ReplicaId, other: ReplicaId) -> ProtocolVersion {
+        let newest = |id| self.hosts[&id].config.newest_version;
+        newest(one).min(newest(other))
+    }
+
+    fn is_linked(&self, one: ReplicaId, other: ReplicaId) -> bool {
+        self.network.is_open(one, other) && self.network.is_open(other, one)
+    }
+
+    fn process_of(&self, id: ReplicaId) -> Option<ProcessNonce> {
+        self.hosts[&id].replica().map(Replica::process)
+    }
+}
