@@ -1,6 +1,8 @@
-//! Checks the layering of `participant/src` and `coordinator/src`: imports point down, and no import cycle crosses a folder.
+//! Checks the layering of `participant/src` and `coordinator/src`: imports point down, and no import cycle
+//! crosses a folder.
 //!
-//! The check reads paths from the source text. It ignores comments and test code, and assumes that the code is formatted.
+//! The check reads paths from the source text. It ignores comments and test code, and assumes that the code
+//! is formatted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
