@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use synod::{Committed, ConnectError, Participant, RetryError, RetryOptions};
+use synod::{Committed, ConnectError, Participant, RetryOptions};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -48,10 +48,7 @@ pub(crate) enum WorkloadError {
     #[error("cannot load the initial stock: {0}")]
     Fill(#[from] Status),
     #[error("order {order}: {source}")]
-    Order {
-        order: String,
-        source: Box<dyn std::error::Error + Send + Sync>,
-    },
+    Order { order: String, source: Status },
 }
 
 /// The initiator, with connections to the coordinator and both participants.
@@ -161,12 +158,16 @@ impl OrderInitiator {
                     quantity: order.quantity,
                 })
                 .await?;
-            Ok(())
+            Ok::<_, Status>(())
         });
         let committed = match result.await {
             Ok(((), committed)) => Some(committed),
-            Err(RetryError::Work { source, .. }) if is_out_of_stock(source.as_ref()) => None,
-            Err(error) => return Err(failed(order, error.into())),
+            // The item is out of stock.
+            Err(status) if status.code() == Code::OutOfRange => None,
+            Err(source) => {
+                let order = order.id.clone();
+                return Err(WorkloadError::Order { order, source });
+            }
         };
         let recorded_at = Instant::now();
         let gtid = committed.as_ref().map(Committed::gtid);
@@ -251,19 +252,6 @@ fn missing(consumer: &ConsumerStatus) -> Option<String> {
     };
     (*undelivered_count > 0)
         .then(|| format!("{consumer} has not acknowledged {undelivered_count} message(s){detail}"))
-}
-
-fn is_out_of_stock(error: &(dyn std::error::Error + 'static)) -> bool {
-    error
-        .downcast_ref::<Status>()
-        .is_some_and(|status| status.code() == Code::OutOfRange)
-}
-
-fn failed(order: &Order, source: Box<dyn std::error::Error + Send + Sync>) -> WorkloadError {
-    WorkloadError::Order {
-        order: order.id.clone(),
-        source,
-    }
 }
 
 impl WorkloadResults {

@@ -19,12 +19,13 @@ async fn main() -> Result<(), BoxError> {
     let orders = participant.attach(RedbResource::open("orders.redb")?).await?;
 
     let buying = synod::retry(&participant, RetryOptions::default(), async |txn| {
-        txn.branch(&orders, async |mut tx| Ok(tx.put("orders", "order-1", "2 bolts").await?)).await?;
-        let paying = txn.branch(&wallets, async |mut tx| {
-            let cents = tx.get_u64_for_update("wallets", "ada").await?.unwrap_or(1000);
-            Ok(tx.put_u64("wallets", "ada", cents.checked_sub(450).ok_or("insufficient funds")?).await?)
-        });
-        Ok(paying.await?)
+        let (mut order, mut wallet) = (txn.begin(&orders).await?, txn.begin(&wallets).await?);
+        order.put("orders", "order-1", "2 bolts").await?;
+        let cents = wallet.get_u64_for_update("wallets", "ada").await?.unwrap_or(1000);
+        wallet.put_u64("wallets", "ada", cents.checked_sub(450).ok_or("insufficient funds")?).await?;
+        order.end(); // Dropping a local transaction without `end` is a vote to abort.
+        wallet.end();
+        Ok::<_, BoxError>(())
     });
     let (_, committed) = buying.await?; // Atomic across both databases.
     println!("committed order-1 and its payment in transaction {}", committed.gtid());

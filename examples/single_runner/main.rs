@@ -23,8 +23,8 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Parser, Subcommand};
 use serde::{Deserialize, Serialize};
-use synod::stores::redb::{RedbResource, RedbTransaction};
-use synod::{BoxError, Participant, Resource};
+use synod::stores::redb::RedbResource;
+use synod::{BoxError, IncomingCall, Participant, Resource};
 use synod_examples::cluster::Cluster;
 use synod_examples::process::Process;
 use synod_examples::replica;
@@ -159,19 +159,17 @@ struct JournalService {
 #[tonic::async_trait]
 impl Journal for JournalService {
     async fn append(&self, request: Request<AppendRequest>) -> Result<Response<AppendResponse>, Status> {
-        self.database
-            .branch(request, async |mut tx, request| append(&mut tx, request).await)
-            .await
+        let txn = IncomingCall::of(&request)?;
+        let AppendRequest { worker, token } = request.into_inner();
+        let bytes = serde_json::to_vec(&JournalLine { worker, token })
+            .map_err(|error| Status::internal(error.to_string()))?;
+        let mut tx = txn.begin(&self.database).await?;
+        let line = tx.get_u64_for_update(LINE_COUNT, "").await?.unwrap_or(0) + 1;
+        tx.put(LINES, line.to_be_bytes(), bytes).await?;
+        tx.put_u64(LINE_COUNT, "", line).await?;
+        tx.end();
+        Ok(Response::new(AppendResponse { line }))
     }
-}
-
-async fn append(tx: &mut RedbTransaction, request: AppendRequest) -> Result<AppendResponse, BoxError> {
-    let line = tx.get_u64_for_update(LINE_COUNT, "").await?.unwrap_or(0) + 1;
-    let AppendRequest { worker, token } = request;
-    let bytes = serde_json::to_vec(&JournalLine { worker, token })?;
-    tx.put(LINES, line.to_be_bytes(), bytes).await?;
-    tx.put_u64(LINE_COUNT, "", line).await?;
-    Ok(AppendResponse { line })
 }
 
 async fn run_takeovers(data: &Path, log_dir: &Path) -> Result<SingleRunnerSummary, BoxError> {
@@ -189,7 +187,7 @@ async fn run_takeovers(data: &Path, log_dir: &Path) -> Result<SingleRunnerSummar
         database: database.clone(),
     };
     let server = Server::builder()
-        .layer(participant.layer())
+        .layer(participant.grpc_layer())
         .add_service(JournalServer::new(service))
         .serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true)));
     let server = tokio::spawn(server);

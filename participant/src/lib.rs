@@ -1,5 +1,5 @@
-// The README's examples need a `build.rs`, so they cannot be doctests. `tests/documentation.rs` compares them
-// with `examples/`.
+// The README's code cannot run as doctests. `tests/documentation.rs` and the repository's
+// `tests/databases/tests/tutorial.rs` check it instead.
 #![cfg_attr(not(doctest), doc = include_str!("../README.md"))]
 //!
 //! # Further reading
@@ -8,46 +8,50 @@
 //! guarantees and how to handle its errors. In the repository, `coordinator/README.md` describes how to run
 //! the coordinator, and `tests/README.md` lists Synod's assumptions and the test of each guarantee.
 //!
-//! # Transactional calls
-//! *On the server*, the closure passed to [`Resource::branch`] runs in a local database transaction. If it
-//! returns `Ok`, the local transaction is prepared: it is durable and guaranteed to be able to commit. Its
-//! rows stay locked until the outcome is known, even across a restart. It is rolled back if the closure
-//! returns `Err` or panics, the caller disconnects, or the deadline expires. A call without a transaction
-//! context is rejected and has no effect.
+//! # Cargo features
+//! | feature | enables |
+//! |---|---|
+//! | `axum` | the module `axum`: a layer and an extractor for HTTP servers |
+//! | `reqwest` | `TransactionHandle::send`, for HTTP clients |
+//! | `grpc` | the module `grpc`, for tonic clients and servers, and the gRPC services of the outbox and inbox |
+//! | `postgres`, `mysql` | `stores::postgres` and `stores::mariadb` |
+//! | `anyhow` | [`Retryable`] for `anyhow::Error` |
+//! | `testing` | the module `testing`: an in-process coordinator |
 //!
-//! *On the client*, a call that fails or gets no response prevents the transaction from committing, so a
-//! service vetoes a transaction by returning an error. Dropping the [`Transaction`] without committing aborts
-//! it. Calls made on the plain channel are not part of the transaction.
+//! None is enabled by default. To support another HTTP framework, use [`call`].
 //!
-//! A service makes nested calls in the same transaction with [`BranchTransaction::client`]. A method that
-//! uses several databases, or none, uses [`IncomingCall`].
+//! # Branches and calls
+//! The initiator holds a [`Transaction`], and a handler holds an [`IncomingCall`]. Both dereference to
+//! [`TransactionHandle`], which begins branches and makes calls, so calls can be nested.
+//!
+//! [`begin`](TransactionHandle::begin) returns a guard for the branch's local transaction. Call
+//! [`end`](BranchTransaction::end) when the work has succeeded; dropping the guard is a vote to abort. Another
+//! `begin` on the same database continues the branch. A handler's branches are prepared when it returns
+//! successfully, and the initiator's in [`commit`](Transaction::commit). A prepared branch is durable and
+//! guaranteed to be able to commit. Its rows stay locked until the outcome is known, even across a restart.
+//!
+//! A handler's branches are rolled back if it fails or panics, the caller disconnects, or the deadline expires.
+//! A call that fails or gets no response prevents the commit unless its caller
+//! [discards](TransactionHandle::discard) it, so a service vetoes a transaction by returning an error. Dropping
+//! the [`Transaction`] without committing aborts it.
 //!
 //! # Error handling
+//! [`retry`] runs the whole transaction again after an error that is [`Retryable`], and resolves a commit that
+//! is in doubt. Without it, handle the errors as follows:
+//!
 //! | error | meaning | action |
 //! |---|---|---|
-//! | [`CommitError::Aborted`] | the transaction is aborted and has no effect | retry in a new transaction if [`is_retryable`](CommitError::is_retryable) |
-//! | [`CommitError::RollbackOnly`], or a failed call or branch | the transaction has no effect | as above, or [discard](Transaction::discard) the call before committing |
-//! | [`CommitError::Unavailable`], [`CommitError::Overloaded`] | the commit request was not accepted; the transaction has no effect | back off, then retry in a new transaction |
-//! | [`CommitError::InDoubt`] | the response was lost; the transaction may have committed | call [`InDoubt::resolve`] before running the work again |
-//! | [`CommitError::Unknown`] | the transaction may have committed, and this process can no longer find out | inspect the databases |
-//! | [`CommitError::Invalid`], [`CommitError::Mismatch`] | a bug or a wrong clock | fix the cause |
+//! | [`Error::CallFailed`], [`Error::Resource`] | a call or branch failed, so the transaction cannot commit | abort, and retry in a new transaction if the error is retryable; or [continue without it](recipes#optional-calls) |
+//! | [`Error::RollbackOnly`], [`Error::Aborted`] | the commit failed; the transaction has no effect | retry in a new transaction if the error is retryable |
+//! | [`Error::Unavailable`], [`Error::Overloaded`] | the request was not accepted; the transaction has no effect | back off, then retry in a new transaction |
+//! | [`Error::DeadlineExceeded`] | the work took too long; the transaction has no effect | set a [later deadline](recipes#long-transactions) |
+//! | [`Error::InDoubt`] | the response was lost; the transaction may have committed | call [`InDoubt::resolve`] before running the work again |
+//! | [`Error::Unknown`] | the transaction may have committed, and this process can no longer find out | inspect the databases |
+//! | [`Error::Invalid`], [`Error::Mismatch`] | a bug or a wrong clock | fix the cause |
 //! | [`DeliveryError::Pending`] | committed, but a service is unavailable | continue; the remaining branches will commit |
-//! | [`BranchError`] | the branch was rolled back; the closure's error is in the source chain | inspect the [`BranchFailure`] |
-//! | [`resource::ResourceError`] | the database returned an error | follow its [`retry_advice`](resource::ResourceError::retry_advice) |
 //! | [`ConnectError`], [`AttachError`] | the process cannot participate | see the error message |
 //!
-//! [`retry`] reruns the whole transaction after a retryable error. Over gRPC, failures are reported with
-//! these status codes:
-//!
-//! - `ABORTED`, `UNAVAILABLE`: a new transaction may succeed.
-//! - `FAILED_PRECONDITION`: a new transaction would also fail. Either a service returned an error that is not
-//!   a gRPC status, or the application or its deployment is faulty.
-//! - `DEADLINE_EXCEEDED`: the transaction's deadline expired.
-//! - `INTERNAL`: a bug, such as a panic.
-//! - `CANCELLED`: the caller disconnected.
-//! - `INVALID_ARGUMENT`: the caller runs a different version of the library.
-//!
-//! Any other code comes from the service itself or from gRPC.
+//! The modules `axum` and `grpc` list the status codes with which these errors are reported to callers.
 //!
 //! # Logging
 //! The library logs through the `tracing` crate, so the application must install a subscriber. With
@@ -94,11 +98,12 @@
 //! - There is no isolation across databases: a reader of two databases may briefly see one change without the
 //!   other. [`Committed::delivered`] waits until all changes are visible. Data that a business invariant
 //!   depends on must be [read for update](stores::redb).
-//! - Two branches of one transaction cannot lock the same rows; the second call is rejected. Use a [shared
-//!   branch](recipes#several-calls-on-one-shared-branch).
-//! - Streaming calls cannot be transactional: a client-streaming method does not compile, and a streamed
-//!   response is terminated.
-//! - Only protobuf messages are supported, and a transaction has at most 64 branches.
+//! - Separate calls have separate branches, which cannot lock the same rows. Use a [shared
+//!   branch](recipes#shared-branches).
+//! - A branch occupies a database connection until it is prepared, even after [`end`](BranchTransaction::end)
+//!   and while its handler or initiator calls other services. See
+//!   [Connection limits](recipes#connection-limits).
+//! - Streaming calls cannot be transactional, and a transaction has at most 64 branches.
 //! - Messages can only be delivered to an [`inbox`]; there is no broker integration.
 //!
 //! # Terminology
@@ -118,7 +123,7 @@
 
 // The modules form layers, listed here from the lowest to the highest. A module imports only from lower layers, which
 // `tests/layers.rs` checks. A method that needs a higher layer than its type is in an `impl` block in that layer:
-// `Participant::begin` is in `transaction`, and `Participant::layer` is in `grpc`.
+// `Participant::begin` is in `transaction`, and `Participant::grpc_layer` is in `grpc`.
 
 // Helpers and errors.
 mod admin;
@@ -139,24 +144,33 @@ pub mod locks;
 // Global transactions and their branches.
 mod transaction;
 
+// Propagation of transactions across calls, independent of the transport.
+pub mod call;
+
 // Messaging. The inbox uses the outbox's key encoding.
 pub mod inbox;
 pub mod outbox;
 
-// Propagation of transactions over gRPC.
-mod grpc;
+// Transport adapters.
+#[cfg(feature = "axum")]
+pub mod axum;
+#[cfg(feature = "grpc")]
+pub mod grpc;
+#[cfg(feature = "reqwest")]
+pub mod reqwest;
 
 // The built-in resource managers.
 pub mod stores;
 
+// An in-process coordinator.
+#[cfg(feature = "testing")]
+pub mod testing;
+
 // Documentation only. `doctest/` holds the files that documentation examples include.
 pub mod recipes;
 
-pub use error::{
-    AbortError, AttachError, BoxError, BranchError, BranchFailure, ConnectError, DeliveryError, OutcomeError,
-    UnknownCall,
-};
-pub use grpc::{BoundChannel, IncomingCall, TransactionLayer, call_id};
+pub use call::IncomingCall;
+pub use error::{AbortError, AttachError, BoxError, ConnectError, DeliveryError, OutcomeError};
 pub use session::{Participant, ParticipantBuilder};
 pub use synod_proto::database::{Database, DatabaseName};
 pub use synod_proto::ids::{
@@ -164,6 +178,6 @@ pub use synod_proto::ids::{
 };
 pub use synod_proto::session::{AbortCause, AbortKind, BranchStatus, DeliveryStatus, TransactionStatus};
 pub use transaction::{
-    BranchTransaction, CommitError, Committed, InDoubt, Resource, RetryError, RetryOptions, Transaction,
-    TransactionOptions, retry,
+    BranchTransaction, Committed, Error, InDoubt, Resource, RetryOptions, Retryable, Transaction,
+    TransactionHandle, TransactionOptions, retry,
 };

@@ -1,30 +1,25 @@
-//! Recipes: how to do what comes up when services take part in global transactions. Every piece of code here
-//! is compiled
-//! with the library's tests.
+//! How-to guides for services that take part in global transactions or exchange messages.
 //!
-//! | to | see |
+//! | task | guide |
 //! |---|---|
-//! | start a service in the right order, and end it | [A service from start to end](#a-service-from-start-to-end) |
-//! | run a transaction again after a conflict or an outage | [Retry](#retry) |
-//! | take a request of a client that may send it twice | [A request that may come twice](#a-request-that-may-come-twice) |
-//! | go on without a call that failed | [A call that may fail](#a-call-that-may-fail) |
-//! | call one service several times in a transaction | [Several calls on one shared branch](#several-calls-on-one-shared-branch) |
-//! | do what takes longer than half a minute | [Long transactions](#long-transactions) |
-//! | consume messages, each once | [Idempotent consumers](#idempotent-consumers) |
-//! | begin a transaction when a message comes | [A message that begins a transaction](#a-message-that-begins-a-transaction) |
-//! | settle a message that its consumer fails again and again | [Dead letters](#dead-letters) |
-//! | have one process do a job, or elect one | [`locks`](crate::locks) |
-//! | see that something is stuck | [What to watch](#what-to-watch) |
+//! | start and stop a service | [Startup and shutdown](#startup-and-shutdown) |
+//! | handle a request that a client may repeat | [Idempotent requests](#idempotent-requests) |
+//! | continue after a failed call | [Optional calls](#optional-calls) |
+//! | call one service several times in a transaction | [Shared branches](#shared-branches) |
+//! | avoid running out of database connections | [Connection limits](#connection-limits) |
+//! | run work that takes longer than 30 s | [Long transactions](#long-transactions) |
+//! | apply each message exactly once | [Idempotent consumers](#idempotent-consumers) |
+//! | run a global transaction for a message | [Transactions in message handlers](#transactions-in-message-handlers) |
+//! | handle a message that fails repeatedly | [Dead letters](#dead-letters) |
+//! | run a job in only one process | [`locks`](crate::locks) |
+//! | detect stuck transactions and messages | [Monitoring](#monitoring) |
 //! | test a service | [Testing](#testing) |
 //!
-//! # A service from start to end
-//! Start the parts in this order: store, participant, attachment, outbox, relay, inbox, server. End them in
-//! the
-//! opposite order. Close the inbox as soon as the server is told to end: the server waits for its streams,
-//! and a
-//! relay's stream ends only with the relay or the inbox. Attaching a store takes up the branches that an
-//! earlier
-//! process left in doubt, and opening the outbox takes up its unconfirmed messages.
+//! # Startup and shutdown
+//! Open the store, connect the participant, attach the store, and then start the outbox, the relay, the inbox and
+//! the server. Attaching recovers the in-doubt branches of earlier processes, and opening the outbox recovers
+//! their unacknowledged messages. Shut down in reverse order, but close the inbox as soon as the server begins
+//! to shut down: the server waits for its streams, and a relay keeps its stream open.
 //! ```no_run
 //! use std::time::Duration;
 //! use synod::inbox::Inbox;
@@ -34,7 +29,7 @@
 //!
 //! # async fn run() -> Result<(), BoxError> {
 //! let store = RedbResource::open("orders.redb")?;
-//! // The coordinator may start later: until then transactions are rejected, and everything else is served.
+//! // Until the coordinator is reachable, transactions are rejected and everything else works.
 //! let participant = Participant::builder()
 //!     .coordinators(["http://10.0.0.1:7401", "http://10.0.0.2:7401", "http://10.0.0.3:7401"])
 //!     .connect_lazy()?;
@@ -50,13 +45,13 @@
 //!     .build()?;
 //!
 //! tonic::transport::Server::builder()
-//!     // A sender of messages whose machine is gone counts as connected until this has noticed it.
+//!     // Detects a sender whose machine has failed, which would otherwise count as connected.
 //!     .http2_keepalive_interval(Some(Duration::from_secs(5)))
 //!     .http2_keepalive_timeout(Some(Duration::from_secs(3)))
-//!     .layer(participant.layer())
+//!     .layer(participant.grpc_layer())
 //!     .add_service(inbox.server())
-//!     .add_service(outbox.admin_server()) // for `synod outbox`; asks for no credentials
-//!     .add_service(inbox.admin_server()) // for `synod inbox`; neither does this
+//!     .add_service(outbox.admin_server()) // for `synod outbox`; unauthenticated
+//!     .add_service(inbox.admin_server()) // for `synod inbox`; unauthenticated
 //!     // .add_service(OrdersServer::new(OrdersService { orders, outbox }))
 //!     .serve_with_shutdown("0.0.0.0:9001".parse()?, async {
 //!         let _ = tokio::signal::ctrl_c().await;
@@ -69,170 +64,105 @@
 //! # Ok(())
 //! # }
 //! ```
-//! A process may also just die: the branches that it had prepared wait in its file, and any process that opens the file
-//! finishes them. Until then their rows stay locked, so a database that is given up for good needs [an operator's
-//! hand](#what-to-watch).
+//! A crash is safe too, but prepared branches keep their rows locked until a process attaches the database
+//! again. A database that never returns needs [an operator](#monitoring). A dropped transaction is aborted in the
+//! background, so call [`shutdown`](crate::Participant::shutdown) on error paths as well; otherwise rows in other
+//! services may stay locked until the deadline.
 //!
-//! # Retry
-//! [`retry`](crate::retry) runs the work in a new transaction after a lock conflict or an outage, and never after a rejection of
-//! the business. It returns what the closure returned, with the commit.
-//! ```no_run
-//! # mod shop { include!("doctest/shop.rs"); }
-//! # use shop::{ReserveRequest, inventory_client::InventoryClient};
-//! use synod::stores::redb::RedbResource;
-//! use synod::{BoxError, Committed, Participant, Resource, RetryOptions};
-//! use tonic::transport::Channel;
-//!
-//! /// Returns how many bolts are left.
-//! async fn place(
-//!     participant: &Participant,
-//!     orders: &Resource<RedbResource>,
-//!     inventory: &Channel,
-//!     order: &str,
-//! ) -> Result<(u64, Committed), BoxError> {
-//!     let placed = synod::retry(participant, RetryOptions::default(), async |txn| {
-//!         let request = ReserveRequest { sku: "bolt".to_owned(), quantity: 2 };
-//!         let reserved = txn.client(inventory, InventoryClient::new).reserve(request).await?.into_inner();
-//!         let order = order.to_owned();
-//!         txn.branch(orders, async move |mut tx| Ok(tx.put("orders", order, "2 bolts").await?)).await?;
-//!         Ok(reserved.left)
-//!     });
-//!     Ok(placed.await?)
-//! }
+//! # Idempotent requests
+//! A client that gets no response cannot know whether its transaction committed, and repeats the request. Have
+//! the client choose an id, and insert a row with that key first. Only one transaction can commit the insert.
 //! ```
-//! Everything in the closure may run several times, so effects outside the databases (a mail, a payment) belong behind the
-//! commit, best as the effect of a [message](#idempotent-consumers).
-//!
-//! If the answer to a commit is lost, `retry` asks the log for it before it does anything else. Where no quorum of the coordinator can be
-//! reached for half a minute, the error is [in doubt](crate::CommitError::InDoubt): committed or aborted, and the work must not run again
-//! before [`resolve`](crate::InDoubt::resolve) has said which.
-//!
-//! If this process dies, the transaction still takes effect as a whole or not at all: either the log has the commit, or
-//! the deadline aborts it. The client cannot know which, and repeats its request:
-//!
-//! # A request that may come twice
-//! Let the client name its request (an order id), and let the row of that name decide: two transactions never both insert.
-//! ```
-//! # mod coordinator { include!("doctest/coordinator.rs"); }
 //! use synod::stores::redb::{InsertResult, RedbResource};
-//! use synod::{BoxError, Participant, Resource};
+//! use synod::{BoxError, Participant, Resource, RetryOptions};
 //!
-//! /// Answers whether it was placed now, or before.
-//! async fn place_once(
-//!     participant: &Participant,
-//!     orders: &Resource<RedbResource>,
-//!     order: String,
-//! ) -> Result<InsertResult, BoxError> {
-//!     let txn = participant.begin();
-//!     // Waits for an earlier attempt that has not taken effect yet, since that one holds the row's lock.
-//!     let placed = txn.branch(orders, async move |mut tx| Ok(tx.insert("orders", order, "2 bolts").await?)).await?;
-//!     if placed == InsertResult::AlreadyExists {
-//!         txn.abort("it was placed before").await?;
-//!         return Ok(placed);
-//!     }
-//!     // … the calls to other services …
-//!     txn.commit().await?;
-//!     Ok(placed)
+//! async fn place_once(participant: &Participant, orders: &Resource<RedbResource>, id: &str) -> Result<InsertResult, BoxError> {
+//!     let placing = synod::retry(participant, RetryOptions::default(), async |txn| {
+//!         let mut tx = txn.begin(orders).await?;
+//!         // If an earlier attempt is still in progress, this waits for its row lock.
+//!         let inserted = tx.insert("orders", id, "2 bolts").await?;
+//!         tx.end();
+//!         if inserted == InsertResult::Inserted {
+//!             // Call the other services here.
+//!         }
+//!         Ok::<_, BoxError>(inserted)
+//!     });
+//!     Ok(placing.await?.0)
 //! }
-//! # async fn twice(coordinators: Vec<String>, directory: std::path::PathBuf) -> Result<(), BoxError> {
-//! #     let participant = Participant::builder().coordinators(coordinators).connect().await?;
-//! #     let orders = participant.attach(RedbResource::open(directory.join("orders.redb"))?).await?;
-//! #     assert_eq!(place_once(&participant, &orders, "order-1".to_owned()).await?, InsertResult::Inserted);
-//! #     assert_eq!(place_once(&participant, &orders, "order-1".to_owned()).await?, InsertResult::AlreadyExists);
-//! #     participant.shutdown().await;
+//! # #[tokio::main]
+//! # async fn main() -> Result<(), BoxError> {
+//! #     let coordinator = synod::testing::Coordinator::start().await?;
+//! #     let (participant, directory) = (coordinator.participant().await?, tempfile::tempdir()?);
+//! #     let orders = participant.attach(RedbResource::open(directory.path().join("orders.redb"))?).await?;
+//! #     assert_eq!(place_once(&participant, &orders, "order-1").await?, InsertResult::Inserted);
+//! #     assert_eq!(place_once(&participant, &orders, "order-1").await?, InsertResult::AlreadyExists);
 //! #     Ok(())
 //! # }
-//! # coordinator::run(twice);
 //! ```
+//! [`retry`](crate::retry) may run its closure several times. Perform side effects outside the databases, such
+//! as sending an email, after the commit, preferably through a [message](#idempotent-consumers).
 //!
-//! # A call that may fail
-//! A failed call keeps its transaction from committing, unless you discard the call by its id. Then nothing that was
-//! done under that call takes effect.
+//! # Optional calls
+//! A failed call prevents the commit unless it is [discarded](crate::TransactionHandle::discard). None of a
+//! discarded call's work commits, including that of its nested calls.
 //! ```no_run
-//! # mod shop { include!("doctest/shop.rs"); }
-//! # use shop::{ReserveRequest, inventory_client::InventoryClient};
-//! use synod::{BoxError, Transaction, call_id};
-//! use tonic::transport::Channel;
-//!
-//! /// A gift is added if there is one.
-//! async fn add_gift(txn: &Transaction, inventory: &Channel) -> Result<(), BoxError> {
-//!     let request = ReserveRequest { sku: "gift".to_owned(), quantity: 1 };
-//!     let Err(status) = txn.client(inventory, InventoryClient::new).reserve(request).await else {
-//!         return Ok(());
+//! /// Adds a gift to the order if one is available.
+//! async fn add_gift(txn: &synod::TransactionHandle, http: &reqwest::Client) -> Result<(), synod::Error> {
+//!     let failed = match txn.send(http.post("http://inventory.internal/gifts")).await {
+//!         Ok(response) if response.status().is_success() => None,
+//!         Ok(response) => synod::reqwest::call_id(&response),
+//!         Err(error) => Some(error.call().ok_or(error)?),
 //!     };
-//!     match call_id(status.metadata()) {
-//!         Some(call) => Ok(txn.discard(call)?),
-//!         None => Err(status.into()),
-//!     }
+//!     failed.map_or(Ok(()), |call| txn.discard(call))
 //! }
 //! ```
-//! A failed local branch is named by [`BranchError::call`](crate::BranchError::call). A single call of a
-//! shared branch
-//! cannot be discarded, since all calls of the branch share one local transaction.
+//! Over gRPC, get the id with `synod::grpc::call_id(status.metadata())`. To continue without a local branch, use
+//! [`discard_branch`](crate::TransactionHandle::discard_branch).
 //!
-//! # Several calls on one shared branch
-//! Two calls of one transaction to the same rows are two branches, of which the second is rejected. If the
-//! work needs
-//! such calls, for example one for each line of an order, use a shared branch: use
-//! [`shared_branch`](crate::Resource::shared_branch) in the method instead of
-//! [`branch`](crate::Resource::branch). Nothing
-//! else changes. A later call sees what the earlier ones wrote.
-//! ```no_run
-//! # mod shop { include!("doctest/shop.rs"); }
-//! # use shop::{ReserveRequest, inventory_client::InventoryClient};
-//! # use synod::{BoxError, Participant};
-//! # use tonic::transport::Channel;
-//! # async fn order(participant: &Participant, inventory: &Channel) -> Result<(), BoxError> {
-//! let txn = participant.begin();
-//! for quantity in [2, 3, 5] {
-//!     // Served by `shared_branch`: one local transaction, prepared by the commit below.
-//!     let request = ReserveRequest { sku: "bolt".to_owned(), quantity };
-//!     txn.client(inventory, InventoryClient::new).reserve(request).await?;
-//! }
-//! txn.commit().await?;
-//! # Ok(())
-//! # }
-//! ```
-//! The price: a round trip more at the commit; ten seconds without a call or a commit roll the branch back; a restart of the
-//! service before the commit aborts the transaction; and all calls of a transaction must reach the same process.
+//! # Shared branches
+//! Each call has its own branch, so a second call in the same transaction cannot lock the rows of the first. If
+//! it must, for example with one call per order line, replace `begin` with
+//! [`begin_shared`](crate::TransactionHandle::begin_shared) in the handler. The calls then share one local
+//! transaction and see each other's writes. The caller's code does not change.
+//!
+//! The commit takes one more round trip, and all calls must reach the same process. The transaction aborts if
+//! one of the calls fails, the process restarts before the commit, or the branch is idle for 10 s.
+//!
+//! # Connection limits
+//! On an SQL database, a branch occupies one of the store's connections (32 by default) from `begin` until it is
+//! prepared: when the handler returns, or when the initiator commits. This includes the time spent on later
+//! calls, so size `max_connections` for the number of concurrent requests.
+//!
+//! Waits for connections can form a cycle that no database detects: a service calls back into itself, two
+//! services call each other after `begin`, or two requests begin the same databases in opposite orders. If such
+//! requests take all connections, they fail after the store's `acquire_timeout` (5 s) with a retryable error.
+//! To avoid that, begin databases in a fixed order, and make calls that may come back before `begin`.
 //!
 //! # Long transactions
-//! A branch keeps its locks from its first write until the outcome has reached it, so whatever is slow and needs no lock comes
-//! before `begin`, and whatever can wait comes after the commit, as a message. If the work itself is slow, give it time, up to
-//! five minutes:
-//! ```no_run
-//! use std::time::Duration;
-//! use synod::{Participant, RetryOptions, Transaction, TransactionOptions};
-//!
-//! fn begin_long(participant: &Participant) -> Transaction {
-//!     participant.begin_with(TransactionOptions::default().deadline(Duration::from_secs(120)))
-//! }
-//!
-//! fn retry_long() -> RetryOptions {
-//!     RetryOptions::default().transaction(TransactionOptions::default().deadline(Duration::from_secs(120)))
-//! }
+//! A branch holds its locks until it receives the outcome. Do slow work that needs no locks before the
+//! transaction, and move work that can wait into a message. If that is not enough, extend the deadline, up to
+//! 5 minutes:
 //! ```
-//! A [shared branch](crate::Resource::shared_branch) also ends when it waits ten seconds for its next call, or
-//! for the commit: raise
-//! [`shared_branch_idle_timeout`](crate::ParticipantBuilder::shared_branch_idle_timeout) in the services that have one.
+//! use std::time::Duration;
+//! use synod::{RetryOptions, TransactionOptions};
 //!
-//! The deadline bounds each branch's work and vote. It also is how long others may wait for rows if the
-//! initiator dies.
+//! let options = TransactionOptions::default().deadline(Duration::from_secs(120)); // For `Participant::begin_with`.
+//! let retry_options = RetryOptions::default().transaction(options);
+//! ```
+//! The deadline is also how long rows stay locked if the initiator crashes. Services with shared branches may
+//! need a longer [idle timeout](crate::ParticipantBuilder::shared_branch_idle_timeout) too.
 //!
-//! Work that waits for people or for other companies does not fit into one transaction. Keep a row that says
-//! how far
-//! the work has come. Each step is a transaction of its own, local or global, and publishes the message that
-//! asks for
-//! the next step. A delayed message is the reminder. Every step happens once, and in each row's order. To
-//! undo a step,
-//! write another step that does so.
+//! A workflow that waits for people or external systems does not fit in one transaction. Store its state in a
+//! row, and run each step as a separate transaction, local or global, that publishes the message for the next
+//! step. Use a delayed message as a timeout. Each step runs exactly once, in order per key. To undo a step,
+//! write a compensating step.
 //! ```no_run
 //! use std::time::Duration;
 //! use synod::inbox::{Inbox, InboxError};
 //! use synod::outbox::{Message, Outbox};
 //! use synod::stores::redb::RedbResource;
 //!
-//! /// The service *payments*: `outbox` is one of the same store.
+//! /// Builds the payment service's inbox. `outbox` belongs to the same store.
 //! fn payments(store: &RedbResource, outbox: Outbox<RedbResource>) -> Result<Inbox, InboxError> {
 //!     let first_outbox = outbox.clone();
 //!     Inbox::builder(store)
@@ -262,11 +192,11 @@
 //!         .build()
 //! }
 //! ```
-//! (A service may consume its own messages: `payments.overdue` goes to its own address.)
+//! A service can consume its own messages: `payments.overdue` is sent to its own address.
 //!
 //! # Idempotent consumers
-//! An [inbox](crate::inbox) writes its own row in the local transaction of the handler's effect. A message that comes twice is
-//! recognised, however late, and the handler needs no check of its own for whatever it writes with its `tx`:
+//! An [inbox](crate::inbox) records each message in the handler's local transaction. It detects duplicates
+//! however late they arrive, so whatever the handler writes with `tx` is applied exactly once:
 //! ```no_run
 //! use synod::inbox::{Inbox, InboxError};
 //! use synod::stores::redb::RedbResource;
@@ -282,21 +212,19 @@
 //!         .build()
 //! }
 //! ```
-//! What a handler does elsewhere may be repeated: the process can die between that and its own commit. Hand the other side the
-//! message's id, [`Delivery::id`](crate::inbox::Delivery::id), which stays the same at every attempt, as the name of the
-//! request; most payment services take such an *idempotency key*. Where the other side takes none, a mail may be sent twice,
-//! and no protocol can change that.
+//! Other side effects may be repeated, because the process can crash before the handler commits. Pass
+//! [`Delivery::id`](crate::inbox::Delivery::id), which is the same in every attempt, to the external system as an
+//! *idempotency key*. If that system accepts none, duplicates cannot be prevented.
 //!
-//! # A message that begins a transaction
-//! A handler's `tx` is local. If the effect is to be global, let the handler run a global transaction, and let a row under the
-//! message's id decide whether it is the first to do so:
+//! # Transactions in message handlers
+//! A handler's `tx` is local. For a global effect, run a global transaction in the handler, and make it
+//! idempotent by inserting a row with the message's id:
 //! ```
-//! # mod coordinator { include!("doctest/coordinator.rs"); }
 //! use synod::inbox::{Inbox, InboxError};
 //! use synod::stores::redb::{InsertResult, RedbResource};
-//! use synod::{BranchTransaction, Participant, Resource, RetryOptions};
+//! use synod::{BoxError, Participant, Resource, RetryOptions};
 //!
-//! /// `shipments` is the inbox's own store, attached, and `stock` another one; a call to another service would do as well.
+//! /// `shipments` is the inbox's own store, attached to the participant. `stock` is another database.
 //! fn shipping(
 //!     store: &RedbResource,
 //!     participant: Participant,
@@ -309,20 +237,16 @@
 //!             let (participant, shipments, stock) = (participant.clone(), shipments.clone(), stock.clone());
 //!             async move {
 //!                 synod::retry(&participant, RetryOptions::default(), async |txn| {
-//!                     let (id, order) = (delivery.id.0, delivery.key.clone());
-//!                     // Waits for an earlier delivery's transaction that has not taken effect yet.
-//!                     let shipped = txn.branch(&shipments, async move |mut tx: BranchTransaction<RedbResource>| {
-//!                         Ok(tx.insert("shipments", id, order).await?)
-//!                     });
-//!                     if shipped.await? == InsertResult::Inserted {
-//!                         let taking = txn.branch(&stock, async |mut tx| {
-//!                             let bolts = tx.get_u64_for_update("stock", "bolt").await?.unwrap_or(0);
-//!                             let left = bolts.checked_sub(2).ok_or("out of stock")?;
-//!                             Ok(tx.put_u64("stock", "bolt", left).await?)
-//!                         });
-//!                         taking.await?;
+//!                     let mut tx = txn.begin(&shipments).await?;
+//!                     let inserted = tx.insert("shipments", delivery.id.0, delivery.key.clone()).await?;
+//!                     tx.end();
+//!                     if inserted == InsertResult::Inserted {
+//!                         let mut tx = txn.begin(&stock).await?;
+//!                         let bolts = tx.get_u64_for_update("stock", "bolt").await?.unwrap_or(0);
+//!                         tx.put_u64("stock", "bolt", bolts.checked_sub(2).ok_or("out of stock")?).await?;
+//!                         tx.end();
 //!                     }
-//!                     Ok(())
+//!                     Ok::<_, BoxError>(())
 //!                 })
 //!                 .await?;
 //!                 Ok(())
@@ -330,11 +254,16 @@
 //!         })
 //!         .build()
 //! }
-//! # async fn ship(coordinators: Vec<String>, directory: std::path::PathBuf) -> Result<(), synod::BoxError> {
+//! # #[tokio::main]
+//! # async fn main() -> Result<(), BoxError> {
+//! #     tokio::time::timeout(std::time::Duration::from_secs(60), ship()).await?
+//! # }
+//! # async fn ship() -> Result<(), BoxError> {
 //! #     use synod::outbox::{Consumer, Message, Outbox};
 //! #     use tonic::transport::server::{Server, TcpIncoming};
-//! #     let participant = Participant::builder().coordinators(coordinators).connect().await?;
-//! #     let open = |name: &str| RedbResource::open(directory.join(name));
+//! #     let coordinator = synod::testing::Coordinator::start().await?;
+//! #     let (participant, directory) = (coordinator.participant().await?, tempfile::tempdir()?);
+//! #     let open = |name: &str| RedbResource::open(directory.path().join(name));
 //! #     let (orders, shop, warehouse) = (open("orders.redb")?, open("shop.redb")?, open("warehouse.redb")?);
 //! #     let shipments = participant.attach(shop.clone()).await?;
 //! #     let stock = participant.attach(warehouse.clone()).await?;
@@ -364,52 +293,40 @@
 //! #     participant.shutdown().await;
 //! #     Ok(())
 //! # }
-//! # coordinator::run(ship);
 //! ```
-//! If the handler fails, also with an outcome in doubt, the message is delivered again. The next attempt
-//! finds the row if the transaction
-//! committed, waits for its lock while the outcome is unknown, and does the work if it aborted. Attempts are
-//! counted,
-//! so a coordinator that is away for ten minutes makes dead letters here: give the consumer a higher
-//! [`max_attempts`](crate::outbox::Consumer::max_attempts).
+//! If the handler fails, even with a commit in doubt, the message is redelivered. The next attempt finds the row
+//! if the transaction committed, waits for its lock while the outcome is unknown, and does the work if it
+//! aborted. These attempts are counted, so a coordinator outage of ten minutes produces dead letters unless the
+//! consumer has a higher [`max_attempts`](crate::outbox::Consumer::max_attempts).
 //!
 //! # Dead letters
-//! A message whose handler fails, panics or times out comes again, after waits that double from 100 ms to a
-//! minute.
-//! After twenty attempts, five to eleven minutes after the first one, it is a dead letter: it waits for a
-//! person. An
-//! attempt that ended with the consumer's process counts as well. A message does not become a dead letter
-//! while its
-//! consumer is away, has no handler for the topic, or has no room. Nor does it when the consumer's database
-//! could not
-//! do the work just then: because of a lock that a branch in doubt holds, a conflict, or a store that is
-//! closed. Such
-//! messages stay pending, with the failed attempts that they had and the reason (`synod outbox list`),
-//! however long it
-//! lasts; to get rid of a topic's messages, add a handler that does nothing. Return the store's error with
-//! `?`: it is
-//! recognised by its type, not by its text.
+//! A message whose handler fails, panics or times out is redelivered, with a backoff that doubles from 100 ms to
+//! one minute. An attempt during which the consumer's process exits counts as failed too. After 20 attempts,
+//! which take 5 to 11 minutes, the message becomes a dead letter and waits for an operator.
 //!
-//! Meanwhile the other keys go on. The bounds: while 16,384 keys of one topic wait, no more keys of that
-//! topic are
-//! sent, and [`status`](crate::outbox::OutboxHandle::status) says so as the consumer's last error. When 64 handlers
-//! hang on
-//! one topic of a sender, the rest of that topic from this sender waits. Other topics wait when hanging
-//! handlers take
-//! all 256 places (64 in each of four topics of one sender, or 128 in each of two topics with several
-//! senders), or when
-//! two topics fill a relay's stream.
+//! Attempts are not counted while the consumer is unreachable, overloaded or has no handler for the topic, or if
+//! its database reports a transient error: a lock held by an in-doubt branch, a conflict, or a closed store.
+//! Return the store's error with `?`, because it is recognized by its type. Such messages stay pending
+//! indefinitely, and `synod outbox list` shows their attempts and the reason. To drop a topic's messages, add a
+//! handler that does nothing.
 //!
-//! 1. *Look*: `synod outbox dead --service HOST:PORT` lists id, consumer, key and the last reason.
-//!    `synod outbox show ID --service HOST:PORT` has the message itself.
-//! 2. *Fix the consumer*, if it was its fault, and `synod outbox requeue ID --service HOST:PORT --author NAME
-//!    --reason TEXT`:
-//!    the message is sent as if it had never been tried, and its key goes on behind it.
-//! 3. If the message itself is wrong, `synod outbox discard ID …`: it is never sent again, and its key goes
-//!    on without it.
-//!    Author and reason are kept.
+//! Other keys are still delivered, within these limits:
+//! - While 16,384 keys of one topic are waiting, no further keys of that topic are sent, and
+//!   [`status`](crate::outbox::OutboxHandle::status) reports this as the consumer's last error.
+//! - If 64 handlers hang on one topic of one sender, that sender's other messages on the topic wait.
+//! - Other topics wait if hanging handlers take all 256 slots (64 in each of four topics of one sender, or 128 in
+//!   each of two topics with several senders), or if two topics fill a relay's stream.
 //!
-//! The same from within the service, for a page of its own:
+//! To handle a dead letter:
+//! 1. Inspect it. `synod outbox dead --service HOST:PORT` lists the id, consumer, key and last error, and
+//!    `synod outbox show ID --service HOST:PORT` prints the message.
+//! 2. If the consumer was at fault, fix it and run
+//!    `synod outbox requeue ID --service HOST:PORT --author NAME --reason TEXT`. The attempt count is reset, and
+//!    the key's later messages follow.
+//! 3. If the message is wrong, run `synod outbox discard ID …`. It is never sent again, and its key is unblocked.
+//!    The author and the reason are recorded.
+//!
+//! The service can do the same through the API:
 //! ```no_run
 //! use synod::Position;
 //! use synod::outbox::{Outbox, OutboxError};
@@ -425,12 +342,12 @@
 //!             tracing::info!(id = %letter.message.id, reason = letter.reason, "a dead letter");
 //!         }
 //!     }
-//!     // As `synod outbox requeue --all --consumer billing` does; with a topic, only that one's.
+//!     // Equivalent to `synod outbox requeue --all --consumer billing`. `None` selects all topics.
 //!     outbox.requeue_all("billing", None, author, "billing was fixed").await
 //! }
 //! ```
-//! Meanwhile the later messages of its key wait, so that order is kept; all other keys go on. Where order matters less than
-//! progress, let the key go on, and the dead letter, once requeued, comes after the others:
+//! By default a dead letter blocks the later messages of its key, to preserve their order. If progress matters
+//! more, skip it. Once requeued, it is delivered after them:
 //! ```no_run
 //! use synod::outbox::{Consumer, DeadLetterPolicy};
 //!
@@ -442,77 +359,45 @@
 //! }
 //! ```
 //!
-//! # Consumers that change
-//! *Topics.* Add and remove a consumer's topics where the outbox is opened. A message goes to the consumers that take
-//! its topic when it becomes visible. So keep the handler of a removed topic until none of its messages is left. `synod
-//! outbox unsubscribe CONSUMER --topic NAME --service HOST:PORT` tells operator many are left, and drops them with `--yes
-//! --author NAME --reason TEXT`.
+//! # Changing consumers
+//! *Changing topics.* Edit the consumer's topics where the outbox is opened. A message goes to the consumers that
+//! subscribe to its topic when it becomes visible, so keep a removed topic's handler until none of its messages
+//! is left. `synod outbox unsubscribe CONSUMER --topic NAME --service HOST:PORT` reports how many are left, and
+//! drops them with `--yes --author NAME --reason TEXT`.
 //!
-//! *A consumer that is retired.* Remove the consumer where the outbox is opened, and then run `synod outbox unsubscribe
-//! CONSUMER` without `--topic`: until then all messages of its topics are kept for it. The same from within the
-//! service: [`unsubscribe`](crate::outbox::OutboxHandle::unsubscribe).
+//! *Retiring a consumer.* Remove it where the outbox is opened, and then run `synod outbox unsubscribe CONSUMER`
+//! without `--topic`, or call [`unsubscribe`](crate::outbox::OutboxHandle::unsubscribe). Until then, all messages
+//! of its topics are kept for it.
 //!
-//! *A consumer's database that was restored from a backup.* The relay says so in `last_error` and sends nothing, since
-//! messages that the database had acknowledged would not come again.
-//! 1. If you have the database's later state, restore that instead, and nothing else is to be done.
-//! 2. Otherwise find out what was lost: changes that the sender's own tables show, and the consumer's do not. Make them
-//!    by hand.
-//! 3. `synod outbox readmit CONSUMER --service HOST:PORT --author NAME --reason TEXT`: the consumer then gets the
-//!    messages that it has not acknowledged.
+//! *Restoring a consumer's database from a backup.* The relay stops sending and reports the restore in
+//! `last_error`, because it cannot resend the messages that were already acknowledged.
+//! 1. If a later state of the database is available, restore that instead. Nothing else is needed.
+//! 2. Otherwise compare the sender's tables with the consumer's, and apply the lost changes manually.
+//! 3. Run `synod outbox readmit CONSUMER --service HOST:PORT --author NAME --reason TEXT`. The consumer then
+//!    receives the messages that it has not acknowledged.
 //!
-//! # Messages to take back
-//! A message that waits for its time can be taken back; `synod outbox scheduled --service HOST:PORT` lists these. `synod outbox cancel
-//! ID --service HOST:PORT --author NAME --reason TEXT`, and it never goes out. Once its time has come it may have been delivered:
-//! publish another message that undoes it.
+//! # Cancelling delayed messages
+//! `synod outbox scheduled --service HOST:PORT` lists the messages that are not due yet, and
+//! `synod outbox cancel ID --service HOST:PORT --author NAME --reason TEXT` cancels one. A message that is due may
+//! already have been delivered; publish a compensating message instead.
 //!
-//! # What to watch
-//! | look at | it means, if it grows | then |
+//! # Monitoring
+//! | signal | likely cause if it grows | action |
 //! |---|---|---|
-//! | [`Participant::in_doubt`](crate::Participant::in_doubt): ages above a few seconds | the coordinator is away, or an initiator died before its deadline | `synod status`; it ends by itself when a leader is back and the deadline has passed |
-//! | `synod txn list --in-doubt` | commits that a database has not acknowledged, and branches that wait for an outcome | start the service that owns the database |
-//! | `hazard_count` in `synod status` | a database lost or settled a branch behind Synod's back | compare the databases by hand, then `synod txn resolve GTID --settle …` |
-//! | [`RedbResource::lock_counts`](crate::stores::redb::RedbResource::lock_counts): waiting | hot rows, or branches in doubt | shorter transactions; look at the ages above |
-//! | [`status`](crate::outbox::OutboxHandle::status): `last_error`, `dead_count`, `stored_count` | a consumer gets nothing, and why | `synod outbox status` shows the same; see its text; [dead letters](#dead-letters) |
-//! | [`Inbox::counts`](crate::inbox::Inbox::counts) | handlers are slower than what comes | faster handlers, more keys |
+//! | [`Participant::in_doubt`](crate::Participant::in_doubt): ages above a few seconds | the coordinator is unavailable, or an initiator crashed | check `synod status`; the branches finish once there is a leader and the deadline has passed |
+//! | `synod txn list --in-doubt` | unacknowledged commits, and branches that wait for an outcome | start the service that owns the database |
+//! | `hazard_count` in `synod status` | a database lost a branch, or it was finished outside Synod | compare the databases manually, then run `synod txn resolve GTID --settle …` |
+//! | [`RedbResource::lock_counts`](crate::stores::redb::RedbResource::lock_counts): waiters | hot rows, or in-doubt branches | shorten the transactions; check the ages above |
+//! | [`status`](crate::outbox::OutboxHandle::status) or `synod outbox status`: `last_error`, `dead_count`, `stored_count` | a consumer is not receiving messages | read the error; see [Dead letters](#dead-letters) |
+//! | [`Inbox::counts`](crate::inbox::Inbox::counts) | messages arrive faster than they are handled | speed up the handlers, or use more keys |
 //!
 //! # Testing
-//! `synod dev --ports 0,0,0` is a coordinator for a test: it takes free ports, and after SIGTERM leaves nothing behind.
-//! It prints `ready` and the addresses once a leader serves.
-//! ```no_run
-//! use std::io::{BufRead as _, BufReader};
-//! use std::process::{Child, Command, Stdio};
+//! With the feature `testing`, `synod::testing::Coordinator` runs a coordinator inside the test. Tests that start
+//! services as processes can also use `synod dev --ports 0,0,0`, which picks free ports, prints `ready` and its
+//! addresses once it has a leader, and deletes its data on SIGTERM.
 //!
-//! struct Coordinator {
-//!     process: Child,
-//!     addresses: Vec<String>,
-//! }
-//!
-//! impl Coordinator {
-//!     fn start() -> Self {
-//!         let mut process = Command::new("synod")
-//!             .args(["dev", "--ports", "0,0,0"])
-//!             .stdout(Stdio::piped())
-//!             .spawn()
-//!             .expect("`synod` is installed: cargo install --path coordinator/cli");
-//!         let lines = BufReader::new(process.stdout.take().expect("piped")).lines();
-//!         let ready = lines.map(|line| line.expect("text")).find(|line| line.starts_with("ready "));
-//!         let list = ready.expect("a leader serves")["ready ".len()..].to_owned();
-//!         let addresses = list.split(',').map(|address| format!("http://{address}")).collect();
-//!         Self { process, addresses }
-//!     }
-//! }
-//!
-//! impl Drop for Coordinator {
-//!     fn drop(&mut self) {
-//!         let _ = self.process.kill();
-//!         let _ = self.process.wait();
-//!     }
-//! }
-//! ```
-//! (After `kill` the temporary directory stays; end it with SIGTERM where that matters.)
-//!
-//! With the package `synod-conformance` among the `dev-dependencies`, a store in memory loses power when it is told to, so a test sees
-//! what a crash leaves:
+//! To test crash recovery, add `synod-conformance` to the `dev-dependencies`. Its in-memory disk simulates a power
+//! failure:
 //! ```
 //! use synod::stores::redb::RedbOptions;
 //! use synod_conformance::{MemoryDisk, PowerLoss};
@@ -537,5 +422,5 @@
 //! # Ok::<_, synod::BoxError>(())
 //! # }).unwrap();
 //! ```
-//! A store of your own is tested by the package `synod-conformance`, and the repository's own tests show services
-//! as processes that are killed at named points (`tests/processes/tests/crashes.rs`).
+//! `synod-conformance` also tests custom resource managers. For services that are killed at failpoints, see
+//! `tests/processes/tests/crashes.rs` in the repository.

@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use crate::support::coordinator::{TestCoordinator, now};
 use crate::support::shop::{Item, ShopClient, handler, item};
-use crate::support::store::MemoryStore;
 use crate::support::{
     TestService, adding, call, code_and_message, commit, eventually, numbers, rollback_only, serve_bare,
+    transactional,
 };
-use synod::{AbortKind, BoxError, CallId, ClusterId, Gtid, TransactionOptions, UnixMillis};
-use synod_participant_core::call_context::CallContext;
+use prost::Message as _;
+use synod::{AbortKind, ClusterId, Error, Gtid, Retryable as _, TransactionOptions, UnixMillis};
+use synod_proto::v1::CallContext;
 use tonic::metadata::BinaryMetadataValue;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status};
@@ -42,13 +43,14 @@ async fn response_without_votes_prevents_commit() {
     let bare = serve_bare(adding(&service)).await;
     let status = call(&txn, &bare, "bolt", 1).await.expect_err("no layer");
     assert_eq!(status.code(), Code::FailedPrecondition);
-    assert!(status.message().contains("participant.layer()"), "{status}");
+    assert!(status.message().contains("participant.grpc_layer()"), "{status}");
     drop(txn);
 
     let plain = handler(async |request: Request<Item>| Ok(Response::new(request.into_inner())));
     let plain = service.serve(plain).await;
     let txn = service.participant.begin();
-    call(&txn, &plain, "bolt", 1).await.unwrap();
+    let status = call(&txn, &plain, "bolt", 1).await.expect_err("no vote");
+    assert_eq!(status.code(), Code::FailedPrecondition);
     let error = rollback_only(txn).await.to_string();
     assert!(
         error.contains("/test.Shop/Call") && error.contains("not transactional"),
@@ -64,8 +66,9 @@ async fn bad_contexts_are_rejected() {
     let service = TestService::start(&coordinator).await;
     let channel = service.serve(adding(&service)).await;
     let now = now();
-    let context =
-        |cluster_id, began_at, deadline| context_bytes(cluster_id, Gtid::new(began_at, [0; 10]), deadline);
+    let context = |cluster_id, began_at, deadline| {
+        wire_context(cluster_id, Gtid::new(began_at, [0; 10]), deadline).encode_to_vec()
+    };
     let good = context(1, now, now.plus(5_000));
     let (foreign, early) = (
         context(9, now, now.plus(5_000)),
@@ -75,7 +78,11 @@ async fn bad_contexts_are_rejected() {
         context(1, now, now.plus(900_000)),
         context(1, now.minus(9_000), now.minus(1)),
     );
-    let (longer, of_version_2) = ([&good[..], &[0]].concat(), [&[2], &good[1..]].concat());
+    let (truncated, longer) = (good[..20].to_vec(), [&good[..], &[0]].concat());
+    let of_version_2 = CallContext {
+        min_reader_version: 2,
+        ..CallContext::decode(&good[..]).unwrap()
+    };
     for (bytes, code, text) in [
         (foreign, Code::FailedPrecondition, "belongs to coordinator"),
         (
@@ -84,13 +91,21 @@ async fn bad_contexts_are_rejected() {
             "ms ahead of this service's clock",
         ),
         (long, Code::InvalidArgument, "ms after its begin"),
-        (late, Code::DeadlineExceeded, "has passed"),
-        (good.slice(..20), Code::InvalidArgument, "corrupt value"),
-        (longer.into(), Code::InvalidArgument, "corrupt value"),
+        (late, Code::DeadlineExceeded, "expired"),
         (
-            of_version_2.into(),
+            truncated,
             Code::InvalidArgument,
-            "run the same version of Synod",
+            "invalid header `synod-context-bin`",
+        ),
+        (
+            longer,
+            Code::InvalidArgument,
+            "invalid header `synod-context-bin`",
+        ),
+        (
+            of_version_2.encode_to_vec(),
+            Code::InvalidArgument,
+            "requires version 2",
         ),
     ] {
         let status = rejected(&channel, &bytes).await;
@@ -110,31 +125,25 @@ async fn rejected(channel: &Channel, context: &[u8]) -> Status {
     called.expect_err("the context is rejected")
 }
 
-fn context_bytes(cluster_id: u8, gtid: Gtid, deadline: UnixMillis) -> bytes::Bytes {
-    let context = CallContext {
-        cluster_id: ClusterId([cluster_id; 16]),
-        gtid,
-        call: CallId(7),
-        deadline,
-    };
-    synod_proto::codec::encode(&(1u8, context))
+fn wire_context(cluster_id: u8, gtid: Gtid, deadline: UnixMillis) -> CallContext {
+    CallContext {
+        min_reader_version: 1,
+        cluster_id: ClusterId([cluster_id; 16]).into(),
+        gtid: gtid.into(),
+        call: 7,
+        deadline_unix_ms: deadline.0,
+        method: "POST".to_owned(),
+    }
 }
 
 #[tokio::test]
 async fn a_panic_is_a_vote_to_abort() {
     let coordinator = TestCoordinator::start().await;
     let service = TestService::start(&coordinator).await;
-    let resource = service.resource.clone();
-    let panicking = handler(move |request| {
-        let resource = resource.clone();
-        async move {
-            let work =
-                async |mut tx: synod::BranchTransaction<MemoryStore>, item: Item| -> Result<Item, BoxError> {
-                    tx.add(&item.name, item.amount);
-                    panic!("out of cheese")
-                };
-            resource.branch(request, work).await
-        }
+    let panicking = transactional(service.resource.clone(), async |txn, resource, item| {
+        let mut tx = txn.begin(&resource).await?;
+        tx.add(&item.name, item.amount);
+        panic!("out of cheese")
     });
     let channel = service.serve(panicking).await;
     for _ in 0..2 {
@@ -143,7 +152,7 @@ async fn a_panic_is_a_vote_to_abort() {
         let status = call(&txn, &channel, "bolt", 1)
             .await
             .expect_err("the handler panics");
-        let expected = "the branch panicked and was rolled back: out of cheese";
+        let expected = "the work panicked and was rolled back: out of cheese";
         assert_eq!(code_and_message(&status), (Code::Internal, expected));
         rollback_only(txn).await;
         eventually("the abort is proposed", || {
@@ -160,24 +169,22 @@ async fn a_panic_is_a_vote_to_abort() {
 async fn call_fails_at_the_deadline() {
     let coordinator = TestCoordinator::start().await;
     let service = TestService::start(&coordinator).await;
-    let resource = service.resource.clone();
-    let stuck = handler(move |request| {
-        let resource = resource.clone();
-        async move {
-            resource
-                .branch(request, async |mut tx, item: Item| {
-                    tx.add(&item.name, item.amount);
-                    std::future::pending().await
-                })
-                .await
-        }
+    let stuck = transactional(service.resource.clone(), async |txn, resource, item| {
+        let mut tx = txn.begin(&resource).await?;
+        tx.add(&item.name, item.amount);
+        std::future::pending().await
     });
     let channel = service.serve(stuck).await;
     let options = TransactionOptions::default().deadline(Duration::from_millis(200));
     let txn = service.participant.begin_with(options);
     let ended = call(&txn, &channel, "bolt", 1).await;
     assert!(ended.is_err(), "{ended:?}");
-    rollback_only(txn).await;
+    eventually("the deadline has passed", || {
+        now() > txn.gtid().began_at().plus(200)
+    })
+    .await;
+    let error = txn.commit().await.expect_err("the call has failed");
+    assert!(matches!(error, Error::DeadlineExceeded { .. }), "{error}");
     assert_eq!(
         (service.store.prepare_count(), service.store.numbers()),
         (0, numbers(&[]))
@@ -195,9 +202,9 @@ async fn c3_late_work_is_rejected() {
     call(&txn, &channel, "bolt", 1).await.unwrap();
     txn.abort("not needed").await.expect("the outcome is aborted");
     service.settled().await;
-    let context = context_bytes(1, gtid, gtid.began_at().plus(30_000));
+    let context = wire_context(1, gtid, gtid.began_at().plus(30_000)).encode_to_vec();
     let status = rejected(&channel, &context).await;
-    let expected = format!("{gtid} is already decided; the call arrived too late");
+    let expected = format!("{gtid} accepts no more work: it was decided before the call arrived");
     assert_eq!(code_and_message(&status), (Code::FailedPrecondition, &*expected));
     assert_eq!(service.store.prepare_count(), 1);
 }
@@ -249,7 +256,7 @@ async fn b3_a_call_after_the_commit_is_rejected() {
         .await
         .expect_err("the transaction has committed");
     let expected = format!(
-        "{gtid} accepts no more work: the transaction was already committed or aborted; begin a new one"
+        "{gtid} accepts no more work: the handler has returned, or the transaction was committed or aborted"
     );
     assert_eq!(code_and_message(&status), (Code::FailedPrecondition, &*expected));
     assert_eq!(
@@ -270,7 +277,7 @@ async fn unreachable_service_prevents_commit() {
         .expect_err("no server is listening");
     let expected = "cannot connect to the service at 127.0.0.1:9: Connection refused (os error 111)";
     assert_eq!(code_and_message(&status), (Code::Unavailable, expected));
-    assert!(synod::call_id(status.metadata()).is_some());
+    assert!(synod::grpc::call_id(status.metadata()).is_some());
     let error = rollback_only(txn).await;
     assert!(
         error.is_retryable() && error.to_string().ends_with(expected),

@@ -8,7 +8,7 @@ use crate::support::shop::{ShopClient, handler, item};
 use crate::support::store::MemoryStore;
 use crate::support::{self, DELIVERY_TIMEOUT, call};
 use synod::stores::redb::RedbResource;
-use synod::{BoxError, ClusterId, IncomingCall, Participant, Resource, RetryOptions};
+use synod::{BoxError, ClusterId, IncomingCall, Participant, Resource, RetryOptions, Retryable as _};
 use tonic::{Code, Response, Status};
 
 /// A service with two databases.
@@ -35,11 +35,10 @@ impl TwoDatabaseService {
 
     async fn add_to_both(&self, txn: &synod::Transaction) -> Result<(), BoxError> {
         for database in [&self.orders, &self.stock] {
-            txn.branch(database, async |mut tx| {
-                let before = tx.get_u64_for_update("t", "sum").await?.unwrap_or(0);
-                Ok(tx.put_u64("t", "sum", before + 1).await?)
-            })
-            .await?;
+            let mut tx = txn.begin(database).await?;
+            let before = tx.get_u64_for_update("t", "sum").await?.unwrap_or(0);
+            tx.put_u64("t", "sum", before + 1).await?;
+            tx.end();
         }
         Ok(())
     }
@@ -78,10 +77,8 @@ async fn a_service_starts_before_its_coordinator() -> Result<(), BoxError> {
             .add_to_both(&txn)
             .await
             .expect_err("the coordinator is unavailable");
-        let rejected = *rejected
-            .downcast::<synod::BranchError>()
-            .expect("a branch's error");
-        assert!(rejected.failure.is_retryable(), "{rejected}");
+        let rejected = *rejected.downcast::<synod::Error>().expect("a branch's error");
+        assert!(rejected.is_retryable(), "{rejected}");
         assert_eq!(Status::from(rejected).code(), Code::Unavailable);
 
         for id in &replicas {

@@ -1,7 +1,8 @@
 //! Checks that the code in the READMEs matches the compiled examples, and that the examples use the code
-//! generated from the documented `.proto` file.
+//! generated from the documented `.proto` file. `tests/databases/tests/tutorial.rs` builds and runs the tutorial's
+//! complete source files.
 
-const FRONT_PAGE: &str = include_str!("../README.md");
+const TUTORIAL: &str = include_str!("../README.md");
 
 fn blocks<'page>(page: &'page str, language: &str) -> Vec<&'page str> {
     let opening = format!("\n```{language}\n");
@@ -9,39 +10,33 @@ fn blocks<'page>(page: &'page str, language: &str) -> Vec<&'page str> {
     rest.map(|text| text.split("\n```").next().unwrap()).collect()
 }
 
-/// Returns an example as the documentation shows it: without its file header, and with generated code
-/// included as users would include it.
-fn as_documented(example: &str) -> String {
-    let lines = example.lines().skip_while(|line| !line.is_empty()).skip(1);
-    let shown = lines.collect::<Vec<_>>().join("\n");
-    shown.replace(
-        r#"include!("../src/doctest/shop.rs")"#,
-        r#"tonic::include_proto!("shop")"#,
-    )
+#[test]
+fn readme_code_matches_the_quickstart() {
+    let example = include_str!("../../examples/quickstart/main.rs");
+    let (_header, code) = example.split_once("\n\n").unwrap();
+    assert_eq!(blocks(include_str!("../../README.md"), "rust"), [code.trim_end()]);
 }
 
 #[test]
-fn readme_code_matches_the_examples() {
-    let [_, inventory, order, postgres] = blocks(FRONT_PAGE, "rust")[..] else {
-        panic!("expected `build.rs` and three examples")
-    };
-    assert_eq!(inventory, as_documented(include_str!("../examples/inventory.rs")));
-    assert_eq!(order, as_documented(include_str!("../examples/order.rs")));
-    assert_eq!(postgres, as_documented(include_str!("../examples/postgres.rs")));
-    let [first] = blocks(include_str!("../../README.md"), "rust")[..] else {
-        panic!("expected exactly one example")
-    };
-    assert_eq!(
-        first,
-        as_documented(include_str!("../../examples/quickstart/main.rs"))
-    );
+fn tutorial_excerpts_match_the_grpc_example() {
+    let unindent = |code: &str| code.lines().map(str::trim).collect::<Vec<_>>().join("\n");
+    let example = unindent(include_str!("../examples/grpc.rs"));
+    let mut excerpts = blocks(TUTORIAL, "rust");
+    excerpts.retain(|block| !block.starts_with("// src/"));
+    assert!(!excerpts.is_empty());
+    for excerpt in excerpts {
+        assert!(
+            example.contains(&unindent(excerpt)),
+            "not in the example:\n{excerpt}"
+        );
+    }
 }
 
 #[test]
 fn generated_code_matches_the_documented_proto() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("shop.proto");
-    std::fs::write(&path, format!("{}\n", blocks(FRONT_PAGE, "proto")[0])).unwrap();
+    std::fs::write(&path, format!("{}\n", blocks(TUTORIAL, "proto")[0])).unwrap();
     let files = protox::compile([&path], [directory.path()]).unwrap();
     let builder = tonic_prost_build::configure().out_dir(directory.path());
     builder.compile_fds(files).unwrap();

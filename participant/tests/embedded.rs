@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::support::coordinator::TestCoordinator;
-use crate::support::{DELIVERY_TIMEOUT, commit, eventually, rollback_only};
+use crate::support::{DELIVERY_TIMEOUT, call_in_process, commit, eventually, rollback_only};
 use synod::resource::ResourceError;
 use synod::stores::redb::{RedbFile, RedbOptions, RedbResource};
-use synod::{BoxError, BranchFailure, Participant, Resource, RetryOptions, Transaction};
+use synod::{BoxError, Participant, Resource, RetryOptions, Retryable as _, Transaction, TransactionHandle};
 
 async fn connect(coordinator: &TestCoordinator) -> Participant {
     let builder = Participant::builder().coordinators([coordinator.address()]);
@@ -24,18 +24,17 @@ async fn open(participant: &Participant, path: &Path) -> Resource<RedbResource> 
 }
 
 async fn add(
-    txn: &Transaction,
+    txn: &TransactionHandle,
     to: &Resource<RedbResource>,
-    key: &'static str,
+    key: &str,
     amount: i64,
 ) -> Result<u64, BoxError> {
-    let added = txn.branch(to, async move |mut tx| {
-        let before = tx.get_u64_for_update("accounts", key).await?.unwrap_or(100);
-        let after = before.checked_add_signed(amount).ok_or("the account is empty")?;
-        tx.put_u64("accounts", key, after).await?;
-        Ok(after)
-    });
-    Ok(added.await?)
+    let mut tx = txn.begin(to).await?;
+    let before = tx.get_u64_for_update("accounts", key).await?.unwrap_or(100);
+    let after = before.checked_add_signed(amount).ok_or("the account is empty")?;
+    tx.put_u64("accounts", key, after).await?;
+    tx.end();
+    Ok(after)
 }
 
 fn balance(resource: &Resource<RedbResource>, key: &str) -> Option<u64> {
@@ -92,7 +91,9 @@ async fn c9_restarted_service_recovers_in_doubt_branches() {
 
     // The service prepares the branch and closes its session before an outcome is decided.
     let txn = service.begin();
-    add(&txn, &a, "x", -30).await.unwrap();
+    call_in_process(&txn, &service, async |txn| add(&txn, &a, "x", -30).await)
+        .await
+        .unwrap();
     let gtid = txn.gtid();
     service.shutdown().await;
     a.manager().close().await.unwrap();
@@ -126,17 +127,10 @@ async fn concurrent_transfers_conserve_the_sum() {
             let (first, second) = if n % 2 == 0 { ("x", "y") } else { ("y", "x") };
             let options = RetryOptions::default().max_attempts(100);
             let moved = synod::retry(&participant, options, async |txn: Arc<Transaction>| {
-                let moved = txn.branch(&a, async move |mut tx| {
-                    for (key, amount) in [(first, 1), (second, -1)] {
-                        let before = tx.get_u64_for_update("accounts", key).await?.unwrap_or(100);
-                        let after = before.checked_add_signed(amount).ok_or("the account is empty")?;
-                        tx.put_u64("accounts", key, after).await?;
-                    }
-                    Ok(())
-                });
-                Ok(moved.await?)
+                add(&txn, &a, first, 1).await?;
+                add(&txn, &a, second, -1).await
             });
-            let ((), committed) = moved.await.expect("eventually commits");
+            let (_, committed) = moved.await.expect("eventually commits");
             committed.delivered(DELIVERY_TIMEOUT).await.unwrap();
         })
     });
@@ -157,22 +151,20 @@ async fn a_transaction_does_not_wait_for_itself() {
     let a = open(&participant, &folder.path().join("a.redb")).await;
     let txn = participant.begin();
     add(&txn, &a, "x", 1).await.unwrap();
-    let conflict = txn
-        .branch(&a, async |mut tx| {
-            Ok(tx.get_u64_for_update("accounts", "x").await?)
-        })
-        .await
-        .expect_err("locked by the first branch");
-    let BranchFailure::Rejected(source) = &conflict.failure else {
-        panic!("{conflict}")
-    };
-    assert!(
-        matches!(
-            source.downcast_ref(),
-            Some(ResourceError::LockedBySiblingBranch { .. })
-        ),
-        "{source}"
-    );
+    let conflicting = call_in_process(&txn, &participant, async |txn| {
+        let error = add(&txn, &a, "x", 1)
+            .await
+            .expect_err("locked by the first branch");
+        assert!(
+            matches!(
+                error.downcast_ref(),
+                Some(ResourceError::LockedBySiblingBranch { .. })
+            ),
+            "{error}"
+        );
+        Err::<(), _>(error)
+    });
+    conflicting.await.unwrap_err();
     assert!(
         !rollback_only(txn).await.is_retryable(),
         "a retry would hit the same conflict"
@@ -180,7 +172,8 @@ async fn a_transaction_does_not_wait_for_itself() {
     eventually("the locks are released", || a.manager().lock_counts() == (0, 0)).await;
 }
 
-/// Dropping a transaction releases its locks, so the next transaction does not wait for the deadline.
+/// Dropping a transaction releases the locks of its idle and prepared branches, so the next transaction does
+/// not wait for the deadline.
 #[tokio::test]
 async fn a_dropped_transaction_frees_its_locks() {
     let folder = tempfile::tempdir().unwrap();
@@ -189,9 +182,13 @@ async fn a_dropped_transaction_frees_its_locks() {
     let a = open(&participant, &folder.path().join("a.redb")).await;
     let first = participant.begin();
     add(&first, &a, "x", -30).await.unwrap();
+    call_in_process(&first, &participant, async |txn| add(&txn, &a, "y", -30).await)
+        .await
+        .unwrap();
     drop(first);
     let second = participant.begin();
     assert_eq!(add(&second, &a, "x", 5).await.unwrap(), 105);
+    assert_eq!(add(&second, &a, "y", 5).await.unwrap(), 105);
     commit(second).await;
     assert_eq!(balance(&a, "x"), Some(105));
 }

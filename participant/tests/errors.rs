@@ -4,11 +4,7 @@ use crate::outbox_support::memory;
 use synod::inbox::InboxError;
 use synod::outbox::{Consumer, Outbox, OutboxError, PublishError};
 use synod::resource::ResourceError;
-use synod::{
-    AttachError, BoxError, BranchFailure, CallId, CommitError, ConnectError, Gtid, Participant, RetryError,
-    UnixMillis, UnknownCall,
-};
-use tonic::Status;
+use synod::{AttachError, BoxError, CallId, ConnectError, Error, Gtid, Participant, UnixMillis};
 
 /// An `https` address must never fall back to plaintext.
 #[tokio::test]
@@ -40,36 +36,33 @@ fn errors_returned_from_main_are_readable() {
         what: "orders.redb".to_owned(),
         source: "no such directory".into(),
     };
-    let rejection = || Status::out_of_range("ada has only 5 cents");
-    let errors: [(BoxError, &str); 11] = [
+    let errors: [(BoxError, &str); 10] = [
         (missing().into(), "cannot open orders.redb: no such directory"),
         (
-            AttachError::Resource(missing()).into(),
+            AttachError::from(missing()).into(),
             "the resource manager failed: cannot open orders.redb: no such directory",
         ),
         (
-            CommitError::Unavailable("no replica leads".into()).into(),
-            "the coordinator did not accept the commit request: no replica leads",
+            Error::Unavailable("no replica leads".into()).into(),
+            "the coordinator is unavailable: no replica leads",
         ),
         (
-            CommitError::Mismatch { gtid }.into(),
+            Error::Mismatch { gtid }.into(),
             "00000000-0000-7000-8000-000000000000 is committed with a different set of branches",
         ),
         (
-            BranchFailure::Rejected(rejection().into()).into(),
-            "the branch was rolled back: ada has only 5 cents",
+            Error::from(missing()).into(),
+            "cannot open orders.redb: no such directory",
         ),
         (
-            RetryError::Work {
-                attempt_count: 1,
-                source: rejection().into(),
+            Error::CallFailed {
+                call: CallId(7),
+                target: "/bank.Bank/Debit".to_owned(),
+                message: "ada has only 5 cents".to_owned(),
+                is_retryable: false,
             }
             .into(),
-            "attempt 1 failed: ada has only 5 cents",
-        ),
-        (
-            UnknownCall(CallId(7)).into(),
-            "no call 7 was made in this transaction",
+            "/bank.Bank/Debit failed: ada has only 5 cents",
         ),
         (
             "none".parse::<Gtid>().expect_err("invalid gtid").into(),

@@ -4,49 +4,36 @@ use std::sync::Arc;
 
 use crate::support::coordinator::TestCoordinator;
 use crate::support::duplicating::DuplicatingChannel;
-use crate::support::shop::{Item, ShopClient, handler, item};
-use crate::support::{TestService, adding, commit, numbers, rollback_only};
+use crate::support::shop::{ShopClient, item};
+use crate::support::{TestService, adding, commit, numbers, rollback_only, transactional};
 use tokio::sync::Notify;
 
-/// C13: the handler runs to completion when its caller disconnects, but the branch is not prepared, because
-/// its vote could not be delivered. T4: the caller received no response, so the transaction cannot commit.
+/// C13: the handler is cancelled when its caller disconnects, and even work that it has ended is not prepared,
+/// because the vote could not be delivered. T4: the caller received no response, so the transaction cannot
+/// commit.
 #[tokio::test]
 async fn c13_branch_is_not_prepared_after_caller_disconnects() {
     let coordinator = TestCoordinator::start().await;
     let service = TestService::start(&coordinator).await;
-    let [begun, gone, proceed, ended] = [(); 4].map(|()| Arc::new(Notify::new()));
-    let slow = {
-        let resource = service.resource.clone();
-        let signals = [begun.clone(), gone.clone(), proceed.clone(), ended.clone()];
-        handler(move |request| {
-            let resource = resource.clone();
-            let [begun, gone, proceed, ended] = signals.clone();
-            async move {
-                // Dropped with the handler's future, which is how a server detects that the caller has
-                // disconnected.
-                let _gone = NotifyOnDrop(gone);
-                resource
-                    .branch(request, async move |mut tx, item: Item| {
-                        tx.add(&item.name, item.amount);
-                        begun.notify_one();
-                        proceed.notified().await;
-                        ended.notify_one();
-                        Ok(item)
-                    })
-                    .await
-            }
-        })
-    };
+    let [begun, gone] = [(); 2].map(|()| Arc::new(Notify::new()));
+    let state = (service.resource.clone(), begun.clone(), gone.clone());
+    let slow = transactional(state, async |txn, (resource, begun, gone), item| {
+        // Dropped with the handler's future, which is how a server detects that the caller has disconnected.
+        let _gone = NotifyOnDrop(gone);
+        let mut tx = txn.begin(&resource).await?;
+        tx.add(&item.name, item.amount);
+        tx.end();
+        begun.notify_one();
+        std::future::pending().await
+    });
     let channel = service.serve(slow).await;
     let txn = service.participant.begin();
     let mut client = txn.client(&channel, ShopClient::new);
     tokio::select! {
-        reply = client.call(item("bolt", 1)) => panic!("the handler was not released yet: {reply:?}"),
+        reply = client.call(item("bolt", 1)) => panic!("the handler never returns: {reply:?}"),
         () = begun.notified() => {}
     }
     gone.notified().await;
-    proceed.notify_one();
-    ended.notified().await;
     let error = rollback_only(txn).await.to_string();
     assert!(error.contains("dropped before its response"), "{error}");
     assert_eq!(

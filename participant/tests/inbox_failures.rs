@@ -27,6 +27,10 @@ async fn first_message_attempts(outbox: &Outbox<RedbResource>) -> Option<(u32, S
     Some((attempts.failed_count, attempts.reason))
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("the effect was not appended")]
+struct NotAppended(#[source] synod::BoxError);
+
 /// H9: a lock held elsewhere, for example by a branch in doubt, is not the message's fault, also if another error wraps
 /// that of the lock. Even with a single attempt allowed, the message does not become a dead letter.
 #[tokio::test]
@@ -36,10 +40,7 @@ async fn h9_lock_timeout_does_not_dead_letter() {
     let inbox = Inbox::builder(&billing)
         .handle(TOPIC, async |delivery, mut tx| {
             let appended = append(&mut tx, &delivery.key, &delivery.body).await;
-            appended.map_err(|error| synod::RetryError::Work {
-                attempt_count: 1,
-                source: error,
-            })?;
+            appended.map_err(NotAppended)?;
             Ok(())
         })
         .build()

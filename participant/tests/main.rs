@@ -9,6 +9,8 @@ mod documentation;
 mod embedded;
 mod errors;
 mod executions;
+mod guards;
+mod http;
 mod inbox_close;
 mod inbox_failures;
 mod inbox_forget;

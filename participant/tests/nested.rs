@@ -1,30 +1,28 @@
 //! Tests of vote propagation for nested calls and for methods with several branches.
 
 use crate::support::coordinator::TestCoordinator;
-use crate::support::shop::{Handler, Item, ShopClient, handler, item};
-use crate::support::{TestService, adding, call, code_and_message, commit, numbers, rollback_only};
-use synod::IncomingCall;
-use synod::resource::ResourceError;
+use crate::support::shop::{Handler, Item, ShopClient, item};
+use crate::support::store::MemoryStore;
+use crate::support::{
+    TestService, adding, call, code_and_message, commit, deadlock, numbers, rollback_only, transactional,
+};
+use synod::Retryable as _;
+use tonic::Code;
 use tonic::transport::Channel;
-use tonic::{Code, Response};
 
 /// Returns a handler that runs a branch and calls the next service from within it.
 pub(crate) fn forwarding(service: &TestService, next: &Channel, swallows_failure: bool) -> Handler {
-    let (resource, next) = (service.resource.clone(), next.clone());
-    handler(move |request| {
-        let (resource, next) = (resource.clone(), next.clone());
-        async move {
-            resource
-                .branch(request, async move |mut tx, item: Item| {
-                    tx.add("forwarded", 1);
-                    match tx.client(&next, ShopClient::new).call(item.clone()).await {
-                        Ok(reply) => Ok(reply.into_inner()),
-                        Err(_) if swallows_failure => Ok(item),
-                        Err(status) => Err(status.into()),
-                    }
-                })
-                .await
-        }
+    let state = (service.resource.clone(), next.clone(), swallows_failure);
+    transactional(state, async |txn, (resource, next, swallows_failure), item| {
+        let mut tx = txn.begin(&resource).await?;
+        tx.add("forwarded", 1);
+        let reply = match txn.client(&next, ShopClient::new).call(item.clone()).await {
+            Ok(reply) => reply.into_inner(),
+            Err(_) if swallows_failure => item,
+            Err(status) => return Err(status),
+        };
+        tx.end();
+        Ok(reply)
     })
 }
 
@@ -70,10 +68,7 @@ async fn a_nested_conflict_stays_retryable() {
     let (front, back) = TestService::two(&coordinator).await;
     let back_channel = back.serve(adding(&back)).await;
     let front_channel = front.serve(forwarding(&front, &back_channel, false)).await;
-    back.store.fail_next_prepare(ResourceError::Deadlock {
-        table: "stock".to_owned(),
-        key: "bolt".to_owned(),
-    });
+    back.store.fail_next_prepare(deadlock());
     let txn = initiator.participant.begin();
     let status = call(&txn, &front_channel, "bolt", 1).await.unwrap_err();
     assert_eq!(status.code(), Code::Aborted);
@@ -84,25 +79,18 @@ async fn a_nested_conflict_stays_retryable() {
 #[tokio::test]
 async fn method_with_two_databases_returns_both_votes() {
     let coordinator = TestCoordinator::start().await;
-    let (a, b) = TestService::two(&coordinator).await;
-    let both = {
-        let (a, b) = (a.resource.clone(), b.resource.clone());
-        handler(move |request| {
-            let (a, b) = (a.clone(), b.clone());
-            async move {
-                let incoming = IncomingCall::of(&request)?;
-                let Item { name, amount } = request.into_inner();
-                let (for_a, for_b) = (name.clone(), name.clone());
-                let (left, right) = tokio::try_join!(
-                    incoming.branch(&a, async move |mut tx| Ok(tx.add(&for_a, amount))),
-                    incoming.branch(&b, async move |mut tx| Ok(tx.add(&for_b, amount))),
-                )?;
-                Ok(Response::new(item(&name, left + right)))
-            }
-        })
-    };
+    let (initiator, a) = TestService::two(&coordinator).await;
+    let b = TestService::with(a.participant.clone(), MemoryStore::default()).await;
+    let state = (a.resource.clone(), b.resource.clone());
+    let both = transactional(state, async |txn, (a, b), Item { name, amount }| {
+        let (mut left, mut right) = tokio::try_join!(txn.begin(&a), txn.begin(&b))?;
+        let sum = left.add(&name, amount) + right.add(&name, amount);
+        left.end();
+        right.end();
+        Ok(item(&name, sum))
+    });
     let channel = a.serve(both).await;
-    let txn = b.participant.begin();
+    let txn = initiator.participant.begin();
     let reply = call(&txn, &channel, "bolt", 2).await.unwrap();
     assert_eq!(reply.into_inner(), item("bolt", 4));
     commit(txn).await;
@@ -119,24 +107,16 @@ async fn method_can_discard_a_nested_call() {
     let coordinator = TestCoordinator::start().await;
     let (front, back) = TestService::two(&coordinator).await;
     let back_channel = back.serve(adding(&back)).await;
-    let trying = {
-        let (resource, next) = (front.resource.clone(), back_channel.clone());
-        handler(move |request| {
-            let (resource, next) = (resource.clone(), next.clone());
-            async move {
-                resource
-                    .branch(request, async move |mut tx, item: Item| {
-                        tx.add("tried", 1);
-                        if let Err(status) = tx.client(&next, ShopClient::new).call(item.clone()).await {
-                            let call = synod::call_id(status.metadata()).unwrap();
-                            tx.discard(call)?;
-                        }
-                        Ok(item)
-                    })
-                    .await
-            }
-        })
-    };
+    let state = (front.resource.clone(), back_channel);
+    let trying = transactional(state, async |txn, (resource, next), item| {
+        let mut tx = txn.begin(&resource).await?;
+        tx.add("tried", 1);
+        if let Err(status) = txn.client(&next, ShopClient::new).call(item.clone()).await {
+            txn.discard(synod::grpc::call_id(status.metadata()).unwrap())?;
+        }
+        tx.end();
+        Ok(item)
+    });
     let channel = front.serve(trying).await;
     let txn = front.participant.begin();
     call(&txn, &channel, "bolt", -1).await.unwrap();
@@ -153,25 +133,24 @@ async fn method_can_discard_a_nested_call() {
 async fn response_with_too_many_branches_is_rejected() {
     let coordinator = TestCoordinator::start().await;
     let service = TestService::start(&coordinator).await;
-    let resource = service.resource.clone();
-    let many = handler(move |request| {
-        let resource = resource.clone();
-        async move {
-            let incoming = IncomingCall::of(&request)?;
-            for n in 0..65 {
-                incoming
-                    .branch(&resource, async move |mut tx| Ok(tx.add(&n.to_string(), 1)))
-                    .await?;
-            }
-            Ok(Response::new(request.into_inner()))
+    let state = (service.resource.clone(), service.serve(adding(&service)).await);
+    let many = transactional(state, async |txn, (resource, next), request| {
+        for n in 0..64 {
+            txn.client(&next, ShopClient::new)
+                .call(item(&n.to_string(), 1))
+                .await?;
         }
+        let mut tx = txn.begin(&resource).await?;
+        tx.add("own", 1);
+        tx.end();
+        Ok(request)
     });
     let channel = service.serve(many).await;
     let txn = service.participant.begin();
     let status = call(&txn, &channel, "bolt", 1)
         .await
         .expect_err("too many branches");
-    let expected = "65 branches under one call; at most 64 may commit together";
+    let expected = "the transaction has 65 branches; the maximum is 64";
     assert_eq!(code_and_message(&status), (Code::FailedPrecondition, expected));
     rollback_only(txn).await;
     assert_eq!(service.store.numbers(), numbers(&[]));

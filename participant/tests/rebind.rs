@@ -38,11 +38,9 @@ async fn place(coordinator: &TestCoordinator, file: &std::path::Path, order: &st
     let participant = connecting.connect().await?;
     let orders = participant.attach(open(file).await).await?;
     let txn = participant.begin();
-    let order = order.to_owned();
-    txn.branch(&orders, async move |mut tx| {
-        Ok(tx.put("orders", order, "placed").await?)
-    })
-    .await?;
+    let mut tx = txn.begin(&orders).await?;
+    tx.put("orders", order, "placed").await?;
+    tx.end();
     txn.commit().await?.delivered(DELIVERY_TIMEOUT).await?;
     participant.shutdown().await;
     Ok(())

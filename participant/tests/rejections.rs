@@ -8,32 +8,27 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use crate::nested::forwarding;
 use crate::outbox_support::log_capture::LogCapture;
 use crate::support::coordinator::TestCoordinator;
-use crate::support::shop::{Handler, Item, ShopClient, handler, item};
-use crate::support::store::MemoryStore;
-use crate::support::{TestService, call, code_and_message, eventually, rollback_only, serve_bare};
-use synod::{AbortKind, BoxError, RetryError, RetryOptions};
+use crate::support::shop::{Handler, ShopClient, handler, item};
+use crate::support::{
+    TestService, adding, call, code_and_message, eventually, rollback_only, serve_bare, transactional,
+};
+use synod::{AbortKind, BoxError, RetryOptions, Retryable as _};
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::transport::Channel;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Code, Status};
 
 /// Returns a handler whose branch fails with the given error, and a count of its runs.
 fn rejecting_handler<E: Into<BoxError> + 'static>(
     service: &TestService,
     rejection: impl Fn() -> E + Send + Sync + 'static,
 ) -> (Handler, Arc<AtomicU32>) {
-    let (resource, rejection) = (service.resource.clone(), Arc::new(rejection));
     let run_count = Arc::new(AtomicU32::new(0));
-    let counted = run_count.clone();
-    let method = handler(move |request| {
-        let (resource, rejection) = (resource.clone(), rejection.clone());
-        counted.fetch_add(1, Ordering::Relaxed);
-        async move {
-            let work = async move |mut tx: synod::BranchTransaction<MemoryStore>, item: Item| {
-                tx.add(&item.name, item.amount);
-                Err::<Item, _>(rejection().into())
-            };
-            resource.branch(request, work).await
-        }
+    let state = (service.resource.clone(), Arc::new(rejection), run_count.clone());
+    let method = transactional(state, async |txn, (resource, rejection, run_count), item| {
+        run_count.fetch_add(1, Ordering::Relaxed);
+        let mut tx = txn.begin(&resource).await?;
+        tx.add(&item.name, item.amount);
+        Err(synod::grpc::status(Into::<BoxError>::into(rejection())))
     });
     (method, run_count)
 }
@@ -60,10 +55,10 @@ enum SampleError {
     NotPlaced(#[source] Status),
 }
 
-/// A method's closure can return any error type, like an initiator's branch. A `Status` reaches the caller
+/// `grpc::status` lets a method return any error type. A `Status` reaches the caller
 /// unchanged, and an error whose source is a `Status` inherits its code.
 #[tokio::test]
-async fn a_methods_closure_returns_errors_of_any_type() {
+async fn a_method_returns_errors_of_any_type() {
     let coordinator = TestCoordinator::start().await;
     let service = TestService::start(&coordinator).await;
     let too_few = || Status::out_of_range("too few");
@@ -119,13 +114,9 @@ async fn oversized_rejection_is_truncated_and_keeps_its_code() {
                 assert!(rejection.message().contains("cut]"), "{index}: {rejection:?}");
                 let is_long = |text: &str| text.len() > 16 << 10;
                 assert!(!is_long(rejection.message()));
-                Err::<(), _>(rejection.into())
+                Err::<(), _>(rejection)
             });
-            let error = tried.await.map(drop).expect_err("the service rejects the call");
-            assert!(
-                matches!(error, RetryError::Work { attempt_count: 1, .. }),
-                "{error}"
-            );
+            tried.await.expect_err("the service rejects the call");
             assert_eq!(run_count.load(Ordering::Relaxed), 1, "{index}");
         }
     }
@@ -138,15 +129,13 @@ async fn lost_rejection_is_not_retried() {
     let service = TestService::start(&coordinator).await;
     let plain = handler(async |_| Err(Status::out_of_range("x".repeat(20_000))));
     let channel = serve_bare(plain).await;
+    let attempt_count = Cell::new(0);
     let tried = synod::retry(&service.participant, RetryOptions::default(), async |_txn| {
-        let rejection = ShopClient::new(channel.clone()).call(item("ada", -9)).await;
-        Err::<(), _>(rejection.expect_err("the service rejects the call").into())
+        attempt_count.set(attempt_count.get() + 1);
+        ShopClient::new(channel.clone()).call(item("ada", -9)).await
     });
-    let error = tried.await.map(drop).expect_err("the service rejects the call");
-    assert!(
-        matches!(error, RetryError::Work { attempt_count: 1, .. }),
-        "{error}"
-    );
+    let error = tried.await.expect_err("the service rejects the call");
+    assert_eq!(attempt_count.get(), 1, "{error}");
 }
 
 #[tokio::test]
@@ -181,20 +170,18 @@ async fn long_message_does_not_displace_short_metadata() {
 async fn response_with_oversized_metadata_is_rejected() {
     let coordinator = TestCoordinator::start().await;
     let service = TestService::start(&coordinator).await;
-    let resource = service.resource.clone();
-    let verbose = handler(move |request: Request<Item>| {
-        let resource = resource.clone();
+    let adding = adding(&service);
+    let verbose = handler(move |request| {
+        let reply = adding(request);
         async move {
-            let work = async |mut tx: synod::BranchTransaction<MemoryStore>, Item { name, amount }| {
-                Ok(item(&name, tx.add(&name, amount)))
-            };
-            let item = resource.branch(request, work).await?.into_inner();
-            Ok(Response::from_parts(long_metadata(), item, Default::default()))
+            let mut reply = reply.await?;
+            *reply.metadata_mut() = long_metadata();
+            Ok(reply)
         }
     });
     let channel = service.serve(verbose).await;
     let txn = service.participant.begin();
-    let rejection = rejected(&txn, &channel).await;
+    let rejection = call(&txn, &channel, "ada", 9).await.unwrap_err();
     assert_eq!(rejection.code(), Code::FailedPrecondition, "{rejection:?}");
     assert!(rejection.message().contains("metadata"), "{rejection:?}");
     assert!(!rollback_only(txn).await.is_retryable());
@@ -203,7 +190,7 @@ async fn response_with_oversized_metadata_is_rejected() {
 
 const REJECTION_MESSAGE: &str = "ada has only 5 cents";
 
-/// The recorded abort cause starts with the rejecting service's message.
+/// The recorded abort cause contains the rejecting service's message.
 #[tokio::test]
 async fn abort_cause_records_the_rejection_message() {
     let coordinator = TestCoordinator::start().await;
@@ -218,13 +205,13 @@ async fn abort_cause_records_the_rejection_message() {
         let cause = coordinator.abort_causes(gtid).remove(0);
         (cause.kind, cause.text)
     };
-    for (channel, text) in [
-        (&direct, REJECTION_MESSAGE.to_owned()),
-        (&passed_on, REJECTION_MESSAGE.to_owned()),
-        (&swallowed, format!("{REJECTION_MESSAGE} (/test.Shop/Call)")),
-    ] {
+    for (channel, is_swallowed) in [(&direct, false), (&passed_on, false), (&swallowed, true)] {
         let txn = front.participant.begin();
         let gtid = txn.gtid();
+        let text = match is_swallowed {
+            false => REJECTION_MESSAGE.to_owned(),
+            true => format!("{gtid} cannot commit: /test.Shop/Call failed: {REJECTION_MESSAGE}"),
+        };
         rejected(&txn, channel).await;
         let error = txn.commit().await.expect_err("a call failed");
         let expected = format!("{gtid} cannot commit: /test.Shop/Call failed: {text}");
@@ -237,15 +224,11 @@ async fn abort_cause_records_the_rejection_message() {
     let gtid = Cell::new(None);
     let tried = synod::retry(&front.participant, RetryOptions::default(), async |txn| {
         gtid.set(Some(txn.gtid()));
-        let rule = async |_tx| Err::<(), _>(REJECTION_MESSAGE.into());
-        Ok(txn.branch(&front.resource, rule).await?)
+        let _tx = txn.begin(&front.resource).await?;
+        Err::<(), BoxError>(REJECTION_MESSAGE.into())
     });
     let error = tried.await.map(drop).expect_err("the branch fails");
-    let expected = format!("attempt 1 failed: {REJECTION_MESSAGE}");
-    assert_eq!(
-        (error.to_string(), format!("{error:?}")),
-        (expected.clone(), expected)
-    );
+    assert_eq!(error.to_string(), REJECTION_MESSAGE);
     let gtid = gtid.get().expect("the closure ran");
     assert_eq!(
         recorded_cause(gtid).await,

@@ -1,14 +1,15 @@
 //! Tests of `synod::retry`, which reruns a whole transaction after a retryable error.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use crate::support::coordinator::TestCoordinator;
-use crate::support::{DELIVERY_TIMEOUT, TestService, eventually, numbers};
-use synod::resource::ResourceError;
-use synod::{AbortKind, BoxError, CommitError, RetryError, RetryOptions};
+use crate::support::{DELIVERY_TIMEOUT, TestService, deadlock, eventually, numbers};
+use futures::FutureExt as _;
+use synod::{AbortKind, BoxError, Error, RetryOptions, Retryable};
 use synod_proto::v1::StatusRequest;
 use synod_proto::v1::coordinator_client::CoordinatorClient;
 use tokio::io::AsyncReadExt as _;
@@ -26,13 +27,9 @@ async fn retry_after_a_conflict() {
     let (value, committed) = synod::retry(&orders.participant, RetryOptions::default(), async |txn| {
         gtids.lock().unwrap().insert(txn.gtid());
         if attempts.fetch_add(1, Ordering::Relaxed) < 2 {
-            let (table, key) = ("stock".to_owned(), "bolt".to_owned());
-            let deadlock = ResourceError::Deadlock { table, key };
-            orders.store.fail_next_prepare(deadlock);
+            orders.store.fail_next_prepare(deadlock());
         }
-        Ok(txn
-            .branch(&orders.resource, async |mut tx| Ok(tx.add("order", 1)))
-            .await?)
+        Ok::<_, Error>(orders.add(&txn, "order", 1).await)
     })
     .await
     .unwrap();
@@ -74,10 +71,9 @@ async fn retry_after_a_service_crashes_in_mid_call() {
                 .await
                 .expect_err("the service is down");
             codes.lock().unwrap().push(died.code());
-            return Err(died.into());
+            return Err(died);
         }
-        txn.branch(&orders.resource, async |mut tx| Ok(tx.add("order", 1)))
-            .await?;
+        orders.add(&txn, "order", 1).await;
         Ok(())
     })
     .await
@@ -89,28 +85,36 @@ async fn retry_after_a_service_crashes_in_mid_call() {
     assert_eq!(codes[1], Code::Unavailable, "not listening: {codes:?}");
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+struct AlwaysRetryable(#[from] Error);
+
+impl Retryable for AlwaysRetryable {
+    fn is_retryable(&self) -> bool {
+        true
+    }
+}
+
 /// T7: an in-doubt commit is resolved first. If it committed, `retry` returns the closure's value. The
-/// closure runs again only after an abort, never while the outcome is unknown.
+/// closure runs again only after an abort, never while the outcome is unknown, whatever its error type says.
 #[tokio::test]
 async fn retry_resolves_a_commit_in_doubt() {
     let coordinator = TestCoordinator::start().await;
+    let orders = TestService::with_outcome_timeout(&coordinator, Duration::from_millis(100)).await;
     let TestService {
-        participant,
-        store,
-        resource,
-    } = TestService::with_outcome_timeout(&coordinator, Duration::from_millis(100)).await;
+        participant, store, ..
+    } = &orders;
     let gtids = Mutex::new(Vec::new());
     // The closure returns the attempt number.
     let work = async |txn: Arc<synod::Transaction>| {
-        txn.branch(&resource, async |mut tx| Ok(tx.add("order", 1)))
-            .await?;
+        orders.add(&txn, "order", 1).await;
         let mut gtids = gtids.lock().unwrap();
         gtids.push(txn.gtid());
         if gtids.len() == 2 {
             coordinator.abort_first(txn.gtid(), AbortKind::Deadline);
         }
         coordinator.set_silent(true);
-        Ok(gtids.len())
+        Ok::<_, AlwaysRetryable>(gtids.len())
     };
     // The coordinator resumes responding once this attempt's outcome has been requested.
     let resume_responses = async |attempt: usize| {
@@ -124,7 +128,7 @@ async fn retry_resolves_a_commit_in_doubt() {
     };
 
     let options = RetryOptions::default();
-    let (placed, ()) = tokio::join!(synod::retry(&participant, options, &work), resume_responses(1));
+    let (placed, ()) = tokio::join!(synod::retry(participant, options, &work), resume_responses(1));
     let (value, committed) = placed.expect("the outcome is committed");
     committed.delivered(DELIVERY_TIMEOUT).await.unwrap();
     assert_eq!((value, store.numbers()), (1, numbers(&[("order", 1)])));
@@ -133,17 +137,15 @@ async fn retry_resolves_a_commit_in_doubt() {
         resume_responses(2).await;
         resume_responses(3).await;
     };
-    let (placed, ()) = tokio::join!(synod::retry(&participant, options, &work), both);
+    let (placed, ()) = tokio::join!(synod::retry(participant, options, &work), both);
     let (value, committed) = placed.unwrap();
     committed.delivered(DELIVERY_TIMEOUT).await.unwrap();
     assert_eq!((value, store.numbers()), (3, numbers(&[("order", 2)])));
 
     let options = options.resolve_timeout(Duration::from_millis(200));
-    match synod::retry(&participant, options, &work).await {
-        Err(RetryError::Commit {
-            attempt_count: 1,
-            source: CommitError::InDoubt(in_doubt),
-        }) => {
+    match synod::retry(participant, options, &work).await {
+        Err(AlwaysRetryable(Error::InDoubt(in_doubt))) => {
+            assert_eq!(gtids.lock().unwrap().len(), 4);
             coordinator.set_silent(false);
             in_doubt.resolve().await.expect("the outcome is committed");
         }
@@ -156,83 +158,73 @@ async fn retry_resolves_a_commit_in_doubt() {
 async fn retry_stops_on_permanent_errors_and_after_max_attempts() {
     let coordinator = TestCoordinator::start().await;
     let orders = TestService::start(&coordinator).await;
-    let rejected = synod::retry(&orders.participant, RetryOptions::default(), async |_txn| {
-        Err::<(), BoxError>(Status::resource_exhausted("out of stock").into())
-    });
-    let rejected = rejected.await;
-    assert!(matches!(rejected, Err(RetryError::Work { attempt_count: 1, .. })));
-
     let options = RetryOptions::default().max_attempts(3);
-    let unlucky = synod::retry(&orders.participant, options, async |_txn| {
-        Err::<(), BoxError>(Status::aborted("conflict").into())
-    });
-    let unlucky = unlucky.await;
-    assert!(matches!(unlucky, Err(RetryError::Work { attempt_count: 3, .. })));
-
-    // A panic in a branch is not reported as an application error, including to a gRPC caller.
-    let broken = synod::retry(&orders.participant, options, async |txn| {
-        let branch = txn.branch(&orders.resource, async |_tx| -> Result<(), BoxError> {
-            panic!("a bug")
+    let attempts = AtomicU32::new(0);
+    for (code, attempt_count) in [(Code::ResourceExhausted, 1), (Code::Aborted, 3)] {
+        let failing = synod::retry(&orders.participant, options, async |_txn| {
+            attempts.fetch_add(1, Ordering::Relaxed);
+            Err::<(), BoxError>(Status::new(code, "no").into())
         });
-        Ok(branch.await?)
-    });
-    let broken = broken.await.expect_err("the branch panics");
-    assert_eq!(Status::from(broken).code(), Code::Internal);
-}
+        let status = failing.await.unwrap_err().downcast::<Status>().unwrap();
+        assert_eq!(
+            (status.code(), attempts.swap(0, Ordering::Relaxed)),
+            (code, attempt_count)
+        );
+    }
 
-/// `retry` can be used where futures must be `Send`.
-#[tokio::test]
-async fn retry_runs_in_a_spawned_task() {
-    let coordinator = TestCoordinator::start().await;
-    let TestService {
-        participant,
-        store,
-        resource,
-    } = TestService::start(&coordinator).await;
-    let task = tokio::spawn(async move {
-        let work = async |txn: Arc<synod::Transaction>| {
-            Ok(txn.branch(&resource, async |mut tx| Ok(tx.add("a", 1))).await?)
-        };
-        let (_, committed) = synod::retry(&participant, RetryOptions::default(), work).await?;
-        committed.delivered(DELIVERY_TIMEOUT).await?;
-        Ok::<_, BoxError>(())
+    // A panic is not reported as an application error: it unwinds through `retry`, which aborts.
+    let gtids = Mutex::new(Vec::new());
+    let panicking = synod::retry::<(), Error, _, _>(&orders.participant, options, async |txn| {
+        gtids.lock().unwrap().push(txn.gtid());
+        orders.add_prepared(&txn, "order", 1).await;
+        panic!("a bug")
     });
-    task.await.unwrap().unwrap();
-    assert_eq!(store.numbers(), numbers(&[("a", 1)]));
+    AssertUnwindSafe(panicking).catch_unwind().await.unwrap_err();
+    orders.settled().await;
+    orders.assert_untouched();
+    assert_eq!(gtids.lock().unwrap().len(), 1);
 }
 
 /// A caller that receives `ABORTED` retries, so a transaction that may have committed must not map to that
 /// code.
 #[test]
 fn retry_errors_map_to_grpc_status_codes() {
-    let work = |source: BoxError| {
-        Status::from(RetryError::Work {
-            attempt_count: 1,
-            source,
-        })
-    };
+    let work = |source: BoxError| synod::grpc::status(source);
     let rejected = work(Status::out_of_range("ada has only 5 cents").into());
     assert_eq!(
         (rejected.code(), rejected.message()),
         (Code::OutOfRange, "ada has only 5 cents")
     );
     assert_eq!(work("sold out".into()).code(), Code::FailedPrecondition);
-    assert_eq!(work(Status::unavailable("restarts").into()).code(), Code::Aborted);
+    assert_eq!(work(deadlock().into()).code(), Code::Aborted);
+    assert_eq!(
+        work(Status::unavailable("restarts").into()).code(),
+        Code::Unavailable
+    );
 
-    let commit = |source| {
-        Status::from(RetryError::Commit {
-            attempt_count: 1,
-            source,
-        })
-    };
     let gtid = synod::Gtid::new(synod::UnixMillis(1), [1; 10]);
     let message = String::new();
-    assert_eq!(
-        commit(CommitError::Unknown { gtid, message }).code(),
-        Code::Unknown
-    );
-    assert_eq!(
-        commit(CommitError::Overloaded(String::new())).code(),
-        Code::Aborted
-    );
+    for (error, expected) in [
+        (Error::Unknown { gtid, message }, (Code::Unknown, false)),
+        (Error::Mismatch { gtid }, (Code::Unknown, false)),
+        (Error::Panicked(String::new()), (Code::Internal, false)),
+        (Error::Overloaded(String::new()), (Code::Unavailable, true)),
+    ] {
+        let status = Status::from(error);
+        assert_eq!((status.code(), status.is_retryable()), expected, "{status}");
+    }
+
+    /// Hides the wrapped error from the source chain, and claims that everything can be retried.
+    #[derive(Debug, thiserror::Error)]
+    #[error(transparent)]
+    struct Transparent(Error);
+
+    impl Retryable for Transparent {
+        fn is_retryable(&self) -> bool {
+            true
+        }
+    }
+    let errors = [Error::Mismatch { gtid }, Error::Overloaded(String::new())];
+    let codes = errors.map(|error| synod::grpc::status(Transparent(error)).code());
+    assert_eq!(codes, [Code::Unknown, Code::Aborted]);
 }

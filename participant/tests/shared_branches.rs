@@ -11,13 +11,12 @@ use std::time::Duration;
 
 use crate::support::duplicating::{DelayedDuplicateChannel, DuplicatingChannel};
 use crate::support::shop::{Handler, Item, ShopClient, handler, item};
-use crate::support::{DELIVERY_TIMEOUT, call, commit, rollback_only};
+use crate::support::{DELIVERY_TIMEOUT, call, commit, rollback_only, transactional};
 use coordinator::TestCluster;
+use synod::grpc::call_id;
 use synod::resource::ResourceError;
 use synod::stores::redb::{RedbOptions, RedbResource};
-use synod::{
-    AbortKind, CommitError, IncomingCall, Participant, Resource, Transaction, TransactionStatus, call_id,
-};
+use synod::{AbortKind, Error, IncomingCall, Participant, Resource, Transaction, TransactionStatus};
 use synod_conformance::MemoryDisk;
 use tempfile::TempDir;
 use tokio::sync::Notify;
@@ -70,21 +69,15 @@ impl StockService {
     }
 
     fn adding(&self) -> Handler {
-        let stock = self.stock.clone();
-        handler(move |request| {
-            let stock = stock.clone();
-            async move {
-                stock
-                    .shared_branch(request, async |mut tx, Item { name, amount }| {
-                        let before = tx.get_u64_for_update("stock", &name).await?.unwrap_or(10);
-                        let after = before
-                            .checked_add_signed(amount)
-                            .ok_or_else(|| Status::out_of_range("out of stock"))?;
-                        tx.put_u64("stock", &name, after).await?;
-                        Ok(item(&name, i64::try_from(after).unwrap_or(i64::MAX)))
-                    })
-                    .await
-            }
+        transactional(self.stock.clone(), async |txn, stock, Item { name, amount }| {
+            let mut tx = txn.begin_shared(&stock).await?;
+            let before = tx.get_u64_for_update("stock", &name).await?.unwrap_or(10);
+            let after = before
+                .checked_add_signed(amount)
+                .ok_or_else(|| Status::out_of_range("out of stock"))?;
+            tx.put_u64("stock", &name, after).await?;
+            tx.end();
+            Ok(item(&name, i64::try_from(after).unwrap_or(i64::MAX)))
         })
     }
 
@@ -117,16 +110,16 @@ async fn recorded(service: &StockService, gtid: synod::Gtid) -> (usize, u32) {
     }
 }
 
-fn aborted_kind(result: Result<synod::Committed, CommitError>) -> (AbortKind, String) {
+fn aborted_kind(result: Result<synod::Committed, Error>) -> (AbortKind, String) {
     match result {
-        Err(CommitError::Aborted { cause, .. }) => (cause.kind, cause.text),
+        Err(Error::Aborted { cause, .. }) => (cause.kind, cause.text),
         other => panic!("{other:?}"),
     }
 }
 
 /// T3: three calls share one local transaction and one branch. Later calls see the writes of earlier ones and
-/// do not wait for their locks. Nothing is visible before the commit. A branch that voted in its response
-/// commits too.
+/// do not wait for their locks. Nothing is visible before the commit. A dedicated branch commits
+/// with it.
 #[tokio::test]
 async fn calls_of_one_transaction_share_one_branch() {
     let cluster = TestCluster::start().await;
@@ -137,11 +130,9 @@ async fn calls_of_one_transaction_share_one_branch() {
     assert_eq!(add(&txn, &channel, "bolt", -3).await.unwrap(), 7);
     assert_eq!(add(&txn, &channel, "bolt", -3).await.unwrap(), 4);
     assert_eq!(add(&txn, &channel, "nut", 1).await.unwrap(), 11);
-    txn.branch(&buyer.stock, async |mut tx| {
-        Ok(tx.put_u64("stock", "paid", 1).await?)
-    })
-    .await
-    .unwrap();
+    let mut tx = txn.begin(&buyer.stock).await.unwrap();
+    tx.put_u64("stock", "paid", 1).await.unwrap();
+    tx.end();
     assert_eq!(
         (shop.number("bolt"), shop.participant.in_doubt().len()),
         (None, 0)
@@ -161,20 +152,12 @@ async fn calls_of_one_transaction_share_one_branch() {
 async fn shared_branch_may_be_read_only_or_local_to_the_initiator() {
     let cluster = TestCluster::start().await;
     let service = StockService::start(&cluster).await;
-    let reading = {
-        let stock = service.stock.clone();
-        handler(move |request| {
-            let stock = stock.clone();
-            async move {
-                stock
-                    .shared_branch(request, async |mut tx, Item { name, .. }| {
-                        let found = tx.get_u64("stock", &name).await?.unwrap_or(10);
-                        Ok(item(&name, i64::try_from(found).unwrap_or(i64::MAX)))
-                    })
-                    .await
-            }
-        })
-    };
+    let reading = transactional(service.stock.clone(), async |txn, stock, Item { name, .. }| {
+        let mut tx = txn.begin_shared(&stock).await?;
+        let found = tx.get_u64("stock", &name).await?.unwrap_or(10);
+        tx.end();
+        Ok(item(&name, i64::try_from(found).unwrap_or(i64::MAX)))
+    });
     let channel = service.serve(reading).await;
     let own = StockService::start(&cluster).await;
     let txn = own.participant.begin();
@@ -183,12 +166,10 @@ async fn shared_branch_may_be_read_only_or_local_to_the_initiator() {
         assert_eq!(add(&txn, &channel, "bolt", 0).await.unwrap(), 10);
     }
     for amount in [1, 2] {
-        txn.shared_branch(&own.stock, async move |mut tx| {
-            let before = tx.get_u64_for_update("stock", "sum").await?.unwrap_or(0);
-            Ok(tx.put_u64("stock", "sum", before + amount).await?)
-        })
-        .await
-        .unwrap();
+        let mut tx = txn.begin_shared(&own.stock).await.unwrap();
+        let before = tx.get_u64_for_update("stock", "sum").await.unwrap().unwrap_or(0);
+        tx.put_u64("stock", "sum", before + amount).await.unwrap();
+        tx.end();
     }
     commit(txn).await;
     assert_eq!(own.number("sum"), Some(3));
@@ -261,10 +242,7 @@ async fn duplicated_call_aborts() {
         let call = call_id(status.metadata()).unwrap();
         txn.discard(call).unwrap();
     }
-    match txn.commit().await {
-        Err(CommitError::Invalid(text)) => assert!(text.contains("nothing to commit"), "{text}"),
-        other => panic!("{other:?}"),
-    }
+    txn.commit().await.expect("every call was discarded");
     shop.wait_until_idle().await;
     assert_eq!(shop.number("bolt"), None);
 }
@@ -346,10 +324,10 @@ async fn a_discarded_call_of_an_shared_branch_is_not_committed() {
         }
         txn.discard(calls[discarded]).unwrap();
         match (txn.commit().await, is_known) {
-            (Err(CommitError::Invalid(text)), true) => {
+            (Err(Error::Invalid(text)), true) => {
                 assert!(text.contains("ran 2 calls, but only 1"), "{text}");
             }
-            (Err(CommitError::Aborted { cause, .. }), false) => {
+            (Err(Error::Aborted { cause, .. }), false) => {
                 assert!(cause.text.contains("the shared branch ran 2 calls"), "{cause}");
             }
             (other, _) => panic!("{other:?}"),
@@ -387,30 +365,20 @@ async fn restart_loses_unprepared_shared_branches() {
 async fn abandoned_call_or_abort_rolls_back_the_branch() {
     let cluster = TestCluster::start().await;
     let (shop, buyer) = StockService::two(&cluster).await;
-    let (begun, proceed) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
-    let slow = {
-        let (stock, begun, proceed) = (shop.stock.clone(), begun.clone(), proceed.clone());
-        handler(move |request| {
-            let (stock, begun, proceed) = (stock.clone(), begun.clone(), proceed.clone());
-            async move {
-                stock
-                    .shared_branch(request, async move |mut tx, wanted: Item| {
-                        tx.put_u64("stock", &wanted.name, 1).await?;
-                        begun.notify_one();
-                        proceed.notified().await;
-                        Ok(wanted)
-                    })
-                    .await
-            }
-        })
-    };
+    let begun = Arc::new(Notify::new());
+    let state = (shop.stock.clone(), begun.clone());
+    let slow = transactional(state, async |txn, (stock, begun), wanted| {
+        let mut tx = txn.begin_shared(&stock).await?;
+        tx.put_u64("stock", &wanted.name, 1).await?;
+        begun.notify_one();
+        std::future::pending().await
+    });
     let slowly = shop.serve(slow).await;
     let txn = buyer.participant.begin();
     tokio::select! {
-        reply = add(&txn, &slowly, "bolt", 1) => panic!("the handler was not released yet: {reply:?}"),
+        reply = add(&txn, &slowly, "bolt", 1) => panic!("the handler never returns: {reply:?}"),
         () = begun.notified() => {}
     }
-    proceed.notify_one();
     shop.wait_until_idle().await;
     rollback_only(txn).await;
 
@@ -456,7 +424,7 @@ async fn money_is_conserved_over_many_shared_branches_and_a_killed_leader() {
                 }
                 let committed = match txn.commit().await {
                     Ok(committed) => Some(committed),
-                    Err(CommitError::InDoubt(in_doubt)) => in_doubt.resolve().await.ok(),
+                    Err(Error::InDoubt(in_doubt)) => in_doubt.resolve().await.ok(),
                     Err(_) => None,
                 };
                 if let Some(committed) = committed {

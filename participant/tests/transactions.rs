@@ -1,6 +1,7 @@
 //! Tests of a global transaction from the initiator's side: commit, abort, drop and in-doubt outcomes. Two
 //! services, each with its own store, use real gRPC and an in-memory coordinator.
 
+use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
 use crate::support::coordinator::TestCoordinator;
@@ -9,9 +10,11 @@ use crate::support::store::{MemoryStore, PROOF};
 use crate::support::{
     DELIVERY_TIMEOUT, TestService, adding, call, code_and_message, commit, eventually, numbers, rollback_only,
 };
+use futures::FutureExt as _;
+use synod::grpc::call_id;
 use synod::resource::ResourceError;
 use synod::{
-    AbortCause, AbortKind, BoxError, BranchFailure, ClusterId, CommitError, TransactionOptions,
+    AbortCause, AbortKind, ClusterId, Error, RetryOptions, Retryable as _, TransactionOptions,
     TransactionStatus,
 };
 use synod_proto::command::{BranchRef, Proposal};
@@ -74,20 +77,22 @@ async fn rejected_call_prevents_commit() {
 
     let txn = orders.participant.begin();
     let gtid = txn.gtid();
-    orders.add(&txn, "order", 1).await;
+    orders.add_prepared(&txn, "order", 1).await;
     let status = call(&txn, &channel, "bolt", -1).await.expect_err("out of stock");
     assert_eq!(code_and_message(&status), (Code::OutOfRange, "out of stock"));
-    let call = synod::call_id(status.metadata()).expect("the channel attaches the call id");
+    assert!(
+        call_id(status.metadata()).is_some(),
+        "the channel attaches the call id"
+    );
 
     match txn.commit().await {
-        Err(CommitError::RollbackOnly {
+        Err(Error::RollbackOnly {
             gtid: rejected,
-            call: by,
+            target,
             is_retryable: false,
             message,
-            ..
         }) => {
-            assert_eq!((rejected, by), (gtid, call));
+            assert_eq!((rejected, &*target), (gtid, "/test.Shop/Call"));
             assert!(message.contains("out of stock"), "{message}");
         }
         other => panic!("{other:?}"),
@@ -111,15 +116,12 @@ async fn discarded_call_does_not_prevent_commit() {
     let txn = orders.participant.begin();
     let mut client = txn.client(&channel, ShopClient::new);
     let rejected = client.call(item("bolt", -1)).await.expect_err("out of stock");
-    txn.discard(synod::call_id(rejected.metadata()).unwrap()).unwrap();
+    txn.discard(call_id(rejected.metadata()).unwrap()).unwrap();
     // A successful call can be discarded too. Its branch is prepared but must not commit.
     let unwanted = client.call(item("nut", 3)).await.unwrap();
-    txn.discard(synod::call_id(unwanted.metadata()).unwrap()).unwrap();
-    let failed = txn
-        .branch(&orders.resource, async |_tx| Err::<(), _>("no".into()))
-        .await
-        .expect_err("rejected");
-    txn.discard(failed.call.unwrap()).unwrap();
+    txn.discard(call_id(unwanted.metadata()).unwrap()).unwrap();
+    drop(txn.begin(&orders.resource).await.unwrap());
+    txn.discard_branch(&orders.resource).unwrap();
     orders.add(&txn, "order", 1).await;
 
     commit(txn).await;
@@ -139,7 +141,7 @@ async fn dropping_aborts() {
     let orders = TestService::start(&coordinator).await;
     let txn = orders.participant.begin();
     let gtid = txn.gtid();
-    orders.add(&txn, "order", 1).await;
+    orders.add_prepared(&txn, "order", 1).await;
     assert_eq!(orders.store.prepared().len(), 1);
     drop(txn);
     orders.settled().await;
@@ -156,7 +158,7 @@ async fn abort_waits_for_the_log() {
     let orders = TestService::start(&coordinator).await;
     let txn = orders.participant.begin();
     let gtid = txn.gtid();
-    orders.add(&txn, "order", 1).await;
+    orders.add_prepared(&txn, "order", 1).await;
     txn.abort("changed my mind")
         .await
         .expect("the outcome is aborted");
@@ -196,7 +198,7 @@ async fn b16_commit_without_response_is_in_doubt_and_resolves() {
     coordinator.set_silent(true);
     let error = txn.commit().await.expect_err("the coordinator does not respond");
     assert!(!error.is_retryable(), "the transaction may have committed");
-    let CommitError::InDoubt(in_doubt) = error else {
+    let Error::InDoubt(in_doubt) = error else {
         panic!("{error}")
     };
     assert_eq!(in_doubt.gtid(), gtid);
@@ -217,7 +219,7 @@ async fn the_first_proposal_wins() {
     orders.add(&txn, "order", 1).await;
     coordinator.abort_first(gtid, AbortKind::Deadline);
     match txn.commit().await {
-        Err(error @ CommitError::Aborted { .. }) => {
+        Err(error @ Error::Aborted { .. }) => {
             assert_eq!(error.to_string(), format!("{gtid} aborted: deadline: first"));
             assert!(error.is_retryable());
         }
@@ -227,25 +229,22 @@ async fn the_first_proposal_wins() {
     assert_eq!(orders.store.numbers(), numbers(&[]));
 }
 
-/// T5, B5: a commit without branches is an error. A commit with only read-only votes succeeds and records
-/// their count.
+/// T5, B5: a commit whose calls were all discarded, or that has only read-only votes, lists no branch and
+/// records a count of read-only votes.
 #[tokio::test]
 async fn nothing_to_commit_and_only_read_only() {
     let coordinator = TestCoordinator::start().await;
     let orders = TestService::start(&coordinator).await;
-    let nothing = orders.participant.begin().commit().await;
-    let expected = "no branch voted, so there is nothing to commit";
-    assert!(
-        matches!(&nothing, Err(CommitError::Invalid(text)) if text == expected),
-        "{nothing:?}"
-    );
+    let txn = orders.participant.begin();
+    let call = txn.start_call(&http::Method::POST, "a service").unwrap();
+    txn.discard(call.id()).unwrap();
+    let discarded = txn.gtid();
+    commit(txn).await;
     let txn = orders.participant.begin();
     let gtid = txn.gtid();
-    let seen = txn
-        .branch(&orders.resource, async |tx| Ok(tx.get("order")))
-        .await
-        .unwrap();
-    assert_eq!(seen, 0);
+    let tx = txn.begin(&orders.resource).await.unwrap();
+    assert_eq!(tx.get("order"), 0);
+    tx.end();
     commit(txn).await;
     assert_eq!(
         coordinator.proposals_for(gtid),
@@ -253,6 +252,10 @@ async fn nothing_to_commit_and_only_read_only() {
             branches: vec![],
             read_only_count: 1
         }]
+    );
+    assert_eq!(
+        coordinator.proposals_for(discarded),
+        coordinator.proposals_for(gtid)
     );
 }
 
@@ -262,17 +265,12 @@ async fn more_than_64_branches_are_invalid() {
     let orders = TestService::start(&coordinator).await;
     let txn = orders.participant.begin();
     for n in 0..65 {
-        txn.branch(
-            &orders.resource,
-            async move |mut tx| Ok(tx.add(&n.to_string(), 1)),
-        )
-        .await
-        .unwrap();
+        orders.add_prepared(&txn, &n.to_string(), 1).await;
     }
     let rejected = txn.commit().await;
     let expected = "the transaction has 65 branches; the maximum is 64";
     assert!(
-        matches!(&rejected, Err(CommitError::Invalid(text)) if text == expected),
+        matches!(&rejected, Err(Error::Invalid(text)) if text.ends_with(expected)),
         "{rejected:?}"
     );
     eventually("the notified branches are rolled back", || {
@@ -282,63 +280,58 @@ async fn more_than_64_branches_are_invalid() {
     assert_eq!(orders.store.numbers(), numbers(&[]));
 }
 
-/// A failing branch rolls back and returns an error whose source chain contains the cause.
+/// A branch that cannot begin or prepare, or whose work panics, rolls back and prevents the commit. A store's
+/// error is returned unchanged.
 #[tokio::test]
 async fn failures_of_a_local_branch() {
     let coordinator = TestCoordinator::start().await;
     let orders = TestService::start(&coordinator).await;
+
     let txn = orders.participant.begin();
-    let (resource, store) = (&orders.resource, &orders.store);
-
-    let rejected = txn
-        .branch(resource, async |mut tx| {
-            tx.add("order", 1);
-            Err::<(), BoxError>(std::io::Error::other("disk on fire").into())
-        })
-        .await
-        .expect_err("rejected");
-    let cause = std::error::Error::source(&rejected)
-        .and_then(std::error::Error::source)
-        .expect("a chain");
-    assert_eq!(
-        (cause.to_string(), cause.is::<std::io::Error>()),
-        ("disk on fire".to_owned(), true)
-    );
-
-    let panicked = txn
-        .branch(resource, async |_tx| -> Result<(), BoxError> { panic!("boom") })
-        .await;
-    assert!(
-        matches!(panicked.map_err(|error| error.failure), Err(BranchFailure::Panicked(text)) if text == "boom")
-    );
-
-    store.fail_next_prepare(ResourceError::DeadlineExceeded);
-    let rejected = txn.branch(resource, async |mut tx| Ok(tx.add("order", 1))).await;
-    let failure = rejected.map_err(|error| error.failure);
+    orders.store.fail_next_begin(ResourceError::Closed);
+    let error = txn.begin(&orders.resource).await.unwrap_err();
     assert!(
         matches!(
-            failure,
-            Err(BranchFailure::Resource(ResourceError::DeadlineExceeded))
+            error,
+            Error::Resource {
+                source: ResourceError::Closed,
+                ..
+            }
         ),
-        "{failure:?}"
+        "{error}"
     );
+    assert!(rollback_only(txn).await.is_retryable());
 
-    let (keep, kept) = tokio::sync::oneshot::channel();
-    let held = txn
-        .branch(resource, async move |tx| {
-            // The handle escapes the closure. The branch must not prepare while writes are still possible.
-            assert!(keep.send(tx).is_ok());
-            Ok(())
-        })
-        .await;
-    assert!(matches!(
-        held.map_err(|error| error.failure),
-        Err(BranchFailure::StillHeld)
-    ));
-    drop(kept);
+    let txn = orders.participant.begin();
+    let panicking = AssertUnwindSafe(async {
+        let mut tx = txn.begin(&orders.resource).await.unwrap();
+        tx.add("order", 1);
+        panic!("boom")
+    });
+    panicking.catch_unwind().await.unwrap_err();
+    assert!(!rollback_only(txn).await.is_retryable());
 
-    assert_eq!((store.numbers(), store.prepared()), (numbers(&[]), vec![]));
-    rollback_only(txn).await;
+    // The other database has prepared by the time that the failure is known.
+    let other = TestService::with(orders.participant.clone(), MemoryStore::default()).await;
+    let txn = orders.participant.begin();
+    orders.add(&txn, "order", 1).await;
+    other.add(&txn, "order", 1).await;
+    orders.store.fail_next_prepare(ResourceError::DeadlineExceeded);
+    let error = txn.commit().await.unwrap_err();
+    assert!(
+        matches!(
+            error,
+            Error::Resource {
+                source: ResourceError::DeadlineExceeded,
+                ..
+            }
+        ),
+        "{error}"
+    );
+    other.settled().await;
+    assert_eq!(other.store.prepare_count(), 1);
+    orders.assert_untouched();
+    other.assert_untouched();
 }
 
 /// T14: work that runs past the deadline is cancelled and votes to abort.
@@ -347,19 +340,14 @@ async fn work_is_cancelled_at_the_deadline() {
     let coordinator = TestCoordinator::start().await;
     let orders = TestService::start(&coordinator).await;
     let options = TransactionOptions::default().deadline(Duration::from_millis(50));
-    let txn = orders.participant.begin_with(options);
-    let failure = txn
-        .branch(&orders.resource, async |mut tx| {
-            tx.add("order", 1);
-            std::future::pending::<()>().await;
-            Ok(())
-        })
-        .await
-        .map_err(|error| error.failure);
-    assert!(
-        matches!(failure, Err(BranchFailure::DeadlineExceeded { .. })),
-        "{failure:?}"
-    );
+    let options = RetryOptions::default().transaction(options);
+    let stuck = synod::retry(&orders.participant, options, async |txn| {
+        let mut tx = txn.begin(&orders.resource).await?;
+        tx.add("order", 1);
+        std::future::pending::<Result<(), Error>>().await
+    });
+    let error = stuck.await.unwrap_err();
+    assert!(matches!(error, Error::DeadlineExceeded { .. }), "{error}");
     orders.assert_untouched();
 }
 

@@ -50,14 +50,6 @@ pub fn truncate_to(mut text: String, max_bytes: usize) -> String {
     text
 }
 
-/// Returns whether `truncated` is a truncation of `whole`.
-#[must_use]
-pub fn is_truncation_of(truncated: &str, whole: &str) -> bool {
-    truncated
-        .strip_suffix(TRUNCATION_SUFFIX)
-        .is_some_and(|begin| whole.starts_with(begin))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -69,7 +61,5 @@ mod tests {
         let cut = truncate_text("é".repeat(MAX_TEXT_BYTES));
         assert_eq!(cut.len(), MAX_TEXT_BYTES - 1);
         assert_eq!(truncate_text(cut.clone()), cut, "truncation is idempotent");
-        assert!(is_truncation_of(&cut, &"é".repeat(MAX_TEXT_BYTES)));
-        assert!(!is_truncation_of(&cut, "no") && !is_truncation_of("no", "no"));
     }
 }

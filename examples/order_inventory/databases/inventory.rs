@@ -3,9 +3,9 @@
 use std::error::Error;
 
 use sqlx::{MySqlConnection, MySqlPool};
-use synod::resource::ResourceError;
+use synod::grpc::status;
 use synod::stores::mariadb::MariaDbResource;
-use synod::{Participant, Resource};
+use synod::{IncomingCall, Participant, Resource};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
@@ -46,7 +46,7 @@ async fn take_from_stock(db: &mut MySqlConnection, sku: &str, quantity: u32) -> 
 
 /// Loads the initial stock in a plain sqlx transaction. No other service participates, so Synod is not
 /// involved.
-async fn fill_stock(pool: &MySqlPool, items: &[StockItem]) -> Result<(), ResourceError> {
+async fn fill_stock(pool: &MySqlPool, items: &[StockItem]) -> sqlx::Result<()> {
     let mut tx = pool.begin().await?;
     for StockItem { sku, quantity } in items {
         sqlx::query("INSERT INTO stock VALUES (?, ?)")
@@ -55,7 +55,7 @@ async fn fill_stock(pool: &MySqlPool, items: &[StockItem]) -> Result<(), Resourc
             .execute(&mut *tx)
             .await?;
     }
-    Ok(tx.commit().await?)
+    tx.commit().await
 }
 
 struct InventoryService {
@@ -65,27 +65,26 @@ struct InventoryService {
 #[tonic::async_trait]
 impl Inventory for InventoryService {
     async fn reserve(&self, request: Request<ReserveRequest>) -> Result<Response<ReserveResponse>, Status> {
-        self.database
-            .branch(request, async |mut tx, request| {
-                let ReserveRequest { sku, quantity } = request;
-                // `tx` dereferences to the sqlx connection that runs the branch's local transaction.
-                let stock = stock_for_update(&mut tx, &sku).await?;
-                let unknown = || Status::not_found(format!("unknown SKU {sku}"));
-                let stock = stock.ok_or_else(unknown)?;
-                let too_few = || {
-                    Status::out_of_range(format!(
-                        "insufficient stock of {sku}: {quantity} requested, {stock} available"
-                    ))
-                };
-                let left = stock.checked_sub(quantity.into()).ok_or_else(too_few)?;
-                take_from_stock(&mut tx, &sku, quantity).await?;
-                Ok(ReserveResponse { left })
-            })
-            .await
+        let txn = IncomingCall::of(&request)?;
+        let ReserveRequest { sku, quantity } = request.get_ref();
+        let mut tx = txn.begin(&self.database).await?;
+        // `tx` dereferences to the sqlx connection that runs the branch's local transaction. `status` gives a
+        // deadlock or a broken connection a code that makes the caller retry.
+        let stock = stock_for_update(&mut tx, sku).await.map_err(status)?;
+        let stock = stock.ok_or_else(|| Status::not_found(format!("unknown SKU {sku}")))?;
+        let Some(left) = stock.checked_sub(u64::from(*quantity)) else {
+            return Err(Status::out_of_range(format!(
+                "insufficient stock of {sku}: {quantity} requested, {stock} available"
+            )));
+        };
+        take_from_stock(&mut tx, sku, *quantity).await.map_err(status)?;
+        tx.end();
+        Ok(Response::new(ReserveResponse { left }))
     }
 
     async fn fill(&self, request: Request<FillRequest>) -> Result<Response<FillResponse>, Status> {
-        fill_stock(self.database.manager().pool(), &request.into_inner().items).await?;
+        let pool = self.database.manager().pool();
+        fill_stock(pool, &request.get_ref().items).await.map_err(status)?;
         Ok(Response::new(FillResponse {}))
     }
 }
@@ -102,7 +101,7 @@ pub(crate) async fn run(args: ParticipantArgs, shutdown: CancellationToken) -> R
     let listener = TcpListener::from_std(process::bind(args.service.listen)?)?;
     process::announce(listener.local_addr()?)?;
     Server::builder()
-        .layer(participant.layer())
+        .layer(participant.grpc_layer())
         .add_service(InventoryServer::new(InventoryService { database }))
         .serve_with_incoming_shutdown(
             TcpIncoming::from(listener).with_nodelay(Some(true)),

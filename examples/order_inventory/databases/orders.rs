@@ -4,9 +4,10 @@ use std::error::Error;
 
 use prost::Message as _;
 use sqlx::PgConnection;
+use synod::grpc::status;
 use synod::outbox::{Consumer, Message, Outbox};
 use synod::stores::postgres::PostgresResource;
-use synod::{Participant, Resource};
+use synod::{IncomingCall, Participant, Resource};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
@@ -67,28 +68,28 @@ struct OrdersService {
 #[tonic::async_trait]
 impl Orders for OrdersService {
     async fn place(&self, request: Request<PlaceRequest>) -> Result<Response<PlaceResponse>, Status> {
-        let outbox = self.outbox.clone();
-        self.database
-            .branch(request, async move |mut tx, request| {
-                let PlaceRequest { order_id, order } = request;
-                let order = order.ok_or_else(|| Status::invalid_argument("missing field `order`"))?;
-                // `tx` dereferences to the sqlx connection that runs the branch's local transaction.
-                let number = next_number(&mut tx, &order.customer).await?;
-                if !insert_order(&mut tx, &order_id, &order, number).await? {
-                    return Err(Status::already_exists(format!("order {order_id} already exists")).into());
-                }
-                // Publish in the same local transaction, so the message is sent only if the global
-                // transaction commits.
-                let key = order.customer.clone();
-                let placed = OrderPlaced {
-                    order_id,
-                    order: Some(order),
-                };
-                let message = Message::new(PLACED, key, placed.encode_to_vec());
-                outbox.publish(&mut tx, message).await?;
-                Ok(PlaceResponse {})
-            })
-            .await
+        let txn = IncomingCall::of(&request)?;
+        let PlaceRequest { order_id, order } = request.into_inner();
+        let order = order.ok_or_else(|| Status::invalid_argument("missing field `order`"))?;
+        let mut tx = txn.begin(&self.database).await?;
+        // `tx` dereferences to the sqlx connection that runs the branch's local transaction. `status` gives a
+        // deadlock or a broken connection a code that makes the caller retry.
+        let number = next_number(&mut tx, &order.customer).await.map_err(status)?;
+        let is_new = insert_order(&mut tx, &order_id, &order, number).await;
+        if !is_new.map_err(status)? {
+            return Err(Status::already_exists(format!("order {order_id} already exists")));
+        }
+        // Publish in the same local transaction, so the message is sent only if the global transaction
+        // commits.
+        let key = order.customer.clone();
+        let placed = OrderPlaced {
+            order_id,
+            order: Some(order),
+        };
+        let message = Message::new(PLACED, key, placed.encode_to_vec());
+        self.outbox.publish(&mut tx, message).await?;
+        tx.end();
+        Ok(Response::new(PlaceResponse {}))
     }
 }
 
@@ -112,7 +113,7 @@ pub(crate) async fn run(args: OrdersArgs, shutdown: CancellationToken) -> Result
     let listener = TcpListener::from_std(process::bind(args.participant.service.listen)?)?;
     process::announce(listener.local_addr()?)?;
     Server::builder()
-        .layer(participant.layer())
+        .layer(participant.grpc_layer())
         .add_service(outbox.admin_server())
         .add_service(OrdersServer::new(OrdersService { database, outbox }))
         .serve_with_incoming_shutdown(

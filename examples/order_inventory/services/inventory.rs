@@ -3,7 +3,7 @@
 use std::error::Error;
 
 use synod::stores::redb::RedbResource;
-use synod::{Participant, Resource};
+use synod::{IncomingCall, Participant, Resource};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
@@ -25,23 +25,22 @@ struct InventoryService {
 #[tonic::async_trait]
 impl Inventory for InventoryService {
     async fn reserve(&self, request: Request<ReserveRequest>) -> Result<Response<ReserveResponse>, Status> {
-        self.database
-            .branch(request, async |mut tx, request| {
-                let ReserveRequest { sku, quantity } = request;
-                // Locks the row until the global transaction commits or aborts.
-                let stock = tx.get_u64_for_update(STOCK, &sku).await?;
-                let unknown = || Status::not_found(format!("unknown SKU {sku}"));
-                let stock = stock.ok_or_else(unknown)?;
-                let too_few = || {
-                    Status::out_of_range(format!(
-                        "insufficient stock of {sku}: {quantity} requested, {stock} available"
-                    ))
-                };
-                let left = stock.checked_sub(quantity.into()).ok_or_else(too_few)?;
-                tx.put_u64(STOCK, &sku, left).await?;
-                Ok(ReserveResponse { left })
-            })
-            .await
+        let txn = IncomingCall::of(&request)?;
+        let ReserveRequest { sku, quantity } = request.get_ref();
+        let mut tx = txn.begin(&self.database).await?;
+        // Locks the row until the global transaction commits or aborts.
+        let stock = tx.get_u64_for_update(STOCK, sku).await?;
+        let stock = stock.ok_or_else(|| Status::not_found(format!("unknown SKU {sku}")))?;
+        let Some(left) = stock.checked_sub(u64::from(*quantity)) else {
+            // Returning without `end` rolls the branch back, and is a vote to abort.
+            return Err(Status::out_of_range(format!(
+                "insufficient stock of {sku}: {quantity} requested, {stock} available"
+            )));
+        };
+        tx.put_u64(STOCK, sku, left).await?;
+        // The layer prepares the branch when this method returns, and adds its vote to the response.
+        tx.end();
+        Ok(Response::new(ReserveResponse { left }))
     }
 
     async fn fill(&self, request: Request<FillRequest>) -> Result<Response<FillResponse>, Status> {
@@ -66,7 +65,7 @@ pub(crate) async fn run(args: ParticipantArgs, shutdown: CancellationToken) -> R
     let listener = TcpListener::from_std(process::bind(args.service.listen)?)?;
     process::announce(listener.local_addr()?)?;
     Server::builder()
-        .layer(participant.layer())
+        .layer(participant.grpc_layer())
         .add_service(InventoryServer::new(InventoryService { database }))
         .serve_with_incoming_shutdown(
             TcpIncoming::from(listener).with_nodelay(Some(true)),

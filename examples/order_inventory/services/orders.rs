@@ -6,7 +6,7 @@ use std::error::Error;
 use prost::Message as _;
 use synod::outbox::{Consumer, Message, Outbox};
 use synod::stores::redb::{InsertResult, RedbResource};
-use synod::{Participant, Resource};
+use synod::{IncomingCall, Participant, Resource};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
@@ -35,38 +35,34 @@ struct OrdersService {
 #[tonic::async_trait]
 impl Orders for OrdersService {
     async fn place(&self, request: Request<PlaceRequest>) -> Result<Response<PlaceResponse>, Status> {
-        let outbox = self.outbox.clone();
-        self.database
-            .branch(request, async move |mut tx, request| {
-                let PlaceRequest { order_id, order } = request;
-                let order = order.ok_or_else(|| Status::invalid_argument("missing field `order`"))?;
-                // Locks the customer's row until the global transaction commits or aborts, so the sequence
-                // has no gaps.
-                let number = 1 + tx
-                    .get_u64_for_update(CUSTOMERS, &order.customer)
-                    .await?
-                    .unwrap_or(0);
-                tx.put_u64(CUSTOMERS, &order.customer, number).await?;
-                let row = OrderRow {
-                    order: Some(order.clone()),
-                    number,
-                };
-                // The unique order id prevents a retry from placing the order twice.
-                if tx.insert(ORDERS, &order_id, row.encode_to_vec()).await? == InsertResult::AlreadyExists {
-                    return Err(Status::already_exists(format!("order {order_id} already exists")).into());
-                }
-                // Publish in the branch, so the message is sent if and only if the global transaction
-                // commits. A customer's messages arrive in publication order.
-                let key = order.customer.clone();
-                let placed = OrderPlaced {
-                    order_id,
-                    order: Some(order),
-                };
-                let message = Message::new(PLACED, key, placed.encode_to_vec());
-                outbox.publish(&mut tx, message).await?;
-                Ok(PlaceResponse {})
-            })
-            .await
+        let txn = IncomingCall::of(&request)?;
+        let PlaceRequest { order_id, order } = request.into_inner();
+        let order = order.ok_or_else(|| Status::invalid_argument("missing field `order`"))?;
+        let mut tx = txn.begin(&self.database).await?;
+        // Locks the customer's row until the global transaction commits or aborts, so the sequence has no
+        // gaps.
+        let order_count = tx.get_u64_for_update(CUSTOMERS, &order.customer).await?;
+        let number = order_count.unwrap_or(0) + 1;
+        tx.put_u64(CUSTOMERS, &order.customer, number).await?;
+        let row = OrderRow {
+            order: Some(order.clone()),
+            number,
+        };
+        // The unique order id prevents a retry from placing the order twice.
+        if tx.insert(ORDERS, &order_id, row.encode_to_vec()).await? == InsertResult::AlreadyExists {
+            return Err(Status::already_exists(format!("order {order_id} already exists")));
+        }
+        // Publish in the branch, so the message is sent if and only if the global transaction commits. A
+        // customer's messages arrive in publication order.
+        let key = order.customer.clone();
+        let placed = OrderPlaced {
+            order_id,
+            order: Some(order),
+        };
+        let message = Message::new(PLACED, key, placed.encode_to_vec());
+        self.outbox.publish(&mut tx, message).await?;
+        tx.end();
+        Ok(Response::new(PlaceResponse {}))
     }
 }
 
@@ -88,7 +84,7 @@ pub(crate) async fn run(args: OrdersArgs, shutdown: CancellationToken) -> Result
     let listener = TcpListener::from_std(process::bind(args.participant.service.listen)?)?;
     process::announce(listener.local_addr()?)?;
     Server::builder()
-        .layer(participant.layer())
+        .layer(participant.grpc_layer())
         // Admin API for inspecting the backlog and dead letters.
         .add_service(outbox.admin_server())
         .add_service(OrdersServer::new(OrdersService { database, outbox }))

@@ -12,40 +12,15 @@ use alloc::string::String;
 use synod_proto::ids::{BranchId, ResourceId, UnixMillis};
 use synod_proto::session::{BranchVote, Vote};
 
-/// The reason that a branch is not prepared although its work succeeded.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PrepareRejection {
-    /// The caller has disconnected and would not receive the vote.
-    Abandoned,
-    DeadlinePassed,
-}
-
-/// Whether a branch's caller is still waiting for the vote.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CallerStatus {
-    Waiting,
-    Disconnected,
-}
-
-/// Checks whether a branch whose work succeeded may be prepared. This is the last chance to abort
-/// unilaterally, because a prepared branch must wait for its outcome.
-///
-/// # Errors
-///
-/// Returns [`PrepareRejection`] if the branch must be rolled back.
+/// Checks whether a branch whose work succeeded may be prepared, and returns `None` if its deadline has passed.
+/// This is the last chance to abort unilaterally, because a prepared branch must wait for its outcome.
+#[must_use]
 pub fn may_prepare(
     (branch, resource): (BranchId, ResourceId),
-    caller: CallerStatus,
     deadline: UnixMillis,
     wall: UnixMillis,
-) -> Result<PendingPrepare, PrepareRejection> {
-    if caller == CallerStatus::Disconnected {
-        return Err(PrepareRejection::Abandoned);
-    }
-    if wall >= deadline {
-        return Err(PrepareRejection::DeadlinePassed);
-    }
-    Ok(PendingPrepare { branch, resource })
+) -> Option<PendingPrepare> {
+    (wall < deadline).then_some(PendingPrepare { branch, resource })
 }
 
 /// A branch whose prepare is in progress.
@@ -57,6 +32,22 @@ pub struct PendingPrepare {
 }
 
 impl PendingPrepare {
+    #[must_use]
+    pub const fn branch(&self) -> BranchId {
+        self.branch
+    }
+
+    #[must_use]
+    pub const fn resource(&self) -> ResourceId {
+        self.resource
+    }
+
+    /// Converts a failed prepare into a vote to abort.
+    #[must_use]
+    pub fn fail(self, cause: String) -> LocalVote {
+        LocalVote::to_abort(self.branch, self.resource, cause)
+    }
+
     /// Converts the resource manager's synced prepare result into a vote.
     #[must_use]
     pub fn complete(self, prepared: PrepareResult) -> LocalVote {
@@ -107,19 +98,11 @@ mod tests {
         }
     }
 
-    /// T14, C1: a branch is not prepared after its caller has disconnected or its deadline has passed.
+    /// T14, C1: a branch is not prepared after its deadline has passed.
     #[test]
-    fn abandoned_or_expired_branch_is_not_prepared() {
-        let (deadline, before) = (UnixMillis(10), UnixMillis(9));
-        let rejection = |caller, wall| may_prepare((branch(), RESOURCE), caller, deadline, wall).err();
-        assert_eq!(rejection(CallerStatus::Waiting, before), None);
-        assert_eq!(
-            rejection(CallerStatus::Waiting, deadline),
-            Some(PrepareRejection::DeadlinePassed)
-        );
-        assert_eq!(
-            rejection(CallerStatus::Disconnected, before),
-            Some(PrepareRejection::Abandoned)
-        );
+    fn expired_branch_is_not_prepared() {
+        let deadline = UnixMillis(10);
+        let is_prepared = |wall| may_prepare((branch(), RESOURCE), deadline, UnixMillis(wall)).is_some();
+        assert_eq!([9, 10].map(is_prepared), [true, false]);
     }
 }

@@ -1,12 +1,11 @@
 //! Admission checks for an incoming call under a global transaction (step 2).
 
 use core::fmt;
-use serde::{Deserialize, Serialize};
 use synod_proto::ids::{CallId, ClusterId, Gtid, UnixMillis};
 use synod_proto::limits::{MAX_CLOCK_SKEW_MS, MAX_DEADLINE_MS};
 
 /// The transaction context that a call carries.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CallContext {
     /// Cluster id of the transaction's coordinator.
     pub cluster_id: ClusterId,

@@ -6,7 +6,7 @@
 //! |---|---|---|
 //! | [`transaction`] | 1 begin, 2 work, 4 outcome | tracks one transaction's calls, votes and failures, and builds its commit request |
 //! | [`call_context`] | 2 work | admission checks for an incoming call |
-//! | [`scope`] | 2 work, 3 prepare | one process's scope in a transaction: its calls, branches and reply |
+//! | [`scope`] | 2 work, 3 prepare | one process's scope in a transaction: its calls, its branch on each database, and its reply |
 //! | [`branch`] | 3 prepare | turns a branch's prepare result into a vote |
 //! | [`shared_branch`] | 2 work, 3 prepare | branches shared by several calls and prepared at commit |
 //! | [`session`] | 4 outcome, 5 delivery | the coordinator session: requests, inquiries, acknowledgements |

@@ -1,34 +1,24 @@
-//! Error types, one per operation. `std::error::Error::source` leads from a rolled-back branch to the
-//! underlying cause.
+//! Error types of the operations outside a running transaction, and of resource managers.
 
 mod resource;
+#[cfg(any(feature = "postgres", feature = "mysql"))]
+pub(crate) mod sql;
+pub(crate) mod status;
 pub(crate) mod text;
 
 use std::error::Error;
-use std::sync::Arc;
 use std::time::Duration;
 
 use synod_proto::database::Database;
-use synod_proto::ids::{CallId, ClusterId, Gtid};
-use synod_proto::text::truncate_text;
-use tonic::{Code, Status};
+use synod_proto::ids::{ClusterId, Gtid};
 
-use text::{error_message, impl_debug_as_display};
+use text::impl_debug_as_display;
 
 pub use resource::{ResourceError, RetryAdvice};
 
-impl_debug_as_display!(
-    ConnectError,
-    AttachError,
-    BranchError,
-    BranchFailure,
-    OutcomeError,
-    AbortError,
-    DeliveryError,
-    UnknownCall,
-);
+impl_debug_as_display!(ConnectError, AttachError, OutcomeError, AbortError, DeliveryError,);
 
-/// A type-erased error, as returned by a branch's closure. `?` converts any error type into it.
+/// A type-erased error. `?` converts any error type into it.
 pub type BoxError = Box<dyn Error + Send + Sync + 'static>;
 
 /// Error returned by [`ParticipantBuilder::connect`](crate::ParticipantBuilder::connect).
@@ -79,109 +69,11 @@ pub enum AttachError {
     Rejected(String),
 }
 
-/// Error returned when a branch fails. Its local transaction is rolled back and it votes to abort. The global
-/// transaction cannot commit unless the call is [discarded](crate::Transaction::discard).
-#[derive(thiserror::Error)]
-#[error("{failure}")]
-#[non_exhaustive]
-pub struct BranchError {
-    /// The call id to pass to `discard`, or `None` if no call was made.
-    pub call: Option<CallId>,
-    /// The cause of the failure.
-    #[source]
-    pub failure: BranchFailure,
-}
-
-/// The reason a branch was rolled back.
-#[derive(thiserror::Error)]
-#[non_exhaustive]
-pub enum BranchFailure {
-    /// The closure returned this error.
-    #[error("the branch was rolled back: {}", error_message(.0.as_ref()))]
-    Rejected(#[source] BoxError),
-    /// The closure panicked.
-    #[error("the branch panicked and was rolled back: {0}")]
-    Panicked(String),
-    /// The resource manager failed to begin or prepare the branch. See the error's [retry
-    /// advice](ResourceError::retry_advice).
-    #[error("the branch was rolled back: {0}")]
-    Resource(#[from] ResourceError),
-    /// The transaction's deadline expired before the branch voted. Retry in a new transaction with a longer
-    /// timeout.
-    #[error("the deadline of {gtid} expired before the branch voted")]
-    DeadlineExceeded {
-        /// The global transaction id.
-        gtid: Gtid,
-    },
-    /// The work arrived after the transaction was decided or while it was being decided. This is a bug if the
-    /// initiator made the call, and harmless otherwise.
-    #[error("{gtid} accepts no more work: {message}")]
-    Closed {
-        /// The global transaction id.
-        gtid: Gtid,
-        /// The reason the transaction is closed.
-        message: String,
-    },
-    /// This process or its database is not yet registered with the coordinator, so the branch could not
-    /// commit. Retry; the condition clears once the coordinator is reachable.
-    #[error("the database is not yet registered with the coordinator ({0})")]
-    NotAttached(String),
-    /// A nested call made by this branch failed or returned no vote, so the transaction could not commit.
-    #[error("the branch was rolled back because the nested call {method} failed: {message}")]
-    RollbackOnly {
-        /// The nested call.
-        call: CallId,
-        /// The call's gRPC method, or a description of the local branch.
-        method: String,
-        /// The call's error message.
-        message: String,
-        /// Whether a retry in a new transaction may succeed.
-        is_retryable: bool,
-    },
-    /// The closure returned while its local transaction was still held, for example by a spawned task. This
-    /// is a bug in the closure.
-    #[error("the closure returned, but its local transaction is still held elsewhere")]
-    StillHeld,
-    /// The caller disconnected before the branch was prepared, so its vote could not have been received.
-    #[error("the caller disconnected before the branch was prepared")]
-    Abandoned,
-}
-
-impl BranchFailure {
-    /// Returns the message without the "the branch was rolled back" prefix. Long messages are truncated, so
-    /// the cause must come first.
-    pub(crate) fn reason(&self) -> String {
-        match self {
-            Self::Rejected(error) => error_message(error.as_ref()),
-            Self::Resource(error) => error_message(error),
-            Self::RollbackOnly { method, message, .. } => truncate_text(format!("{message} ({method})")),
-            failure => truncate_text(failure.to_string()),
-        }
-    }
-}
-
-/// Maps a resource manager error to a gRPC code: `ABORTED` if a new transaction may succeed.
-pub(crate) fn resource_code(error: &ResourceError) -> Code {
-    match (error, error.retry_advice()) {
-        (ResourceError::DeadlineExceeded, _) => Code::DeadlineExceeded,
-        (_, RetryAdvice::RetryTransaction) => Code::Aborted,
-        (ResourceError::Closed, _) | (_, RetryAdvice::RetryCall | RetryAdvice::Reopen) => Code::Unavailable,
-        (_, RetryAdvice::Permanent) => Code::FailedPrecondition,
-    }
-}
-
 /// Returns the first error of type `E` in the source chain.
+#[allow(dead_code, reason = "only optional features use it")]
 pub(crate) fn caused_by<'a, E: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a E> {
     let mut chain = std::iter::successors(Some(error), |&error: &&'a (dyn Error + 'static)| error.source());
     chain.find_map(|error| error.downcast_ref())
-}
-
-impl From<ResourceError> for Status {
-    fn from(error: ResourceError) -> Self {
-        let mut status = Self::new(resource_code(&error), error_message(&error));
-        status.set_source(Arc::new(error));
-        status
-    }
 }
 
 /// Error returned by [`Participant::outcome`](crate::Participant::outcome) when the coordinator does not
@@ -235,43 +127,4 @@ pub enum DeliveryError {
         /// The session's most recent error.
         source: BoxError,
     },
-}
-
-/// Error returned by [`Transaction::discard`](crate::Transaction::discard) for a call that the transaction
-/// never made.
-#[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("no call {0} was made in this transaction")]
-pub struct UnknownCall(pub CallId);
-
-/// Returns whether a gRPC code indicates a conflict or an outage, so that a new transaction may succeed.
-/// Branches report lock conflicts as `ABORTED`; application errors use other codes.
-pub(crate) fn is_retryable_code(code: Code) -> bool {
-    matches!(code, Code::Aborted | Code::Unavailable)
-}
-
-/// Returns whether a call's status indicates a conflict or an outage. If a service dies during a call, the
-/// broken connection is reported as `UNKNOWN`, `INTERNAL` or `CANCELLED`, and only the status's source
-/// identifies it as a transport error. A timeout set by the caller is not retryable.
-pub(crate) fn is_retryable_status(status: &Status) -> bool {
-    if is_retryable_code(status.code()) {
-        return true;
-    }
-    let mut is_transport_error = false;
-    let mut next = status.source();
-    while let Some(error) = next {
-        if error.is::<tonic::TimeoutExpired>() || is_http2_protocol_error(error) {
-            return false;
-        }
-        is_transport_error |= error.is::<tonic::transport::Error>() || error.is::<hyper::Error>();
-        next = error.source();
-    }
-    is_transport_error
-}
-
-/// Returns whether the transport rejected the response, for example because its headers are too large. A
-/// retry would fail in the same way.
-fn is_http2_protocol_error(error: &(dyn Error + 'static)) -> bool {
-    error
-        .downcast_ref::<h2::Error>()
-        .is_some_and(|error| error.reason() == Some(h2::Reason::PROTOCOL_ERROR))
 }

@@ -37,6 +37,15 @@ pub enum ResourceError {
         /// Time spent waiting.
         waited: Duration,
     },
+    /// No connection became free in time. Retry in a new transaction.
+    #[error(
+        "timed out after {waited:?} waiting for a free database connection; if this is frequent, raise \
+         `max_connections`, or limit the number of concurrent requests"
+    )]
+    AcquireTimeout {
+        /// Time spent waiting.
+        waited: Duration,
+    },
     /// This transaction was chosen as a deadlock victim. Roll back and retry in a new transaction.
     #[error("deadlock on `{table}`/{key}; this transaction is the victim")]
     Deadlock {
@@ -49,8 +58,8 @@ pub enum ResourceError {
     /// decided, which in turn waits for this branch. Use a shared branch for both calls, or access different
     /// rows.
     #[error(
-        "`{table}`/{key} is locked by branch {holder} of the same global transaction; use one branch \
-         for both, with `shared_branch` if they are separate calls"
+        "`{table}`/{key} is locked by branch {holder} of the same global transaction; use \
+         `begin_shared` in both calls"
     )]
     LockedBySiblingBranch {
         /// The table name.
@@ -113,12 +122,12 @@ pub enum ResourceError {
         /// The cluster id stored in the database.
         found: ClusterId,
     },
-    /// One of the user's statements failed in the database driver. The local transaction is rolled back.
+    /// The database rejected a statement.
     #[error("database error: {source}")]
     Driver {
         /// Retry advice for the database error.
         retry_advice: RetryAdvice,
-        /// The error returned by the user's closure.
+        /// The driver's error.
         source: Box<dyn Error + Send + Sync>,
     },
     /// A documented size limit was exceeded. Nothing was written, and retrying will not help.
@@ -186,6 +195,7 @@ impl ResourceError {
             Self::Driver { retry_advice, .. } => *retry_advice,
             Self::Busy { .. } | Self::Unavailable(_) => RetryAdvice::RetryCall,
             Self::LockTimeout { .. }
+            | Self::AcquireTimeout { .. }
             | Self::Deadlock { .. }
             | Self::Conflict { .. }
             | Self::RepeatedCall { .. }
@@ -202,5 +212,19 @@ impl ResourceError {
             | Self::Open { .. }
             | Self::Closed => RetryAdvice::Permanent,
         }
+    }
+
+    /// Wraps a handler's error in [`Driver`](Self::Driver) if a transient database error caused it. Otherwise
+    /// returns it unchanged as `Err`.
+    pub(crate) fn from_driver_error(
+        source: Box<dyn Error + Send + Sync>,
+    ) -> Result<Self, Box<dyn Error + Send + Sync>> {
+        #[cfg(any(feature = "postgres", feature = "mysql"))]
+        if let Some(retry_advice @ RetryAdvice::RetryTransaction) =
+            super::caused_by(&*source).and_then(super::sql::retry_advice)
+        {
+            return Ok(Self::Driver { retry_advice, source });
+        }
+        Err(source)
     }
 }

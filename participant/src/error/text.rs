@@ -7,8 +7,6 @@ use std::fmt;
 use synod_proto::text::truncate_text;
 use tonic::Status;
 
-use super::{BranchError, BranchFailure};
-
 /// Formats an error and its source chain, omitting repeated messages.
 pub(crate) fn error_message(error: &(dyn Error + 'static)) -> String {
     truncate_text(with_causes(own_message(error), error))
@@ -22,11 +20,7 @@ fn own_message(error: &(dyn Error + 'static)) -> String {
             message => truncate_text(message.to_owned()),
         };
     }
-    let failure = error
-        .downcast_ref::<BranchError>()
-        .map(|error| &error.failure)
-        .or_else(|| error.downcast_ref::<BranchFailure>());
-    failure.map_or_else(|| truncate_text(error.to_string()), BranchFailure::reason)
+    truncate_text(error.to_string())
 }
 
 fn with_causes(mut text: String, error: &(dyn Error + 'static)) -> String {
@@ -76,19 +70,11 @@ mod tests {
             error_message(&Status::not_found("")),
             "Some requested entity was not found"
         );
-        let rejected = || BranchFailure::Rejected(rejection().into());
-        assert_eq!(
-            rejected().to_string(),
-            format!("the branch was rolled back: {message}")
-        );
-        assert_eq!(error_message(&rejected()), message);
-        // The message is unchanged after another service has forwarded the error.
-        assert_eq!(error_message(&Status::from(rejected())), message);
         assert_eq!(
             error_message(&NotPlaced(rejection())),
             format!("the order was not placed: {message}")
         );
-        let long = BranchFailure::Rejected("x".repeat(2 << 20).into());
-        assert!(long.to_string().len() < 1000 && error_message(&long).ends_with("… [cut]"));
+        let long = Status::internal("x".repeat(2 << 20));
+        assert!(error_message(&long).ends_with("… [cut]"));
     }
 }

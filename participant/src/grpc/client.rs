@@ -5,32 +5,31 @@
 //! truncated response is a failed call for the user, so it must also be one for the transaction.
 
 use std::error::Error;
-use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use http::{HeaderMap, HeaderName, HeaderValue};
+use futures::future::BoxFuture;
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use http_body::{Body, Frame};
-use synod_participant_core::transaction::CallVotes;
 use synod_proto::ids::CallId;
+use tonic::metadata::MetadataMap;
 use tonic::{Code, ConnectError, Status};
 use tower::Service;
 
-use super::headers::{CALL_KEY, binary_value, take_votes, write_context};
-use super::status::write_call;
+use super::status::{CALL_KEY, write_call};
+use crate::call::{OutgoingCall, VOTES_HEADER};
+use crate::error::text::error_message;
 use crate::error::{BoxError, caused_by};
-use crate::resource::ResourceManager;
-use crate::transaction::{BranchTransaction, PendingCall, Scope, Transaction};
+use crate::transaction::{Retryable as _, TransactionHandle};
 
-/// A gRPC channel bound to a global transaction. [`Transaction::client`](crate::Transaction::client) creates
+/// A gRPC channel bound to a global transaction. [`TransactionHandle::client`] creates
 /// it and wraps it in a generated client.
 ///
 /// Every call on the channel is part of the transaction. A call that fails, is dropped or returns no vote
-/// prevents the commit, unless it is [discarded](crate::Transaction::discard) by its [`call_id`]. The called
+/// prevents the commit, unless it is [discarded](TransactionHandle::discard) by its [`call_id`]. The called
 /// method must be transactional; use the plain channel for other methods.
 ///
 /// Put retry middleware *below* this layer, in the wrapped channel. A retried request is then another
@@ -42,37 +41,26 @@ use crate::transaction::{BranchTransaction, PendingCall, Scope, Transaction};
 #[derive(Clone, Debug)]
 pub struct BoundChannel<S> {
     inner: S,
-    scope: Arc<Scope>,
+    txn: TransactionHandle,
 }
 
-impl<S> BoundChannel<S> {
-    pub(crate) fn new(inner: S, scope: Arc<Scope>) -> Self {
-        Self { inner, scope }
-    }
-}
-
-impl Transaction {
-    /// Creates a client whose calls run in this transaction: `txn.client(&channel, InventoryClient::new)`.
-    /// See [`BoundChannel`] for details.
+impl TransactionHandle {
+    /// Creates a gRPC client whose calls run in this transaction:
+    /// `txn.client(&channel, InventoryClient::new)`. See [`BoundChannel`] for details.
     pub fn client<S: Clone, C>(&self, channel: &S, new: impl FnOnce(BoundChannel<S>) -> C) -> C {
-        new(BoundChannel::new(channel.clone(), self.scope().clone()))
-    }
-}
-
-impl<R: ResourceManager> BranchTransaction<R> {
-    /// Creates a client whose calls run in the same global transaction. Their votes are forwarded with this
-    /// method's response.
-    pub fn client<S: Clone, C>(&self, channel: &S, new: impl FnOnce(BoundChannel<S>) -> C) -> C {
-        new(BoundChannel::new(channel.clone(), self.scope().clone()))
+        new(BoundChannel {
+            inner: channel.clone(),
+            txn: self.clone(),
+        })
     }
 }
 
 /// Returns the call id from the metadata of a `tonic::Response` or `tonic::Status`, for use with
-/// [`Transaction::discard`](crate::Transaction::discard).
+/// [`TransactionHandle::discard`].
 ///
 /// Returns `None` if the call was not made through a [`BoundChannel`].
 #[must_use]
-pub fn call_id(metadata: &tonic::metadata::MetadataMap) -> Option<CallId> {
+pub fn call_id(metadata: &MetadataMap) -> Option<CallId> {
     let bytes = metadata.get_bin(CALL_KEY)?.to_bytes().ok()?;
     Some(CallId(u64::from_be_bytes(bytes.as_ref().try_into().ok()?)))
 }
@@ -87,39 +75,36 @@ where
 {
     type Response = http::Response<ResponseBody<B>>;
     type Error = BoxError;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, BoxError>> + Send>>;
+    type Future = BoxFuture<'static, Result<Self::Response, BoxError>>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
         self.inner.poll_ready(cx).map_err(Into::into)
     }
 
     fn call(&mut self, mut request: http::Request<tonic::body::Body>) -> Self::Future {
-        let call = match self.scope.begin_call(request.uri().path()) {
+        let call = match self.txn.start_call(request.method(), request.uri().path()) {
             Ok(call) => call,
             Err(rejected) => {
                 let status = Status::from(rejected);
                 return Box::pin(std::future::ready(Err(status.into())));
             }
         };
-        write_context(&call.context(), request.headers_mut());
+        request.headers_mut().extend(call.headers());
         request
             .headers_mut()
             .entry(HeaderName::from_static("grpc-timeout"))
-            .or_insert_with(|| grpc_timeout(self.scope.remaining()));
+            .or_insert_with(|| grpc_timeout(call.remaining()));
         let reply = self.inner.call(request);
         Box::pin(async move {
             match reply.await {
                 Ok(response) => Ok(on_headers(call, response)),
                 Err(error) => {
                     let error = error.into();
-                    let mut status = match unreachable_service(error.as_ref()) {
+                    let status = match unreachable_service(error.as_ref()) {
                         Some(text) => Status::unavailable(text),
                         None => Status::from_error(error),
                     };
-                    let id = call.id();
-                    call.fail(&status, None);
-                    write_call(&mut status, id);
-                    Err(status.into())
+                    Err(fail(call, status, None).into())
                 }
             }
         })
@@ -151,41 +136,49 @@ fn grpc_timeout(remaining: Duration) -> HeaderValue {
     HeaderValue::from_str(&format!("{millis}m")).expect("digits and a letter are a valid header value")
 }
 
-fn on_headers<B>(call: PendingCall, mut response: http::Response<B>) -> http::Response<ResponseBody<B>> {
-    let id = call.id();
-    let votes = take_votes(response.headers_mut(), id);
-    let early_status = Status::from_header_map(response.headers());
-    response
-        .headers_mut()
-        .insert(CALL_KEY, binary_value(&id.0.to_be_bytes()));
-    let pending = match (votes, early_status) {
-        (Err(malformed), _) => {
-            call.fail(&Status::internal(malformed.to_string()), None);
-            None
-        }
+/// Records a failed call, and returns the status with the call's id.
+fn fail(call: OutgoingCall, mut status: Status, votes: Option<&HeaderMap>) -> Status {
+    write_call(status.metadata_mut(), call.id());
+    call.fail(&error_message(&status), status.is_retryable(), votes);
+    status
+}
+
+fn on_headers<B>(call: OutgoingCall, response: http::Response<B>) -> http::Response<ResponseBody<B>> {
+    let (mut parts, inner) = response.into_parts();
+    // Removed, so that a method that forwards this status does not forward these votes as its own.
+    let votes = parts.headers.get_all(VOTES_HEADER).iter();
+    let votes = votes.map(|value| (VOTES_HEADER, value.clone())).collect();
+    parts.headers.remove(VOTES_HEADER);
+    let mut metadata = MetadataMap::from_headers(parts.headers);
+    write_call(&mut metadata, call.id());
+    parts.headers = metadata.into_headers();
+    let pending = match Status::from_header_map(&parts.headers) {
         // A trailers-only response: either an error or not a unary response.
-        (Ok(votes), Some(status)) => {
-            call.fail(&status, votes);
+        Some(status) => {
+            fail(call, status, Some(&votes));
             None
         }
-        (Ok(votes), None) => Some(PendingResponse { call, votes }),
+        None => Some(PendingResponse {
+            call,
+            status: parts.status,
+            votes,
+        }),
     };
-    response.map(|inner| ResponseBody {
+    let body = ResponseBody {
         inner: Box::pin(inner),
         pending,
         messages: MessageCounter::default(),
-    })
+    };
+    http::Response::from_parts(parts, body)
 }
 
 /// A call whose response headers have arrived but whose trailers have not. Dropping it fails the call.
 #[derive(Debug)]
 struct PendingResponse {
-    call: PendingCall,
-    votes: Option<CallVotes>,
+    call: OutgoingCall,
+    status: StatusCode,
+    votes: HeaderMap,
 }
-
-const NO_VOTE: &str = "the response carries no vote: the method is not transactional, or its server lacks \
-     `participant.layer()`";
 
 /// Response body of a [`BoundChannel`]. Passes the message through and records the call's result when the
 /// body ends.
@@ -197,20 +190,25 @@ pub struct ResponseBody<B> {
 }
 
 impl<B> ResponseBody<B> {
-    fn on_trailers(&mut self, trailers: &HeaderMap) {
-        let Some(PendingResponse { call, votes }) = self.pending.take() else {
-            return;
+    /// Records the call's result. Returns an error if the trailers report success but the call cannot commit.
+    fn on_trailers(&mut self, trailers: &HeaderMap) -> Result<(), Status> {
+        let Some(PendingResponse { call, status, votes }) = self.pending.take() else {
+            return Ok(());
         };
-        match (Status::from_header_map(trailers), votes) {
-            (Some(status), Some(votes)) if status.code() == Code::Ok && self.messages.count == 1 => {
-                call.complete(votes);
+        let failed = match Status::from_header_map(trailers) {
+            Some(ok) if ok.code() == Code::Ok && self.messages.count == 1 => {
+                return Ok(call.complete(status, &votes)?);
             }
-            (Some(status), None) if status.code() == Code::Ok => {
-                call.fail(&Status::failed_precondition(NO_VOTE), None);
+            Some(failed) => failed,
+            // A proxy's error page. tonic derives the caller's error from the HTTP status.
+            None if !status.is_success() => {
+                let _failed = call.complete(status, &votes);
+                return Ok(());
             }
-            (Some(status), votes) => call.fail(&status, votes),
-            (None, votes) => call.fail(&Status::unknown("the response ended without a status"), votes),
-        }
+            None => Status::unknown("the response ended without a status"),
+        };
+        fail(call, failed, Some(&votes));
+        Ok(())
     }
 }
 
@@ -235,7 +233,7 @@ where
                 if let Some(data) = frame.data_ref() {
                     self.messages.push(data.clone());
                 } else if let Some(trailers) = frame.trailers_ref() {
-                    self.on_trailers(trailers);
+                    self.on_trailers(trailers)?;
                 }
                 if self.messages.count <= 1 {
                     return Poll::Ready(Some(Ok(frame)));
@@ -244,14 +242,14 @@ where
             }
             Some(Err(error)) => Status::from_error(error.into()),
             None => {
-                self.on_trailers(&HeaderMap::new());
+                self.on_trailers(&HeaderMap::new())?;
                 return Poll::Ready(None);
             }
         };
-        if let Some(PendingResponse { call, votes }) = self.pending.take() {
-            call.fail(&failed, votes);
-        }
-        Poll::Ready(Some(Err(failed)))
+        Poll::Ready(Some(Err(match self.pending.take() {
+            Some(PendingResponse { call, votes, .. }) => fail(call, failed, Some(&votes)),
+            None => failed,
+        })))
     }
 }
 

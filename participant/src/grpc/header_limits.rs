@@ -6,7 +6,7 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use synod_proto::text::truncate_to;
 use tonic::{Code, Status};
 
-use super::headers::{MAX_VOTES_BYTES, VOTES_KEY};
+use crate::call::{MAX_VOTES_BYTES, VOTES_HEADER};
 
 const STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
@@ -75,7 +75,7 @@ pub(crate) fn truncate_to_limit(headers: &mut HeaderMap) -> Result<(), TooMuchMe
     // Details and metadata are machine-readable, so drop them whole instead of truncating them.
     while space_left(headers) < MIN_MESSAGE_BYTES {
         let is_droppable =
-            |(name, _): &(&HeaderName, &HeaderValue)| ![&STATUS, &VOTES_KEY, &CONTENT_TYPE].contains(name);
+            |(name, _): &(&HeaderName, &HeaderValue)| ![&STATUS, &VOTES_HEADER, &CONTENT_TYPE].contains(name);
         let longest = headers
             .iter()
             .filter(is_droppable)

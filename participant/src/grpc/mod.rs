@@ -1,10 +1,57 @@
-//! Propagates a global transaction over gRPC: requests carry its context, and responses carry the votes.
+//! The adapter for tonic clients and servers (feature `grpc`).
+//!
+//! The server adds [`Participant::grpc_layer`](crate::Participant::grpc_layer), and each transactional method
+//! joins its caller's transaction with [`IncomingCall::of`](crate::IncomingCall::of). The caller creates its
+//! client with [`TransactionHandle::client`](crate::TransactionHandle::client). Only unary methods can be
+//! transactional.
+//!
+//! ```no_run
+//! # mod shop { include!("../doctest/shop.rs"); }
+//! # use shop::{ReserveReply, ReserveRequest};
+//! use synod::{IncomingCall, Resource, stores::redb::RedbResource};
+//! use tonic::{Request, Response, Status};
+//!
+//! async fn reserve(
+//!     stock: &Resource<RedbResource>,
+//!     request: Request<ReserveRequest>,
+//! ) -> Result<Response<ReserveReply>, Status> {
+//!     let txn = IncomingCall::of(&request)?;
+//!     let ReserveRequest { sku, quantity } = request.get_ref();
+//!     let mut tx = txn.begin(stock).await?;
+//!     let available = tx.get_u64_for_update("stock", sku).await?.unwrap_or(0);
+//!     let left = available.checked_sub(*quantity).ok_or_else(|| Status::out_of_range("out of stock"))?;
+//!     tx.put_u64("stock", sku, left).await?;
+//!     tx.end();
+//!     Ok(Response::new(ReserveReply { left }))
+//! }
+//! ```
+//!
+//! The feature also enables the gRPC services for messaging: [`Inbox::server`](crate::inbox::Inbox::server),
+//! and the admin services of the [inbox](InboxAdmin) and the [outbox](OutboxAdmin).
+//!
+//! # Status codes
+//! `?` converts this library's errors to a `Status`, and [`status()`] converts other errors.
+//!
+//! | code | cause |
+//! |---|---|
+//! | `ABORTED`, `UNAVAILABLE` | a conflict or an outage; a new transaction may succeed. Do not use these codes for business rules |
+//! | `FAILED_PRECONDITION` | a new transaction would also fail: a permanent error, a bug or a faulty deployment |
+//! | `INVALID_ARGUMENT` | the context is malformed, or requires a newer version of the library |
+//! | `DEADLINE_EXCEEDED` | the transaction's deadline expired |
+//! | `INTERNAL` | the method panicked |
+//! | `UNKNOWN` | the method began a transaction of its own, which may have committed |
 
+mod admin;
 mod client;
 mod header_limits;
-mod headers;
+mod inbox;
+mod outbox;
 mod server;
 mod status;
 
-pub use client::{BoundChannel, call_id};
-pub use server::{IncomingCall, TransactionLayer};
+pub use crate::inbox::server::InboxService;
+pub use client::{BoundChannel, ResponseBody, call_id};
+pub use inbox::InboxAdmin;
+pub use outbox::OutboxAdmin;
+pub use server::{TransactionBody, TransactionLayer, TransactionService};
+pub use status::status;

@@ -1,42 +1,117 @@
-//! Converts branch errors to gRPC statuses.
+//! Conversion of errors to gRPC statuses.
 
 use std::sync::Arc;
 
 use synod_proto::ids::CallId;
-use tonic::Status;
-use tonic::metadata::BinaryMetadataValue;
+use tonic::metadata::{BinaryMetadataValue, MetadataMap};
+use tonic::{Code, Status};
 
-use super::headers::CALL_KEY;
-use crate::error::{BranchError, BranchFailure};
-use crate::transaction::failure_code;
+use crate::error::status::{resource_code, resource_status};
+use crate::error::text::error_message;
+use crate::error::{BoxError, ResourceError, caused_by};
+use crate::inbox::InboxError;
+use crate::outbox::{OutboxError, PublishError};
+use crate::transaction::{Error, MayHaveCommitted, Retryable};
 
-impl From<BranchFailure> for Status {
-    fn from(failure: BranchFailure) -> Self {
-        // A status returned by the method is passed to the caller unchanged.
-        if let BranchFailure::Rejected(error) = &failure
-            && let Some(status) = error.downcast_ref::<Self>()
-        {
-            return status.clone();
-        }
-        let mut status = Self::new(failure_code(&failure), failure.reason());
-        status.set_source(Arc::new(failure));
-        status
-    }
-}
+/// Metadata key under which the caller's channel stores the call id, for `discard`. It is never sent.
+pub(super) const CALL_KEY: &str = "synod-call-bin";
 
-impl From<BranchError> for Status {
-    fn from(error: BranchError) -> Self {
-        let mut status = Self::from(error.failure);
-        if let Some(call) = error.call {
-            write_call(&mut status, call);
-        }
-        status
-    }
-}
-
-/// Stores the call id in the status metadata, for `discard`.
-pub(crate) fn write_call(status: &mut Status, call: CallId) {
+/// Converts an error to a status whose code tells the caller whether to retry:
+/// `query.execute(&mut *tx).await.map_err(synod::grpc::status)?`.
+///
+/// A `Status` is returned unchanged. An error after which a transaction may have committed becomes `UNKNOWN`,
+/// and a retryable one `ABORTED` or `UNAVAILABLE`. Other errors get the code of the error that caused them, if
+/// it has one, or `FAILED_PRECONDITION`.
+pub fn status(error: impl Retryable + Into<BoxError>) -> Status {
+    let is_retryable = error.is_retryable();
+    let error = match error.into().downcast::<Status>() {
+        Ok(status) => return *status,
+        Err(error) => error,
+    };
+    let cause = caused_by(&*error).map(error_code);
+    let cause = cause.or_else(|| caused_by(&*error).map(resource_code));
+    let cause = cause.or_else(|| caused_by(&*error).map(Status::code));
+    let code = match cause {
+        _ if caused_by::<MayHaveCommitted>(&*error).is_some() => Code::Unknown,
+        Some(code) if is_retryable == matches!(code, Code::Aborted | Code::Unavailable) => code,
+        _ if is_retryable => Code::Aborted,
+        _ => Code::FailedPrecondition,
+    };
+    let mut status = Status::new(code, error_message(&*error));
+    status.set_source(Arc::from(error));
     status
-        .metadata_mut()
-        .insert_bin(CALL_KEY, BinaryMetadataValue::from_bytes(&call.0.to_be_bytes()));
+}
+
+/// See [Status codes](crate::grpc#status-codes).
+impl From<Error> for Status {
+    fn from(error: Error) -> Self {
+        let call = error.call();
+        let mut status = status(error);
+        if let Some(call) = call {
+            write_call(status.metadata_mut(), call);
+        }
+        status
+    }
+}
+
+impl From<ResourceError> for Status {
+    fn from(error: ResourceError) -> Self {
+        resource_status(error)
+    }
+}
+
+impl From<OutboxError> for Status {
+    fn from(error: OutboxError) -> Self {
+        let code = match error {
+            OutboxError::AlreadyOpen | OutboxError::RelayedElsewhere => Code::FailedPrecondition,
+            OutboxError::Invalid(_) => Code::InvalidArgument,
+            OutboxError::UnknownConsumer { .. }
+            | OutboxError::NotDead { .. }
+            | OutboxError::NotScheduled { .. } => Code::NotFound,
+            OutboxError::Resource(error) => return error.into(),
+        };
+        Self::new(code, error_message(&error))
+    }
+}
+
+impl From<PublishError> for Status {
+    fn from(error: PublishError) -> Self {
+        let code = match error {
+            PublishError::NoRoute { .. } => Code::FailedPrecondition,
+            PublishError::TooLarge { .. } | PublishError::Invalid(_) => Code::InvalidArgument,
+            PublishError::Resource(error) => return error.into(),
+        };
+        let mut status = Self::new(code, error_message(&error));
+        status.set_source(Arc::new(error));
+        status
+    }
+}
+
+impl From<InboxError> for Status {
+    fn from(error: InboxError) -> Self {
+        let code = match error {
+            InboxError::Invalid(_) => Code::InvalidArgument,
+            InboxError::UnknownSender { .. } => Code::NotFound,
+            InboxError::AlreadyOpen | InboxError::Connected { .. } => Code::FailedPrecondition,
+            InboxError::Busy { .. } => Code::Unavailable,
+            InboxError::Resource(error) => return error.into(),
+        };
+        Self::new(code, error_message(&error))
+    }
+}
+
+fn error_code(error: &Error) -> Code {
+    match error {
+        Error::Resource { source, .. } => resource_code(source),
+        Error::Unavailable(_) | Error::Overloaded(_) => Code::Unavailable,
+        Error::InvalidContext(_) => Code::InvalidArgument,
+        Error::DeadlineExceeded { .. } => Code::DeadlineExceeded,
+        Error::Panicked(_) => Code::Internal,
+        _ if error.is_retryable() => Code::Aborted,
+        _ => Code::FailedPrecondition,
+    }
+}
+
+pub(super) fn write_call(metadata: &mut MetadataMap, call: CallId) {
+    metadata.insert_bin(CALL_KEY, BinaryMetadataValue::from_bytes(&call.0.to_be_bytes()));
 }

@@ -76,11 +76,11 @@ where
         let (store, handler) = (store.clone(), handler.clone());
         Box::pin(async move {
             let handle = |delivery, tx| {
-                let (manager, handler) = (store.clone(), handler.clone());
+                let handler = handler.clone();
                 // The task also covers the code that looks into the error, since that is the user's too.
                 let handling = async move {
                     let handled = handler(delivery, tx).await;
-                    handled.map_err(|error| match ResourceError::from_driver_error(&manager, error) {
+                    handled.map_err(|error| match ResourceError::from_driver_error(error) {
                         Ok(error) => classify_error(&error),
                         Err(error) => classify_error(&*error),
                     })

@@ -1,9 +1,8 @@
 //! What can go wrong with an operator's calls.
 
 use synod_proto::ids::ResourceId;
-use tonic::{Code, Status};
 
-use crate::error::text::{error_message, impl_debug_as_display};
+use crate::error::text::impl_debug_as_display;
 use crate::resource::ResourceError;
 
 impl_debug_as_display!(InboxError);
@@ -54,17 +53,4 @@ pub enum InboxError {
     /// The resource manager returned an error. See [`ResourceError::retry_advice`].
     #[error(transparent)]
     Resource(#[from] ResourceError),
-}
-
-impl From<InboxError> for Status {
-    fn from(error: InboxError) -> Self {
-        let code = match error {
-            InboxError::Invalid(_) => Code::InvalidArgument,
-            InboxError::UnknownSender { .. } => Code::NotFound,
-            InboxError::AlreadyOpen | InboxError::Connected { .. } => Code::FailedPrecondition,
-            InboxError::Busy { .. } => Code::Unavailable,
-            InboxError::Resource(error) => return error.into(),
-        };
-        Self::new(code, error_message(&error))
-    }
 }

@@ -58,11 +58,14 @@
 //! sender that was retired sends no more watermarks. So an operator must make the inbox [forget](Inbox::forget) it: by
 //! this library, or by `synod inbox`, if the service serves the inbox's [`admin_server`](Inbox::admin_server).
 
-mod admin;
 mod apply;
 mod error;
 mod senders;
-mod server;
+#[cfg_attr(
+    not(feature = "grpc"),
+    allow(dead_code, unreachable_pub, reason = "only the gRPC adapter serves it")
+)]
+pub(crate) mod server;
 #[cfg(feature = "simulation")]
 #[doc(hidden)]
 pub mod simulation;
@@ -82,10 +85,8 @@ use crate::resource::Connection;
 use server::ApplyFn;
 use store::InboxStore;
 
-pub use admin::InboxAdmin;
 pub use error::InboxError;
 pub use senders::SenderStatus;
-pub use server::InboxService;
 
 /// How long a handler may run by default. Shorter than the default of a relay's answer timeout.
 const HANDLER_TIMEOUT_DEFAULT: Duration = Duration::from_secs(20);
@@ -115,7 +116,7 @@ pub struct Delivery {
 }
 
 /// The local transaction of one delivery, which dereferences to the store's own transaction. It is committed when the
-/// handler has returned and dropped it. Owned for the same reason as a [`BranchTransaction`](crate::BranchTransaction).
+/// handler has returned and dropped it. It is owned rather than borrowed because the handler runs in a spawned task.
 pub struct InboxTransaction<S: InboxStore> {
     tx: Option<S::Local>,
     slot: TransactionSlot<S>,
@@ -164,7 +165,7 @@ impl<S: InboxStore> Drop for InboxTransaction<S> {
 /// them, are one inbox.
 #[derive(Clone)]
 pub struct Inbox {
-    shared: Arc<server::SharedInboxState>,
+    pub(crate) shared: Arc<server::SharedInboxState>,
 }
 
 impl std::fmt::Debug for Inbox {

@@ -10,20 +10,20 @@ use futures::{Stream, StreamExt};
 use synod_participant_core::inbox as core;
 use synod_participant_core::inbox::{DeliveryRejection, DeliveryTicket, InboxStream, Origin};
 use synod_proto::ids::Position;
-use synod_proto::limits::{MAX_DELIVERIES_PER_FRAME, MAX_MESSAGE_BYTES};
+use synod_proto::limits::MAX_DELIVERIES_PER_FRAME;
 use synod_proto::message::{
     DeliveryResponse, DeliveryResult, InboxFrame, InboxWelcome, MessageDelivery, RelayFrame, RelayHello,
 };
 use synod_proto::v1;
-use synod_proto::v1::messages_server::{Messages, MessagesServer};
+use synod_proto::v1::messages_server::Messages;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::Inbox;
 use super::apply::{BatchResult, OverdueHandler};
 use super::store::InboxTables;
+use crate::error::status::resource_status;
 use crate::outbox::store::{header_bytes, ordering_key, split_ordering_key};
 
 /// How many answers may wait for the transport of one stream. Above that handlers' tasks wait.
@@ -42,8 +42,8 @@ const FAST_DELIVERY_THRESHOLD: Duration = Duration::from_millis(50);
 pub(super) type ApplyFn =
     Arc<dyn Fn(Origin, Vec<MessageDelivery>, Duration) -> BoxFuture<'static, BatchResult> + Send + Sync>;
 
-pub(super) struct SharedInboxState {
-    pub(super) tables: Arc<dyn InboxTables>,
+pub(crate) struct SharedInboxState {
+    pub(crate) tables: Arc<dyn InboxTables>,
     /// The names of this consumer; if empty, any name is right.
     names: BTreeSet<String>,
     pub(super) handlers: BTreeMap<String, ApplyFn>,
@@ -192,7 +192,7 @@ pub(super) async fn admit(
             hello.consumer
         )));
     }
-    let identity = tables.identity().await?;
+    let identity = tables.identity().await.map_err(resource_status)?;
     if let (Some(ours), Some(theirs)) = (identity.cluster_id, hello.cluster_id)
         && ours != theirs
     {
@@ -206,7 +206,11 @@ pub(super) async fn admit(
         source: hello.source,
         consumer: String::new(),
     };
-    while let Some(origin) = tables.senders(Some(&after), 1).await?.pop()
+    while let Some(origin) = tables
+        .senders(Some(&after), 1)
+        .await
+        .map_err(resource_status)?
+        .pop()
         && origin.source == hello.source
     {
         after.consumer.clone_from(&origin.consumer);
@@ -405,24 +409,12 @@ impl Drop for InboxStreamGuard {
 /// The service that relays connect to.
 #[derive(Clone)]
 pub struct InboxService {
-    shared: Arc<SharedInboxState>,
+    pub(crate) shared: Arc<SharedInboxState>,
 }
 
 impl std::fmt::Debug for InboxService {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("InboxService")
-    }
-}
-
-impl Inbox {
-    /// The gRPC service, to be added to the consumer's server.
-    #[must_use]
-    pub fn server(&self) -> MessagesServer<InboxService> {
-        MessagesServer::new(InboxService {
-            shared: self.shared.clone(),
-        })
-        .max_decoding_message_size(MAX_MESSAGE_BYTES)
-        .max_encoding_message_size(MAX_MESSAGE_BYTES)
     }
 }
 
@@ -528,7 +520,12 @@ async fn receive(
                 let up_to = watermark.up_to;
                 // In parts, so that deliveries get their turn in between. If this is interrupted, the next watermark
                 // continues. Meanwhile the stream waits, since what follows was sent later.
-                while shared.tables.raise_watermark(&stream.origin, &watermark).await? {}
+                while shared
+                    .tables
+                    .raise_watermark(&stream.origin, &watermark)
+                    .await
+                    .map_err(resource_status)?
+                {}
                 let _ = responses.send(InboxFrame::WatermarkAcked(up_to)).await;
             }
         }

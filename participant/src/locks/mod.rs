@@ -23,7 +23,9 @@
 //!     let lock = lease.lock("closing").await?;
 //!     let txn = participant.begin();
 //!     txn.require(&lock)?;
-//!     txn.branch(books, async |mut tx| Ok(tx.put("days", "2026-12-22", "closed").await?)).await?;
+//!     let mut tx = txn.begin(books).await?;
+//!     tx.put("days", "2026-12-22", "closed").await?;
+//!     tx.end();
 //!     txn.commit().await?;
 //!     lock.release().await?;
 //!     Ok(())

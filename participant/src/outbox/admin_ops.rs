@@ -108,6 +108,11 @@ fn subscribed_later_error(consumer: &str) -> OutboxError {
 }
 
 impl OutboxHandle {
+    #[cfg(feature = "grpc")]
+    pub(crate) fn tables(&self) -> &dyn super::store::OutboxTables {
+        &*self.inner.tables
+    }
+
     /// Checks author and reason, and that this process relays: another process would not know of the change.
     fn check(&self, author: &str, reason: &str) -> Result<(), OutboxError> {
         admin::check_audit_info(author, reason).map_err(OutboxError::Invalid)?;
@@ -233,7 +238,7 @@ impl OutboxHandle {
             .await
     }
 
-    pub(super) async fn settle_dead_letter(
+    pub(crate) async fn settle_dead_letter(
         &self,
         action: AdminAction,
         id: MessageId,

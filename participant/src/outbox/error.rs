@@ -1,9 +1,8 @@
 //! What can go wrong with an outbox as a whole.
 
 use synod_proto::ids::MessageId;
-use tonic::{Code, Status};
 
-use crate::error::text::{error_message, impl_debug_as_display};
+use crate::error::text::impl_debug_as_display;
 use crate::resource::ResourceError;
 
 impl_debug_as_display!(OutboxError);
@@ -57,18 +56,4 @@ fn format_names(names: &[String]) -> String {
     }
     let names: Vec<_> = names.iter().map(|name| format!("`{name}`")).collect();
     names.join(", ")
-}
-
-impl From<OutboxError> for Status {
-    fn from(error: OutboxError) -> Self {
-        let code = match error {
-            OutboxError::AlreadyOpen | OutboxError::RelayedElsewhere => Code::FailedPrecondition,
-            OutboxError::Invalid(_) => Code::InvalidArgument,
-            OutboxError::UnknownConsumer { .. }
-            | OutboxError::NotDead { .. }
-            | OutboxError::NotScheduled { .. } => Code::NotFound,
-            OutboxError::Resource(error) => return error.into(),
-        };
-        Self::new(code, error_message(&error))
-    }
 }

@@ -1,7 +1,6 @@
 //! A message before it is published, and what can be wrong with it.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,10 +8,9 @@ use synod_proto::ids::UnixMillis;
 use synod_proto::limits::{
     MAX_HEADER_BYTES, MAX_HEADERS, MAX_MESSAGE_BODY_BYTES, MAX_MESSAGE_KEY_BYTES, MAX_TOPIC_BYTES,
 };
-use tonic::{Code, Status};
 
 use super::store::header_bytes;
-use crate::error::text::{error_message, impl_debug_as_display};
+use crate::error::text::impl_debug_as_display;
 use crate::resource::ResourceError;
 
 /// A message to be published: a topic, which decides who gets it; a key, by which it is ordered; and a body.
@@ -156,17 +154,4 @@ pub enum PublishError {
     /// The store rejected it, and the local transaction is rolled back. See [`ResourceError::retry_advice`].
     #[error("the message could not be written: {0}")]
     Resource(#[from] ResourceError),
-}
-
-impl From<PublishError> for Status {
-    fn from(error: PublishError) -> Self {
-        let code = match error {
-            PublishError::NoRoute { .. } => Code::FailedPrecondition,
-            PublishError::TooLarge { .. } | PublishError::Invalid(_) => Code::InvalidArgument,
-            PublishError::Resource(error) => return error.into(),
-        };
-        let mut status = Self::new(code, error_message(&error));
-        status.set_source(Arc::new(error));
-        status
-    }
 }

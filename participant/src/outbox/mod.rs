@@ -66,7 +66,6 @@
 //! and serves operators. When that process ends, another one takes over. If it hangs, another one takes over soon only
 //! where the coordinator [elects](OutboxBuilder::elected_by) the process that relays.
 
-mod admin;
 #[cfg_attr(
     not(feature = "simulation"),
     allow(unreachable_pub, reason = "`simulation` exports it")
@@ -110,7 +109,8 @@ use store::{Connection, OutboxStore, OutboxTables, SubscriptionChange};
 use supervisor::supervise;
 use worker::ConsumerWorker;
 
-pub use admin::OutboxAdmin;
+#[cfg(feature = "grpc")]
+pub(crate) use admin_ops::AdminAction;
 pub use consumer::Consumer;
 pub use error::OutboxError;
 pub use message::{Message, PublishError};

@@ -9,7 +9,6 @@
 //! The trait covers transactions only. The [outbox](crate::outbox) and [inbox](crate::inbox) are available
 //! only with the built-in stores.
 
-use std::error::Error;
 use std::future::Future;
 use std::ops::{Deref, DerefMut};
 
@@ -137,6 +136,16 @@ pub trait ResourceManager: Send + Sync + 'static {
         context: &BranchContext,
     ) -> impl Future<Output = Result<Self::Transaction, ResourceError>> + Send;
 
+    /// Checks that a branch that was begun with the handle `begun_with` provides what this handle's options
+    /// promise, such as an isolation level. The default accepts every branch.
+    ///
+    /// # Errors
+    /// An error rolls the branch back.
+    fn check_continuation(&self, begun_with: &Self) -> Result<(), ResourceError> {
+        let _ = begun_with;
+        Ok(())
+    }
+
     /// Prepares the branch (phase 1): makes it durable and guarantees that it can commit.
     ///
     /// # Errors
@@ -197,14 +206,6 @@ pub trait ResourceManager: Send + Sync + 'static {
         String::new()
     }
 
-    /// Classifies a database driver error returned by user code. Return [`RetryAdvice::Permanent`] if the
-    /// same work would fail again, for example on a duplicate key, and `None` (the default) for errors that
-    /// the store does not recognize.
-    fn retry_advice(&self, error: &(dyn Error + 'static)) -> Option<RetryAdvice> {
-        let _ = error;
-        None
-    }
-
     /// Records the watermark and deletes proofs of commit below it, except for the transactions it lists as
     /// unfinished. New work below the watermark is then rejected. A watermark lower than the recorded one is
     /// not recorded, but may still delete rows. Returns the number of rows deleted; a store may leave some
@@ -254,33 +255,3 @@ pub trait FencingStore: ResourceManager {
 
 /// The `Deref` target of a store's local transactions. For an SQL database, this is the driver's connection.
 pub type Connection<S> = <<S as ResourceManager>::Transaction as Deref>::Target;
-
-/// Returns the retry advice for the first database driver error in the source chain, if there is one.
-pub(crate) fn driver_retry_advice<R: ResourceManager>(
-    manager: &R,
-    error: &(dyn Error + 'static),
-) -> Option<RetryAdvice> {
-    let mut next = Some(error);
-    while let Some(error) = next {
-        let found = manager.retry_advice(error);
-        if found.is_some() {
-            return found;
-        }
-        next = error.source();
-    }
-    None
-}
-
-impl ResourceError {
-    /// Wraps an error from the user's closure in [`Driver`](Self::Driver) if it is a transient database
-    /// error. Otherwise returns it unchanged as `Err`.
-    pub(crate) fn from_driver_error<R: ResourceManager>(
-        manager: &R,
-        source: Box<dyn Error + Send + Sync>,
-    ) -> Result<Self, Box<dyn Error + Send + Sync>> {
-        match driver_retry_advice(manager, source.as_ref()) {
-            None | Some(RetryAdvice::Permanent) => Err(source),
-            Some(retry_advice) => Ok(Self::Driver { retry_advice, source }),
-        }
-    }
-}

@@ -4,7 +4,7 @@
 use super::driver::{self, SessionCommand, SharedSessionState};
 use super::resource::ErasedResource;
 use super::shared_branch::SharedBranchRegistry;
-use crate::error::{AttachError, BranchFailure, ConnectError};
+use crate::error::{AttachError, ConnectError};
 use crate::resource::BranchContext;
 use std::fmt::Display;
 use std::sync::{Arc, PoisonError};
@@ -128,6 +128,13 @@ impl SessionHandle {
         self.request(query, timeout).await.delivered()
     }
 
+    /// Waits until this process has applied a decided transaction's outcome to all its branches. Returns
+    /// `false` on timeout.
+    pub(crate) async fn await_applied(&self, gtid: Gtid, timeout: Duration) -> bool {
+        let reply = self.request(CallerRequest::AwaitApplied(gtid), timeout).await;
+        reply.delivered().is_ok()
+    }
+
     /// Sends a request about leases, locks or values.
     pub(crate) async fn locks(
         &self,
@@ -222,17 +229,15 @@ impl SessionHandle {
         &self.shared.shared_branches
     }
 
-    /// Registers the start of a branch's work. The guard signals if the transaction is decided without this
-    /// branch. Dropping it marks the end of the work, which does not affect a prepared branch.
-    pub(crate) fn branch_started(&self, branch: BranchId) -> WorkGuard {
-        let cancelled = CancellationToken::new();
+    /// Registers the start of a branch's work. `decided` is cancelled if the transaction is decided without
+    /// this branch. Dropping the guard marks the end of the work, which does not affect a prepared branch.
+    pub(crate) fn branch_started(&self, branch: BranchId, decided: CancellationToken) -> WorkGuard {
         self.send(SessionCommand::Started {
             branch,
-            cancelled: cancelled.clone(),
+            cancelled: decided,
         });
         WorkGuard {
             branch,
-            cancelled,
             commands: self.commands.clone(),
         }
     }
@@ -252,18 +257,10 @@ impl SessionHandle {
         self.shared.core().is_decided(gtid)
     }
 
-    /// Checks that a branch may begin on this database, and returns the cluster id of the coordinator that
-    /// will decide it.
-    pub(crate) fn admit(&self, gtid: Gtid, resource: ResourceId) -> Result<ClusterId, BranchFailure> {
+    /// Returns the cluster id of the coordinator if it has registered this database.
+    pub(crate) fn attached_cluster_id(&self, resource: ResourceId) -> Option<ClusterId> {
         let core = self.shared.core();
-        match core.cluster_id() {
-            _ if core.is_decided(gtid) => Err(BranchFailure::Closed {
-                gtid,
-                message: "it is already decided".to_owned(),
-            }),
-            Some(cluster_id) if core.is_attached(resource) => Ok(cluster_id),
-            _ => Err(BranchFailure::NotAttached(core.last_status().to_owned())),
-        }
+        core.cluster_id().filter(|_| core.is_attached(resource))
     }
 
     /// Returns the prepared branches whose outcome is unknown or not yet applied, with their ages.
@@ -361,15 +358,7 @@ impl Drop for SessionRequestGuard<'_> {
 #[derive(Debug)]
 pub(crate) struct WorkGuard {
     branch: BranchId,
-    cancelled: CancellationToken,
     commands: mpsc::UnboundedSender<SessionCommand>,
-}
-
-impl WorkGuard {
-    /// Completes when the transaction is known to be decided without this branch.
-    pub(crate) async fn cancelled(&self) {
-        self.cancelled.cancelled().await;
-    }
 }
 
 impl Drop for WorkGuard {

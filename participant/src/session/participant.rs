@@ -62,7 +62,7 @@ impl ParticipantBuilder {
     }
 
     /// Sets how long a commit waits for the outcome before it is reported as [in
-    /// doubt](crate::CommitError::InDoubt). Defaults to 15 s. During this time the request is resent to each
+    /// doubt](crate::Error::InDoubt). Defaults to 15 s. During this time the request is resent to each
     /// new leader.
     #[must_use]
     pub fn outcome_timeout(mut self, timeout: Duration) -> Self {
@@ -70,7 +70,7 @@ impl ParticipantBuilder {
         self
     }
 
-    /// Sets how long a [shared branch](crate::Resource::shared_branch) waits for the next call or the commit
+    /// Sets how long a [shared branch](crate::TransactionHandle::begin_shared) waits for the next call or the commit
     /// before it is rolled back. Defaults to 10 s. The branch holds its locks while it waits, even if its
     /// callers are gone. The transaction's deadline also applies.
     #[must_use]
@@ -121,8 +121,8 @@ impl ParticipantBuilder {
     /// leader changes and replica restarts.
     ///
     /// Non-transactional calls, local transactions and messages work before the coordinator is reachable.
-    /// Branches and transactional calls are rejected with `UNAVAILABLE`, which [`retry`](crate::retry) treats
-    /// as retryable.
+    /// Branches and transactional calls fail with [`Error::Unavailable`](crate::Error::Unavailable),
+    /// which is retryable.
     ///
     /// # Errors
     /// Returns [`ConnectError::Invalid`] if there is no address or one is malformed.

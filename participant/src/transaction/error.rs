@@ -1,27 +1,83 @@
-//! [`CommitError`], and the classification of errors by gRPC code and retryability, which must inspect it.
+//! The error type of all operations on a global transaction.
 
-use std::error::Error;
+use std::fmt;
 
 use synod_proto::ids::{CallId, Gtid};
-use synod_proto::session::{AbortCause, AbortKind};
-use tonic::{Code, Status};
+use synod_proto::session::AbortCause;
 
 use super::InDoubt;
 use crate::error::text::impl_debug_as_display;
-use crate::error::{
-    BoxError, BranchError, BranchFailure, ResourceError, caused_by, is_retryable_code, is_retryable_status,
-    resource_code,
-};
+use crate::error::{BoxError, ResourceError};
 
-impl_debug_as_display!(CommitError);
+impl_debug_as_display!(Error);
 
-/// Error returned by [`Transaction::commit`](crate::Transaction::commit).
-#[derive(thiserror::Error)]
+/// Error returned by an operation on a global transaction: beginning a branch, calling a service, or
+/// committing.
+///
+/// After [`InDoubt`](Self::InDoubt), [`Unknown`](Self::Unknown) and [`Mismatch`](Self::Mismatch) the
+/// transaction may have committed. Any other error from [`commit`](crate::Transaction::commit) means that it
+/// has no effect, and [`is_retryable`](crate::Retryable::is_retryable) says whether a new one may succeed.
 #[non_exhaustive]
-pub enum CommitError {
-    /// The transaction is aborted. The outcome is final and no database was changed; the work may be retried
-    /// in a new transaction.
-    #[error("{gtid} aborted: {cause}")]
+pub enum Error {
+    /// A database failed to begin or prepare a branch, for example because it is unreachable or a deferred
+    /// constraint is violated. The branch votes to abort.
+    Resource {
+        /// The branch that failed, or `None` if the application converted the error with `?`.
+        target: Option<String>,
+        /// The resource manager's error.
+        source: ResourceError,
+    },
+    /// A call to another service got no complete response, or one without a valid vote to commit. The
+    /// transaction cannot commit unless the call is [discarded](crate::TransactionHandle::discard).
+    CallFailed {
+        /// The id by which the call can be discarded.
+        call: CallId,
+        /// The call's HTTP method and URL, or its gRPC method.
+        target: String,
+        /// The reason that the call failed.
+        message: String,
+        /// Whether the call failed because of a conflict or an outage.
+        is_retryable: bool,
+    },
+    /// The work finished successfully, but a call or branch in it had failed or was incomplete, and was not
+    /// discarded.
+    RollbackOnly {
+        /// The global transaction id.
+        gtid: Gtid,
+        /// The first call or branch that failed.
+        target: String,
+        /// The reason that it failed.
+        message: String,
+        /// Whether it failed because of a conflict or an outage.
+        is_retryable: bool,
+    },
+    /// The deadline expired before the work had finished. If the work is expected to take this long, set a
+    /// later [deadline](crate::TransactionOptions::deadline).
+    DeadlineExceeded {
+        /// The global transaction id.
+        gtid: Gtid,
+    },
+    /// The work came too late: its handler has returned, its branch was rolled back, or the transaction is
+    /// being decided or already decided.
+    Closed {
+        /// The global transaction id.
+        gtid: Gtid,
+        /// The reason that the transaction is closed.
+        message: String,
+    },
+    /// A handler or a resource manager panicked. Its branches were rolled back.
+    Panicked(String),
+    /// A request's transaction context is missing, malformed, or requires a newer version of this library.
+    /// No work was started.
+    InvalidContext(String),
+    /// A bug or a faulty deployment, such as a second `begin` while the first guard is alive, more than 64
+    /// branches, a different coordinator, or a wrong clock. A retry would fail in the same way.
+    Invalid(String),
+    /// The coordinator has not been reached yet, or did not accept the commit request.
+    Unavailable(BoxError),
+    /// The coordinator or this process is at capacity. Back off before retrying.
+    Overloaded(String),
+    /// The coordinator recorded the outcome *aborted*.
     Aborted {
         /// The global transaction id.
         gtid: Gtid,
@@ -30,141 +86,91 @@ pub enum CommitError {
     },
     /// The commit request was sent, but the outcome is not yet known. Call [`InDoubt::resolve`], and do not
     /// retry the work until it returns the outcome.
-    #[error(transparent)]
     InDoubt(InDoubt),
-    /// The commit request was not sent, or the coordinator could not accept it. The transaction is abandoned
-    /// and has no effect; retry in a new one.
-    #[error("the coordinator did not accept the commit request: {0}")]
-    Unavailable(#[source] BoxError),
-    /// A call in the transaction failed or returned no vote, and was not discarded. The transaction is
-    /// aborted and has no effect.
-    #[error("{gtid} cannot commit: {method} failed: {message}")]
-    RollbackOnly {
+    /// The commit request was sent, but this process can no longer determine the outcome, even by retrying.
+    /// Check the databases or `synod txn get` before running the work again.
+    Unknown {
         /// The global transaction id.
         gtid: Gtid,
-        /// The failed call.
-        call: CallId,
-        /// The call's gRPC method, or a description of the local branch.
-        method: String,
-        /// The call's error message.
+        /// The reason that the outcome cannot be determined.
         message: String,
-        /// Whether a retry may succeed: the call failed because of a conflict or an outage, not an
-        /// application error.
-        is_retryable: bool,
     },
-    /// The coordinator is at capacity and the transaction is abandoned. Back off, then retry in a new
-    /// transaction.
-    #[error("the coordinator is overloaded: {0}")]
-    Overloaded(String),
-    /// The request is invalid because of a bug or a wrong clock: for example, it has no branches or more than
-    /// 64, or the local clock is too far ahead. The transaction is abandoned, and a retry would fail in the
-    /// same way.
-    #[error("the commit is invalid: {0}")]
-    Invalid(String),
     /// The transaction is committed with a different set of branches: another commit request used the same
     /// gtid. This is a bug in a participant; inspect it with `synod txn get`.
-    #[error("{gtid} is committed with a different set of branches")]
     Mismatch {
         /// The global transaction id.
         gtid: Gtid,
     },
-    /// The commit request was sent, but this process can no longer determine the outcome, even by retrying.
-    /// Check the databases or `synod txn get` before running the work again.
-    #[error("the outcome of {gtid} cannot be determined by this process: {message}")]
-    Unknown {
-        /// The global transaction id.
-        gtid: Gtid,
-        /// The reason the outcome cannot be determined.
-        message: String,
-    },
 }
 
-impl CommitError {
-    /// Returns whether a retry in a new transaction may succeed. Always `false` for
-    /// [`InDoubt`](Self::InDoubt) and [`Unknown`](Self::Unknown), because the work may have committed.
-    #[must_use]
-    pub fn is_retryable(&self) -> bool {
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Aborted { cause, .. } => matches!(
-                cause.kind,
-                AbortKind::Deadline | AbortKind::VotedAbort | AbortKind::RollbackOnly
+            Self::Resource { target: None, source } => write!(f, "{source}"),
+            Self::Resource {
+                target: Some(target),
+                source,
+            } => write!(f, "{source} ({target})"),
+            Self::CallFailed { target, message, .. } => write!(f, "{target} failed: {message}"),
+            Self::RollbackOnly {
+                gtid,
+                target,
+                message,
+                ..
+            } => write!(f, "{gtid} cannot commit: {target} failed: {message}"),
+            Self::DeadlineExceeded { gtid } => {
+                write!(f, "the deadline of {gtid} expired before the work finished")
+            }
+            Self::Closed { gtid, message } => write!(f, "{gtid} accepts no more work: {message}"),
+            Self::Panicked(message) => write!(f, "the work panicked and was rolled back: {message}"),
+            Self::InvalidContext(message) | Self::Invalid(message) => f.write_str(message),
+            Self::Unavailable(source) => write!(f, "the coordinator is unavailable: {source}"),
+            Self::Overloaded(message) => write!(f, "overloaded: {message}"),
+            Self::Aborted { gtid, cause } => write!(f, "{gtid} aborted: {cause}"),
+            Self::InDoubt(in_doubt) => write!(f, "{in_doubt}"),
+            Self::Unknown { gtid, message } => write!(
+                f,
+                "the outcome of {gtid} cannot be determined by this process: {message}"
             ),
-            Self::Unavailable(_) | Self::Overloaded(_) => true,
-            Self::RollbackOnly { is_retryable, .. } => *is_retryable,
-            Self::InDoubt(_) | Self::Unknown { .. } | Self::Invalid(_) | Self::Mismatch { .. } => false,
+            Self::Mismatch { gtid } => write!(f, "{gtid} is committed with a different set of branches"),
         }
     }
 }
 
-impl BranchFailure {
-    /// Returns whether a retry in a new transaction may succeed.
-    #[must_use]
-    pub fn is_retryable(&self) -> bool {
+impl std::error::Error for Error {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match self {
-            Self::Rejected(error) => is_retryable(error.as_ref()),
-            Self::Resource(error) => is_retryable_code(resource_code(error)),
-            Self::RollbackOnly { is_retryable, .. } => *is_retryable,
-            Self::NotAttached(_) => true,
-            Self::Panicked(_)
-            | Self::DeadlineExceeded { .. }
-            | Self::Closed { .. }
-            | Self::StillHeld
-            | Self::Abandoned => false,
+            Self::Resource { source, .. } => Some(source),
+            Self::Unavailable(source) => Some(&**source),
+            Self::InDoubt(_) | Self::Unknown { .. } | Self::Mismatch { .. } => Some(&MayHaveCommitted),
+            _ => None,
         }
     }
 }
 
-/// Returns whether a retry in a new transaction may succeed, according to the first error of a known type in
-/// the source chain.
-pub(crate) fn is_retryable(error: &(dyn Error + 'static)) -> bool {
-    let mut next = Some(error);
-    while let Some(error) = next {
-        if let Some(status) = error.downcast_ref::<Status>() {
-            return is_retryable_status(status);
-        }
-        if let Some(error) = error.downcast_ref::<CommitError>() {
-            return error.is_retryable();
-        }
-        if let Some(failure) = error.downcast_ref::<BranchFailure>() {
-            return failure.is_retryable();
-        }
-        if let Some(error) = error.downcast_ref::<ResourceError>() {
-            return is_retryable_code(resource_code(error));
-        }
-        next = error.source();
-    }
-    false
-}
+/// The source of every error after which the transaction may have committed. An application's
+/// `#[error(transparent)]` variant removes [`Error`] itself from the source chain, but not this.
+#[derive(Debug, thiserror::Error)]
+#[error("the transaction may have committed")]
+pub(crate) struct MayHaveCommitted;
 
-/// Maps a closure's error to a gRPC code, using the resource manager error or status that caused it. Any
-/// other error is treated as a permanent application error.
-fn rejected_code(error: &(dyn Error + 'static)) -> Code {
-    match caused_by(error) {
-        Some(error) => resource_code(error),
-        None if is_retryable(error) => Code::Aborted,
-        None => caused_by(error).map_or(Code::FailedPrecondition, Status::code),
+impl From<ResourceError> for Error {
+    fn from(source: ResourceError) -> Self {
+        Self::Resource { target: None, source }
     }
 }
 
-pub(crate) fn failure_code(failure: &BranchFailure) -> Code {
-    match failure {
-        BranchFailure::Rejected(error) => rejected_code(error.as_ref()),
-        BranchFailure::Panicked(_) | BranchFailure::StillHeld => Code::Internal,
-        BranchFailure::Resource(error) => resource_code(error),
-        BranchFailure::DeadlineExceeded { .. } => Code::DeadlineExceeded,
-        BranchFailure::NotAttached(_) => Code::Unavailable,
-        BranchFailure::RollbackOnly {
-            is_retryable: true, ..
-        } => Code::Aborted,
-        BranchFailure::RollbackOnly { .. } | BranchFailure::Closed { .. } => Code::FailedPrecondition,
-        BranchFailure::Abandoned => Code::Cancelled,
+impl Error {
+    /// Returns the id of the failed call, for [`discard`](crate::TransactionHandle::discard).
+    #[must_use]
+    pub fn call(&self) -> Option<CallId> {
+        match self {
+            Self::CallFailed { call, .. } => Some(*call),
+            _ => None,
+        }
     }
-}
 
-/// Maps an error that ended a transaction's work to a gRPC code, preferring the code of the failed branch.
-pub(crate) fn work_code(error: &(dyn Error + 'static)) -> Code {
-    match caused_by::<BranchError>(error) {
-        Some(error) => failure_code(&error.failure),
-        None => rejected_code(error),
+    pub(super) fn attached_twice() -> Self {
+        Self::Invalid("this database was attached twice, with different resource managers".to_owned())
     }
 }

@@ -1,38 +1,43 @@
 //! The initiator's side of a global transaction, from begin (step 1) to delivery of the outcome (step 5).
 
-use std::error::Error;
 use std::fmt;
-use std::future::Future;
+use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
 use synod_participant_core::session::RequestError;
 use synod_participant_core::transaction::CommitSubmission;
-use synod_proto::ids::{CallId, Gtid};
+use synod_proto::ids::Gtid;
 use synod_proto::limits::{DEFAULT_DEADLINE_MS, MAX_DEADLINE_MS, MAX_GUARDS};
 use synod_proto::random::Random;
 use synod_proto::session::{Decision, Rejection};
+use tracing::Instrument as _;
 
-use super::branch::{self, BranchTransaction, Resource};
-use super::{CommitError, Scope, shared_branch};
+use super::scope::PrepareBatch;
+use super::{Error, Scope, TransactionHandle};
 use crate::error::text::impl_debug_as_display;
-use crate::error::{AbortError, BoxError, BranchError, DeliveryError, UnknownCall};
+use crate::error::{AbortError, DeliveryError};
 use crate::locks::{Lock, LockError};
+use crate::panic::panic_message;
 use crate::random::{fill_random, random_u64};
-use crate::resource::ResourceManager;
 use crate::session::Participant;
 use crate::spawn_on_drop::spawn_on_drop;
+
+/// Default time that a commit waits for this process's databases. A healthy database needs milliseconds.
+const DEFAULT_VISIBILITY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Options for [`Participant::begin_with`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TransactionOptions {
     deadline: Duration,
+    visibility_timeout: Duration,
 }
 
 impl Default for TransactionOptions {
     fn default() -> Self {
         Self {
             deadline: Duration::from_millis(DEFAULT_DEADLINE_MS),
+            visibility_timeout: DEFAULT_VISIBILITY_TIMEOUT,
         }
     }
 }
@@ -46,6 +51,14 @@ impl TransactionOptions {
     #[must_use]
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = deadline;
+        self
+    }
+
+    /// Sets how long [`commit`](Transaction::commit) waits, after the decision, until this process's own
+    /// databases show the changes. Defaults to 1 s. With zero, it returns at the decision.
+    #[must_use]
+    pub fn visibility_timeout(mut self, timeout: Duration) -> Self {
+        self.visibility_timeout = timeout;
         self
     }
 }
@@ -66,78 +79,38 @@ impl Participant {
         let deadline_ms = u64::try_from(options.deadline.as_millis())
             .unwrap_or(u64::MAX)
             .clamp(1, MAX_DEADLINE_MS);
-        Transaction::new(Scope::for_initiator(
-            self.clone(),
-            Gtid::new(now, random),
-            now.plus(deadline_ms),
-        ))
+        let scope = Scope::for_initiator(self.clone(), Gtid::new(now, random), now.plus(deadline_ms));
+        Transaction {
+            handle: TransactionHandle::new(scope),
+            visibility_timeout: options.visibility_timeout,
+        }
     }
 }
 
-/// The initiator's handle to a global transaction, created by [`Participant::begin`].
+/// A global transaction at its initiator, created by [`Participant::begin`] or [`retry`](crate::retry).
 ///
-/// Add work with calls through a [bound client](Self::client) and with [branches](Self::branch) on the
-/// initiator's own databases. [`commit`](Self::commit) commits all of it atomically.
+/// It dereferences to [`TransactionHandle`], which adds branches and calls. [`commit`](Self::commit) commits
+/// all of them atomically.
 ///
 /// Dropping an uncommitted transaction aborts it in the background. If the process exits before the abort is
-/// sent, rows stay locked until the deadline. [`abort`](Self::abort), [`retry`](crate::retry) and
-/// [`Participant::shutdown`] wait for the abort.
+/// sent, rows in other services stay locked until the deadline. [`abort`](Self::abort),
+/// [`retry`](crate::retry) and [`Participant::shutdown`] wait for the abort.
 #[derive(Debug)]
 #[must_use = "dropping a transaction aborts it"]
 pub struct Transaction {
-    scope: Arc<Scope>,
+    handle: TransactionHandle,
+    visibility_timeout: Duration,
+}
+
+impl Deref for Transaction {
+    type Target = TransactionHandle;
+
+    fn deref(&self) -> &TransactionHandle {
+        &self.handle
+    }
 }
 
 impl Transaction {
-    pub(crate) fn new(scope: Arc<Scope>) -> Self {
-        Self { scope }
-    }
-
-    pub(crate) fn scope(&self) -> &Arc<Scope> {
-        &self.scope
-    }
-
-    /// Returns the global transaction id, which is the same in all services and their logs.
-    #[must_use]
-    pub fn gtid(&self) -> Gtid {
-        self.scope.gtid()
-    }
-
-    /// Runs a branch on one of the initiator's own databases. The branch is prepared if `work` returns `Ok`,
-    /// and rolled back if it returns `Err`.
-    ///
-    /// The closure owns the local transaction `tx` (see [`BranchTransaction`]) and everything else it uses
-    /// (`async move`). It must not start a second branch on the same rows, because the two would deadlock.
-    ///
-    /// # Errors
-    /// On error the branch is rolled back, and the closure's error is in the source chain. The transaction
-    /// cannot commit unless `error.call` is discarded.
-    pub async fn branch<R, T, F, Fut>(&self, resource: &Resource<R>, work: F) -> Result<T, BranchError>
-    where
-        R: ResourceManager,
-        T: Send + 'static,
-        F: FnOnce(BranchTransaction<R>) -> Fut + Send + 'static,
-        Fut: Future<Output = Result<T, BoxError>> + Send + 'static,
-    {
-        branch::run(&self.scope, resource, work).await
-    }
-
-    /// Runs `work` in the transaction's shared branch on one of the initiator's own databases. Further such
-    /// calls on this database continue the same local transaction, which is prepared by
-    /// [`commit`](Self::commit). See [`Resource::shared_branch`].
-    ///
-    /// # Errors
-    /// Same as [`branch`](Self::branch). An error rolls back the whole shared branch.
-    pub async fn shared_branch<R, T, F, Fut>(&self, resource: &Resource<R>, work: F) -> Result<T, BranchError>
-    where
-        R: ResourceManager,
-        T: Send + 'static,
-        F: FnOnce(BranchTransaction<R>) -> Fut + Send + 'static,
-        Fut: Future<Output = Result<T, BoxError>> + Send + 'static,
-    {
-        shared_branch::run(&self.scope, resource, work).await
-    }
-
     /// Makes the commit conditional on `lock`. If the lock is no longer held when the commit enters the
     /// coordinator's replicated log, the transaction aborts with
     /// [`AbortKind::LockLost`](crate::AbortKind::LockLost). The lock is not granted to another holder until
@@ -150,7 +123,7 @@ impl Transaction {
         if !lock.is_held() {
             return Err(LockError::Lost(lock.lost_error()));
         }
-        match self.scope.require(lock.guards()) {
+        match self.scope().require(lock.guards()) {
             true => Ok(()),
             false => Err(LockError::Invalid(format!(
                 "a transaction can require at most {MAX_GUARDS} locks, and only before it is \
@@ -159,56 +132,33 @@ impl Transaction {
         }
     }
 
-    /// Excludes a call from the transaction. None of its work, including nested calls, will commit, and its
-    /// failure no longer prevents the rest from committing. Get the call id from the response or status with
-    /// [`call_id`](crate::call_id), or from [`BranchError::call`].
+    /// Prepares the initiator's own branches in parallel, and commits the transaction. Once the outcome is
+    /// durable on a quorum of replicas, it is final, and the result is `Ok`.
+    ///
+    /// Before returning, this waits [up to 1 s](TransactionOptions::visibility_timeout) until the branches of
+    /// this process are visible, so that the service can read its own writes.
+    /// [`Committed::is_visible`] says whether they do. [`Committed::delivered`] also waits for other services.
+    ///
+    /// A transaction that began no branch, made no call and required no lock succeeds without contacting the
+    /// coordinator, which therefore has no record of it.
+    ///
+    /// Dropping the future after its first poll does not cancel the commit.
     ///
     /// # Errors
-    /// Returns an error if no such call was made in this transaction.
-    pub fn discard(&self, call: CallId) -> Result<(), UnknownCall> {
-        self.scope.discard(call)
+    /// See [`Error`]. [`Error::InDoubt`] must be resolved.
+    pub async fn commit(self) -> Result<Committed, Error> {
+        Ok(self.decide().await?.wait_until_visible().await)
     }
 
-    /// Commits the transaction. Returns once the outcome is durable on a quorum of replicas. The outcome is
-    /// then final and every branch will commit; use [`Committed::delivered`] to wait for that.
-    ///
-    /// Dropping the future after its first poll does not cancel the request. From then on, only the
-    /// replicated log determines the outcome.
-    ///
-    /// # Errors
-    /// See [`CommitError`]. `Aborted` is final, and `InDoubt` must be resolved.
-    pub async fn commit(self) -> Result<Committed, CommitError> {
-        self.commit_by_ref().await
-    }
-
-    /// Commits through a shared reference. The vote set still allows only one commit request.
-    pub(crate) async fn commit_by_ref(&self) -> Result<Committed, CommitError> {
-        let commit = self
-            .scope
-            .commit_request()
-            .inspect_err(|_| self.scope.release())?;
-        let scope = self.scope.clone();
-        // The request continues even if the caller's future is dropped.
-        let deciding = spawn_on_drop(async move {
-            let result = scope.participant().session().commit(&commit).await;
-            match &result {
-                Ok(decision) => scope.on_decision(decision),
-                Err(RequestError::NoResponse { .. }) => {}
-                Err(_) => scope.on_commit_not_accepted(),
-            }
-            (result, commit)
-        });
-        let participant = self.scope.participant();
-        match deciding.await {
-            (Ok(decision), commit) => commit_result(participant, &commit, decision),
-            (Err(RequestError::NoResponse { last_status }), commit) => Err(CommitError::InDoubt(InDoubt {
-                gtid: self.gtid(),
-                commit: Box::new(commit),
-                participant: participant.clone(),
-                last: last_status,
-            })),
-            (Err(failure), _) => Err(not_accepted_error(failure)),
-        }
+    /// Commits without waiting for any database. Must be called at most once.
+    pub(super) async fn decide(&self) -> Result<Committed, Error> {
+        let (scope, batch) = (self.scope().clone(), self.scope().close());
+        let deciding = prepare_and_decide(scope, batch, self.visibility_timeout);
+        let decided = tokio::spawn(deciding.in_current_span()).await;
+        decided.map_err(|error| Error::Unknown {
+            gtid: self.gtid(),
+            message: panic_message(error),
+        })?
     }
 
     /// Aborts the transaction and waits until the abort is in the replicated log. Branches known to be
@@ -220,12 +170,12 @@ impl Transaction {
         self.abort_by_ref(reason).await
     }
 
-    pub(crate) async fn abort_by_ref(&self, reason: &str) -> Result<(), AbortError> {
+    pub(super) async fn abort_by_ref(&self, reason: &str) -> Result<(), AbortError> {
         let gtid = self.gtid();
-        let Some(decide) = self.scope.propose_abort(reason) else {
+        let Some(decide) = self.scope().abort(Some(reason)) else {
             return Ok(());
         };
-        let scope = self.scope.clone();
+        let scope = self.scope().clone();
         let deciding = spawn_on_drop(async move {
             let result = scope.participant().session().decide(decide).await;
             if let Ok(decision) = &result {
@@ -249,29 +199,58 @@ impl Transaction {
 
 impl Drop for Transaction {
     fn drop(&mut self) {
-        self.scope.release();
+        // A closed scope belongs to the task that commits or aborts it.
+        if !self.scope().is_closed() {
+            self.scope().abort_in_background();
+        }
+    }
+}
+
+async fn prepare_and_decide(
+    scope: Arc<Scope>,
+    batch: PrepareBatch,
+    visibility_timeout: Duration,
+) -> Result<Committed, Error> {
+    let request = scope.prepare(batch).await.and_then(|()| scope.commit_request());
+    let request = request.inspect_err(|_| scope.abort_in_background())?;
+    let committed = Committed {
+        gtid: scope.gtid(),
+        branch_count: request.as_ref().map_or(0, CommitSubmission::branch_count),
+        is_visible: false,
+        visibility_timeout,
+        participant: scope.participant().clone(),
+    };
+    let Some(commit) = request else {
+        return Ok(committed);
+    };
+    match scope.participant().session().commit(&commit).await {
+        Ok(decision) => {
+            scope.on_decision(&decision);
+            commit_result(committed, decision)
+        }
+        Err(RequestError::NoResponse { last_status }) => Err(Error::InDoubt(InDoubt {
+            commit: Box::new(commit),
+            if_committed: committed,
+            last: last_status,
+        })),
+        Err(failure) => {
+            scope.on_commit_not_accepted();
+            Err(not_accepted_error(failure))
+        }
     }
 }
 
 /// Converts the coordinator's decision into the result of a commit.
-fn commit_result(
-    participant: &Participant,
-    commit: &CommitSubmission,
-    decision: Decision,
-) -> Result<Committed, CommitError> {
-    let gtid = commit.decide.gtid;
-    let unknown = |text: &str| CommitError::Unknown {
+fn commit_result(committed: Committed, decision: Decision) -> Result<Committed, Error> {
+    let gtid = committed.gtid;
+    let unknown = |text: &str| Error::Unknown {
         gtid,
         message: text.to_owned(),
     };
     match decision {
-        Decision::Committed => Ok(Committed {
-            gtid,
-            branch_count: commit.branch_count(),
-            participant: participant.clone(),
-        }),
-        Decision::Aborted(cause) => Err(CommitError::Aborted { gtid, cause }),
-        Decision::Mismatch => Err(CommitError::Mismatch { gtid }),
+        Decision::Committed => Ok(committed),
+        Decision::Aborted(cause) => Err(Error::Aborted { gtid, cause }),
+        Decision::Mismatch => Err(Error::Mismatch { gtid }),
         Decision::Expired => Err(unknown(
             "the transaction has expired at the coordinator, which keeps outcomes for ten minutes. If \
              it began only recently, this machine's clock is more than ten minutes behind the \
@@ -282,27 +261,27 @@ fn commit_result(
 }
 
 /// Builds the error for a commit request that was rejected or not sent.
-fn not_accepted_error(failure: RequestError) -> CommitError {
+fn not_accepted_error(failure: RequestError) -> Error {
     let rejection = match failure {
         RequestError::Rejected(rejection) => rejection,
-        RequestError::Overloaded { .. } => return CommitError::Overloaded(failure.to_string()),
-        failure => return CommitError::Unavailable(failure.into()),
+        RequestError::Overloaded { .. } => return Error::Overloaded(failure.to_string()),
+        failure => return Error::Unavailable(failure.into()),
     };
     match rejection {
-        Rejection::Overloaded { what } => CommitError::Overloaded(what),
-        Rejection::Invalid { text } => CommitError::Invalid(text),
-        Rejection::FromFuture { ahead_ms } => CommitError::Invalid(format!(
+        Rejection::Overloaded { what } => {
+            Error::Overloaded(format!("the coordinator is at capacity: {what}"))
+        }
+        Rejection::Invalid { text } => Error::Invalid(format!("the coordinator rejected the commit: {text}")),
+        Rejection::FromFuture { ahead_ms } => Error::Invalid(format!(
             "this machine's clock is {ahead_ms} ms ahead of the coordinator's"
         )),
-        Rejection::ClocksUnconfirmed { .. } => CommitError::Unavailable(rejection.to_string().into()),
-        Rejection::ForeignClusterId { expected } => CommitError::Invalid(format!(
+        Rejection::ClocksUnconfirmed { .. } => Error::Unavailable(rejection.to_string().into()),
+        Rejection::ForeignClusterId { expected } => Error::Invalid(format!(
             "the coordinator has been replaced; its cluster id is now {expected}"
         )),
-        Rejection::NotFound { text } => CommitError::Invalid(text),
-        Rejection::NotLeader { .. } => CommitError::Unavailable("there is no leader".into()),
-        Rejection::ReadOnly { text } => {
-            CommitError::Unavailable(format!("the coordinator cannot write: {text}").into())
-        }
+        Rejection::NotFound { text } => Error::Invalid(text),
+        Rejection::NotLeader { .. } => Error::Unavailable("there is no leader".into()),
+        Rejection::ReadOnly { text } => Error::Unavailable(format!("it cannot write: {text}").into()),
     }
 }
 
@@ -312,6 +291,8 @@ pub struct Committed {
     gtid: Gtid,
     /// Upper bound on the number of branches to commit.
     branch_count: usize,
+    is_visible: bool,
+    visibility_timeout: Duration,
     participant: Participant,
 }
 
@@ -322,12 +303,30 @@ impl Committed {
         self.gtid
     }
 
+    /// Returns whether the branches that this process prepared were already visible when the commit returned.
+    /// It is `false` if a database took longer than the [limit](TransactionOptions::visibility_timeout), and
+    /// will commit later. Branches of other processes are not covered, even on the same database.
+    #[must_use]
+    pub fn is_visible(&self) -> bool {
+        self.is_visible
+    }
+
+    pub(super) async fn wait_until_visible(mut self) -> Self {
+        let session = self.participant.session();
+        self.is_visible =
+            self.branch_count == 0 || session.await_applied(self.gtid, self.visibility_timeout).await;
+        self
+    }
+
     /// Waits until every branch has committed and acknowledged it, so that subsequent reads on any of the
     /// databases see the changes. Does not wait for branches that an operator has settled.
     ///
     /// # Errors
     /// Fails if not every branch acknowledges within `timeout`. The transaction remains committed.
     pub async fn delivered(&self, timeout: Duration) -> Result<(), DeliveryError> {
+        if self.branch_count == 0 {
+            return Ok(());
+        }
         let pending = |source| DeliveryError::Pending {
             gtid: self.gtid,
             waited: timeout,
@@ -349,9 +348,8 @@ impl Committed {
 /// [`resolve`](Self::resolve) to get the outcome.
 #[derive(Clone)]
 pub struct InDoubt {
-    gtid: Gtid,
     commit: Box<CommitSubmission>,
-    participant: Participant,
+    if_committed: Committed,
     /// The session's most recent error.
     last: String,
 }
@@ -364,7 +362,7 @@ impl InDoubt {
     /// Returns the global transaction id.
     #[must_use]
     pub fn gtid(&self) -> Gtid {
-        self.gtid
+        self.if_committed.gtid
     }
 
     /// Resends the commit request until the outcome is known. The request is idempotent.
@@ -373,15 +371,20 @@ impl InDoubt {
     /// again if that expires.
     ///
     /// # Errors
-    /// Returns [`CommitError::Aborted`] if the transaction aborted. May also return [`CommitError::Mismatch`]
-    /// or [`CommitError::Unknown`].
-    pub async fn resolve(&self) -> Result<Committed, CommitError> {
-        let gtid = self.gtid;
+    /// Returns [`Error::Aborted`] if the transaction aborted. May also return [`Error::Mismatch`]
+    /// or [`Error::Unknown`].
+    pub async fn resolve(&self) -> Result<Committed, Error> {
+        Ok(self.decide().await?.wait_until_visible().await)
+    }
+
+    /// Resolves without waiting for any database.
+    pub(super) async fn decide(&self) -> Result<Committed, Error> {
+        let gtid = self.gtid();
         let mut attempt = 0;
         loop {
-            match self.participant.session().commit(&self.commit).await {
+            match self.if_committed.participant.session().commit(&self.commit).await {
                 Ok(Decision::Done) => {}
-                Ok(decision) => return commit_result(&self.participant, &self.commit, decision),
+                Ok(decision) => return commit_result(self.if_committed.clone(), decision),
                 Err(
                     failure @ (RequestError::Closed
                     | RequestError::Rejected(
@@ -391,7 +394,7 @@ impl InDoubt {
                     )),
                 ) => {
                     let message = failure.to_string();
-                    return Err(CommitError::Unknown { gtid, message });
+                    return Err(Error::Unknown { gtid, message });
                 }
                 Err(_) => {}
             }
@@ -407,8 +410,13 @@ impl_debug_as_display!(InDoubt);
 
 impl fmt::Display for InDoubt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the outcome of {} is not known yet: {}", self.gtid, self.last)
+        write!(
+            f,
+            "the outcome of {} is not known yet: {}",
+            self.gtid(),
+            self.last
+        )
     }
 }
 
-impl Error for InDoubt {}
+impl std::error::Error for InDoubt {}

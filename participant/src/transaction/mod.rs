@@ -3,22 +3,35 @@
 //! | file | contents |
 //! |---|---|
 //! | `initiator.rs` | [`Transaction`]: begin, commit and abort |
-//! | `branch.rs` | [`Resource`], and branches that are prepared when their closure returns |
+//! | `handle.rs` | [`TransactionHandle`]: the operations that initiators and handlers have in common |
+//! | `database.rs` | [`Resource`], an attached database |
+//! | `branch.rs` | [`BranchTransaction`], the guard of a local transaction |
 //! | `shared_branch.rs` | branches that are shared by several calls and prepared at commit |
-//! | `scope.rs` | the calls and votes of one transaction in this process |
+//! | `scope.rs` | the calls, branches and votes of one transaction in this process |
 //! | `retry.rs` | [`retry()`], which runs a transaction again after a transient failure |
-//! | `error.rs` | [`CommitError`], and which errors are retryable |
+//! | `error.rs` | [`Error`] |
+//! | `retryable.rs` | [`Retryable`], which tells transient errors from permanent ones |
 
-pub(crate) mod branch;
+mod branch;
+mod database;
 mod error;
+mod handle;
 mod initiator;
 mod retry;
+mod retryable;
 mod scope;
-pub(crate) mod shared_branch;
+mod shared_branch;
 
-pub use branch::{BranchTransaction, Resource};
-pub use error::CommitError;
-pub(crate) use error::failure_code;
+pub use branch::BranchTransaction;
+pub use database::Resource;
+pub use error::Error;
+#[cfg(feature = "grpc")]
+pub(crate) use error::MayHaveCommitted;
+pub use handle::TransactionHandle;
 pub use initiator::{Committed, InDoubt, Transaction, TransactionOptions};
-pub use retry::{RetryError, RetryOptions, retry};
+pub use retry::{RetryOptions, retry};
+pub use retryable::Retryable;
+pub(crate) use retryable::is_retryable_http_status;
+#[cfg(feature = "reqwest")]
+pub(crate) use retryable::redact_urls;
 pub(crate) use scope::{PendingCall, Scope};

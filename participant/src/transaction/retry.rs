@@ -1,15 +1,10 @@
 //! Automatic retry of whole transactions after transient errors.
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tonic::{Code, Status};
-
-use super::error::{CommitError, is_retryable, work_code};
-use super::{Committed, Transaction, TransactionOptions};
-use crate::error::BoxError;
-use crate::error::text::{error_message, impl_debug_as_display};
+use super::retryable::redact_urls;
+use super::{Committed, Error, Retryable, Transaction, TransactionOptions};
 use crate::random::random_u64;
 use crate::session::Participant;
 
@@ -69,103 +64,70 @@ impl RetryOptions {
     }
 }
 
-impl_debug_as_display!(RetryError);
-
-/// Error returned by [`retry`].
-#[derive(thiserror::Error)]
-#[non_exhaustive]
-pub enum RetryError {
-    /// The closure returned a permanent error, or failed on the last attempt. The transaction is aborted.
-    #[error("attempt {attempt_count} failed: {}", error_message(.source.as_ref()))]
-    Work {
-        /// Number of attempts made.
-        attempt_count: u32,
-        /// The closure's error.
-        source: BoxError,
-    },
-    /// The commit failed permanently or on the last attempt, or is still [in doubt](CommitError::InDoubt). An
-    /// in-doubt commit must be resolved before the work runs again.
-    #[error("attempt {attempt_count} did not commit: {source}")]
-    Commit {
-        /// Number of attempts made.
-        attempt_count: u32,
-        /// The commit error.
-        source: CommitError,
-    },
-}
-
-/// Enables `?` in a gRPC method that begins a transaction. An application error keeps its code and message.
-/// `ABORTED` and `UNAVAILABLE` mean that nothing was committed and the caller may retry. `UNKNOWN` means that
-/// the transaction may have committed.
-impl From<RetryError> for Status {
-    fn from(error: RetryError) -> Self {
-        let source = match error {
-            RetryError::Work { source, .. } => {
-                return Self::new(work_code(source.as_ref()), error_message(source.as_ref()));
-            }
-            RetryError::Commit { source, .. } => source,
-        };
-        let code = match &source {
-            CommitError::InDoubt(_) | CommitError::Unknown { .. } | CommitError::Mismatch { .. } => {
-                Code::Unknown
-            }
-            _ if source.is_retryable() => Code::Aborted,
-            _ => Code::FailedPrecondition,
-        };
-        Self::new(code, source.to_string())
-    }
-}
-
-/// Runs `work` in a new transaction and commits it, retrying after conflicts and outages.
+/// Runs `work` in a new transaction and commits it, retrying after conflicts and outages. Returns the work's
+/// value, or the last attempt's error.
 ///
-/// Each attempt has a new gtid. An attempt is retried if [`CommitError::is_retryable`] returns `true`, or if
-/// the error's source chain contains an `ABORTED` or `UNAVAILABLE` status or a broken connection. Application
-/// errors are not retried. Attempts are separated by exponential backoff with jitter, so that conflicting
-/// transactions do not collide again.
+/// ```
+/// use synod::stores::redb::RedbResource;
+/// use synod::{BoxError, Participant, Resource, RetryOptions};
+///
+/// async fn rename(participant: &Participant, users: &Resource<RedbResource>, name: &str) -> Result<(), BoxError> {
+///     let (_, committed) = synod::retry(participant, RetryOptions::default(), async |txn| {
+///         let mut tx = txn.begin(users).await?;
+///         tx.put("users", "user-1", name).await?;
+///         tx.end();
+///         Ok::<_, BoxError>(())
+///     })
+///     .await?;
+///     println!("renamed in {}", committed.gtid());
+///     Ok(())
+/// }
+/// ```
+///
+/// `work` is called once per attempt, with a new gtid, and can borrow from the caller by shared reference. It
+/// does not commit; `retry` does. Its error type is the application's own: a failed commit is converted with
+/// `From`.
+///
+/// An attempt is retried if its error is [retryable](Retryable), or if the first call or branch that failed in
+/// it did so because of a conflict or an outage. Attempts are separated by exponential backoff with jitter, so
+/// that conflicting transactions do not collide again.
 ///
 /// If the response to a commit is lost, the outcome is [resolved](crate::InDoubt::resolve) for up to
 /// [`resolve_timeout`](RetryOptions::resolve_timeout). The work runs again only if the transaction is known
-/// to have aborted.
-///
-/// `work` is called once per attempt. Write `async |txn| {..}` to borrow values, or
-/// `|txn| { let mine = mine.clone(); async move {..} }` to own them. `work` does not commit; `retry` does.
+/// to have aborted, whatever the error type reports.
 ///
 /// # Errors
-/// See [`RetryError`].
-pub async fn retry<T, F, Fut>(
+/// Returns the work's error unchanged, or an [`Error`] from the commit or the deadline. [`Error::InDoubt`]
+/// must be resolved before the work runs again.
+pub async fn retry<T, E, F, Fut>(
     participant: &Participant,
     options: RetryOptions,
     mut work: F,
-) -> Result<(T, Committed), RetryError>
+) -> Result<(T, Committed), E>
 where
+    // With `AsyncFnMut`, Rust 1.95 cannot prove that the future is `Send` if the work captures a reference.
     F: FnMut(Arc<Transaction>) -> Fut,
-    Fut: Future<Output = Result<T, BoxError>>,
+    Fut: Future<Output = Result<T, E>>,
+    E: From<Error> + Retryable,
 {
     let mut attempt_count = 1;
     loop {
         let txn = Arc::new(participant.begin_with(options.transaction));
-        let (error, is_retryable) = match work(txn.clone()).await {
+        let worked = txn.scope().run(work(txn.clone())).await;
+        let (error, is_retryable) = match worked.unwrap_or_else(|interrupted| Err(interrupted.into())) {
             Ok(value) => match commit_and_resolve(&txn, options.resolve_timeout).await {
-                Ok(committed) => return Ok((value, committed)),
-                Err(source) => {
-                    let is_retryable = source.is_retryable();
-                    let error = RetryError::Commit {
-                        attempt_count,
-                        source,
-                    };
-                    (error, is_retryable)
+                Ok(committed) => return Ok((value, committed.wait_until_visible().await)),
+                Err(error) => {
+                    let is_retryable = error.is_retryable();
+                    (error.into(), is_retryable)
                 }
             },
-            Err(source) => {
+            Err(error) => {
+                let is_retryable = error.is_retryable() || txn.scope().has_retryable_failure();
                 // Abort first, because the next attempt would block on this one's locks.
-                let reason = error_message(source.as_ref());
+                let reason = redact_urls(&error.abort_reason());
                 let aborted = txn.abort_by_ref(&reason).await;
                 tracing::debug!(gtid = %txn.gtid(), attempt_count, %reason, ?aborted, "an attempt failed");
-                let is_retryable = is_retryable(source.as_ref());
-                let error = RetryError::Work {
-                    attempt_count,
-                    source,
-                };
                 (error, is_retryable)
             }
         };
@@ -178,13 +140,13 @@ where
 }
 
 /// Commits, and resolves the outcome if the response is lost.
-async fn commit_and_resolve(txn: &Transaction, resolve_timeout: Duration) -> Result<Committed, CommitError> {
-    let in_doubt = match txn.commit_by_ref().await {
-        Err(CommitError::InDoubt(in_doubt)) => in_doubt,
+async fn commit_and_resolve(txn: &Transaction, resolve_timeout: Duration) -> Result<Committed, Error> {
+    let in_doubt = match txn.decide().await {
+        Err(Error::InDoubt(in_doubt)) => in_doubt,
         result => return result,
     };
-    let resolved = tokio::time::timeout(resolve_timeout, in_doubt.resolve()).await;
-    resolved.unwrap_or(Err(CommitError::InDoubt(in_doubt)))
+    let resolved = tokio::time::timeout(resolve_timeout, in_doubt.decide()).await;
+    resolved.unwrap_or(Err(Error::InDoubt(in_doubt)))
 }
 
 fn backoff_delay(options: RetryOptions, attempt_count: u32) -> Duration {

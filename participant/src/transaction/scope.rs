@@ -1,79 +1,84 @@
-//! One process's scope in a running global transaction: the core's [`TransactionScope`], shared between tasks, plus
-//! per-call details for error messages. The initiator's [`Transaction`](crate::Transaction) has one scope, as
-//! does each incoming call at a server.
+//! One process's scope in a running global transaction: the core's [`TransactionScope`], shared between tasks,
+//! plus the idle local transactions and per-call details for error messages. The initiator's
+//! [`Transaction`](crate::Transaction) has one scope, as does each incoming call at a server.
 
+use std::any::Any;
 use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use synod_participant_core::branch::LocalVote;
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, join_all};
+use synod_participant_core::branch::PendingPrepare;
 use synod_participant_core::call_context::CallContext;
-use synod_participant_core::scope::TransactionScope;
+use synod_participant_core::scope::{BranchMode, BranchStart, TransactionScope};
 use synod_participant_core::transaction::{
-    CallRejection, CallVotes, CommitRejection, CommitSubmission, FailedCall, SharedBranchCalls,
-    VoteIgnoreReason,
+    CallRejection, CallVotes, CommitRejection, CommitSubmission, SharedBranchCalls, VoteIgnoreReason,
 };
 use synod_proto::command::{Decide, RequiredLock};
-use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid, UnixMillis};
+use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid, ResourceId, UnixMillis};
 use synod_proto::session::{AbortCause, AbortKind, Decision};
-use tonic::Status;
+use tokio::task::AbortHandle;
+use tokio_util::sync::CancellationToken;
 
-use super::CommitError;
+use super::{Error, Retryable as _};
 use crate::error::text::error_message;
-use crate::error::{BranchError, BranchFailure, UnknownCall, is_retryable_status};
+use crate::panic::payload_message;
 use crate::random::random_u64;
-use crate::session::Participant;
+use crate::resource::{BranchContext, PrepareResult, ResourceError};
+use crate::session::{Participant, WorkGuard};
+
+/// Rollback reason for a branch whose transaction was decided before the branch could prepare.
+pub(super) const ALREADY_DECIDED: &str = "the transaction was already decided without this branch";
+
+/// Rollback reason for a branch whose guard was dropped.
+pub(super) const NOT_ENDED: &str = "the local transaction was dropped without `end`";
+
+/// A local transaction that no guard holds, with its type erased. Dropping it rolls it back.
+pub(super) trait IdleBranch: Any + Send {
+    fn prepare(self: Box<Self>) -> BoxFuture<'static, Result<PrepareResult, ResourceError>>;
+}
 
 pub(crate) struct Scope {
     participant: Participant,
     gtid: Gtid,
     deadline: UnixMillis,
     state: Mutex<ScopeState>,
+    /// Cancelled by the session when the transaction is decided without this scope's branches.
+    decided: CancellationToken,
+    /// Cancelled when the scope expires while a guard is alive, which only cancelling the work can release.
+    interrupted: CancellationToken,
 }
 
 struct ScopeState {
-    part: TransactionScope,
-    /// Details of each call made in this scope.
+    core: TransactionScope,
+    /// Details of each call and branch.
     calls: BTreeMap<CallId, CallInfo>,
-    /// Whether the method has joined the transaction.
-    is_joined: bool,
+    idle: BTreeMap<ResourceId, Box<dyn IdleBranch>>,
+    /// The shared branches that contain work of this scope.
+    shared: Vec<BranchId>,
+    /// The task that expires the scope. It runs from the first branch until the scope closes.
+    watchdog: Option<AbortHandle>,
+    expiry: Option<Expiry>,
 }
 
 struct CallInfo {
-    method: String,
-    /// Set if the call failed: whether a new transaction may succeed.
-    is_retryable: Option<bool>,
+    target: Arc<str>,
+    /// Whether the call failed in such a way that a new transaction may succeed.
+    is_retryable: bool,
 }
 
-impl ScopeState {
-    fn call(&mut self, method: &str) -> Result<CallId, CallRejection> {
-        let call = self.part.call()?;
-        self.record_call(call, method);
-        Ok(call)
-    }
-
-    fn record_call(&mut self, call: CallId, method: &str) {
-        let method = method.to_owned();
-        let is_retryable = None;
-        self.calls.insert(call, CallInfo { method, is_retryable });
-    }
-
-    fn record_failure(&mut self, call: CallId, is_retryable: bool) {
-        if let Some(note) = self.calls.get_mut(&call) {
-            note.is_retryable = Some(is_retryable);
-        }
-    }
-
-    /// Returns the failed call's method, and whether a new transaction may succeed.
-    fn describe(&self, call: CallId) -> (String, bool) {
-        let note = self.calls.get(&call);
-        let is_retryable = note.and_then(|note| note.is_retryable);
-        // A call made by another service has no entry here, but the call that reported its failure does.
-        let any = || self.calls.values().any(|note| note.is_retryable == Some(true));
-        let method = note.map_or("a nested call", |note| &note.method);
-        (method.to_owned(), is_retryable.unwrap_or_else(any))
-    }
+/// The reason that a scope's branches were rolled back before its work had finished.
+#[derive(Clone, Debug)]
+pub(super) enum Expiry {
+    Deadline,
+    Revoked(String),
 }
+
+/// The local transactions of a closed scope, ready to be prepared.
+#[must_use]
+pub(crate) struct PrepareBatch(Vec<(PendingPrepare, Box<dyn IdleBranch>)>);
 
 impl std::fmt::Debug for Scope {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -85,28 +90,32 @@ impl std::fmt::Debug for Scope {
 
 impl Scope {
     pub(crate) fn for_initiator(participant: Participant, gtid: Gtid, deadline: UnixMillis) -> Arc<Self> {
-        let part =
-            TransactionScope::for_initiator(participant.session().cluster_id(), gtid, deadline, random_u64());
-        Self::new(participant, gtid, deadline, part)
+        let cluster_id = participant.session().cluster_id();
+        let core = TransactionScope::for_initiator(cluster_id, gtid, deadline, random_u64());
+        Self::new(participant, core)
     }
 
     /// Creates the scope of an incoming call, with a new execution id.
     pub(crate) fn for_incoming_call(participant: Participant, context: &CallContext) -> Arc<Self> {
-        let part = TransactionScope::incoming(context, ExecutionId(random_u64()), random_u64());
-        Self::new(participant, context.gtid, context.deadline, part)
+        let core = TransactionScope::incoming(context, ExecutionId(random_u64()), random_u64());
+        Self::new(participant, core)
     }
 
-    fn new(participant: Participant, gtid: Gtid, deadline: UnixMillis, part: TransactionScope) -> Arc<Self> {
-        let state = ScopeState {
-            part,
-            calls: BTreeMap::new(),
-            is_joined: false,
-        };
+    fn new(participant: Participant, core: TransactionScope) -> Arc<Self> {
         Arc::new(Self {
             participant,
-            gtid,
-            deadline,
-            state: Mutex::new(state),
+            gtid: core.votes.gtid(),
+            deadline: core.votes.deadline(),
+            state: Mutex::new(ScopeState {
+                core,
+                calls: BTreeMap::new(),
+                idle: BTreeMap::new(),
+                shared: Vec::new(),
+                watchdog: None,
+                expiry: None,
+            }),
+            decided: CancellationToken::new(),
+            interrupted: CancellationToken::new(),
         })
     }
 
@@ -116,10 +125,6 @@ impl Scope {
 
     pub(crate) fn gtid(&self) -> Gtid {
         self.gtid
-    }
-
-    pub(crate) fn deadline(&self) -> UnixMillis {
-        self.deadline
     }
 
     /// Returns the time left until the deadline, according to the local clock.
@@ -133,205 +138,443 @@ impl Scope {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    // ---- calls ----
+    // ---- step 2: work ----
 
-    pub(crate) fn begin_call(self: &Arc<Self>, method: &str) -> Result<PendingCall, BranchError> {
-        let called = self.state().call(method);
-        Ok(self.pending_call(called.map_err(|rejected| self.rejection_error(rejected))?))
-    }
-
-    pub(crate) fn begin_branch(self: &Arc<Self>, what: &str) -> Result<(PendingCall, BranchId), BranchError> {
+    pub(crate) fn begin_call(self: &Arc<Self>, target: Arc<str>) -> Result<PendingCall, Error> {
         let mut state = self.state();
-        let begun = state.part.branch(|| ExecutionId(random_u64()));
-        let branch = begun.map_err(|rejected| self.rejection_error(rejected))?;
-        state.record_call(branch.call, what);
-        Ok((self.pending_call(branch.call), branch))
+        let id = state
+            .core
+            .call()
+            .map_err(|rejected| self.rejection_error(rejected))?;
+        state.record_call(id, target);
+        Ok(PendingCall {
+            context: state.core.votes.context(id),
+            scope: self.clone(),
+            is_settled: false,
+        })
     }
 
-    fn pending_call(self: &Arc<Self>, id: CallId) -> PendingCall {
-        PendingCall {
+    /// Reserves the guard for a database. Also returns the local transaction if the branch is continued.
+    #[allow(clippy::type_complexity)]
+    pub(super) fn begin_branch(
+        self: &Arc<Self>,
+        resource: ResourceId,
+        label: &Arc<str>,
+        mode: BranchMode,
+    ) -> Result<(PendingBranch, BranchStart, Option<Box<dyn IdleBranch>>), Error> {
+        let mut state = self.state();
+        let start = state.core.begin(resource, mode, || ExecutionId(random_u64()));
+        let start = start.map_err(|rejected| match (&state.expiry, rejected) {
+            (Some(expiry), CallRejection::RolledBack) => self.expiry_error(expiry),
+            _ => self.rejection_error(rejected),
+        })?;
+        let (BranchStart::New(id) | BranchStart::Continue(id) | BranchStart::Shared(id)) = start;
+        state.record_call(id.call, label.clone());
+        if state.watchdog.is_none() {
+            state.watchdog = Some(tokio::spawn(self.clone().watch()).abort_handle());
+        }
+        let pending = PendingBranch {
             scope: self.clone(),
             id,
             is_settled: false,
-        }
-    }
-
-    fn rejection_error(&self, rejected: CallRejection) -> BranchError {
-        let failure = match rejected {
-            CallRejection::NoCoordinator => {
-                BranchFailure::NotAttached(self.participant.session().last_seen())
-            }
-            rejected => BranchFailure::Closed {
-                gtid: self.gtid,
-                message: rejected.to_string(),
-            },
         };
-        BranchError { call: None, failure }
+        Ok((pending, start, state.idle.remove(&resource)))
     }
 
-    pub(crate) fn discard(&self, call: CallId) -> Result<(), UnknownCall> {
+    /// Checks that a branch may begin on this database.
+    pub(super) fn admit(
+        &self,
+        branch: BranchId,
+        resource: ResourceId,
+        attached_to: &Participant,
+    ) -> Result<BranchContext, Error> {
+        if let Some(expiry) = &self.state().expiry {
+            return Err(self.expiry_error(expiry));
+        }
+        let session = self.participant.session();
+        // One session must track a branch from its begin until its outcome.
+        if !std::ptr::eq(session, attached_to.session()) {
+            let text = "the database is attached to another `Participant`; use one participant for the \
+                 transaction, the layer and all databases of a service";
+            return Err(Error::Invalid(text.to_owned()));
+        }
+        if session.is_decided(self.gtid) {
+            return Err(self.expiry_error(&Expiry::Revoked(ALREADY_DECIDED.to_owned())));
+        }
+        let cluster_id = session.attached_cluster_id(resource).ok_or_else(|| {
+            let last_seen = session.last_seen();
+            Error::Unavailable(format!("the database is not yet registered with it ({last_seen})").into())
+        })?;
+        Ok(BranchContext {
+            branch,
+            cluster_id,
+            deadline: self.deadline,
+        })
+    }
+
+    /// Registers a dedicated branch with the session, which then reports a decision without it.
+    pub(super) fn work_started(&self, branch: BranchId) -> WorkGuard {
+        self.participant
+            .session()
+            .branch_started(branch, self.decided.clone())
+    }
+
+    /// Registers a shared branch, which a failure of this scope then rolls back.
+    pub(super) fn joined_shared(&self, branch: BranchId) {
+        self.state().shared.push(branch);
+    }
+
+    pub(super) fn discard(&self, call: CallId) -> Result<(), Error> {
+        match self.state().core.discard(call) {
+            Ok(()) | Err(VoteIgnoreReason::Discarded) => Ok(()),
+            Err(VoteIgnoreReason::Closed) => Err(self.rejection_error(CallRejection::Closed)),
+            Err(_) => Err(Error::Invalid(format!(
+                "no call {call} was made in this transaction"
+            ))),
+        }
+    }
+
+    pub(super) fn discard_branch(&self, resource: ResourceId) -> Result<(), Error> {
         let mut state = self.state();
-        match state.part.votes.discard(call) {
-            Ok(()) | Err(VoteIgnoreReason::Discarded) => {}
-            Err(_) => return Err(UnknownCall(call)),
-        }
-        if let Some(note) = state.calls.get_mut(&call) {
-            note.is_retryable = None;
-        }
+        let discarded = state.core.discard_branch(resource);
+        discarded.map_err(|rejected| self.rejection_error(rejected))?;
+        state.idle.remove(&resource);
         Ok(())
     }
 
-    /// See [`TransactionScope::nested_failure`].
-    pub(crate) fn nested_failure(&self) -> Option<BranchFailure> {
+    /// See [`VoteSet::require`](synod_participant_core::transaction::VoteSet::require).
+    pub(super) fn require(&self, guards: impl Iterator<Item = RequiredLock>) -> bool {
+        let core = &mut self.state().core;
+        !core.is_closed() && core.votes.require(guards)
+    }
+
+    // ---- expiry ----
+
+    async fn watch(self: Arc<Self>) {
+        self.expire(tokio::select! {
+            biased;
+            () = tokio::time::sleep(self.remaining()) => Expiry::Deadline,
+            () = self.decided.cancelled() => Expiry::Revoked(ALREADY_DECIDED.to_owned()),
+        });
+    }
+
+    /// Rolls back the branches that have not voted, so that they do not hold their locks for as long as the
+    /// application holds the transaction.
+    pub(super) fn expire(&self, expiry: Expiry) {
+        let mut state = self.state();
+        if state.core.is_closed() {
+            return;
+        }
+        if state.core.is_in_use() {
+            self.interrupted.cancel();
+        }
+        let cause = self.expiry_error(state.expiry.get_or_insert(expiry)).to_string();
+        state.core.roll_back_all(&cause);
+        state.idle.clear();
+    }
+
+    /// Runs the application's work, and cancels it if it holds a guard when the scope expires.
+    pub(crate) async fn run<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
+        tokio::select! {
+            biased;
+            value = work => Ok(value),
+            () = self.interrupted.cancelled() => {
+                Err(self.expiry_error(self.state().expiry.as_ref().unwrap_or(&Expiry::Deadline)))
+            }
+        }
+    }
+
+    // ---- step 3: prepare ----
+
+    /// Closes the scope after successful work. See [`TransactionScope::close`].
+    pub(crate) fn close(&self) -> PrepareBatch {
+        let now = self.participant.now();
+        let mut state = self.state();
+        if now >= self.deadline {
+            state.expiry.get_or_insert(Expiry::Deadline);
+        }
+        let prepares = state.core.close(now);
+        let mut idle = state.on_closed();
+        let with_transaction =
+            |pending: PendingPrepare| idle.remove(&pending.resource()).map(|tx| (pending, tx));
+        PrepareBatch(prepares.into_iter().filter_map(with_transaction).collect())
+    }
+
+    /// Prepares the branches concurrently and records their votes. The future must not be dropped.
+    ///
+    /// # Errors
+    /// Returns the first failure in the scope, if there is one.
+    pub(crate) async fn prepare(&self, batch: PrepareBatch) -> Result<(), Error> {
+        let results = join_all(
+            batch
+                .0
+                .into_iter()
+                .map(|(pending, tx)| self.prepare_one(pending, tx)),
+        )
+        .await;
+        results.into_iter().collect::<Result<(), _>>()?;
         let state = self.state();
-        let FailedCall { call, cause } = state.part.nested_failure()?;
-        let (method, is_retryable) = state.describe(call);
-        Some(BranchFailure::RollbackOnly {
-            call,
-            method,
-            message: cause.text,
-            is_retryable,
+        let Some(failed) = state.core.votes.failure() else {
+            return Ok(());
+        };
+        Err(match &state.expiry {
+            Some(expiry) => self.expiry_error(expiry),
+            None => Error::RollbackOnly {
+                gtid: self.gtid,
+                target: state.calls[&failed.call].target.to_string(),
+                message: failed.cause.text,
+                is_retryable: state.calls[&failed.call].is_retryable,
+            },
         })
+    }
+
+    async fn prepare_one(&self, pending: PendingPrepare, tx: Box<dyn IdleBranch>) -> Result<(), Error> {
+        let mut prepared = match AssertUnwindSafe(tx.prepare()).catch_unwind().await {
+            Ok(prepared) => prepared.map_err(Error::from),
+            Err(panic) => Err(Error::Panicked(payload_message(panic))),
+        };
+        let mut state = self.state();
+        let call = pending.branch().call;
+        let voted = match &mut prepared {
+            Ok(prepared) => pending.complete(*prepared),
+            Err(error) => pending.fail(state.record_branch_failure(call, error)),
+        };
+        if let Err(ignored) = state.core.on_vote(voted) {
+            tracing::debug!(gtid = %self.gtid, %call, %ignored, "ignoring a vote");
+        }
+        prepared.map(drop)
+    }
+
+    /// Returns whether the first failure in the scope was a conflict or an outage.
+    pub(crate) fn has_retryable_failure(&self) -> bool {
+        let state = self.state();
+        let failed = state.core.votes.failure();
+        failed.is_some_and(|failed| state.calls[&failed.call].is_retryable)
     }
 
     // ---- server side ----
 
-    /// Marks the method as transactional, so that its response carries the votes header even if it is empty.
-    pub(crate) fn join(&self) {
-        self.state().is_joined = true;
+    /// Closes the scope of a call that failed, and rolls back its unprepared work.
+    pub(crate) fn fail(&self, cause: &str) {
+        let shared = {
+            let mut state = self.state();
+            state.core.fail(cause);
+            state.on_closed();
+            std::mem::take(&mut state.shared)
+        };
+        let registry = self.participant.session().shared_branches();
+        for branch in shared {
+            registry.call_ended(branch, Err(cause.to_owned()));
+        }
     }
 
-    /// Takes the votes for the response, or returns `None` if no transactional method ran. The scope then
-    /// rejects new calls.
-    pub(crate) fn take_votes(&self) -> Option<CallVotes> {
-        let mut state = self.state();
-        let reply = state.part.take_votes();
-        reply.filter(|_| state.is_joined)
+    /// Returns the votes for the response to the incoming call.
+    pub(crate) fn take_votes(&self) -> CallVotes {
+        self.state()
+            .core
+            .take_votes()
+            .expect("the scope has an incoming call")
     }
 
     // ---- initiator side ----
 
-    /// See [`VoteSet::require`](synod_participant_core::transaction::VoteSet::require).
-    pub(crate) fn require(&self, guards: impl Iterator<Item = RequiredLock>) -> bool {
-        self.state().part.votes.require(guards)
-    }
-
-    /// Builds the commit request. See
-    /// [`VoteSet::submit_commit`](synod_participant_core::transaction::VoteSet::submit_commit).
-    pub(crate) fn commit_request(&self) -> Result<CommitSubmission, CommitError> {
-        let mut state = self.state();
-        let rejected = match state.part.votes.submit_commit() {
-            Ok(commit) => return Ok(commit),
-            Err(rejected) => rejected,
-        };
-        let (call, message) = match rejected {
-            CommitRejection::PendingCall { call } => (call, "the call has no response".to_owned()),
-            CommitRejection::RollbackOnly(failed) => (failed.call, failed.cause.text),
-            rejected => return Err(CommitError::Invalid(rejected.to_string())),
-        };
-        let (method, is_retryable) = state.describe(call);
-        Err(CommitError::RollbackOnly {
-            gtid: self.gtid,
-            call,
-            method,
-            message,
-            is_retryable,
-        })
+    /// Builds the commit request, or returns `None` if there is nothing to decide.
+    pub(super) fn commit_request(&self) -> Result<Option<CommitSubmission>, Error> {
+        let votes = &mut self.state().core.votes;
+        if votes.is_trivial() {
+            return Ok(None);
+        }
+        votes
+            .submit_commit()
+            .map(Some)
+            .map_err(|rejected| match rejected {
+                CommitRejection::Incomplete(rejected) => self.rejection_error(rejected),
+                rejected => Error::Invalid(format!("{} cannot commit: {rejected}", self.gtid)),
+            })
     }
 
     /// Aborts in the background after the commit request was rejected or could not be sent.
-    pub(crate) fn on_commit_not_accepted(&self) {
-        let abort = self.state().part.votes.retract_and_abort();
-        self.abort_in_background(abort);
+    pub(super) fn on_commit_not_accepted(&self) {
+        self.state().core.votes.retract_commit();
+        self.abort_in_background();
     }
 
-    /// Builds the abort request. Returns `None` if no call was made, since no other process knows of the
-    /// transaction.
-    pub(crate) fn propose_abort(&self, reason: &str) -> Option<Decide> {
-        let ledger = &mut self.state().part.votes;
-        let cause = AbortCause::new(AbortKind::Requested, reason);
-        (!ledger.is_empty()).then(|| ledger.propose_abort(cause))
+    /// Rolls back the local work and builds the abort request. Returns `None` if no call was made and no
+    /// branch was begun.
+    pub(super) fn abort(&self, reason: Option<&str>) -> Option<Decide> {
+        let mut state = self.state();
+        state.on_closed();
+        state
+            .core
+            .abort(reason.map(|reason| AbortCause::new(AbortKind::Requested, reason)))
     }
 
-    pub(crate) fn on_decision(&self, decision: &Decision) {
-        let recorded = self.state().part.votes.on_decision(decision.clone());
+    pub(super) fn abort_in_background(&self) {
+        if let Some(abort) = self.abort(None) {
+            self.participant.session().decide_in_background(&abort);
+        }
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.state().core.is_closed()
+    }
+
+    pub(super) fn on_decision(&self, decision: &Decision) {
+        let recorded = self.state().core.votes.on_decision(decision.clone());
         if recorded.is_err() {
             tracing::error!(gtid = %self.gtid, ?decision, "received a second, different outcome; keeping the first");
         }
     }
 
-    /// Aborts in the background unless a commit was requested. Called when the transaction is dropped.
-    pub(crate) fn release(&self) {
-        let abort = self.state().part.votes.on_drop();
-        self.abort_in_background(abort);
+    // ---- errors ----
+
+    fn rejection_error(&self, rejected: CallRejection) -> Error {
+        match rejected {
+            CallRejection::NoCoordinator => {
+                let last_seen = self.participant.session().last_seen();
+                Error::Unavailable(
+                    format!("it was not reached before the transaction began ({last_seen})").into(),
+                )
+            }
+            CallRejection::Closed | CallRejection::RolledBack => Error::Closed {
+                gtid: self.gtid,
+                message: rejected.to_string(),
+            },
+            rejected => Error::Invalid(rejected.to_string()),
+        }
     }
 
-    fn abort_in_background(&self, abort: Option<Decide>) {
-        if let Some(abort) = abort {
-            self.participant.session().decide_in_background(&abort);
+    pub(super) fn expiry_error(&self, expiry: &Expiry) -> Error {
+        let gtid = self.gtid;
+        match expiry.clone() {
+            Expiry::Deadline => Error::DeadlineExceeded { gtid },
+            Expiry::Revoked(message) => Error::Closed { gtid, message },
         }
     }
 }
 
-/// A call awaiting its response, or a branch awaiting its vote. Dropping it unresolved marks the call as
-/// failed.
+impl ScopeState {
+    fn record_call(&mut self, call: CallId, target: Arc<str>) {
+        let is_retryable = false;
+        self.calls.insert(call, CallInfo { target, is_retryable });
+    }
+
+    fn record_failure(&mut self, call: CallId, is_retryable: bool) -> &CallInfo {
+        let info = self
+            .calls
+            .get_mut(&call)
+            .expect("every call is recorded when it begins");
+        info.is_retryable = is_retryable;
+        info
+    }
+
+    /// Returns the cause for a branch's abort vote, and adds the database's name to a database error.
+    fn record_branch_failure(&mut self, call: CallId, error: &mut Error) -> String {
+        let cause = error_message(error);
+        let branch = &self.record_failure(call, error.is_retryable()).target;
+        if let Error::Resource { target, .. } = error {
+            *target = Some(branch.to_string());
+        }
+        format!("{cause} ({branch})")
+    }
+
+    /// Stops the watchdog and returns the idle local transactions.
+    fn on_closed(&mut self) -> BTreeMap<ResourceId, Box<dyn IdleBranch>> {
+        if let Some(watchdog) = self.watchdog.take() {
+            watchdog.abort();
+        }
+        std::mem::take(&mut self.idle)
+    }
+}
+
+/// The reservation of a database's guard. Dropping it is a vote to abort.
+pub(super) struct PendingBranch {
+    scope: Arc<Scope>,
+    id: BranchId,
+    is_settled: bool,
+}
+
+impl PendingBranch {
+    pub(super) fn id(&self) -> BranchId {
+        self.id
+    }
+
+    /// Returns a dedicated branch's local transaction to the scope.
+    pub(super) fn end(mut self, resource: ResourceId, tx: Box<dyn IdleBranch>) {
+        self.is_settled = true;
+        let mut state = self.scope.state();
+        if state.core.end(self.id) {
+            state.idle.insert(resource, tx);
+        }
+    }
+
+    /// Records a completed call in a shared branch. Returns `false` if the scope no longer counts the call.
+    pub(super) fn end_shared(mut self, calls: SharedBranchCalls) -> bool {
+        self.is_settled = true;
+        self.scope.state().core.end_shared(self.id, calls)
+    }
+
+    /// Votes to abort because the branch could not begin.
+    pub(super) fn fail(mut self, mut error: Error) -> Error {
+        self.is_settled = true;
+        let mut state = self.scope.state();
+        let cause = state.record_branch_failure(self.id.call, &mut error);
+        state.core.roll_back(self.id, &cause);
+        error
+    }
+}
+
+impl Drop for PendingBranch {
+    fn drop(&mut self) {
+        if !self.is_settled {
+            self.scope.state().core.roll_back(self.id, NOT_ENDED);
+        }
+    }
+}
+
+/// A call awaiting its response. Dropping it marks the call as failed.
 #[derive(Debug)]
 pub(crate) struct PendingCall {
     scope: Arc<Scope>,
-    id: CallId,
+    context: CallContext,
     is_settled: bool,
 }
 
 impl PendingCall {
-    pub(crate) fn id(&self) -> CallId {
-        self.id
-    }
-
     /// Returns the transaction context to send with the request.
-    pub(crate) fn context(&self) -> CallContext {
-        self.scope.state().part.votes.context(self.id)
+    pub(crate) fn context(&self) -> &CallContext {
+        &self.context
     }
 
-    /// Records a complete response.
-    pub(crate) fn complete(mut self, reply: CallVotes) {
-        let is_retryable = (!reply.failed.is_empty()).then_some(false);
-        self.settle(is_retryable, |part, id| part.votes.on_reply(id, reply));
+    pub(crate) fn remaining(&self) -> Duration {
+        self.scope.remaining()
     }
 
-    /// Records the vote of a local branch.
-    pub(crate) fn complete_with_vote(mut self, voted: LocalVote, failure: Option<&BranchFailure>) {
-        let is_retryable = failure.map(BranchFailure::is_retryable);
-        self.settle(is_retryable, |part, _| part.on_vote(voted));
+    /// Records a complete, successful response.
+    pub(crate) fn complete(mut self, votes: CallVotes) {
+        self.settle(false, |core, id| core.votes.on_reply(id, votes));
     }
 
-    /// Records work done in a shared branch.
-    pub(crate) fn complete_shared(mut self, branch: BranchId, calls: SharedBranchCalls) {
-        self.settle(None, |part, _| part.on_shared_branch(branch, calls));
-    }
-
-    /// Records a failed call. Votes that came with the status are kept, because they identify the branch that
-    /// voted to abort and the branches to notify.
-    pub(crate) fn fail(mut self, status: &Status, votes: Option<CallVotes>) {
-        let text = error_message(status);
-        self.settle(Some(is_retryable_status(status)), |part, id| match votes {
-            Some(reply) => part.votes.on_failed_reply(id, reply, text),
-            None => part.votes.on_failure(id, text),
+    /// Records a failed call. Votes that came with the response are kept, because they identify the branch
+    /// that voted to abort and the branches to notify.
+    pub(crate) fn fail(mut self, message: &str, is_retryable: bool, votes: Option<CallVotes>) {
+        self.settle(is_retryable, |core, id| match votes {
+            Some(votes) => core.votes.on_failed_reply(id, votes, message),
+            None => core.votes.on_failure(id, message),
         });
     }
 
-    /// Records the call's result. `is_retryable` is set if the call failed.
     fn settle(
         &mut self,
-        is_retryable: Option<bool>,
-        settle: impl FnOnce(&mut TransactionScope, CallId) -> Result<(), VoteIgnoreReason>,
+        is_retryable: bool,
+        record: impl FnOnce(&mut TransactionScope, CallId) -> Result<(), VoteIgnoreReason>,
     ) {
         self.is_settled = true;
+        let CallContext { gtid, call, .. } = self.context;
         let mut state = self.scope.state();
-        if let Some(is_retryable) = is_retryable {
-            state.record_failure(self.id, is_retryable);
-        }
-        if let Err(ignored) = settle(&mut state.part, self.id) {
-            tracing::debug!(gtid = %self.scope.gtid, call = %self.id, %ignored, "ignoring a response");
+        match record(&mut state.core, call) {
+            Ok(()) => _ = state.record_failure(call, is_retryable),
+            Err(ignored) => tracing::debug!(%gtid, %call, %ignored, "ignoring a response"),
         }
     }
 }
@@ -339,9 +582,8 @@ impl PendingCall {
 impl Drop for PendingCall {
     fn drop(&mut self) {
         if !self.is_settled {
-            // An incoming call's own branch is not in the vote set; the response reports it as failed.
             let text = "the call was dropped before its response arrived";
-            self.settle(Some(false), |part, id| part.votes.on_failure(id, text));
+            self.settle(false, |core, id| core.votes.on_failure(id, text));
         }
     }
 }

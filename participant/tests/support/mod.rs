@@ -11,7 +11,11 @@ pub mod store;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use synod::{CommitError, Participant, Resource, Transaction};
+use http::{Method, StatusCode};
+use synod::resource::ResourceError;
+use synod::{
+    BoxError, Error, IncomingCall, Participant, Resource, Retryable as _, Transaction, TransactionHandle,
+};
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::{Channel, Endpoint, Server};
@@ -19,7 +23,7 @@ use tonic::transport::{Channel, Endpoint, Server};
 use coordinator::TestCoordinator;
 use shop::{Handler, Item, ShopClient, ShopResult, ShopServer, handler, item};
 use store::MemoryStore;
-use tonic::{Code, Status};
+use tonic::{Code, Response, Status};
 
 pub async fn eventually(what: &str, mut is_reached: impl FnMut() -> bool) {
     let reached = async {
@@ -64,9 +68,18 @@ impl TestService {
         }
     }
 
-    pub async fn add(&self, txn: &Transaction, name: &'static str, amount: i64) -> i64 {
-        let added = txn.branch(&self.resource, async move |mut tx| Ok(tx.add(name, amount)));
-        added.await.unwrap()
+    /// Adds to a counter in the branch of `txn` itself, and returns the sum.
+    pub async fn add(&self, txn: &TransactionHandle, name: &str, amount: i64) -> i64 {
+        let mut tx = txn.begin(&self.resource).await.unwrap();
+        let sum = tx.add(name, amount);
+        tx.end();
+        sum
+    }
+
+    /// Like [`add`](Self::add), but in a call, whose branch is prepared when this returns.
+    pub async fn add_prepared(&self, txn: &TransactionHandle, name: &str, amount: i64) -> i64 {
+        let adding = async |incoming: IncomingCall| Ok(self.add(&incoming, name, amount).await);
+        call_in_process(txn, &self.participant, adding).await.unwrap()
     }
 
     /// Asserts that nothing is committed or prepared.
@@ -89,7 +102,7 @@ impl TestService {
 
 pub async fn serve(participant: &Participant, handler: Handler) -> Channel {
     let (incoming, channel) = port().await;
-    let mut server = Server::builder().layer(participant.layer());
+    let mut server = Server::builder().layer(participant.grpc_layer());
     let router = server.add_service(ShopServer::new(handler));
     tokio::spawn(router.serve_with_incoming(incoming));
     channel
@@ -116,6 +129,24 @@ pub async fn call(txn: &Transaction, channel: &Channel, name: &str, amount: i64)
         .await
 }
 
+/// Runs `handler` as a call to `server`, without a transport.
+pub async fn call_in_process<T>(
+    txn: &TransactionHandle,
+    server: &Participant,
+    handler: impl AsyncFnOnce(IncomingCall) -> Result<T, BoxError>,
+) -> Result<T, Error> {
+    let call = txn.start_call(&Method::POST, "the call")?;
+    let accepted = server.accept_call(&Method::POST, &call.headers())?.unwrap();
+    let handling = handler(accepted.join());
+    let (result, headers) = accepted
+        .serve(handling, |result| result.as_ref().err().map(ToString::to_string))
+        .await;
+    match result.unwrap_or_else(|error| Err(error.into())) {
+        Ok(value) => call.complete(StatusCode::OK, &headers).map(|()| value),
+        Err(error) => Err(call.fail(&error.to_string(), error.is_retryable(), Some(&headers))),
+    }
+}
+
 /// Timeout for the delivery of an outcome.
 pub const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -125,10 +156,16 @@ pub async fn commit(txn: Transaction) {
 }
 
 /// Commits, and returns the `RollbackOnly` error that a failed call must cause.
-pub async fn rollback_only(txn: Transaction) -> CommitError {
+pub async fn rollback_only(txn: Transaction) -> Error {
     let error = txn.commit().await.expect_err("a call has failed");
-    assert!(matches!(error, CommitError::RollbackOnly { .. }), "{error:?}");
+    assert!(matches!(error, Error::RollbackOnly { .. }), "{error:?}");
     error
+}
+
+/// Returns a retryable store error.
+pub fn deadlock() -> ResourceError {
+    let (table, key) = ("stock".to_owned(), "bolt".to_owned());
+    ResourceError::Deadlock { table, key }
 }
 
 pub fn code_and_message(status: &Status) -> (Code, &str) {
@@ -142,21 +179,33 @@ pub fn numbers(pairs: &[(&str, i64)]) -> BTreeMap<String, i64> {
         .collect()
 }
 
+/// Returns a handler that joins its caller's transaction and runs `method` with a clone of `state`.
+pub fn transactional<S, F, Fut>(state: S, method: F) -> Handler
+where
+    S: Clone + Send + Sync + 'static,
+    F: Fn(IncomingCall, S, Item) -> Fut + Send + Sync + 'static,
+    Fut: Future<Output = Result<Item, Status>> + Send + 'static,
+{
+    handler(move |request| {
+        let joined = IncomingCall::of(&request);
+        let reply = joined.map(|txn| method(txn, state.clone(), request.into_inner()));
+        async move { Ok(Response::new(reply?.await?)) }
+    })
+}
+
 /// Returns a transactional handler that adds an amount to a counter. A negative result is an application
 /// error.
 pub fn adding(service: &TestService) -> Handler {
-    let resource = service.resource.clone();
-    handler(move |request| {
-        let resource = resource.clone();
-        async move {
-            resource
-                .branch(request, async move |mut tx, item: Item| {
-                    match tx.add(&item.name, item.amount) {
-                        left if left < 0 => Err(Status::out_of_range("out of stock").into()),
-                        left => Ok(shop::item(&item.name, left)),
-                    }
-                })
-                .await
-        }
-    })
+    transactional(
+        service.resource.clone(),
+        async |txn, resource, Item { name, amount }| {
+            let mut tx = txn.begin(&resource).await?;
+            let left = tx.add(&name, amount);
+            if left < 0 {
+                return Err(Status::out_of_range("out of stock"));
+            }
+            tx.end();
+            Ok(item(&name, left))
+        },
+    )
 }

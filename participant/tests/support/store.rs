@@ -8,6 +8,7 @@ use synod::resource::{
     ResourceManager, Watermark,
 };
 use synod::{BranchId, ClusterId, ResourceId};
+use tokio::sync::Barrier;
 
 /// Proof value carried by every vote.
 pub const PROOF: u64 = 7;
@@ -23,7 +24,10 @@ struct MemoryStoreState {
     prepared: BTreeMap<BranchId, (BranchContext, BTreeMap<String, i64>)>,
     committed: BTreeSet<BranchId>,
     aborted: BTreeSet<BranchId>,
+    begin_error: Option<ResourceError>,
     prepare_error: Option<ResourceError>,
+    prepare_barrier: Option<Arc<Barrier>>,
+    commit_barrier: Option<Arc<Barrier>>,
     prepare_count: usize,
 }
 
@@ -41,7 +45,10 @@ impl Default for MemoryStore {
             prepared: BTreeMap::new(),
             committed: BTreeSet::new(),
             aborted: BTreeSet::new(),
+            begin_error: None,
             prepare_error: None,
+            prepare_barrier: None,
+            commit_barrier: None,
             prepare_count: 0,
         };
         Self {
@@ -73,12 +80,27 @@ impl MemoryStore {
         self.state().committed.iter().copied().collect()
     }
 
+    /// Returns the number of prepares that have started.
     pub fn prepare_count(&self) -> usize {
         self.state().prepare_count
     }
 
+    pub fn fail_next_begin(&self, error: ResourceError) {
+        self.state().begin_error = Some(error);
+    }
+
     pub fn fail_next_prepare(&self, error: ResourceError) {
         self.state().prepare_error = Some(error);
+    }
+
+    /// Makes the next prepare wait at `barrier`. If its future is dropped there, the branch is lost.
+    pub fn pause_next_prepare(&self, barrier: &Arc<Barrier>) {
+        self.state().prepare_barrier = Some(barrier.clone());
+    }
+
+    /// Makes the next commit wait at `barrier`.
+    pub fn pause_next_commit(&self, barrier: &Arc<Barrier>) {
+        self.state().commit_barrier = Some(barrier.clone());
     }
 }
 
@@ -112,6 +134,9 @@ impl ResourceManager for MemoryStore {
     }
 
     async fn begin(&self, _context: &BranchContext) -> Result<Box<MemoryTransaction>, ResourceError> {
+        if let Some(error) = self.state().begin_error.take() {
+            return Err(error);
+        }
         Ok(Box::new(MemoryTransaction {
             writes: BTreeMap::new(),
             store: self.clone(),
@@ -123,8 +148,12 @@ impl ResourceManager for MemoryStore {
         context: &BranchContext,
         tx: Box<MemoryTransaction>,
     ) -> Result<PrepareResult, ResourceError> {
+        self.state().prepare_count += 1;
+        let barrier = self.state().prepare_barrier.take();
+        if let Some(barrier) = barrier {
+            barrier.wait().await;
+        }
         let mut state = self.state();
-        state.prepare_count += 1;
         if let Some(error) = state.prepare_error.take() {
             return Err(error);
         }
@@ -143,6 +172,10 @@ impl ResourceManager for MemoryStore {
 
     async fn commit(&self, branch: &BranchId, proof: u64) -> Result<FinishResult, ResourceError> {
         assert_eq!(proof, PROOF, "the commit carries the vote's proof");
+        let barrier = self.state().commit_barrier.take();
+        if let Some(barrier) = barrier {
+            barrier.wait().await;
+        }
         let mut state = self.state();
         if state.committed.contains(branch) {
             return Ok(FinishResult::AlreadyApplied);

@@ -2303,6 +2303,96 @@ pub mod coordinator_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
+/// The part of both messages whose meaning never changes.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CallHeaderVersion {
+    /// The lowest version that a reader must implement. Required; at least 1.
+    #[prost(uint32, tag = "1")]
+    pub min_reader_version: u32,
+}
+/// The request header `synod-context-bin`: the transaction that a call belongs to.
+///
+/// A server must reject the call before it starts any work if the cluster id is not that of its own
+/// coordinator, the deadline has passed, the gtid's timestamp is more than 10 s ahead of its clock, or the
+/// deadline is more than 5 minutes after that timestamp.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CallContext {
+    #[prost(uint32, tag = "1")]
+    pub min_reader_version: u32,
+    /// 16 bytes.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    /// A version 7 UUID, 16 bytes.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub gtid: ::prost::bytes::Bytes,
+    /// Random, chosen by the caller. A request that is repeated in transit keeps its call id.
+    #[prost(fixed64, tag = "4")]
+    pub call: u64,
+    /// Time after which a branch must not prepare, in milliseconds since the Unix epoch.
+    #[prost(uint64, tag = "5")]
+    pub deadline_unix_ms: u64,
+    /// The HTTP method that the caller used; POST for gRPC. A server must reject a request that arrives with
+    /// another method, because a redirect has then replaced the caller's request.
+    #[prost(string, tag = "6")]
+    pub method: ::prost::alloc::string::String,
+}
+/// The response header `synod-votes-bin`: the votes of one execution of a call, including its nested calls.
+/// The response must also carry `Cache-Control: no-store`.
+///
+/// A caller may commit only if the response has a 2xx status (over gRPC: OK), names the caller's gtid and call,
+/// and has no `failure`. The four lists have at most 64 entries in total. Without `failure`, at least one of
+/// the first three is not empty: a call that has no branch lists its own call and execution in `read_only`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CallVotes {
+    #[prost(uint32, tag = "1")]
+    pub min_reader_version: u32,
+    /// Copied from the request's context.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub gtid: ::prost::bytes::Bytes,
+    #[prost(fixed64, tag = "3")]
+    pub call: u64,
+    /// Random, chosen by the server each time it receives the request.
+    #[prost(fixed64, tag = "4")]
+    pub execution: u64,
+    /// The prepared branches. A commit must name all of them.
+    #[prost(message, repeated, tag = "5")]
+    pub prepared: ::prost::alloc::vec::Vec<BranchRef>,
+    /// The branches that changed nothing and are finished. A commit records only their number.
+    #[prost(message, repeated, tag = "6")]
+    pub read_only: ::prost::alloc::vec::Vec<ReadOnlyBranch>,
+    /// The shared branches, which the coordinator prepares when the commit is requested.
+    #[prost(message, repeated, tag = "7")]
+    pub shared: ::prost::alloc::vec::Vec<SharedBranchCalls>,
+    /// Branches of failed or discarded calls. A commit must not name them; an abort may, so that they are
+    /// notified immediately.
+    #[prost(message, repeated, tag = "8")]
+    pub excluded: ::prost::alloc::vec::Vec<BranchRef>,
+    /// If present, the call votes to abort. A reader treats a missing or unknown `kind` as
+    /// `ABORT_KIND_ROLLBACK_ONLY`, and truncates `text` to 512 bytes.
+    #[prost(message, optional, tag = "9")]
+    pub failure: ::core::option::Option<AbortCause>,
+    /// Whether the failure is known to be a conflict or an outage, so that a new transaction may succeed.
+    #[prost(bool, tag = "10")]
+    pub retryable: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadOnlyBranch {
+    #[prost(fixed64, tag = "1")]
+    pub call: u64,
+    #[prost(fixed64, tag = "2")]
+    pub execution: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SharedBranchCalls {
+    /// Its `call_count` is the number of calls on the branch under this response; at least 1. Callers add up
+    /// the counts of all responses.
+    #[prost(message, optional, tag = "1")]
+    pub branch: ::core::option::Option<SharedBranch>,
+    /// The number of calls that the branch had admitted in total when it ran the last of them. If the sum of
+    /// all counts is lower, a response was lost, and the transaction must not commit.
+    #[prost(uint32, tag = "2")]
+    pub count_seen: u32,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GrantRequest {
     /// 16 random bytes.

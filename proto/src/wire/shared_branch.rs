@@ -21,6 +21,25 @@ impl From<SharedBranch> for v1::SharedBranch {
     }
 }
 
+impl TryFrom<v1::SharedBranch> for SharedBranch {
+    type Error = MalformedMessage;
+
+    fn try_from(wire: v1::SharedBranch) -> Result<Self, MalformedMessage> {
+        let shared = Self {
+            call: CallId(wire.call),
+            execution: ExecutionId(wire.execution),
+            resource: resource("SharedBranch.resource", &wire.resource)?,
+            instance: instance("SharedBranch.instance", &wire.instance)?,
+            token: SharedBranchToken(wire.token),
+            call_count: wire.call_count,
+        };
+        if shared.call_count == 0 {
+            return Err(malformed("SharedBranch.call_count", MalformedReason::Missing));
+        }
+        Ok(shared)
+    }
+}
+
 /// Reads a commit's shared branches: at least one and within the limit, sorted, one per call, each with a
 /// nonzero call count.
 pub(super) fn shared_branches(
@@ -30,17 +49,7 @@ pub(super) fn shared_branches(
     limited(field, "branches", wire.len(), MAX_BRANCHES)?;
     let mut shared: Vec<SharedBranch> = Vec::with_capacity(wire.len());
     for wire in wire {
-        let one = SharedBranch {
-            call: CallId(wire.call),
-            execution: ExecutionId(wire.execution),
-            resource: resource("SharedBranch.resource", &wire.resource)?,
-            instance: instance("SharedBranch.instance", &wire.instance)?,
-            token: SharedBranchToken(wire.token),
-            call_count: wire.call_count,
-        };
-        if one.call_count == 0 {
-            return Err(malformed("SharedBranch.call_count", MalformedReason::Missing));
-        }
+        let one = SharedBranch::try_from(wire)?;
         if let Some(last) = shared.last() {
             let (call, execution) = (one.call, one.execution);
             if (last.call, last.execution) == (call, execution) {

@@ -6,8 +6,11 @@ use crate::{ComparisonError, LoadArgs, stats};
 use futures::future::try_join_all;
 use std::cell::RefCell;
 use std::time::{Duration, Instant};
-use synod::Participant;
 use synod::stores::redb::RedbResource;
+use synod::{Participant, Transaction, TransactionOptions};
+
+/// Long enough that an overloaded database lowers the throughput instead of failing the run.
+const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs the workload. Creates the database files in the current directory.
 pub(crate) async fn load(args: &LoadArgs) -> Result<serde_json::Value, ComparisonError> {
@@ -28,14 +31,15 @@ pub(crate) async fn load(args: &LoadArgs) -> Result<serde_json::Value, Compariso
     let transactions = async |row: u32| {
         while Instant::now() < ends {
             let begun = Instant::now();
-            let txn = participant.begin();
-            let changes = databases.iter().map(|database| {
-                txn.branch(database, async move |mut tx| {
-                    Ok(tx.put("rows", row.to_be_bytes(), [0x5a; 100]).await?)
-                })
+            let txn = begin(&participant);
+            let changes = databases.iter().map(async |database| {
+                let mut tx = txn.begin(database).await?;
+                tx.put("rows", row.to_be_bytes(), [0x5a; 100]).await?;
+                tx.end();
+                Ok::<_, ComparisonError>(())
             });
             try_join_all(changes).await?;
-            txn.commit().await?.delivered(Duration::from_secs(10)).await?;
+            commit_until_visible(txn).await?;
             tally.borrow_mut().end(begun, Instant::now());
         }
         Ok::<_, ComparisonError>(())
@@ -43,4 +47,18 @@ pub(crate) async fn load(args: &LoadArgs) -> Result<serde_json::Value, Compariso
     try_join_all((0..args.in_flight).map(transactions)).await?;
     participant.shutdown().await;
     Ok(stats(&tally.borrow(), 0))
+}
+
+/// Begins a transaction for [`commit_until_visible`].
+pub(crate) fn begin(participant: &Participant) -> Transaction {
+    participant.begin_with(TransactionOptions::default().visibility_timeout(VISIBILITY_TIMEOUT))
+}
+
+/// Commits, and fails unless every database shows the changes, so that unfinished work is never counted.
+pub(crate) async fn commit_until_visible(txn: Transaction) -> Result<(), ComparisonError> {
+    let committed = txn.commit().await?;
+    match committed.is_visible() {
+        true => Ok(()),
+        false => Err(format!("{} is not visible after {VISIBILITY_TIMEOUT:?}", committed.gtid()).into()),
+    }
 }

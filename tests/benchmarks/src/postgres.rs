@@ -4,6 +4,7 @@
 
 use crate::ComparisonError;
 use crate::cluster::{BenchCluster, ComparisonPaths, System, cpu_of, cpu_with_children};
+use crate::databases::{begin, commit_until_visible};
 use crate::results::Spread;
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _, PgConnection, query, query_scalar, raw_sql};
 use std::collections::BTreeMap;
@@ -35,8 +36,6 @@ const ROUND_COUNT: u32 = 5;
 
 /// The number of rounds with `--quick`.
 const QUICK_ROUND_COUNT: u32 = 3;
-
-const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 const SALES: &str = "CREATE TABLE customers (id INT PRIMARY KEY, spent BIGINT NOT NULL);
     CREATE TABLE orders (id BIGSERIAL PRIMARY KEY, customer INT NOT NULL, item INT NOT NULL);
@@ -156,19 +155,18 @@ impl BenchShop {
     }
 
     async fn buy(&self, customer: i32, item: i32) -> Result<(), ComparisonError> {
-        let txn = self.participant.begin();
-        txn.branch(&self.sales, async move |mut tx| {
-            Ok(sell(&mut tx, customer, item).await?)
-        })
-        .await?;
-        txn.branch(&self.warehouse, async move |mut tx| {
-            Ok(remove_stock(&mut tx, customer, item).await?)
-        })
-        .await?;
-        txn.commit().await?.delivered(DELIVERY_TIMEOUT).await?;
-        Ok(())
+        let txn = begin(&self.participant);
+        let mut sales = txn.begin(&self.sales).await?;
+        sell(&mut sales, customer, item).await?;
+        sales.end();
+        let mut warehouse = txn.begin(&self.warehouse).await?;
+        remove_stock(&mut warehouse, customer, item).await?;
+        warehouse.end();
+        commit_until_visible(txn).await
     }
 
+    /// Follows the same schedule as Synod: the work runs sequentially, and each phase on both databases in
+    /// parallel.
     async fn buy_in_two_phases(&self, customer: i32, item: i32) -> Result<(), ComparisonError> {
         let mut connections = self.connections[customer as usize].lock().await;
         let [sales, warehouse] = &mut *connections;
@@ -176,12 +174,11 @@ impl BenchShop {
         let text = |subcommand| raw_sql(AssertSqlSafe(format!("{subcommand} 'purchase {id}'")));
         sales.execute(raw_sql("BEGIN")).await?;
         sell(sales, customer, item).await?;
-        sales.execute(text("PREPARE TRANSACTION")).await?;
         warehouse.execute(raw_sql("BEGIN")).await?;
         remove_stock(warehouse, customer, item).await?;
-        warehouse.execute(text("PREPARE TRANSACTION")).await?;
-        let (sold, taken_out) = (text("COMMIT PREPARED"), text("COMMIT PREPARED"));
-        tokio::try_join!(sales.execute(sold), warehouse.execute(taken_out))?;
+        for phase in ["PREPARE TRANSACTION", "COMMIT PREPARED"] {
+            tokio::try_join!(sales.execute(text(phase)), warehouse.execute(text(phase)))?;
+        }
         Ok(())
     }
 

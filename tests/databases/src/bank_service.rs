@@ -6,7 +6,7 @@ use synod::resource::ResourceManager;
 use synod::stores::mariadb::MariaDbResource;
 use synod::stores::postgres::PostgresResource;
 use synod::stores::redb::{InsertResult, RedbResource, RedbTransaction};
-use synod::{BoxError, Participant, Resource};
+use synod::{BoxError, IncomingCall, Participant, Resource};
 use synod_processes::bank::bank_server::{Bank, BankServer};
 use synod_processes::bank::{
     InspectRequest, InspectResponse, MoveRequest, MoveResponse, TransferRequest, TransferResponse,
@@ -93,12 +93,13 @@ struct SqlBankService<B: BankStore>(Resource<B>);
 #[tonic::async_trait]
 impl<B: BankStore> Bank for SqlBankService<B> {
     async fn r#move(&self, request: Request<MoveRequest>) -> Result<Response<MoveResponse>, Status> {
-        let work = async |mut tx: synod::BranchTransaction<B>, leg: MoveRequest| {
-            let balance = B::record_transfer(&mut tx, &leg).await?;
-            let balance = u64::try_from(balance).map_err(|_| Status::out_of_range("insufficient funds"))?;
-            Ok(MoveResponse { balance })
-        };
-        self.0.branch(request, work).await
+        let txn = IncomingCall::of(&request)?;
+        let mut tx = txn.begin(&self.0).await?;
+        let balance = B::record_transfer(&mut tx, request.get_ref()).await;
+        let balance = balance.map_err(synod::grpc::status)?;
+        let balance = u64::try_from(balance).map_err(|_| Status::out_of_range("insufficient funds"))?;
+        tx.end();
+        Ok(Response::new(MoveResponse { balance }))
     }
 
     async fn transfer(&self, _: Request<TransferRequest>) -> Result<Response<TransferResponse>, Status> {
@@ -114,7 +115,7 @@ async fn serve<B: BankStore>(participant: &Participant, database: B, listen: &st
     let service = SqlBankService(participant.attach(database).await?);
     println!("listening {listen}");
     Server::builder()
-        .layer(participant.layer())
+        .layer(participant.grpc_layer())
         .add_service(BankServer::new(service))
         .serve(listen.parse()?)
         .await?;

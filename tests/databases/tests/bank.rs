@@ -176,7 +176,7 @@ async fn transfer(
                 };
                 txn.client(node, BankClient::new).r#move(leg).await?;
             }
-            Ok(())
+            Ok::<_, BoxError>(())
         });
         match done.await {
             Ok(_) => drop(committed.insert(format!("transfer-{number}"))),

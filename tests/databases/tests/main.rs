@@ -3,14 +3,18 @@
 
 mod bank;
 mod conformance;
+mod disconnects;
 mod mariadb;
 mod messages;
 mod postgres;
 mod proxy;
 mod savepoints;
+mod tutorial;
 
 use std::fmt::Debug;
+use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::Poll;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use synod::resource::BranchContext;
@@ -48,4 +52,17 @@ pub async fn retry_until_ok<T, E: Debug>(mut operation: impl AsyncFnMut() -> Res
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
+}
+
+/// Polls a future at most `count` times, and then drops it.
+pub async fn poll_at_most<T>(count: usize, future: impl Future<Output = T>) -> Option<T> {
+    let (mut future, mut left) = (pin!(future), count);
+    std::future::poll_fn(|context| {
+        left -= 1;
+        match future.as_mut().poll(context) {
+            Poll::Pending if left == 0 => Poll::Ready(None),
+            polled => polled.map(Some),
+        }
+    })
+    .await
 }

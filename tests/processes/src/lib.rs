@@ -76,7 +76,9 @@ pub enum Failpoint {
     BeforePrepare,
     /// A branch is prepared, and its vote has not been sent.
     AfterPrepare,
-    /// The initiator has all votes and has not requested the commit.
+    /// The initiator has the other service's response, and its own branch is not yet prepared.
+    BeforeInitiatorPrepare,
+    /// The initiator has prepared its own branch too, and has not requested the commit.
     BeforeCommitRequest,
     /// The initiator has sent the commit request and has not read the response.
     AfterCommitRequest,
@@ -96,6 +98,7 @@ impl Failpoint {
         match self {
             Self::BeforePrepare => "before-prepare",
             Self::AfterPrepare => "after-prepare",
+            Self::BeforeInitiatorPrepare => "before-initiator-prepare",
             Self::BeforeCommitRequest => "before-commit-request",
             Self::AfterCommitRequest => "after-commit-request",
             Self::BeforeResolve => "before-resolve",
@@ -109,7 +112,10 @@ impl Failpoint {
     pub const fn is_in_initiator(self) -> bool {
         matches!(
             self,
-            Self::BeforeCommitRequest | Self::AfterCommitRequest | Self::BeforeResolve
+            Self::BeforeInitiatorPrepare
+                | Self::BeforeCommitRequest
+                | Self::AfterCommitRequest
+                | Self::BeforeResolve
         )
     }
 }

@@ -3,7 +3,7 @@
 
 use synod::resource::ResourceManager;
 use synod::stores::redb::{InsertResult, RedbTransaction};
-use synod::{BranchTransaction, Resource};
+use synod::{IncomingCall, Resource};
 use tonic::{Request, Response, Status};
 
 use super::bank::{MoveRequest, MoveResponse};
@@ -37,13 +37,13 @@ pub async fn serve_move<R>(
 where
     R: ResourceManager<Transaction = Box<RedbTransaction>>,
 {
-    let is_shared = request.get_ref().is_shared;
-    let work = async |mut tx: BranchTransaction<R>, leg: MoveRequest| {
-        let balance = apply_leg(&mut tx, &leg.transfer, &leg.account, leg.amount).await?;
-        Ok(MoveResponse { balance })
+    let txn = IncomingCall::of(&request)?;
+    let leg = request.into_inner();
+    let mut tx = match leg.is_shared {
+        true => txn.begin_shared(database).await?,
+        false => txn.begin(database).await?,
     };
-    match is_shared {
-        true => database.shared_branch(request, work).await,
-        false => database.branch(request, work).await,
-    }
+    let balance = apply_leg(&mut tx, &leg.transfer, &leg.account, leg.amount).await?;
+    tx.end();
+    Ok(Response::new(MoveResponse { balance }))
 }

@@ -11,10 +11,12 @@ use synod_processes::bank::{TransferRequest, TransferResponse, Verdict};
 use synod_processes::fixture::{BankFixture, LONG_DEADLINE_MS, SHORT_DEADLINE_MS};
 use synod_processes::{Failpoint, account, eventually};
 use synod_proto::ids::Gtid;
+use synod_proto::session::TransactionStatus;
 
-const FAILPOINTS: [Failpoint; 6] = [
+const FAILPOINTS: [Failpoint; 7] = [
     Failpoint::BeforePrepare,
     Failpoint::AfterPrepare,
+    Failpoint::BeforeInitiatorPrepare,
     Failpoint::BeforeCommitRequest,
     Failpoint::AfterCommitRequest,
     Failpoint::BeforeLocalCommit,
@@ -90,7 +92,7 @@ async fn kill_at(
 
     let mut response = None;
     if point >= Failpoint::BeforeLocalCommit {
-        // T16: the initiator gets its response at the decision, before the branches have acknowledged it.
+        // T16: the initiator responds without waiting for the other service's branch to acknowledge.
         response = Some((&mut transfer).await.unwrap());
     }
 
@@ -131,7 +133,13 @@ async fn kill_at(
     }
     restart(fixture, victim, killed).await;
     fixture.wait_until_idle().await;
-    assert_eq!(fixture.is_committed(gtid).await, expected, "{name}");
+    if (victim, point) == (CrashTarget::AllProcesses, Failpoint::BeforePrepare) {
+        // Neither branch was prepared, so none inquires and no abort is ever recorded.
+        let status = fixture.cluster.participant().await.outcome(gtid).await;
+        assert_eq!(status.unwrap(), TransactionStatus::Undecided, "{name}");
+    } else {
+        assert_eq!(fixture.is_committed(gtid).await, expected, "{name}");
+    }
     expected
 }
 

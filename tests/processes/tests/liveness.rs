@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use synod::stores::redb::RedbResource;
-use synod::{CommitError, Committed, Participant, Resource};
+use synod::{Committed, Error, Participant, Resource};
 use synod_processes::cluster::{Cluster, REPLICAS};
 use synod_processes::eventually;
 use synod_processes::process::{ChildProcess, command};
@@ -30,13 +30,13 @@ impl SingleDatabaseService {
     }
 
     /// Updates a fixed row, retrying while an earlier transaction holds its lock.
-    async fn sell(&self) -> Result<Committed, CommitError> {
+    async fn sell(&self) -> Result<Committed, Error> {
         loop {
             let txn = self.participant.begin();
-            let selling = txn.branch(&self.stock, async |mut tx| {
-                Ok(tx.put("stock", "bolt", "sold").await?)
-            });
-            if selling.await.is_ok() {
+            if let Ok(mut tx) = txn.begin(&self.stock).await
+                && tx.put("stock", "bolt", "sold").await.is_ok()
+            {
+                tx.end();
                 return txn.commit().await;
             }
         }
@@ -75,10 +75,7 @@ async fn t14_retries_against_full_outcome_table_leave_no_row_locked() {
         let rejected = timeout(UNLOCK_TIMEOUT, shop.sell())
             .await
             .expect("the row is unlocked");
-        assert!(
-            matches!(rejected, Err(CommitError::Overloaded(_))),
-            "{rejected:?}"
-        );
+        assert!(matches!(rejected, Err(Error::Overloaded(_))), "{rejected:?}");
     }
     let (_, status) = cluster.cli(&["status"]).await;
     assert!(

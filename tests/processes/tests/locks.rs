@@ -11,7 +11,7 @@ use futures::stream::FuturesUnordered;
 use serde_json::{Value, json};
 use synod::locks::{FenceError, FencingToken, LeaseOptions, LockAcquisition, LockError, Version};
 use synod::stores::redb::RedbResource;
-use synod::{AbortKind, CommitError};
+use synod::{AbortKind, Error, Transaction};
 use synod_processes::cluster::{Cluster, REPLICAS};
 use synod_processes::eventually;
 use synod_processes::process::{ChildProcess, Signal, command, run};
@@ -165,20 +165,20 @@ async fn stale_lock_holder_is_fenced() {
         matches!(&stale, FenceError::Stale { seen, .. } if *seen == new.token()),
         "{stale}"
     );
-    guarded
-        .branch(&books, async |mut tx| Ok(tx.put("days", "today", "open").await?))
-        .await
-        .expect("branches do not check locks");
-    let rejected = guarded.commit().await.expect_err("another lease holds the lock");
+    let reopen = async |txn: Transaction| {
+        let mut tx = txn.begin(&books).await.expect("branches do not check locks");
+        tx.put("days", "today", "open").await.unwrap();
+        tx.end();
+        txn.commit().await
+    };
+    let rejected = reopen(guarded).await.expect_err("another lease holds the lock");
     assert!(
-        matches!(&rejected, CommitError::Aborted { cause, .. } if cause.kind == AbortKind::LockLost),
+        matches!(&rejected, Error::Aborted { cause, .. } if cause.kind == AbortKind::LockLost),
         "{rejected}"
     );
     let requires = participant.begin();
     requires.require(&new).unwrap();
-    let work = requires.branch(&books, async |mut tx| Ok(tx.put("days", "today", "open").await?));
-    work.await.unwrap();
-    requires.commit().await.expect("the lock is held");
+    reopen(requires).await.expect("the lock is held");
     participant.shutdown().await;
 }
 

@@ -16,6 +16,7 @@ fn every_test_file_belongs_to_a_test_binary() {
         "participant",
         "proto",
         "tests/databases",
+        "tests/integration",
         "tests/processes",
         "tests/repository",
         "tests/simulator",
@@ -31,6 +32,10 @@ fn every_test_file_belongs_to_a_test_binary() {
             fs::read_to_string(directory.join(binary)).unwrap_or_else(|error| panic!("{binary}: {error}"))
         });
         let texts = texts.collect::<String>();
+        // A file that runs against several databases is included by the module of each.
+        let entries = fs::read_dir(&directory).expect("a directory").flatten();
+        let submodules = entries.filter_map(|entry| fs::read_to_string(entry.path().join("mod.rs")).ok());
+        let submodules = submodules.collect::<String>();
         for entry in fs::read_dir(&directory).expect("a directory") {
             let name = entry.expect("the directory entry is readable").file_name();
             let name = name.to_str().expect("the file name is valid UTF-8").to_owned();
@@ -40,7 +45,8 @@ fn every_test_file_belongs_to_a_test_binary() {
             let module = format!("mod {};", name.trim_end_matches(".rs"));
             found += 1;
             let is_data = name == "fixtures";
-            if !is_data && !is_binary && !texts.lines().any(|line| line == module) {
+            let is_included = submodules.contains(&format!("#[path = \"../{name}\"]"));
+            if !is_data && !is_binary && !is_included && !texts.lines().any(|line| line == module) {
                 forgotten.push(format!("{package}/tests/{name}"));
             }
         }

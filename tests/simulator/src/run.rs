@@ -43,6 +43,10 @@ pub const MAX_BALLOTS_PER_MINUTE: usize = 20;
 /// watermark passes finished transactions while others are running.
 const LONG_EVERY: u64 = 16;
 
+/// In one of this many long runs, all faults except a service's outage are delayed by more than the watermark
+/// lag. A new cluster's watermark takes effect only once one leader has lasted that long.
+const STABLE_START_EVERY: u64 = 4;
+
 /// One in this many seeds keeps running while idle until the watermark has passed every transaction.
 const AWAIT_WATERMARK_EVERY: u64 = 64;
 
@@ -257,14 +261,8 @@ fn draw_schedule(spec: &RunSpec, max_gap_us: Micros) -> faults::FaultSchedule {
     };
     let cuts = client_links::draw(&mut stream(seed, b"line\0\0"), &replicas, &machines, pace);
     let pauses = client_links::draw_pauses(&mut stream(seed, b"pause\0"), paused, &machines, pace);
-    let absence = client_links::draw_outage(
-        &mut stream(seed, b"absent"),
-        &replicas,
-        &with_databases,
-        faults_us,
-    );
     let lost_calls = client_links::draw_calls(&mut stream(seed, b"calls\0"), &callers, pace);
-    plan.extend([cuts, pauses, absence, lost_calls].concat());
+    plan.extend([cuts, pauses, lost_calls].concat());
     plan.extend(corruption::draw(
         &mut stream(seed, b"rot\0\0\0"),
         &replicas,
@@ -280,6 +278,16 @@ fn draw_schedule(spec: &RunSpec, max_gap_us: Micros) -> faults::FaultSchedule {
     if !has_spares {
         faults::triggered_faults::draw(&mut stream(seed, b"ambush"), &mut plan, faults_us);
     }
+    let mut random = stream(seed, b"absent");
+    let outage = client_links::draw_outage(&mut random, &replicas, &with_databases, faults_us);
+    if !outage.is_empty() && random.between(1, STABLE_START_EVERY) == 1 {
+        for (at, _) in &mut plan {
+            *at += client_links::MIN_OUTAGE_US;
+        }
+        plan.retain(|(at, _)| *at < faults_us);
+    }
+    plan.extend(outage);
+    plan.sort_by_key(|(at, _)| *at);
     plan
 }
 

@@ -72,6 +72,8 @@ pub struct Session {
     request_count: u64,
     requests: BTreeMap<RequestId, PendingRequest>,
     tickets: BTreeMap<RequestTicket, RequestId>,
+    /// The [`CallerRequest::AwaitApplied`] requests of each transaction that has unfinished branches here.
+    awaiting_applied: BTreeMap<Gtid, Vec<RequestId>>,
     resources: BTreeMap<ResourceId, ResourceState>,
     branches: BTreeMap<BranchId, TrackedBranch>,
     /// Transactions known to be decided. This is only an optimization; the set is bounded and evicts the
@@ -106,6 +108,7 @@ impl Session {
             request_count: 0,
             requests: BTreeMap::new(),
             tickets: BTreeMap::new(),
+            awaiting_applied: BTreeMap::new(),
             resources: BTreeMap::new(),
             branches: BTreeMap::new(),
             decided: BTreeSet::new(),

@@ -54,9 +54,10 @@ impl PendingRequest {
             CallerRequest::Locks(LockServiceRequest::Command(change)) => {
                 !matches!(change, LockCommand::Claim(_))
             }
-            CallerRequest::Outcome(_) | CallerRequest::AwaitDelivery { .. } | CallerRequest::Locks(_) => {
-                false
-            }
+            CallerRequest::Outcome(_)
+            | CallerRequest::AwaitDelivery { .. }
+            | CallerRequest::AwaitApplied(_)
+            | CallerRequest::Locks(_) => false,
         }
     }
 
@@ -65,7 +66,9 @@ impl PendingRequest {
     /// watching for changes.
     fn expects_prompt_response(&self) -> bool {
         match &self.body {
-            CallerRequest::AwaitDelivery { .. } | CallerRequest::PrepareAndDecide { .. } => false,
+            CallerRequest::AwaitDelivery { .. }
+            | CallerRequest::AwaitApplied(_)
+            | CallerRequest::PrepareAndDecide { .. } => false,
             CallerRequest::Locks(LockServiceRequest::Command(LockCommand::Claim(claim))) => !claim.waits,
             CallerRequest::Locks(LockServiceRequest::Watch { .. }) => false,
             CallerRequest::Decide { .. } | CallerRequest::Outcome(_) | CallerRequest::Locks(_) => true,
@@ -90,9 +93,34 @@ impl PendingRequest {
             CallerRequest::Decide { gtid, .. }
             | CallerRequest::PrepareAndDecide { gtid, .. }
             | CallerRequest::Outcome(gtid)
+            | CallerRequest::AwaitApplied(gtid)
             | CallerRequest::AwaitDelivery { gtid, .. } => Some(gtid),
             CallerRequest::Locks(_) => None,
         }
+    }
+
+    /// Returns the message to send to the coordinator, or `None` if the request is served locally.
+    fn message(&self, request: RequestId) -> Option<SessionRequest> {
+        Some(match &self.body {
+            CallerRequest::Decide { command, .. } => SessionRequest::Decide {
+                request,
+                command: command.clone(),
+            },
+            CallerRequest::PrepareAndDecide { command, shared, .. } => SessionRequest::PrepareAndDecide {
+                request,
+                command: command.clone(),
+                shared: shared.clone(),
+            },
+            CallerRequest::Outcome(gtid) => SessionRequest::Outcome { request, gtid: *gtid },
+            CallerRequest::AwaitDelivery { gtid, .. } => {
+                SessionRequest::AwaitDelivery { request, gtid: *gtid }
+            }
+            CallerRequest::Locks(body) => SessionRequest::Locks {
+                request,
+                body: body.clone(),
+            },
+            CallerRequest::AwaitApplied(_) => return None,
+        })
     }
 
     fn failure(self, last_seen: &str) -> RequestError {
@@ -144,6 +172,10 @@ impl Session {
             }
             _ => None,
         };
+        let awaited = match body {
+            CallerRequest::AwaitApplied(gtid) => Some(gtid),
+            _ => None,
+        };
         let pending = PendingRequest {
             ticket: Some(ticket),
             body,
@@ -160,7 +192,9 @@ impl Session {
         );
         self.requests.insert(request, pending);
         self.tickets.insert(ticket, request);
-        if local_until.is_none() {
+        if let Some(gtid) = awaited {
+            self.await_applied(now, gtid, request, effects);
+        } else if local_until.is_none() {
             self.send_request(now, request, effects);
         }
     }
@@ -325,6 +359,9 @@ impl Session {
         let Some(pending) = self.requests.get_mut(&request) else {
             return;
         };
+        let Some(message) = pending.message(request) else {
+            return;
+        };
         if !pending.outstanding.contains(&connection) {
             pending.outstanding.push(connection);
         }
@@ -338,25 +375,7 @@ impl Session {
             pending.deadline
         };
         self.timers.set(SessionTimer::Request(request), next);
-        effects.push(SessionEffect::Send(match &pending.body {
-            CallerRequest::Decide { command, .. } => SessionRequest::Decide {
-                request,
-                command: command.clone(),
-            },
-            CallerRequest::PrepareAndDecide { command, shared, .. } => SessionRequest::PrepareAndDecide {
-                request,
-                command: command.clone(),
-                shared: shared.clone(),
-            },
-            CallerRequest::Outcome(gtid) => SessionRequest::Outcome { request, gtid: *gtid },
-            CallerRequest::AwaitDelivery { gtid, .. } => {
-                SessionRequest::AwaitDelivery { request, gtid: *gtid }
-            }
-            CallerRequest::Locks(body) => SessionRequest::Locks {
-                request,
-                body: body.clone(),
-            },
-        }));
+        effects.push(SessionEffect::Send(message));
     }
 
     pub(super) fn complete(

@@ -48,6 +48,9 @@ pub enum CallerRequest {
         /// is not queried.
         branch_count: usize,
     },
+    /// Waits until this process has applied the outcome to all its prepared branches of a decided
+    /// transaction. The request itself is not sent to the coordinator.
+    AwaitApplied(Gtid),
     /// A lease, lock or value operation.
     Locks(LockServiceRequest),
 }

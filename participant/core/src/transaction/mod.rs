@@ -25,14 +25,14 @@ pub use types::{
 use crate::branch::LocalVote;
 use crate::call_context::CallContext;
 use alloc::collections::{BTreeMap, BTreeSet};
-use alloc::string::String;
+use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use synod_proto::command::{BranchRef, Decide, Proposal, RequiredLock};
 use synod_proto::ids::{BranchId, CallId, ClusterId, ExecutionId, Gtid, UnixMillis};
 use synod_proto::limits::{MAX_BRANCHES, MAX_GUARDS};
 use synod_proto::random::Random;
 use synod_proto::session::{AbortCause, AbortKind, BranchVote, Decision, SharedBranch, Vote};
-use synod_proto::text::{is_truncation_of, truncate_text};
+use synod_proto::text::truncate_text;
 
 #[derive(Clone, Debug, Hash)]
 enum CallState {
@@ -51,6 +51,10 @@ pub struct VoteSet {
     deadline: UnixMillis,
     random: Random,
     calls: BTreeMap<CallId, CallState>,
+    /// The calls that failed, in order. Later failures are often consequences of the first.
+    failed: Vec<CallId>,
+    /// Set if a call could not be registered. It has no id by which it could be discarded.
+    rejected: Option<CallRejection>,
     /// Locks that must be held for the commit to succeed.
     guards: BTreeSet<RequiredLock>,
     state: TransactionState,
@@ -67,6 +71,8 @@ impl VoteSet {
             deadline,
             random: Random::new(seed),
             calls: BTreeMap::new(),
+            failed: Vec::new(),
+            rejected: None,
             guards: BTreeSet::new(),
             state: TransactionState::Open,
         }
@@ -94,16 +100,16 @@ impl VoteSet {
     ///
     /// # Errors
     ///
-    /// Returns [`CallRejection`] without registering the call.
+    /// Returns [`CallRejection`] without registering the call. An open transaction can then no longer commit.
     pub fn call(&mut self) -> Result<CallId, CallRejection> {
         if self.state != TransactionState::Open {
             return Err(CallRejection::Closed);
         }
         if self.cluster_id.is_none() {
-            return Err(CallRejection::NoCoordinator);
+            return Err(*self.rejected.insert(CallRejection::NoCoordinator));
         }
         if self.calls.len() >= MAX_CALLS {
-            return Err(CallRejection::TooManyCalls);
+            return Err(*self.rejected.insert(CallRejection::TooManyCalls));
         }
         let call = loop {
             let call = CallId(self.random.next_u64());
@@ -111,8 +117,13 @@ impl VoteSet {
                 break call;
             }
         };
-        self.calls.insert(call, CallState::Pending);
+        self.register(call);
         Ok(call)
+    }
+
+    /// Registers a pending call whose id is given.
+    pub(crate) fn register(&mut self, call: CallId) {
+        self.calls.insert(call, CallState::Pending);
     }
 
     /// Returns the transaction context to send with a call.
@@ -130,6 +141,13 @@ impl VoteSet {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.calls.is_empty()
+    }
+
+    /// Returns whether the work attempted no call or branch and required no lock. There is then nothing to
+    /// decide, and the transaction succeeds without a log entry.
+    #[must_use]
+    pub fn is_trivial(&self) -> bool {
+        self.is_empty() && self.rejected.is_none() && self.guards.is_empty()
     }
 
     /// Records a call's reply. Only the votes in it matter here, not whether the call itself succeeded. The
@@ -156,10 +174,9 @@ impl VoteSet {
         )
     }
 
-    /// Records a failed call whose reply carries votes. The votes are kept because they show which branches
-    /// voted to abort and which ones an abort must reach. The call itself counts as failed even if the
-    /// application discards a failed call nested in it. `text` is the error as the caller received it, and
-    /// replaces a truncated copy in a vote.
+    /// Records a failed call whose reply carries votes. The call counts as failed whatever it voted. The
+    /// votes are kept because they show which branch voted to abort and which ones an abort must reach.
+    /// `text` is the error as the caller received it.
     ///
     /// # Errors
     ///
@@ -170,23 +187,22 @@ impl VoteSet {
         mut reply: CallVotes,
         text: impl Into<String>,
     ) -> Result<(), VoteIgnoreReason> {
-        let text = text.into();
-        match reply.failed.iter_mut().find(|failed| failed.call == call) {
-            Some(failed) if is_truncation_of(&failed.cause.text, &text) => {
-                failed.cause.text = truncate_text(text);
-            }
-            Some(_) => {}
-            None => {
-                let cause = AbortCause::new(AbortKind::RollbackOnly, text);
-                reply.failed.push(FailedCall { call, cause });
-            }
-        }
+        let voted = reply.failure.take();
+        let mut cause = voted.unwrap_or_else(|| AbortCause::new(AbortKind::RollbackOnly, ""));
+        cause.text = truncate_text(text.into());
+        reply.fail(cause);
         self.on_reply(call, reply)
     }
 
-    /// Removes a call from the transaction: the commit excludes its branches, and its failure no longer
-    /// prevents the commit. A failed nested call can also be discarded; the branches of the intermediate
-    /// calls remain in the commit.
+    /// Records the selected pending calls as failed, because the work finished without waiting for them.
+    pub(crate) fn fail_pending(&mut self, filter: impl Fn(CallId) -> bool) {
+        for call in self.pending().filter(|call| filter(*call)).collect::<Vec<_>>() {
+            let _is_closed = self.record_result(call, CallState::Failed(incomplete_call()));
+        }
+    }
+
+    /// Removes a call from the transaction: the commit excludes its branches, including those of its nested
+    /// calls, and its failure no longer prevents the commit.
     ///
     /// # Errors
     ///
@@ -195,84 +211,59 @@ impl VoteSet {
         if self.state != TransactionState::Open {
             return Err(VoteIgnoreReason::Closed);
         }
-        if let Some(entry) = self.calls.get_mut(&call) {
-            let prepared = match entry {
-                CallState::Replied(reply) => prepared_of(reply).collect(),
-                CallState::Pending | CallState::Failed(_) => Vec::new(),
-                CallState::Discarded(_) => return Err(VoteIgnoreReason::Discarded),
-            };
-            *entry = CallState::Discarded(prepared);
-            return Ok(());
-        }
-        let mut is_known = false;
-        for entry in self.calls.values_mut() {
-            if let CallState::Replied(reply) = entry {
-                let before = reply.failed.len();
-                reply.failed.retain(|failed| failed.call != call);
-                is_known |= reply.failed.len() != before;
-            }
-        }
-        if is_known {
-            Ok(())
-        } else {
-            Err(VoteIgnoreReason::UnknownCall)
-        }
+        let entry = self.calls.get_mut(&call).ok_or(VoteIgnoreReason::UnknownCall)?;
+        let prepared = match entry {
+            CallState::Replied(reply) => prepared_of(reply).collect(),
+            CallState::Pending | CallState::Failed(_) => Vec::new(),
+            CallState::Discarded(_) => return Err(VoteIgnoreReason::Discarded),
+        };
+        *entry = CallState::Discarded(prepared);
+        Ok(())
     }
 
-    /// Returns the first call, in id order, that prevents a commit because it failed, voted to abort or is
-    /// still pending.
+    /// Returns the earliest call that failed or voted to abort and was not discarded.
     #[must_use]
-    pub fn first_failed(&self) -> Option<FailedCall> {
-        self.calls
-            .iter()
-            .find_map(|(call, entry)| failed_call(*call, entry))
-    }
-
-    /// Returns the first failure, attributed to the direct call that it occurred under. Pending calls are
-    /// skipped.
-    pub(crate) fn failure(&self) -> Option<FailedCall> {
-        let mut completed = self
-            .calls
-            .iter()
-            .filter(|(_, entry)| !matches!(entry, CallState::Pending));
-        completed.find_map(|(call, entry)| {
-            let FailedCall { cause, .. } = failed_call(*call, entry)?;
-            Some(FailedCall { call: *call, cause })
+    pub fn failure(&self) -> Option<FailedCall> {
+        self.failed.iter().find_map(|&call| {
+            let cause = self.calls.get(&call)?.failure()?.clone();
+            Some(FailedCall { call, cause })
         })
     }
 
-    /// Builds the reply of the execution that made these calls. `own` is the vote of the execution's own
-    /// branch, if any. A pending call is reported as failed, because the upstream caller cannot wait for it.
+    /// Builds the reply of the execution that made these calls. A pending call is reported as a failure,
+    /// because the upstream caller cannot wait for it.
     #[must_use]
-    pub fn reply(&self, execution: ExecutionId, own: Option<LocalVote>) -> CallVotes {
+    pub fn reply(&self, execution: ExecutionId) -> CallVotes {
         let mut reply = CallVotes {
             execution,
             ..CallVotes::default()
         };
-        if let Some(own) = own {
-            reply.add_vote(own);
-        }
-        for (call, entry) in &self.calls {
+        for entry in self.calls.values() {
             match entry {
-                CallState::Pending | CallState::Failed(_) => reply.failed.extend(failed_call(*call, entry)),
+                CallState::Pending | CallState::Failed(_) => {}
                 CallState::Discarded(prepared) => reply.excluded.extend(prepared.iter().cloned()),
-                // The call itself failed. If an upstream caller discards it, none of its branches may be
-                // committed, and its nested failures are irrelevant.
-                CallState::Replied(nested) if nested.failed.iter().any(|failed| failed.call == *call) => {
-                    let cause = nested.failed[0].cause.clone();
-                    reply.failed.push(FailedCall { call: *call, cause });
-                    reply.excluded.extend(prepared_of(nested));
-                }
-                // Failed nested calls have already excluded their branches. The remaining branches count once
-                // those calls are discarded.
                 CallState::Replied(nested) => {
                     reply.branches.extend(nested.branches.iter().cloned());
                     reply.read_only.extend(&nested.read_only);
-                    reply.failed.extend(nested.failed.iter().cloned());
-                    nested.shared.iter().for_each(|calls| reply.add_shared(*calls));
+                    nested
+                        .shared
+                        .iter()
+                        .for_each(|calls| add_calls(&mut reply.shared, calls));
                     reply.excluded.extend(nested.excluded.iter().cloned());
                 }
             }
+        }
+        let count = reply.branch_count();
+        let rejection = match count > MAX_BRANCHES {
+            true => Some(CommitRejection::TooManyBranches { count }),
+            false => self.rejected.map(CommitRejection::Incomplete),
+        };
+        let failure = self.failure().map(|failed| failed.cause);
+        let failure = failure
+            .or_else(|| self.pending().next().map(|_| incomplete_call()))
+            .or_else(|| Some(AbortCause::new(AbortKind::RollbackOnly, rejection?.to_string())));
+        if let Some(cause) = failure {
+            reply.fail(cause);
         }
         reply
     }
@@ -311,13 +302,6 @@ impl VoteSet {
         }
     }
 
-    /// Reopens the transaction as [`retract_commit`](Self::retract_commit) does, and proposes to abort it because the
-    /// application has dropped it.
-    pub fn retract_and_abort(&mut self) -> Option<Decide> {
-        self.retract_commit();
-        self.on_drop()
-    }
-
     /// Builds an abort proposal that lists every branch known to be prepared, so that they are notified
     /// immediately. If a commit was already submitted, the state is unchanged and log order determines the
     /// outcome.
@@ -335,7 +319,7 @@ impl VoteSet {
         if self.state != TransactionState::Open || self.is_empty() {
             return None;
         }
-        let cause = match self.first_failed() {
+        let cause = match self.failure() {
             Some(FailedCall { cause, .. }) => cause,
             None => AbortCause::new(AbortKind::Dropped, "dropped without commit"),
         };
@@ -362,15 +346,14 @@ impl VoteSet {
         if self.state != TransactionState::Open {
             return Err(CommitRejection::Closed);
         }
-        if let Some((call, _)) = self
-            .calls
-            .iter()
-            .find(|(_, entry)| matches!(entry, CallState::Pending))
-        {
-            return Err(CommitRejection::PendingCall { call: *call });
-        }
-        if let Some(failed) = self.first_failed() {
+        if let Some(failed) = self.failure() {
             return Err(CommitRejection::RollbackOnly(failed));
+        }
+        if let Some(call) = self.pending().next() {
+            return Err(CommitRejection::PendingCall { call });
+        }
+        if let Some(rejection) = self.rejected {
+            return Err(CommitRejection::Incomplete(rejection));
         }
         let mut voted: BTreeMap<CallId, (ExecutionId, Option<&BranchRef>)> = BTreeMap::new();
         let mut shared: Vec<SharedBranchCalls> = Vec::new();
@@ -400,9 +383,17 @@ impl VoteSet {
             }
         }
         let branches: Vec<BranchRef> = voted.values().filter_map(|(_, branch)| branch.cloned()).collect();
-        let read_only_count = voted.len() - branches.len();
+        let mut read_only_count = voted.len() - branches.len();
         if voted.is_empty() && shared.is_empty() {
-            return Err(CommitRejection::Empty);
+            if self.is_trivial() {
+                return Err(CommitRejection::Empty);
+            }
+            if self.cluster_id.is_none() {
+                return Err(CommitRejection::Incomplete(CallRejection::NoCoordinator));
+            }
+            // Discarded branches still need an outcome, and required locks a check. The initiator votes
+            // read-only, like a handler without a branch.
+            read_only_count = 1;
         }
         let count = branches.len() + shared.len();
         if count > MAX_BRANCHES {
@@ -451,8 +442,19 @@ impl VoteSet {
             (CallState::Failed(_), _) => return Err(VoteIgnoreReason::AfterFailure),
             (CallState::Discarded(_), _) => return Err(VoteIgnoreReason::Discarded),
         }
+        if result.failure().is_some() {
+            self.failed.push(call);
+        }
         *entry = result;
         Ok(())
+    }
+
+    fn pending(&self) -> impl Iterator<Item = CallId> + '_ {
+        let pending = self
+            .calls
+            .iter()
+            .filter(|(_, entry)| matches!(entry, CallState::Pending));
+        pending.map(|(call, _)| *call)
     }
 
     fn coordinator(&self) -> ClusterId {
@@ -493,43 +495,58 @@ impl VoteSet {
     }
 }
 
+impl CallState {
+    fn failure(&self) -> Option<&AbortCause> {
+        match self {
+            Self::Failed(cause) => Some(cause),
+            Self::Replied(reply) => reply.failure.as_ref(),
+            Self::Pending | Self::Discarded(_) => None,
+        }
+    }
+}
+
 impl CallVotes {
     /// Creates the reply of a single branch without nested calls.
     #[must_use]
     pub fn from_vote(voted: LocalVote) -> Self {
-        let mut reply = Self {
-            execution: voted.branch().execution,
-            ..Self::default()
-        };
-        reply.add_vote(voted);
-        reply
-    }
-
-    /// Adds a branch's vote. A vote to abort is treated, and can be discarded, like a failed call.
-    pub fn add_vote(&mut self, voted: LocalVote) {
         let BranchVote {
             branch: BranchId { call, execution, .. },
             resource,
             vote,
         } = voted.into_vote();
+        let mut reply = Self {
+            execution,
+            ..Self::default()
+        };
         match vote {
-            Vote::Commit { proof } => self.branches.push(BranchRef {
+            Vote::Commit { proof } => reply.branches.push(BranchRef {
                 call,
                 execution,
                 resource,
                 proof,
             }),
-            Vote::ReadOnly => self.read_only.push((call, execution)),
+            Vote::ReadOnly => reply.read_only.push((call, execution)),
             Vote::Abort { cause } => {
-                let cause = AbortCause::new(AbortKind::VotedAbort, cause).with_branch(call, execution);
-                self.failed.push(FailedCall { call, cause });
+                reply.fail(AbortCause::new(AbortKind::VotedAbort, cause).with_branch(call, execution));
             }
         }
+        reply
     }
 
-    /// Adds these calls to the reply's count for the same shared branch.
-    pub fn add_shared(&mut self, calls: SharedBranchCalls) {
-        add_calls(&mut self.shared, &calls);
+    /// Returns the number of branches that voted to commit or read-only, or are shared.
+    #[must_use]
+    pub fn branch_count(&self) -> usize {
+        self.branches.len() + self.read_only.len() + self.shared.len()
+    }
+
+    /// Turns the reply into a vote to abort, which excludes all its branches.
+    pub(crate) fn fail(&mut self, cause: AbortCause) {
+        *self = Self {
+            execution: self.execution,
+            excluded: prepared_of(self).collect(),
+            failure: Some(cause),
+            ..Self::default()
+        };
     }
 }
 
@@ -551,21 +568,6 @@ fn add_calls(all: &mut Vec<SharedBranchCalls>, calls: &SharedBranchCalls) {
         known.count_seen = known.count_seen.max(calls.count_seen);
     } else {
         all.push(*calls);
-    }
-}
-
-fn failed_call(call: CallId, entry: &CallState) -> Option<FailedCall> {
-    match entry {
-        CallState::Discarded(_) => None,
-        CallState::Pending => Some(FailedCall {
-            call,
-            cause: incomplete_call(),
-        }),
-        CallState::Failed(cause) => Some(FailedCall {
-            call,
-            cause: cause.clone(),
-        }),
-        CallState::Replied(reply) => reply.failed.first().cloned(),
     }
 }
 

@@ -1,14 +1,13 @@
 //! Unit tests of the vote set. Each performs one step and compares the whole output.
 
 use super::*;
-use crate::branch::{CallerStatus, may_prepare};
+use crate::branch::may_prepare;
 use crate::store::PrepareResult;
 use alloc::string::ToString;
 use alloc::vec;
 use proptest::prelude::*;
 use std::collections::BTreeSet;
-use synod_proto::ids::{InstanceId, ResourceId, SharedBranchToken};
-use synod_proto::text::truncate_to;
+use synod_proto::ids::{FencingToken, InstanceId, ResourceId, SharedBranchToken};
 
 const CLUSTER_ID: ClusterId = ClusterId([1; 16]);
 const RESOURCE: ResourceId = ResourceId([2; 16]);
@@ -33,12 +32,7 @@ fn vote(call: CallId, execution: u64, vote: Vote) -> LocalVote {
         Vote::ReadOnly => PrepareResult::ReadOnly,
         Vote::Abort { cause } => return LocalVote::to_abort(branch, RESOURCE, cause),
     };
-    let preparing = may_prepare(
-        (branch, RESOURCE),
-        CallerStatus::Waiting,
-        DEADLINE,
-        UnixMillis(1_000),
-    );
+    let preparing = may_prepare((branch, RESOURCE), DEADLINE, UnixMillis(1_000));
     preparing.expect("before the deadline").complete(prepared)
 }
 
@@ -56,12 +50,17 @@ fn named(call: CallId, execution: u64) -> BranchRef {
 }
 
 fn reply(execution: u64, votes: Vec<LocalVote>) -> CallVotes {
-    let mut reply = CallVotes {
-        execution: ExecutionId(execution),
-        ..CallVotes::default()
-    };
-    votes.into_iter().for_each(|vote| reply.add_vote(vote));
-    reply
+    reply_of(vote_set(0), execution, votes)
+}
+
+/// Returns the reply of an execution that made the calls in `nested`, and whose branches cast these votes.
+fn reply_of(mut nested: VoteSet, execution: u64, votes: Vec<LocalVote>) -> CallVotes {
+    for vote in votes {
+        let call = vote.branch().call;
+        nested.register(call);
+        nested.on_reply(call, CallVotes::from_vote(vote)).unwrap();
+    }
+    nested.reply(ExecutionId(execution))
 }
 
 fn voted(call: CallId, execution: u64) -> CallVotes {
@@ -110,8 +109,8 @@ fn commit_lists_every_branch_in_order() {
     assert_eq!(*vote_set.state(), TransactionState::CommitSubmitted);
 }
 
-/// T5, B5: if all votes are read-only, the commit lists no branch. Without any vote there is nothing to
-/// commit.
+/// T5, B5: if all votes are read-only, the commit lists no branch. The same holds if all calls were
+/// discarded. Without any call there is nothing to commit.
 #[test]
 fn commit_requires_at_least_one_vote() {
     assert_eq!(vote_set(1).submit_commit(), Err(CommitRejection::Empty));
@@ -127,7 +126,7 @@ fn commit_requires_at_least_one_vote() {
     let call = discarded.call().unwrap();
     discarded.on_reply(call, voted(call, 1)).unwrap();
     discarded.discard(call).unwrap();
-    assert_eq!(discarded.submit_commit(), Err(CommitRejection::Empty));
+    assert_eq!(discarded.submit_commit(), Ok(commit_of(vec![], 1)));
 }
 
 /// T4: a pending or failed call prevents the commit until the application discards it explicitly.
@@ -204,62 +203,87 @@ fn a_vote_to_abort_is_the_cause_of_the_abort() {
     assert_eq!(*vote_set.state(), TransactionState::AbortProposed);
 }
 
-/// A vote's message travels in a header and may be truncated. If the caller received the full message, that
-/// one is reported.
+/// T4: a call that fails votes to abort whatever its reply says. A vote's message travels in a header and may
+/// be truncated, so the error that the caller received is reported, with the branch that voted to abort.
 #[test]
-fn truncated_abort_cause_is_replaced_by_the_full_error() {
-    let message = "ada has only 5 cents";
-    let cut = truncate_to(message.repeat(9), 120);
-    for (read, expected) in [
-        (message.repeat(9), message.repeat(9)),
-        // An unrelated message.
-        ("the reply ended early".to_string(), cut.clone()),
-    ] {
+fn failed_call_reports_the_error_that_the_caller_received() {
+    let text = "ada has only 5 cents";
+    for cast in [to_abort(), to_commit()] {
         let mut vote_set = vote_set(4);
         let call = vote_set.call().unwrap();
-        let abort = Vote::Abort { cause: cut.clone() };
-        let failed = reply(1, vec![vote(call, 1, abort)]);
-        vote_set.on_failed_reply(call, failed, read).unwrap();
-        assert_eq!(vote_set.first_failed().unwrap().cause.text, expected);
+        let votes = reply(1, vec![vote(call, 1, cast.clone())]);
+        vote_set.on_failed_reply(call, votes, text).unwrap();
+        let expected = match cast {
+            Vote::Abort { .. } => abort_of(
+                AbortCause::new(AbortKind::VotedAbort, text).with_branch(call, ExecutionId(1)),
+                vec![],
+            ),
+            _ => abort_of(
+                AbortCause::new(AbortKind::RollbackOnly, text),
+                vec![named(call, 1)],
+            ),
+        };
+        assert!(matches!(
+            vote_set.submit_commit(),
+            Err(CommitRejection::RollbackOnly(_))
+        ));
+        assert_eq!(vote_set.on_drop(), Some(expected));
     }
 }
 
-/// T4: a failed call at any depth prevents the commit until the application discards it. The commit then
-/// excludes everything nested in that call.
+/// The reported failure is the earliest one that was not discarded, whatever the order of the call ids.
+#[test]
+fn failures_are_reported_in_the_order_in_which_they_occurred() {
+    let mut vote_set = vote_set(4);
+    let mut calls: Vec<CallId> = (0..3).map(|_| vote_set.call().unwrap()).collect();
+    calls.sort();
+    let order = [calls[1], calls[2], calls[0]];
+    for call in order {
+        vote_set.on_failure(call, call.to_string()).unwrap();
+    }
+    for call in order {
+        let cause = AbortCause::new(AbortKind::RollbackOnly, call.to_string());
+        assert_eq!(vote_set.reply(ExecutionId(1)).failure, Some(cause.clone()));
+        assert_eq!(vote_set.failure(), Some(FailedCall { call, cause }));
+        vote_set.discard(call).unwrap();
+    }
+    assert_eq!(vote_set.failure(), None);
+}
+
+/// T4: a failure at any depth fails every call above it, even if those handlers succeed. The root can discard
+/// only its own call, and the commit then excludes everything nested in that call.
 #[test]
 fn failures_propagate_through_nested_replies() {
     let mut root = vote_set(5);
-    let middle_call = root.call().unwrap();
+    let (middle_call, sibling) = (root.call().unwrap(), root.call().unwrap());
+    root.on_reply(sibling, voted(sibling, 4)).unwrap();
     let mut middle = vote_set(6);
     let leaf_call = middle.call().unwrap();
     let below = vote(CallId(77), 5, to_commit());
-    let middle_reply = reply(3, vec![vote(leaf_call, 3, to_abort()), below]);
-    middle.on_reply(leaf_call, middle_reply).unwrap();
+    let leaf_reply = reply(3, vec![vote(leaf_call, 3, to_abort()), below]);
+    middle.on_reply(leaf_call, leaf_reply).unwrap();
 
-    let up = middle.reply(ExecutionId(2), Some(vote(middle_call, 2, to_commit())));
+    let up = reply_of(middle, 2, vec![vote(middle_call, 2, to_commit())]);
     let cause = AbortCause::new(AbortKind::VotedAbort, "no").with_branch(leaf_call, ExecutionId(3));
-    let failed = FailedCall {
-        call: leaf_call,
-        cause,
-    };
     let expected = CallVotes {
-        failed: vec![failed.clone()],
-        excluded: vec![named(CallId(77), 5)],
-        ..voted(middle_call, 2)
+        failure: Some(cause.clone()),
+        excluded: vec![named(middle_call, 2), named(CallId(77), 5)],
+        ..reply(2, vec![])
     };
     assert_eq!(up, expected);
 
     root.on_reply(middle_call, up).unwrap();
+    assert_eq!(root.discard(leaf_call), Err(VoteIgnoreReason::UnknownCall));
+    let failed = FailedCall {
+        call: middle_call,
+        cause,
+    };
     assert_eq!(root.submit_commit(), Err(CommitRejection::RollbackOnly(failed)));
-    assert_eq!(root.discard(CallId(1)), Err(VoteIgnoreReason::UnknownCall));
-    root.discard(leaf_call).unwrap();
-    assert_eq!(
-        root.submit_commit(),
-        Ok(commit_of(vec![named(middle_call, 2)], 0))
-    );
+    root.discard(middle_call).unwrap();
+    assert_eq!(root.submit_commit(), Ok(commit_of(vec![named(sibling, 4)], 0)));
 }
 
-/// T4: the root discards a failed call three levels down, and all other work stays in the transaction.
+/// T4: a handler two levels down discards its failed call, and all other work stays in the transaction.
 /// (Regression: the branch that made the failed call used to be excluded, so only half of a transfer
 /// committed.)
 #[test]
@@ -269,17 +293,17 @@ fn discarding_a_nested_call_keeps_other_branches() {
     let debit_call = credit.call().unwrap();
     let optional_call = debit.call().unwrap();
     debit.on_failure(optional_call, "away").unwrap();
-    let debited = debit.reply(ExecutionId(2), Some(vote(debit_call, 2, to_commit())));
+    debit.discard(optional_call).unwrap();
+    let debited = reply_of(debit, 2, vec![vote(debit_call, 2, to_commit())]);
     credit.on_reply(debit_call, debited).unwrap();
-    let credited = credit.reply(ExecutionId(1), Some(vote(credit_call, 1, to_commit())));
+    let credited = reply_of(credit, 1, vec![vote(credit_call, 1, to_commit())]);
     root.on_reply(credit_call, credited).unwrap();
-    root.discard(optional_call).unwrap();
     let mut branches = vec![named(credit_call, 1), named(debit_call, 2)];
     branches.sort();
     assert_eq!(root.submit_commit(), Ok(commit_of(branches, 0)));
 }
 
-/// T4: a call failed because a nested call did. Upstream callers see only the outer call and discard that.
+/// T4: a call failed because a nested call did. Its caller sees only the outer call and discards that.
 #[test]
 fn discarding_a_call_discards_its_nested_failures() {
     let (mut root, mut first, mut second) = (vote_set(5), vote_set(6), vote_set(7));
@@ -287,42 +311,22 @@ fn discarding_a_call_discards_its_nested_failures() {
     let second_call = first.call().unwrap();
     let third_call = second.call().unwrap();
     second.on_failure(third_call, "away").unwrap();
-    let failed = second.reply(ExecutionId(2), Some(vote(second_call, 2, to_commit())));
+    let failed = reply_of(second, 2, vec![vote(second_call, 2, to_commit())]);
     first.on_failed_reply(second_call, failed, "no").unwrap();
-    let up = first.reply(ExecutionId(1), Some(vote(first_call, 1, to_commit())));
+    first.discard(second_call).unwrap();
+    let up = reply_of(first, 1, vec![vote(first_call, 1, to_commit())]);
     root.on_reply(first_call, up).unwrap();
-    root.discard(second_call).unwrap();
     assert_eq!(root.submit_commit(), Ok(commit_of(vec![named(first_call, 1)], 0)));
-}
-
-/// T4: a handler failed because its nested call did. Discarding only the nested call is not enough.
-#[test]
-fn failed_handler_counts_even_if_nested_call_is_discarded() {
-    let (mut root, mut middle) = (vote_set(5), vote_set(6));
-    let middle_call = root.call().unwrap();
-    let leaf_call = middle.call().unwrap();
-    middle.on_failure(leaf_call, "away").unwrap();
-    let up = middle.reply(ExecutionId(2), Some(vote(middle_call, 2, to_commit())));
-    root.on_failed_reply(middle_call, up, "no").unwrap();
-    root.discard(leaf_call).unwrap();
-    assert!(
-        matches!(root.submit_commit(), Err(CommitRejection::RollbackOnly(failed)) if failed.call == middle_call)
-    );
-    root.discard(middle_call).unwrap();
-    assert_eq!(root.submit_commit(), Err(CommitRejection::Empty));
 }
 
 /// T4: if a handler replies while a nested call is still pending, that call counts as failed.
 #[test]
 fn pending_nested_call_counts_as_failed() {
     let mut middle = vote_set(6);
-    let open = middle.call().unwrap();
-    let up = middle.reply(ExecutionId(2), None);
+    middle.call().unwrap();
+    let up = middle.reply(ExecutionId(2));
     let expected = CallVotes {
-        failed: vec![FailedCall {
-            call: open,
-            cause: incomplete_call(),
-        }],
+        failure: Some(incomplete_call()),
         ..reply(2, vec![])
     };
     assert_eq!(up, expected);
@@ -384,8 +388,30 @@ fn an_untouched_transaction_needs_no_abort() {
     assert_eq!(vote_set(9).on_drop(), None);
     let mut called = vote_set(9);
     called.call().unwrap();
-    assert_eq!(called.on_drop(), Some(abort_of(incomplete_call(), vec![])));
+    let cause = AbortCause::new(AbortKind::Dropped, "dropped without commit");
+    assert_eq!(called.on_drop(), Some(abort_of(cause, vec![])));
     assert_eq!(called.submit_commit(), Err(CommitRejection::Closed));
+}
+
+/// T5: only work that attempted no call and required no lock may succeed without a log entry.
+#[test]
+fn transaction_is_trivial_until_it_attempts_anything() {
+    assert!(vote_set(9).is_trivial());
+
+    let mut discarded = vote_set(9);
+    let call = discarded.call().unwrap();
+    discarded.discard(call).unwrap();
+    assert!(!discarded.is_trivial());
+
+    let mut guarded = vote_set(9);
+    let (name, token) = ("stock".parse().unwrap(), FencingToken(1));
+    assert!(guarded.require([RequiredLock { name, token }].into_iter()));
+    assert!(!guarded.is_trivial());
+
+    let mut rejected = VoteSet::new(None, gtid(), DEADLINE, 1);
+    assert!(rejected.is_trivial());
+    rejected.call().unwrap_err();
+    assert!(!rejected.is_trivial());
 }
 
 /// B4: contradictory replies about one call indicate a bug and prevent the commit.
@@ -420,6 +446,13 @@ fn branches_and_calls_are_bounded() {
             count: MAX_BRANCHES + 1
         })
     );
+    let too_many = CommitRejection::TooManyBranches {
+        count: MAX_BRANCHES + 1,
+    };
+    assert_eq!(
+        wide.reply(ExecutionId(1)).failure,
+        Some(AbortCause::new(AbortKind::RollbackOnly, too_many.to_string()))
+    );
     let Some(Decide {
         proposal: Proposal::Abort { branches, .. },
         ..
@@ -435,9 +468,15 @@ fn branches_and_calls_are_bounded() {
 
     let mut long = vote_set(12);
     for _ in 0..MAX_CALLS {
-        long.call().unwrap();
+        let call = long.call().unwrap();
+        long.discard(call).unwrap();
     }
     assert_eq!(long.call(), Err(CallRejection::TooManyCalls));
+    // T4: the rejected call is missing from the work, even if the application ignores the error.
+    let incomplete = CommitRejection::Incomplete(CallRejection::TooManyCalls);
+    let cause = AbortCause::new(AbortKind::RollbackOnly, incomplete.to_string());
+    assert_eq!(long.reply(ExecutionId(1)).failure, Some(cause));
+    assert_eq!(long.submit_commit(), Err(incomplete));
 }
 
 /// A transaction that began before its coordinator was known allows no calls, so nothing is ever proposed for
@@ -446,7 +485,10 @@ fn branches_and_calls_are_bounded() {
 fn calls_require_a_known_coordinator() {
     let mut vote_set = VoteSet::new(None, gtid(), DEADLINE, 1);
     assert_eq!(vote_set.call(), Err(CallRejection::NoCoordinator));
-    assert_eq!(vote_set.submit_commit(), Err(CommitRejection::Empty));
+    assert_eq!(
+        vote_set.submit_commit(),
+        Err(CommitRejection::Incomplete(CallRejection::NoCoordinator))
+    );
     assert_eq!(vote_set.on_drop(), None);
 }
 
@@ -580,7 +622,7 @@ proptest! {
             let cast_vote = if votes_commit { to_commit() } else { to_abort() };
             is_whole &= votes_commit;
             expected.insert(named(call, own_execution));
-            root.on_reply(call, middle.reply(ExecutionId(own_execution), Some(vote(call, own_execution, cast_vote)))).unwrap();
+            root.on_reply(call, reply_of(middle, own_execution, vec![vote(call, own_execution, cast_vote)])).unwrap();
         }
         match root.submit_commit() {
             Ok(commit) => {
@@ -630,7 +672,7 @@ fn calls_on_a_shared_branch_are_counted_together() {
             .on_reply(below, shared_reply(execution, shared_calls(first, 1, count_seen)))
             .unwrap();
     }
-    root.on_reply(agent, middle.reply(ExecutionId(2), None)).unwrap();
+    root.on_reply(agent, middle.reply(ExecutionId(2))).unwrap();
     let sibling = root.call().unwrap();
     root.on_reply(sibling, voted(sibling, 3)).unwrap();
     let expected = CommitSubmission {

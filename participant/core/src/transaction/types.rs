@@ -2,7 +2,6 @@
 
 use alloc::vec::Vec;
 use core::fmt;
-use serde::{Deserialize, Serialize};
 use synod_proto::command::{BranchRef, Decide, Proposal};
 use synod_proto::ids::{CallId, ExecutionId};
 use synod_proto::limits::MAX_BRANCHES;
@@ -15,7 +14,7 @@ pub const MAX_CALLS: usize = 1024;
 const _: () = assert!(MAX_CALLS >= MAX_BRANCHES);
 
 /// The number of a transaction's calls that ran on one shared branch, as counted by their callers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct SharedBranchCalls {
     /// The branch, with the number of calls counted here.
     pub branch: SharedBranch,
@@ -73,16 +72,15 @@ impl CommitSubmission {
 }
 
 /// A call that failed or did not complete and was not discarded. It prevents the commit.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct FailedCall {
     pub call: CallId,
     /// The failure, which also becomes the cause of a resulting abort.
     pub cause: AbortCause,
 }
 
-/// The transaction metadata in a call's reply: the votes of the execution and all its nested calls, and any
-/// failures that prevent a commit.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+/// The transaction metadata in a call's reply: the votes of the execution and all its nested calls.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct CallVotes {
     /// The execution that produced the reply.
     pub execution: ExecutionId,
@@ -90,13 +88,13 @@ pub struct CallVotes {
     pub branches: Vec<BranchRef>,
     /// Branches that voted read-only. A commit records only their number.
     pub read_only: Vec<(CallId, ExecutionId)>,
-    /// Calls in the call tree that failed, did not complete or voted to abort.
-    pub failed: Vec<FailedCall>,
     /// Shared branches in the call tree, each with the calls that ran on it.
     pub shared: Vec<SharedBranchCalls>,
     /// Prepared branches of discarded or failed calls, which a commit must not include. An abort is delivered
     /// to them immediately; otherwise they learn the outcome by inquiry.
     pub excluded: Vec<BranchRef>,
+    /// The first failure in the call tree. It makes the whole call a vote to abort.
+    pub failure: Option<AbortCause>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -110,8 +108,8 @@ pub enum TransactionState {
     Recorded(Decision),
 }
 
-/// Error returned when a call cannot be added to a transaction.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Error returned when a call or a branch cannot be added to a transaction, or a branch cannot be discarded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum CallRejection {
     /// The transaction is already committing, aborting or decided, so a new call cannot be part of it.
@@ -120,16 +118,32 @@ pub enum CallRejection {
     TooManyCalls,
     /// The transaction began before its coordinator was known.
     NoCoordinator,
+    /// The application still holds the guard of this database's branch.
+    InUse,
+    /// This database's branch has voted to abort.
+    RolledBack,
+    /// This database's branch is dedicated, and cannot become shared.
+    NotShared,
+    /// This database's branch is shared, and cannot be discarded.
+    Shared,
 }
 
 impl fmt::Display for CallRejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Closed => f.write_str("the transaction was already committed or aborted; begin a new one"),
+            Self::Closed => f.write_str("the handler has returned, or the transaction was committed or aborted"),
             Self::TooManyCalls => write!(f, "more than {MAX_CALLS} calls in one transaction"),
             Self::NoCoordinator => {
                 f.write_str("the coordinator was not reached before the transaction began")
             }
+            Self::InUse => f.write_str(
+                "the local transaction on this database is still in use; pass it on, or call `end` on it first",
+            ),
+            Self::RolledBack => f.write_str("the branch on this database was rolled back"),
+            Self::NotShared => f.write_str(
+                "the branch on this database is not shared; use `begin_shared` for the first access too",
+            ),
+            Self::Shared => f.write_str("a shared branch cannot be discarded"),
         }
     }
 }
@@ -156,8 +170,10 @@ pub enum CommitRejection {
         /// Number of calls counted by the branch's process.
         seen: u32,
     },
-    /// No branch voted, so there is nothing to commit. This is never treated as success.
+    /// The transaction is [trivial](super::VoteSet::is_trivial), so there is nothing to decide.
     Empty,
+    /// A call or branch could not be added, so part of the work is missing.
+    Incomplete(CallRejection),
     /// Two replies report different executions or content for one call, which indicates a bug in a
     /// participant.
     Contradiction { call: CallId },
@@ -183,6 +199,7 @@ impl fmt::Display for CommitRejection {
                 call.0
             ),
             Self::Empty => f.write_str("no branch voted, so there is nothing to commit"),
+            Self::Incomplete(rejection) => rejection.fmt(f),
             Self::Contradiction { call } => {
                 write!(f, "received contradictory replies for call {:016x}", call.0)
             }

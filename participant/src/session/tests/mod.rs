@@ -18,6 +18,7 @@ use synod_proto::session::{
     TransactionStatus,
 };
 use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -405,10 +406,11 @@ async fn work_of_an_aborted_transaction_is_cancelled() {
         execution: ExecutionId(9),
         ..branch(1)
     };
-    let working = session.branch_started(sibling);
+    let decided = CancellationToken::new();
+    let _work = session.branch_started(sibling, decided.clone());
     assert!(!session.is_decided(gtid(1)));
     stream.send(deliver(branch(1), Outcome::Aborted)).await;
-    within(working.cancelled()).await;
+    within(decided.cancelled()).await;
     assert!(session.is_decided(gtid(1)));
 }
 
@@ -458,7 +460,7 @@ async fn binding_is_not_retried_after_a_concurrent_foreign_bind() {
     within(rejected).await;
     tokio::time::sleep(BIND_RETRY_DELAY * 3 / 2).await;
     assert_eq!(store.rejected_bind_count(), 1);
-    assert!(session.admit(gtid(1), RESOURCE).is_err());
+    assert_eq!(session.attached_cluster_id(RESOURCE), None);
 }
 
 /// B20, J2: a shutdown waits only for in-progress commits and their acknowledgements.

@@ -14,8 +14,8 @@ use crate::outbox::store::{OutboxStore, OutboxTables, ordering_key};
 use crate::outbox::{Message, PublishError};
 use crate::resource::{FencingStore, ResourceError};
 use crate::stores::sql::{
-    Dialect, IN_PROGRESS_ID, SqlConnection as _, SqlInboxTables, SqlOutboxTables, SqlValue, applied_sql,
-    deliveries_sql, found, publish, with_timeout,
+    Dialect, IN_PROGRESS_ID, SqlInboxTables, SqlOutboxTables, SqlValue, applied_sql, deliveries_sql, found,
+    publish, run_verified, with_timeout,
 };
 
 pub(super) static DIALECT: Dialect = Dialect {
@@ -48,8 +48,8 @@ pub(super) const ROLLBACK: &str = "ROLLBACK; SET autocommit = 1";
 /// transaction has ended.
 async fn record_applied(tx: &mut MariaDbTransaction, then: &str) -> Result<(), sqlx::Error> {
     let applied = tx.applied.pop_front().unwrap_or_default();
-    let text = format!("RELEASE {SAVEPOINT}; {applied}; {then}");
-    with_timeout(tx.run_script(text)).await.map(drop)
+    let text = format!("RELEASE {SAVEPOINT}; {applied}; {then};");
+    with_timeout(run_verified(&mut **tx, &text)).await
 }
 
 fn not_applied(error: sqlx::Error) -> ResourceError {

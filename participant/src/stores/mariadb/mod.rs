@@ -8,11 +8,9 @@
 //! # async fn run(participant: &Participant) -> Result<(), BoxError> {
 //! let stock = participant.attach(MariaDbResource::open("mysql://shop@127.0.0.1/inventory").await?).await?;
 //! let txn = participant.begin();
-//! txn.branch(&stock, async |mut tx| {
-//!     sqlx::query("UPDATE stock SET quantity = quantity - ? WHERE sku = ?").bind(2).bind("bolt").execute(&mut *tx).await?;
-//!     Ok(())
-//! })
-//! .await?;
+//! let mut tx = txn.begin(&stock).await?;
+//! sqlx::query("UPDATE stock SET quantity = quantity - ? WHERE sku = ?").bind(2).bind("bolt").execute(&mut *tx).await?;
+//! tx.end();
 //! txn.commit().await?;
 //! # Ok(())
 //! # }
@@ -106,9 +104,13 @@
 //! - **Ignored errors.** A statement that fails with a lock wait timeout (1205) or a duplicate key (1062) has
 //!   no effect, but the rest of the branch still commits. Return the error, or use a nested `begin`. If the
 //!   server has `innodb_rollback_on_timeout = 1`, a branch that ignored error 1205 is rejected.
+//! - If you cancel a query, for example with a timeout, drop the guard too. sqlx's MySQL driver may misread
+//!   the responses to later queries on that connection. The prepare detects this and votes to abort.
 //! - `SET SESSION` and temporary tables persist on the connection after the branch ends.
-//! - If two branches of one transaction lock the same row, the second waits until its lock timeout. Use a
-//!   [shared branch](crate::Transaction::shared_branch).
+//! - If two calls of one transaction lock the same row, the second waits until its lock timeout. Use a
+//!   [shared branch](crate::TransactionHandle::begin_shared).
+//! - A branch occupies a connection until it is prepared, even while it waits for other databases or
+//!   services. See [Connection limits](crate::recipes#connection-limits).
 //! - The `synod_*` tables cannot have their own schema, because in MariaDB a schema is a separate database.
 //! - Only InnoDB tables are supported, and [`open`](MariaDbOptions::open) rejects a database that has others.
 //!   Among tables created later or in another database, only Aria tables are detected: a branch that writes
@@ -130,7 +132,6 @@ mod preflight;
 mod transaction;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::error::Error;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -140,7 +141,7 @@ use synod_proto::ids::{BranchId, ClusterId, Gtid};
 
 use crate::resource::{
     BranchContext, BranchState, FinishResult, InDoubtBranch, PrepareResult, ResourceError, ResourceIdentity,
-    ResourceManager, RetryAdvice, Watermark,
+    ResourceManager, Watermark,
 };
 use crate::spawn_on_drop::spawn_on_drop;
 use crate::stores::Rebind;
@@ -158,6 +159,7 @@ const MAX_PINNED: usize = 64;
 pub struct MariaDbOptions {
     name: Option<String>,
     max_connections: u32,
+    acquire_timeout: Duration,
     lock_timeout: Duration,
 }
 
@@ -166,6 +168,7 @@ impl Default for MariaDbOptions {
         Self {
             name: None,
             max_connections: 32,
+            acquire_timeout: sql::DEFAULT_ACQUIRE_TIMEOUT,
             lock_timeout: Duration::from_secs(5),
         }
     }
@@ -184,6 +187,14 @@ impl MariaDbOptions {
     #[must_use]
     pub fn max_connections(mut self, count: u32) -> Self {
         self.max_connections = count.max(1);
+        self
+    }
+
+    /// Sets how long a branch waits for a free connection before it fails with a retryable error. Defaults to
+    /// 5 s. See [Connection limits](crate::recipes#connection-limits).
+    #[must_use]
+    pub fn acquire_timeout(mut self, timeout: Duration) -> Self {
+        self.acquire_timeout = timeout;
         self
     }
 
@@ -233,7 +244,12 @@ impl MariaDbOptions {
             init: phase_two::CONNECTION_ID_QUERY.to_owned(),
             kill: phase_two::kill_sql,
         };
-        let connections = ConnectionPool::new(options, session_sql, self.max_connections as usize);
+        let connections = ConnectionPool::new(
+            options,
+            session_sql,
+            self.max_connections as usize,
+            self.acquire_timeout,
+        );
         let (tables, identity) = preflight::open(&connections, &schema).await?;
         Ok(MariaDbResource {
             inner: Arc::new(MariaDbInner {
@@ -344,10 +360,15 @@ impl MariaDbInner {
     async fn prepare(
         &self,
         context: &BranchContext,
-        tx: MariaDbTransaction,
+        mut tx: MariaDbTransaction,
     ) -> Result<PrepareResult, ResourceError> {
         let branch = context.branch;
-        self.sql_store.admit(context)?;
+        let left = Duration::from_millis(self.sql_store.admit(context)?);
+        // A statement whose future was dropped may still be running, or may have left the connection out of
+        // sync. The check takes its own round trip, because the server would run a prepare that was sent with
+        // it even if the check failed.
+        let verified = tokio::time::timeout(left, sql::run_verified(&mut *tx, "")).await;
+        verified.map_err(|_| ResourceError::DeadlineExceeded)??;
         match self.branches().get_mut(&branch) {
             Some(stage @ XaBranchPhase::Working) => *stage = XaBranchPhase::Preparing,
             _ => return Err(ResourceError::Aborted { branch }),
@@ -429,8 +450,9 @@ impl MariaDbResource {
     }
 
     /// Sets the isolation level of branches begun through this handle. Defaults to `READ COMMITTED`. To set
-    /// it for a single branch, use `stock.with(|database|
-    /// database.isolation(Isolation::Serializable)).branch(…)`.
+    /// it for a single branch, use
+    /// `txn.begin(&stock.with(|database| database.isolation(Isolation::Serializable)))`. A later `begin` that continues
+    /// the branch fails if it asks for a stricter level.
     #[must_use]
     pub fn isolation(mut self, isolation: Isolation) -> Self {
         self.isolation = isolation;
@@ -561,8 +583,8 @@ impl ResourceManager for MariaDbResource {
         self.inner.name.clone()
     }
 
-    fn retry_advice(&self, error: &(dyn Error + 'static)) -> Option<RetryAdvice> {
-        sql::retry_advice(error)
+    fn check_continuation(&self, begun_with: &Self) -> Result<(), ResourceError> {
+        self.isolation.check_continuation(begun_with.isolation)
     }
 
     async fn forget(&self, watermark: &Watermark) -> Result<u64, ResourceError> {

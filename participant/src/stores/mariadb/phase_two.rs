@@ -30,6 +30,13 @@ pub(super) fn kill_sql(id: u64) -> String {
     format!("KILL {}", unpack_connection_id(id).1)
 }
 
+/// Returns the name of the advisory lock that a process holds while it checks that a connection still has a
+/// prepared branch and then kills it. The connection's owner may finish the branch between those two steps. If
+/// it then finds this lock taken, it closes the connection, so that the `KILL` cannot hit another branch.
+fn kill_lock(id: u64) -> String {
+    format!("'synod_kill_{id:x}'")
+}
+
 /// Error code for "Unknown XID": the branch is finished, or the connection that prepared it is still open.
 const UNKNOWN_XID: u16 = 1397;
 
@@ -87,12 +94,15 @@ impl MariaDbInner {
             branches.insert(branch, XaBranchPhase::Finishing);
             pinned
         };
-        let text = format!("XA {command} {}; {AUTOCOMMIT}", xid(&pinned.name));
+        let (xid, lock) = (xid(&pinned.name), kill_lock(pinned.connection.id));
+        let text = format!("XA {command} {xid}; {AUTOCOMMIT}; SELECT IS_FREE_LOCK({lock})");
         let finished = with_timeout(pinned.connection.run_script(text)).await;
         self.branches().remove(&branch);
         Some(match finished {
-            Ok(_) => {
-                pinned.connection.recycle();
+            Ok(is_free) => {
+                if is_free.value() == Some(&SqlValue::Integer(1)) {
+                    pinned.connection.recycle();
+                }
                 Ok(())
             }
             // The branch is still prepared: the server is temporarily read-only, or a backup holds its lock.
@@ -179,11 +189,15 @@ impl MariaDbInner {
                 // While the connection that prepared the branch is open, no other connection can finish it,
                 // so kill that connection. Check first that the server has not restarted, which reuses
                 // connection ids, and that another process has not just finished the branch.
+                let lock = kill_lock(prepared_by);
+                // If another process holds the lock, continue without it: that process may hang.
+                with_timeout(connection.run_script(format!("DO GET_LOCK({lock}, 0)"))).await?;
                 if unpack_connection_id(prepared_by).0 == unpack_connection_id(connection.id).0
                     && find(&mut connection).await?.is_some()
                 {
                     let _is_gone = with_timeout(connection.run_script(kill_sql(prepared_by))).await;
                 }
+                with_timeout(connection.run_script(format!("DO RELEASE_LOCK({lock})"))).await?;
                 connection.recycle();
                 Err(ResourceError::Busy { branch })
             }

@@ -8,11 +8,9 @@
 //! # async fn run(participant: &Participant) -> Result<(), BoxError> {
 //! let orders = participant.attach(PostgresResource::open("postgres://shop@127.0.0.1/orders").await?).await?;
 //! let txn = participant.begin();
-//! txn.branch(&orders, async |mut tx| {
-//!     sqlx::query("INSERT INTO orders (id, sku) VALUES ($1, $2)").bind(7).bind("bolt").execute(&mut *tx).await?;
-//!     Ok(())
-//! })
-//! .await?;
+//! let mut tx = txn.begin(&orders).await?;
+//! sqlx::query("INSERT INTO orders (id, sku) VALUES ($1, $2)").bind(7).bind("bolt").execute(&mut *tx).await?;
+//! tx.end();
 //! txn.commit().await?;
 //! # Ok(())
 //! # }
@@ -68,7 +66,7 @@
 //!
 //! # Limitations
 //! - A branch cannot use temporary tables, `LISTEN`, `NOTIFY`, cursors `WITH HOLD` or foreign tables.
-//!   PostgreSQL cannot prepare such a transaction, and the branch's error gives the reason.
+//!   PostgreSQL cannot prepare such a transaction, and the error gives the reason.
 //! - A branch must not issue `COMMIT` or `ROLLBACK`. It is rejected if it does, but what it committed
 //!   persists. Use a nested `begin`.
 //! - Do not use `DEALLOCATE ALL`, or `SET` without `LOCAL` for settings that should end with the branch. Use
@@ -76,8 +74,10 @@
 //! - Do not continue after a statement fails outside a nested `begin`. The branch can no longer commit, and
 //!   every further `begin` fails. After 30 such failures sqlx ends the branch's local transaction, and
 //!   subsequent writes commit immediately.
-//! - If two branches of one transaction lock the same row, the second waits until its lock timeout. Use a
-//!   [shared branch](crate::Transaction::shared_branch).
+//! - If two calls of one transaction lock the same row, the second waits until its lock timeout. Use a
+//!   [shared branch](crate::TransactionHandle::begin_shared).
+//! - A branch occupies a connection until it is prepared, even while it waits for other databases or
+//!   services. See [Connection limits](crate::recipes#connection-limits).
 //! - Failover to a lagging standby loses the most recently prepared branches. Use synchronous replication
 //!   (`synchronous_standby_names`), and enable [commit markers](PostgresOptions::commit_markers) to detect such
 //!   losses.
@@ -99,12 +99,11 @@ mod preflight;
 mod transaction;
 
 use std::collections::BTreeMap;
-use std::error::Error;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
-use sqlx::{PgConnection, PgPool};
+use sqlx::{Connection as _, PgConnection, PgPool};
 use synod_proto::ids::{BranchId, ClusterId, Gtid};
 
 use crate::resource::{
@@ -124,6 +123,7 @@ pub struct PostgresOptions {
     name: Option<String>,
     schema: Option<String>,
     max_connections: u32,
+    acquire_timeout: Duration,
     lock_timeout: Duration,
     use_commit_markers: bool,
 }
@@ -134,6 +134,7 @@ impl Default for PostgresOptions {
             name: None,
             schema: None,
             max_connections: 32,
+            acquire_timeout: sql::DEFAULT_ACQUIRE_TIMEOUT,
             lock_timeout: Duration::from_secs(5),
             use_commit_markers: false,
         }
@@ -157,10 +158,18 @@ impl PostgresOptions {
     }
 
     /// Sets the maximum number of branches that run concurrently in this process, each on its own connection.
-    /// Further branches wait. Defaults to 32.
+    /// A branch keeps its connection until it is prepared, and further branches wait. Defaults to 32.
     #[must_use]
     pub fn max_connections(mut self, count: u32) -> Self {
         self.max_connections = count.max(1);
+        self
+    }
+
+    /// Sets how long a branch waits for a free connection before it fails with a retryable error. Defaults to
+    /// 5 s. See [Connection limits](crate::recipes#connection-limits).
+    #[must_use]
+    pub fn acquire_timeout(mut self, timeout: Duration) -> Self {
+        self.acquire_timeout = timeout;
         self
     }
 
@@ -224,10 +233,15 @@ impl PostgresOptions {
         };
         // Run the checks first: the query from `vote_sql` cannot be prepared on an old server or behind a
         // pooler.
-        let probing = ConnectionPool::new(options.clone(), session_sql_with(""), 1);
+        let probing = ConnectionPool::new(options.clone(), session_sql_with(""), 1, self.acquire_timeout);
         let (tables, identity) = preflight::open(&probing, &self).await?;
         let session_sql = session_sql_with(&vote_sql());
-        let connections = ConnectionPool::new(options, session_sql, self.max_connections as usize);
+        let connections = ConnectionPool::new(
+            options,
+            session_sql,
+            self.max_connections as usize,
+            self.acquire_timeout,
+        );
         Ok(PostgresResource {
             inner: Arc::new(PostgresInner {
                 pool,
@@ -302,10 +316,14 @@ impl PostgresInner {
     async fn prepare(
         &self,
         context: &BranchContext,
-        tx: PostgresTransaction,
+        mut tx: PostgresTransaction,
     ) -> Result<PrepareResult, ResourceError> {
         let branch = context.branch;
-        self.sql_store.admit(context)?;
+        let left = Duration::from_millis(self.sql_store.admit(context)?);
+        // A statement whose future was dropped may still be running, and must not keep the branch's locks
+        // beyond the deadline. `flush` waits for it, and sends nothing on an idle connection.
+        let flushed = tokio::time::timeout(left, tx.flush()).await;
+        flushed.map_err(|_| ResourceError::DeadlineExceeded)??;
         match self.branches().get_mut(&branch) {
             Some(stage @ PgBranchPhase::Working) => *stage = PgBranchPhase::Preparing,
             _ => return Err(ResourceError::Aborted { branch }),
@@ -346,7 +364,7 @@ impl PostgresInner {
             Err(error) if message_contains(&error, ENDED) => {
                 self.branches().remove(&branch);
                 let text =
-                    "the closure ended its local transaction with COMMIT or ROLLBACK; use a nested `begin`";
+                    "the branch ended its local transaction with COMMIT or ROLLBACK; use a nested `begin`";
                 return Err(ResourceError::Invalid(text.to_owned()));
             }
             // User code ran `DEALLOCATE ALL` on this connection, so close it.
@@ -445,8 +463,9 @@ impl PostgresResource {
     }
 
     /// Sets the isolation level of branches begun through this handle. Defaults to `READ COMMITTED`. To set
-    /// it for a single branch, use `orders.with(|database|
-    /// database.isolation(Isolation::Serializable)).branch(…)`.
+    /// it for a single branch, use
+    /// `txn.begin(&orders.with(|database| database.isolation(Isolation::Serializable)))`. A later `begin` that continues
+    /// the branch fails if it asks for a stricter level.
     #[must_use]
     pub fn isolation(mut self, isolation: Isolation) -> Self {
         self.isolation = isolation;
@@ -539,8 +558,8 @@ impl ResourceManager for PostgresResource {
         self.inner.name.clone()
     }
 
-    fn retry_advice(&self, error: &(dyn Error + 'static)) -> Option<RetryAdvice> {
-        sql::retry_advice(error)
+    fn check_continuation(&self, begun_with: &Self) -> Result<(), ResourceError> {
+        self.isolation.check_continuation(begun_with.isolation)
     }
 
     async fn forget(&self, watermark: &Watermark) -> Result<u64, ResourceError> {

@@ -13,6 +13,7 @@ mod tables;
 
 pub(super) use branch_name::BranchName;
 pub(super) use commit_marker::{committed, forget, has_commit_marker, insert_marker_sql};
+pub(super) use connection::run_verified;
 pub(crate) use connection::{QueryResult, SqlConnection, SqlValue};
 pub(super) use database::{Dialect, SqlStore, SystemDatabase};
 #[cfg(feature = "mysql")]
@@ -21,21 +22,20 @@ pub(super) use inbox::{SqlInboxTables, deliveries_sql, found};
 pub(super) use outbox::{MessagingState, SqlOutboxTables, publish};
 #[cfg(feature = "postgres")]
 pub(super) use pool::timeout_error;
-pub(super) use pool::{ConnectionPool, PooledConnection, SessionSql, with_timeout};
+pub(super) use pool::{ConnectionPool, DEFAULT_ACQUIRE_TIMEOUT, PooledConnection, SessionSql, with_timeout};
 pub(super) use rebind::rebind;
 pub(crate) use tables::SystemTables;
 pub(super) use tables::record_restore_count;
 
-use std::error::Error;
 use std::str::FromStr;
 
 use synod_proto::environment::WallClock;
 use synod_proto::ids::UnixMillis;
 
-use crate::resource::{ResourceError, RetryAdvice};
+use crate::resource::ResourceError;
 
-/// Transaction isolation level of a branch.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// Transaction isolation level of a branch, ordered from the weakest to the strictest.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Isolation {
     /// Each statement sees the data committed before it began.
     #[default]
@@ -49,6 +49,17 @@ pub enum Isolation {
 }
 
 impl Isolation {
+    pub(super) fn check_continuation(self, begun_with: Self) -> Result<(), ResourceError> {
+        match self <= begun_with {
+            true => Ok(()),
+            false => Err(ResourceError::Invalid(format!(
+                "the branch on this database runs at {}, and cannot continue at {}; set the level at the first `begin`",
+                begun_with.sql(),
+                self.sql()
+            ))),
+        }
+    }
+
     pub(super) fn sql(self) -> &'static str {
         match self {
             Self::ReadCommitted => "READ COMMITTED",
@@ -61,49 +72,6 @@ impl Isolation {
 /// Returns the time on the local clock, which is the clock used for deadlines.
 pub(super) fn now() -> UnixMillis {
     WallClock::system().now()
-}
-
-/// PostgreSQL error codes after which a new transaction may succeed: conflicts, deadlocks, timeouts,
-/// exhausted prepared transactions or connections, terminated connections, and a server that is stopping,
-/// starting or read-only during a switchover.
-#[cfg(feature = "postgres")]
-const TRANSIENT_POSTGRES_CODES: [&str; 13] = [
-    "40001", "40P01", "55P03", "57014", "53200", "53300", "25P03", "25P04", "25006", "57P01", "57P02",
-    "57P03", "57P05",
-];
-
-/// MariaDB error codes after which a new transaction may succeed. The server returns 1402, 1613 or 1614 after
-/// it has rolled back an XA transaction.
-#[cfg(feature = "mysql")]
-const TRANSIENT_MARIADB_CODES: [u16; 13] = [
-    1213, 1205, 1020, 1040, 1053, 1317, 1927, 1969, 1290, 1792, 1402, 1613, 1614,
-];
-
-/// Returns the retry advice for a database or connection error from sqlx, and `None` for other errors.
-pub(super) fn retry_advice(error: &(dyn Error + 'static)) -> Option<RetryAdvice> {
-    let error = match error.downcast_ref::<sqlx::Error>()? {
-        sqlx::Error::Database(error) => error,
-        sqlx::Error::Io(_) | sqlx::Error::Protocol(_) | sqlx::Error::WorkerCrashed => {
-            return Some(RetryAdvice::RetryTransaction);
-        }
-        _ => return None,
-    };
-    let mut is_transient = false;
-    #[cfg(feature = "postgres")]
-    if let Some(error) = error.try_downcast_ref::<sqlx::postgres::PgDatabaseError>() {
-        // After a schema change, a prepared statement fails once on each connection.
-        let is_stale = error.routine() == Some("RevalidateCachedQuery");
-        is_transient = TRANSIENT_POSTGRES_CODES.contains(&error.code()) || is_stale;
-    }
-    #[cfg(feature = "mysql")]
-    if let Some(error) = error.try_downcast_ref::<sqlx::mysql::MySqlDatabaseError>() {
-        is_transient = TRANSIENT_MARIADB_CODES.contains(&error.number());
-    }
-    Some(if is_transient {
-        RetryAdvice::RetryTransaction
-    } else {
-        RetryAdvice::Permanent
-    })
 }
 
 /// Parses connect options from a URL with one of the given schemes. sqlx itself accepts any scheme.
@@ -119,22 +87,4 @@ pub(super) fn parse_url<O: FromStr<Err = sqlx::Error>>(
         )));
     }
     O::from_str(url).map_err(|error| ResourceError::Invalid(format!("invalid database URL: {error}")))
-}
-
-/// If the server returned an error, the statement had no effect. After any other error, its effect is
-/// unknown.
-impl From<sqlx::Error> for ResourceError {
-    fn from(error: sqlx::Error) -> Self {
-        match error {
-            // For example, the URL requires TLS but sqlx was built without it.
-            sqlx::Error::Configuration(_) | sqlx::Error::Tls(_) => {
-                Self::Invalid(format!("cannot connect with the given configuration: {error}"))
-            }
-            sqlx::Error::Database(_) => Self::Driver {
-                retry_advice: retry_advice(&error).unwrap_or(RetryAdvice::Permanent),
-                source: error.into(),
-            },
-            error => Self::Unavailable(error.into()),
-        }
-    }
 }

@@ -9,12 +9,16 @@ use sqlx::{Connection, Database};
 use sqlx_core::transaction::TransactionManager;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::{QueryResult, SqlConnection, SqlValue};
+use super::{QueryResult, SqlConnection, SqlValue, run_verified};
 use crate::resource::ResourceError;
 
 /// Number of connections reserved for phase 2. Active branches may hold all the others while waiting for a
 /// lock that only a commit or rollback releases.
 const RESERVED_CONNECTIONS: usize = 2;
+
+/// Default time that a branch waits for a free connection. Same as the default lock timeout, because both waits
+/// can be part of a deadlock that no server detects.
+pub(in crate::stores) const DEFAULT_ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -54,6 +58,7 @@ pub(in crate::stores) struct ConnectionPool<C: Connection> {
     idle: Mutex<Vec<IdleConnection<C>>>,
     working: Arc<Semaphore>,
     finishing: Arc<Semaphore>,
+    acquire_timeout: Duration,
 }
 
 /// Builds a timeout error.
@@ -97,6 +102,7 @@ where
         options: C::Options,
         session_sql: SessionSql,
         max_connections: usize,
+        acquire_timeout: Duration,
     ) -> Arc<Self> {
         Arc::new(Self {
             options,
@@ -104,6 +110,7 @@ where
             idle: Mutex::default(),
             working: Arc::new(Semaphore::new(max_connections)),
             finishing: Arc::new(Semaphore::new(RESERVED_CONNECTIONS)),
+            acquire_timeout,
         })
     }
 
@@ -129,7 +136,14 @@ where
         text: impl Fn(u64) -> String,
     ) -> Result<(PooledConnection<C>, QueryResult), ResourceError> {
         loop {
-            let mut connection = self.acquire().await?;
+            let permit =
+                tokio::time::timeout(self.acquire_timeout, self.working.clone().acquire_owned()).await;
+            let permit = permit.map_err(|_| ResourceError::AcquireTimeout {
+                waited: self.acquire_timeout,
+            })?;
+            let mut connection = self
+                .checkout(permit.map_err(|_| sqlx::Error::PoolClosed)?)
+                .await?;
             let (text, was_idle) = (text(connection.id), connection.was_idle);
             match connection.run_script(text).await {
                 Ok(result) => return Ok((connection, result)),
@@ -152,6 +166,21 @@ where
             Err(_) => self.finishing.clone().acquire_owned().await,
         };
         self.checkout(permit.map_err(|_| sqlx::Error::PoolClosed)?).await
+    }
+
+    /// Kills the connection with the given id. Retries on another connection if an idle one turns out to be
+    /// broken, because the victim would otherwise keep its locks until its statement ends.
+    async fn kill_connection(self: Arc<Self>, id: u64) {
+        while let Ok(mut other) = self.acquire_reserved().await {
+            let was_idle = other.was_idle;
+            let killed = with_timeout(other.run_script(self.kill(id))).await;
+            if !other
+                .finish(killed)
+                .is_err_and(|error| was_idle && is_lost(&error))
+            {
+                return;
+            }
+        }
     }
 
     async fn checkout(
@@ -239,17 +268,10 @@ where
     /// Rolls back with the given SQL. Kills the connection if that times out, because a cancelled caller's
     /// statement is then still running.
     pub(in crate::stores) async fn roll_back(mut self, text: String) {
-        match tokio::time::timeout(ROLLBACK_GRACE, self.run_script(text)).await {
-            Ok(Ok(_)) => self.recycle(),
-            Ok(Err(_)) => {}
-            Err(_) => {
-                let (connections, kill) = (self.connections.clone(), self.connections.kill(self.id));
-                if let Ok(mut other) = connections.acquire_reserved().await
-                    && with_timeout(other.run_script(kill)).await.is_ok()
-                {
-                    other.recycle();
-                }
-            }
+        match tokio::time::timeout(ROLLBACK_GRACE, run_verified(&mut *self, &format!("{text};"))).await {
+            Ok(Ok(())) => self.recycle(),
+            Ok(Err(error)) => self.discard(&error),
+            Err(_) => self.connections.clone().kill_connection(self.id).await,
         }
     }
 

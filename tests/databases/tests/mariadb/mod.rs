@@ -1,6 +1,8 @@
 //! Tests of the MariaDB XA behavior that Synod relies on. `conformance.rs` covers the contract common to all
 //! resource managers.
 
+#[path = "../guards.rs"]
+mod guards;
 mod outages;
 
 use std::io::{Read as _, Seek as _};
@@ -8,12 +10,12 @@ use std::sync::LazyLock;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use sqlx::{AssertSqlSafe, Connection as _, MySqlConnection};
-use synod::BranchId;
+use sqlx::{AssertSqlSafe, Connection as _, MySqlConnection, Row as _};
 use synod::resource::{
     BranchContext, FinishResult, PrepareResult, ResourceError, ResourceManager as _, RetryAdvice, Watermark,
 };
 use synod::stores::mariadb::{MariaDbOptions, MariaDbResource, MariaDbTransaction};
+use synod::{BranchId, Retryable as _};
 use synod_conformance::PrivateServer;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
@@ -23,6 +25,26 @@ const SELL: &str = "UPDATE items SET count = count - 1 WHERE name = 'bolt'";
 
 /// Server shared by the tests that neither reconfigure nor restart it.
 static SERVER: LazyLock<PrivateServer> = LazyLock::new(|| PrivateServer::mariadb().unwrap());
+
+/// The types and SQL with which `guards.rs` runs against this database.
+mod dialect {
+    pub(super) use sqlx::MySqlConnection as Connection;
+    pub(super) use synod::stores::mariadb::{Isolation, MariaDbOptions as Options, MariaDbResource as Store};
+
+    pub(super) const PARAMETER: &str = "?";
+    pub(super) const SLEEP: &str = "SELECT SLEEP(600)";
+    pub(super) const LARGE_RESULT: &str = "SELECT repeat('x', 20000) FROM seq_1_to_200";
+    pub(super) const COUNT_CONNECTIONS: &str =
+        "SELECT count(*) FROM information_schema.processlist WHERE db = DATABASE()";
+    pub(super) const COUNT_BLOCKED: &str = "SELECT count(*) FROM information_schema.processlist WHERE db = DATABASE() AND info LIKE 'UPDATE items%'";
+    /// MariaDB has no deferred constraints. A trigger on the commit marker also runs during the prepare.
+    pub(super) const DEFERRED_UNIQUE_COUNT: &str = "CREATE TRIGGER unique_count BEFORE INSERT ON synod_branch FOR EACH ROW \
+         IF (SELECT count(*) - count(DISTINCT count) FROM items) > 0 THEN SIGNAL SQLSTATE '23000' SET MYSQL_ERRNO = 1062; END IF";
+}
+
+async fn connect(url: &str) -> MySqlConnection {
+    MySqlConnection::connect(url).await.unwrap()
+}
 
 async fn run(connection: &mut MySqlConnection, sql: &str) -> Result<(), sqlx::Error> {
     let sql = sqlx::raw_sql(AssertSqlSafe(sql.to_owned()));
@@ -48,7 +70,7 @@ impl MariaDbShop {
     async fn new(server: &PrivateServer) -> Self {
         let name = format!("shop_{}", COUNT.fetch_add(1, Ordering::Relaxed));
         let url = server.create_database(&name).unwrap();
-        let mut admin = MySqlConnection::connect(&url).await.unwrap();
+        let mut admin = connect(&url).await;
         let items = "CREATE TABLE items (name VARCHAR(40) PRIMARY KEY, count BIGINT); INSERT INTO items VALUES ('bolt', 3)";
         run(&mut admin, items).await.unwrap();
         let store = open(&url).await.unwrap();
@@ -108,6 +130,41 @@ async fn e1_branch_can_be_finished_with_or_without_its_connection() {
     assert_eq!(shop.bolts().await, 1);
 }
 
+/// E1: the owner finishes a branch while another process is about to kill its connection. The connection is
+/// reused only if no kill is pending.
+#[tokio::test(flavor = "multi_thread")]
+async fn e1_connection_that_may_be_killed_is_not_reused() {
+    let mut shop = MariaDbShop::new(&SERVER).await;
+    let connection_id = async |connection: &mut MySqlConnection| -> u64 {
+        let id = sqlx::query_scalar("SELECT CAST(CONNECTION_ID() AS UNSIGNED)");
+        id.fetch_one(connection).await.unwrap()
+    };
+    for is_kill_pending in [false, true] {
+        let (context, mut tx) = shop.begin().await;
+        let first = connection_id(&mut tx).await;
+        shop.store.prepare(&context, tx).await.unwrap();
+        if is_kill_pending {
+            // The branch's name ends with the server's start time and the connection id.
+            let listed = sqlx::raw_sql("XA RECOVER")
+                .fetch_all(&mut shop.admin)
+                .await
+                .unwrap();
+            let mut names = listed.iter().map(|row| row.get_unchecked::<String, _>("data"));
+            let name = names
+                .find(|name| name.ends_with(&format!("{first:08x}")))
+                .unwrap();
+            let lock = format!(
+                "DO GET_LOCK('synod_kill_{}', 0)",
+                name.rsplit_once('_').unwrap().1
+            );
+            run(&mut shop.admin, &lock).await.unwrap();
+        }
+        shop.store.commit(&context.branch, 0).await.unwrap();
+        let (_, mut next) = shop.begin().await;
+        assert_eq!(connection_id(&mut next).await == first, !is_kill_pending);
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn prepared_branch_survives_crash() {
     let server = PrivateServer::mariadb().unwrap();
@@ -119,7 +176,7 @@ async fn prepared_branch_survives_crash() {
         .await
         .expect_err("the server is down");
     server.start().unwrap();
-    shop.admin = MySqlConnection::connect(&shop.url).await.unwrap();
+    shop.admin = connect(&shop.url).await;
     let locked = format!("SET innodb_lock_wait_timeout = 1; {SELL}");
     run(&mut shop.admin, &locked)
         .await
@@ -231,11 +288,7 @@ async fn e8_deadlock_advises_new_transaction() {
         .err()
         .or(both.1.err())
         .expect("one transaction is the deadlock victim");
-    assert_eq!(
-        shop.store.retry_advice(&victim),
-        Some(RetryAdvice::RetryTransaction),
-        "{victim}"
-    );
+    assert!(victim.is_retryable(), "{victim}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -250,7 +303,12 @@ async fn transient_errors_advise_new_transaction() {
         let (_, mut tx) = shop.begin().await;
         let signal = format!("SIGNAL SQLSTATE '45000' SET MYSQL_ERRNO = {number}");
         let error = run(&mut tx, &signal).await.expect_err("SIGNAL raises an error");
-        assert_eq!(shop.store.retry_advice(&error), Some(advice), "{number}");
+        assert_eq!(
+            error.is_retryable(),
+            advice == RetryAdvice::RetryTransaction,
+            "{number}"
+        );
+        assert_eq!(ResourceError::from(error).retry_advice(), advice, "{number}");
     }
 }
 
@@ -306,7 +364,7 @@ async fn replica_is_rejected_and_primary_warns() {
     }
     let address = primary.url().rsplit_once('@').unwrap().1;
     let (host, port) = address.split_once(':').unwrap();
-    let mut admin = MySqlConnection::connect(replica.url()).await.unwrap();
+    let mut admin = connect(replica.url()).await;
     let follow = format!(
         "CHANGE MASTER TO MASTER_HOST = '{host}', MASTER_PORT = {port}, MASTER_USER = 'root', MASTER_USE_GTID = slave_pos; START SLAVE"
     );

@@ -9,16 +9,12 @@ use synod::stores::mariadb::MariaDbResource;
 use synod_conformance::PrivateServer;
 use tokio::time::timeout;
 
-use super::{MariaDbShop, MariaDbTransaction, SELL, SERVER, open, run};
+use super::{MariaDbShop, MariaDbTransaction, SELL, SERVER, connect, open, run};
 use crate::proxy::{DatabaseProxy, disconnect_at_every_message};
-use crate::{branch, retry_until_ok};
+use crate::{branch, poll_at_most, retry_until_ok};
 
 /// A `COM_RESET_CONNECTION` packet, including its length and sequence number.
 const RESET_CONNECTION: [u8; 5] = [1, 0, 0, 0, 0x1f];
-
-async fn connect(url: &str) -> MySqlConnection {
-    MySqlConnection::connect(url).await.unwrap()
-}
 
 /// Waits for a statement that starts with `beginning`, and kills it.
 async fn kill_statement(admin: &mut MySqlConnection, beginning: &str) {
@@ -236,4 +232,25 @@ async fn d11_cancelled_branch_releases_its_locks() {
     let free = format!("SET innodb_lock_wait_timeout = 5; {SELL}");
     run(&mut shop.admin, &free).await.unwrap();
     assert_eq!(shop.bolts().await, 2);
+}
+
+/// If a query is dropped while a row is arriving, sqlx 0.9.1 parses the row's contents as the next responses.
+/// Stored data must not be able to pose as a successful prepare.
+#[tokio::test(flavor = "multi_thread")]
+async fn row_of_a_dropped_query_cannot_forge_a_vote() {
+    // The value's length prefix reads as the header of a 253-byte packet. An EOF packet and OK packets follow.
+    const FORGED_ROW: &str = "SELECT rpad(concat(repeat(x'01', 253), x'07000001fe000002000000'), 4 << 20, \
+         x'0700000100000002000000')";
+    let mut shop = MariaDbShop::new(&SERVER).await;
+    let reject = "CREATE TRIGGER reject BEFORE INSERT ON synod_branch FOR EACH ROW SIGNAL SQLSTATE '45000'";
+    run(&mut shop.admin, reject).await.unwrap();
+    for poll_count in 1..=8 {
+        let (context, mut tx) = shop.begin().await;
+        poll_at_most(poll_count, run(&mut tx, FORGED_ROW))
+            .await
+            .transpose()
+            .unwrap();
+        let vote = shop.store.prepare(&context, tx).await;
+        vote.expect_err("the trigger rejects every prepare");
+    }
 }

@@ -1,6 +1,9 @@
 //! Tests of the PostgreSQL prepared-transaction behavior that Synod relies on. `conformance.rs` covers the
 //! contract common to all resource managers.
 
+#[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
+#[path = "../guards.rs"]
+mod guards;
 mod outages;
 mod outcomes;
 mod participant;
@@ -24,6 +27,22 @@ const SELL: &str = "UPDATE items SET count = count - 1 WHERE name = 'bolt'";
 
 /// Server shared by the tests that neither reconfigure nor restart it.
 static SERVER: LazyLock<PrivateServer> = LazyLock::new(|| PrivateServer::postgres().unwrap());
+
+/// The types and SQL with which `guards.rs` runs against this database.
+mod dialect {
+    pub(super) use sqlx::PgConnection as Connection;
+    pub(super) use synod::stores::postgres::{
+        Isolation, PostgresOptions as Options, PostgresResource as Store,
+    };
+
+    pub(super) const PARAMETER: &str = "$1";
+    pub(super) const SLEEP: &str = "SELECT pg_sleep(600)";
+    pub(super) const LARGE_RESULT: &str = "SELECT repeat('x', 20000) FROM generate_series(1, 200)";
+    pub(super) const COUNT_CONNECTIONS: &str = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND backend_type = 'client backend'";
+    pub(super) const COUNT_BLOCKED: &str = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'";
+    pub(super) const DEFERRED_UNIQUE_COUNT: &str =
+        "ALTER TABLE items ADD UNIQUE (count) DEFERRABLE INITIALLY DEFERRED";
+}
 
 async fn connect(url: &str) -> PgConnection {
     PgConnection::connect(url).await.unwrap()

@@ -123,8 +123,8 @@ async fn existing_tables_are_kept_and_a_newer_schema_is_rejected() {
     assert_eq!(rejection.retry_advice(), RetryAdvice::Permanent);
 }
 
-/// The example from the library's front page: two databases in one transaction. After a conflict in one of
-/// them, the work is retried on both, and no prepared branch remains.
+/// Two databases in one transaction. After a conflict in one of them, the work is retried on both, and no
+/// prepared branch remains.
 #[tokio::test(flavor = "multi_thread")]
 async fn conflict_in_one_database_retries_both() {
     let (_directory, _cluster, participant) = coordinator("retried").await;
@@ -145,12 +145,12 @@ async fn conflict_in_one_database_retries_both() {
     let attempt_count = AtomicU32::new(0);
     let done = synod::retry(&participant, RetryOptions::default(), async |txn| {
         let is_first = attempt_count.fetch_add(1, Ordering::Relaxed) == 0;
-        txn.branch(&one, async |mut tx| Ok(run(&mut tx, SELL).await?))
-            .await?;
         let conflict = "DO $$ BEGIN RAISE EXCEPTION USING ERRCODE = '40001'; END $$";
-        let work = if is_first { conflict } else { SELL };
-        txn.branch(&other, async move |mut tx| Ok(run(&mut tx, work).await?))
-            .await?;
+        for (database, work) in [(&one, SELL), (&other, if is_first { conflict } else { SELL })] {
+            let mut tx = txn.begin(database).await?;
+            run(&mut tx, work).await?;
+            tx.end();
+        }
         Ok::<_, BoxError>(())
     });
     let ((), committed) = done.await.unwrap();

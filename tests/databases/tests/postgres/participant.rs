@@ -8,7 +8,8 @@ use synod::stores::postgres::PostgresOptions;
 use super::{SELL, SERVER, connect, run, text};
 use crate::messages::coordinator;
 
-/// The error names the branch's database and includes the server's own message.
+/// The server's own message is returned by the statement that failed, or by `commit` if the prepare failed.
+/// After a failed statement, `commit` names the branch's database.
 #[tokio::test(flavor = "multi_thread")]
 async fn server_errors_reach_the_caller() {
     let (_directory, _cluster, participant) = coordinator("rejections").await;
@@ -32,17 +33,18 @@ async fn server_errors_reach_the_caller() {
         ),
     ] {
         let txn = participant.begin();
-        let branch = txn.branch(&shop, async move |mut tx| {
-            run(&mut tx, SELL).await?;
-            Ok(run(&mut tx, work).await?)
-        });
-        let rejection = branch.await.expect_err(work).to_string();
-        assert!(rejection.contains(expected), "{work}: {rejection}");
-        let rejection = txn.commit().await.expect_err(work).to_string();
+        let mut tx = txn.begin(&shop).await.unwrap();
+        run(&mut tx, SELL).await.unwrap();
+        let worked = run(&mut tx, work).await.map(move |()| tx.end());
+        let mut rejection = txn.commit().await.expect_err(work).to_string();
         assert!(
-            rejection.contains(expected) && rejection.contains("(rejections)"),
+            rejection.contains("the branch on rejections"),
             "{work}: {rejection}"
         );
+        if let Err(error) = worked {
+            rejection = error.to_string();
+        }
+        assert!(rejection.contains(expected), "{work}: {rejection}");
     }
     let mut admin = connect(&url).await;
     assert_eq!(text(&mut admin, "SELECT count FROM items").await, "3");
@@ -60,8 +62,9 @@ async fn shared_branch_works_with_user_supplied_pool() {
     let shop = participant.attach(store).await.unwrap();
     let txn = participant.begin();
     for work in ["INSERT INTO items VALUES ('bolt', 3)", SELL] {
-        let call = txn.shared_branch(&shop, async move |mut tx| Ok(run(&mut tx, work).await?));
-        call.await.unwrap();
+        let mut tx = txn.begin_shared(&shop).await.unwrap();
+        run(&mut tx, work).await.unwrap();
+        tx.end();
     }
     let committed = txn.commit().await.unwrap();
     committed.delivered(Duration::from_secs(10)).await.unwrap();

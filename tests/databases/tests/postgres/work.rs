@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use synod::Retryable as _;
 use synod::resource::{PrepareResult, ResourceError, ResourceManager as _, RetryAdvice};
 use synod::stores::postgres::Isolation;
 
@@ -137,11 +138,7 @@ async fn branch_without_writes_or_locks_is_read_only() {
         if lock != "KEY SHARE" {
             let (_, mut tx) = shop.begin().await;
             let rejection = run(&mut tx, SELL).await.expect_err("the row is locked");
-            assert_eq!(
-                shop.store.retry_advice(&rejection),
-                Some(RetryAdvice::RetryTransaction),
-                "{rejection}"
-            );
+            assert!(rejection.is_retryable(), "{rejection}");
         }
         shop.store.abort(&branch).await.unwrap();
     }
@@ -164,7 +161,12 @@ async fn transient_errors_advise_new_transaction() {
         let (_, mut tx) = shop.begin().await;
         let raise = format!("DO $$ BEGIN RAISE EXCEPTION USING ERRCODE = '{code}'; END $$");
         let error = run(&mut tx, &raise).await.expect_err(code);
-        assert_eq!(shop.store.retry_advice(&error), Some(advice), "{code}");
+        assert_eq!(
+            error.is_retryable(),
+            advice == RetryAdvice::RetryTransaction,
+            "{code}"
+        );
+        assert_eq!(ResourceError::from(error).retry_advice(), advice, "{code}");
     }
 }
 
@@ -197,7 +199,7 @@ async fn serializable_branch_prevents_read_only_anomaly() {
             .prepare(&sale, sells)
             .await
             .map_err(|error| error.retry_advice()),
-        Err(error) => Err(shop.store.retry_advice(&error).expect("a conflict")),
+        Err(error) => Err(ResourceError::from(error).retry_advice()),
     };
     assert_eq!(advice, Err(RetryAdvice::RetryTransaction));
 }

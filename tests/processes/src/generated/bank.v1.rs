@@ -29,7 +29,7 @@ pub struct TransferRequest {
     /// Time from begin within which the branches must finish their work and vote.
     #[prost(uint64, tag = "4")]
     pub deadline_ms: u64,
-    /// Number of additional zero-amount branches in this service.
+    /// Number of additional zero-amount branches in the other service, at most one per remaining account.
     #[prost(uint32, tag = "5")]
     pub extra_branch_count: u32,
     /// Use a shared branch in the other service, which is prepared only at commit.

@@ -4,10 +4,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use synod::{
-    BoxError, CommitError, Gtid, Participant, Resource, RetryError, RetryOptions, Transaction,
-    TransactionOptions,
-};
+use synod::{BoxError, Error, Gtid, Participant, Resource, RetryOptions, Transaction, TransactionOptions};
 use synod_conformance::MemoryDisk as Disk;
 use synod_processes::bank::bank_client::BankClient;
 use synod_processes::bank::bank_server::{Bank, BankServer};
@@ -90,7 +87,7 @@ pub async fn run(start: BankHostConfig) -> turmoil::Result {
     Server::builder()
         .http2_keepalive_interval(Some(Duration::from_secs(2)))
         .http2_keepalive_timeout(Some(Duration::from_secs(2)))
-        .layer(participant.layer())
+        .layer(participant.grpc_layer())
         .add_service(BankServer::new(service))
         .serve_with_incoming(net::listen(PORT).await?)
         .await?;
@@ -112,12 +109,9 @@ impl SimulatedBankHandler {
             self.history.record_abandoned(earlier);
         }
         self.record_begin(gtid, request, amount);
-        let (transfer, account) = (request.transfer.clone(), request.account.clone());
-        txn.branch(&self.database, async move |mut tx| {
-            apply_leg(&mut tx, &transfer, &account, -amount).await?;
-            Ok(())
-        })
-        .await?;
+        let mut tx = txn.begin(&self.database).await?;
+        apply_leg(&mut tx, &request.transfer, &request.account, -amount).await?;
+        tx.end();
         let mut there = Request::new(MoveRequest {
             transfer: request.transfer.clone(),
             account: request.account.clone(),
@@ -130,21 +124,21 @@ impl SimulatedBankHandler {
     }
 
     /// Returns the initiator's result after its last attempt, and whether the commit was in doubt.
-    async fn final_result(&self, error: RetryError) -> (Verdict, String, bool) {
-        let source = match error {
-            RetryError::Commit { source, .. } => source,
+    async fn final_result(&self, error: BoxError) -> (Verdict, String, bool) {
+        let error = match error.downcast::<Error>() {
+            Ok(error) => *error,
             // No commit was requested, so the transfer has no effect.
-            error => return (Verdict::Rejected, error.to_string(), false),
+            Err(error) => return (Verdict::Rejected, error.to_string(), false),
         };
-        match source {
-            CommitError::InDoubt(_) if self.guesses => (Verdict::Committed, String::new(), true),
-            CommitError::InDoubt(in_doubt) => match in_doubt.resolve().await {
+        match error {
+            Error::InDoubt(_) if self.guesses => (Verdict::Committed, String::new(), true),
+            Error::InDoubt(in_doubt) => match in_doubt.resolve().await {
                 Ok(_committed) => (Verdict::Committed, String::new(), true),
-                Err(error @ CommitError::Aborted { .. }) => (Verdict::Aborted, error.to_string(), true),
+                Err(error @ Error::Aborted { .. }) => (Verdict::Aborted, error.to_string(), true),
                 Err(error) => (Verdict::Unspecified, error.to_string(), true),
             },
-            error @ CommitError::Aborted { .. } => (Verdict::Aborted, error.to_string(), false),
-            error @ CommitError::Mismatch { .. } => (Verdict::Unspecified, error.to_string(), false),
+            error @ Error::Aborted { .. } => (Verdict::Aborted, error.to_string(), false),
+            error @ Error::Mismatch { .. } => (Verdict::Unspecified, error.to_string(), false),
             error => (Verdict::Rejected, error.to_string(), false),
         }
     }

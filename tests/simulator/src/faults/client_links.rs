@@ -40,7 +40,11 @@ const MAX_STALL_US: Micros = 5_000_000;
 const MAX_PAUSE_US: Micros = 10_000_000;
 
 /// Minimum outage of a service for the watermark to pass its unfinished transactions (T9).
-const MIN_OUTAGE_US: Micros = (DEFAULT_WATERMARK_LAG_MS + 60_000) * 1_000;
+pub const MIN_OUTAGE_US: Micros = (DEFAULT_WATERMARK_LAG_MS + 60_000) * 1_000;
+
+/// Range of the time at which an outage begins: after the service has attached its database, and while the
+/// bank still begins transactions.
+const OUTAGE_START_US: (Micros, Micros) = (2_000_000, 15_000_000);
 
 /// Generates client link faults for half of the runs, at most `max_gap_us` apart.
 pub fn draw(
@@ -150,11 +154,11 @@ pub fn draw_outage(
     actors: &[ActorId],
     length: Micros,
 ) -> FaultSchedule {
-    let Some(latest) = length.checked_sub(MIN_OUTAGE_US) else {
+    let at = random.between(OUTAGE_START_US.0, OUTAGE_START_US.1);
+    if length < at + MIN_OUTAGE_US {
         return Vec::new();
-    };
+    }
     let actor = pick(random, actors);
-    let at = random.between(0, latest);
     let outage_us = random.between(MIN_OUTAGE_US, length - at);
     let cut = |replica: &ReplicaId| {
         (

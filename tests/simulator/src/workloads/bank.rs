@@ -78,7 +78,16 @@ pub(super) const REQUIRED: &[&str] = &[
     "vote: commit",
     "vote: read-only",
     "work cancelled by a decision",
-    "work abandoned: nested call failed",
+    "work interrupted while holding a guard",
+    "failed nested call ignored",
+    "branch continued",
+    "branch discarded",
+    "idle branch expired",
+    "guard dropped",
+    "guard alive at close",
+    "trivial transaction",
+    "commit visible after a wait",
+    "commit not visible in time",
 ];
 
 pub(super) fn draw_size(seed: u64) -> u32 {
@@ -308,7 +317,7 @@ fn check_money(history: &BankHistory, world: &World) -> CheckKind {
     })?;
     let early = history.delivered_early;
     require(early.is_none(), || {
-        format!("T16: branch {early:?} was reported as delivered before it committed")
+        format!("T16: branch {early:?} was reported as delivered or visible before it committed")
     })?;
     let mut done: BTreeMap<Gtid, Vec<Leg>> = BTreeMap::new();
     let mut executions: BTreeMap<(Gtid, u64), u64> = BTreeMap::new();

@@ -327,7 +327,7 @@ fn h9_keys_resuming_together_do_not_starve_other_topics() {
     for _ in 0..4 {
         (0..key_count).for_each(|key| store.put("late", key));
     }
-    assert_eq!(exchange(&mut relay, &mut store, |_| busy()), []);
+    assert_eq!(exchange(&mut relay, &mut store, |_| busy()), [0u64; 0]);
     let now = NOW.plus_duration(Duration::from_secs(3600));
     relay.on_timeout(now);
     relay.on_stream_closed(now, S);

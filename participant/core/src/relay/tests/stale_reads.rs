@@ -43,7 +43,7 @@ fn h9_dead_letter_requeued_during_a_read_is_retried() {
     let second = sends(&mut relay);
     assert_eq!(second[0].position, Position(2));
     respond(&mut relay, &second[0], DeliveryResult::Applied);
-    assert_eq!(positions(&mut relay), []);
+    assert_eq!(positions(&mut relay), [0u64; 0]);
     // The operator's change corrects only that read: a dead letter in a later read is one.
     start_read(&mut relay);
     relay.on_rows(&rows(vec![dead(5, "a")]));
@@ -56,10 +56,10 @@ fn h9_requeued_dead_letter_does_not_overtake_unread_messages() {
     let mut relay = relay(options());
     relay.on_stream_opened(NOW, S);
     relay.on_requeued(NOW, &row(3, "a"), watermark(1));
-    assert_eq!(positions(&mut relay), []);
+    assert_eq!(positions(&mut relay), [0u64; 0]);
     assert_eq!(relay.poll_read().map(|read| read.filter), Some(RowFilter::All));
     relay.on_rows(&rows(vec![dead(1, "a"), row(3, "a")]));
-    assert_eq!(positions(&mut relay), []);
+    assert_eq!(positions(&mut relay), [0u64; 0]);
     assert!(relay.is_held(&row(1, "a").key));
 }
 
@@ -153,7 +153,7 @@ fn h9_dead_letter_discarded_while_its_key_is_busy_does_not_block() {
         let (mut relay, first) = with_dead_letter_behind_in_flight(policy);
         relay.on_discarded(NOW, &row(2, "a"), watermark(9));
         respond(&mut relay, &first, DeliveryResult::Applied);
-        assert_eq!(positions(&mut relay), [], "{policy:?}");
+        assert_eq!(positions(&mut relay), [0u64; 0], "{policy:?}");
         assert!(!relay.is_held(&row(2, "a").key), "{policy:?}");
         assert_eq!(relay.counts(), (0, 0), "{policy:?}");
     }

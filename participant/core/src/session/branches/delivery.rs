@@ -151,7 +151,7 @@ impl Session {
         decided.is_in_flight = false;
         let (resource, awaited_by) = (decided.resource, decided.awaited_by);
         if let Some(proof) = CommitEvidence::of(&finished) {
-            self.forget(branch);
+            self.forget(branch, effects);
             if let Some(request) = awaited_by
                 && self.decided_branches(branch.gtid).next().is_none()
             {
@@ -167,7 +167,9 @@ impl Session {
         match finished {
             // There is nothing to roll back, and an abort needs no acknowledgement. If the database lists the
             // branch later, it inquires again.
-            Ok(store::FinishResult::Unknown(_)) if outcome == Outcome::Aborted => self.forget(branch),
+            Ok(store::FinishResult::Unknown(_)) if outcome == Outcome::Aborted => {
+                self.forget(branch, effects);
+            }
             Ok(store::FinishResult::Unknown(detail)) => self.on_unknown(now, branch, detail, effects),
             Err(text) => {
                 let retry_at = self.schedule_finish(now, branch);
@@ -262,8 +264,36 @@ impl Session {
         is_local
     }
 
-    fn forget(&mut self, branch: BranchId) {
+    /// Completes this request once the transaction has no unfinished branch in this process. Branches that
+    /// are still in doubt inquire at once, because the leader may have sent their outcome to another instance.
+    pub(in crate::session) fn await_applied(
+        &mut self,
+        now: Now,
+        gtid: Gtid,
+        request: RequestId,
+        effects: &mut Vec<SessionEffect>,
+    ) {
+        for branch in self.in_doubt(range_of(gtid)) {
+            self.inquire(now, branch, effects);
+        }
+        let waiting = self.awaiting_applied.entry(gtid).or_default();
+        waiting.retain(|request| self.requests.contains_key(request));
+        waiting.push(request);
+        self.complete_if_applied(gtid, effects);
+    }
+
+    fn complete_if_applied(&mut self, gtid: Gtid, effects: &mut Vec<SessionEffect>) {
+        let mut branches = self.branches.range(range_of(gtid));
+        if branches.all(|(_, entry)| matches!(entry, TrackedBranch::Working)) {
+            for request in self.awaiting_applied.remove(&gtid).unwrap_or_default() {
+                self.complete(request, CallerReply::Delivered, effects);
+            }
+        }
+    }
+
+    pub(super) fn forget(&mut self, branch: BranchId, effects: &mut Vec<SessionEffect>) {
         self.branches.remove(&branch);
         self.timers.cancel(SessionTimer::Branch(branch));
+        self.complete_if_applied(branch.gtid, effects);
     }
 }

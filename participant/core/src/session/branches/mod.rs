@@ -260,7 +260,7 @@ impl Session {
         for listed in branches {
             self.adopt(now, resource, listed, is_first, effects);
         }
-        self.track_absent(resource, &present, requested_at);
+        self.track_absent(resource, &present, requested_at, effects);
         self.warn_long_in_doubt(now, resource, effects);
     }
 
@@ -355,7 +355,13 @@ impl Session {
         }
     }
 
-    fn track_absent(&mut self, resource: ResourceId, present: &BTreeSet<BranchId>, requested_at: Timestamp) {
+    fn track_absent(
+        &mut self,
+        resource: ResourceId,
+        present: &BTreeSet<BranchId>,
+        requested_at: Timestamp,
+        effects: &mut Vec<SessionEffect>,
+    ) {
         let mut unlisted = Vec::new();
         for (branch, entry) in &mut self.branches {
             match entry {
@@ -382,8 +388,7 @@ impl Session {
             }
         }
         for branch in unlisted {
-            self.branches.remove(&branch);
-            self.timers.cancel(SessionTimer::Branch(branch));
+            self.forget(branch, effects);
         }
     }
 

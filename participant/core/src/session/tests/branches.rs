@@ -179,6 +179,117 @@ fn last_local_branch_completes_await_delivery() {
     assert_eq!(run_until(&mut session, 200), vec![(102, sent(2))]);
 }
 
+fn await_applied(session: &mut Session, at_ms: u64, ticket: u64) -> Vec<SessionEffect> {
+    submit(session, at(at_ms), ticket, CallerRequest::AwaitApplied(gtid(1)))
+}
+
+/// T16: all waiters complete when the transaction's last local branch has committed. Other transactions and
+/// branches that never voted do not delay them, and the coordinator is not asked.
+#[test]
+fn last_local_branch_completes_await_applied() {
+    let sibling = |call| BranchId {
+        call: CallId(call),
+        ..branch(1)
+    };
+    let mut session = serving();
+    session.step(at(1), prepared(2));
+    session.step(at(1), SessionInput::Started { branch: sibling(98) });
+    assert_eq!(
+        await_applied(&mut session, 1, 6),
+        vec![reply(6, CallerReply::Delivered)]
+    );
+
+    session.step(at(1), deliver(1, 1, Outcome::Committed));
+    session.step(
+        at(1),
+        received(1, deliver_to(RESOURCE, sibling(99), Outcome::Committed, PROOF)),
+    );
+    for ticket in [7, 8, 9] {
+        assert_eq!(await_applied(&mut session, 2, ticket), vec![]);
+    }
+    session.step(
+        at(2),
+        SessionInput::Abandon {
+            ticket: RequestTicket(8),
+        },
+    );
+    let (branch, resource) = (sibling(99), RESOURCE);
+    let is_done = SessionInput::Finished {
+        branch,
+        outcome: Outcome::Committed,
+        finished: Ok(store::FinishResult::Applied),
+    };
+    assert_eq!(
+        session.step(at(3), is_done),
+        vec![SessionEffect::Send(SessionRequest::Acknowledge {
+            branch,
+            resource
+        })]
+    );
+    assert_eq!(
+        session.step(at(4), committed(1, store::FinishResult::Applied)),
+        vec![
+            reply(7, CallerReply::Delivered),
+            reply(9, CallerReply::Delivered),
+            acknowledge(1)
+        ]
+    );
+    assert!(session.awaiting_applied.is_empty());
+}
+
+/// T16: the outcome may have been delivered to another instance, so a branch in doubt inquires immediately.
+#[test]
+fn await_applied_inquires_about_branches_in_doubt() {
+    let mut session = serving();
+    session.step(at(1), prepared(1));
+    assert_eq!(await_applied(&mut session, 2, 7), vec![inquire(1)]);
+    assert_eq!(
+        session.step(at(3), inquiry_response(1, InquiryResult::Committed)),
+        vec![finish(1, Outcome::Committed)]
+    );
+    assert_eq!(
+        session.step(at(4), committed(1, store::FinishResult::AlreadyApplied)),
+        vec![reply(7, CallerReply::Delivered), acknowledge(1)]
+    );
+}
+
+/// T8, T16: a commit that fails or finds no branch does not complete the wait, which times out. The request
+/// stays local when the session reconnects.
+#[test]
+fn await_applied_times_out_without_proof_of_commit() {
+    for attempt in [
+        unknown(),
+        finished(1, Outcome::Committed, Err("locked".to_string())),
+    ] {
+        let mut session = serving();
+        session.step(at(1), deliver(1, 1, Outcome::Committed));
+        await_applied(&mut session, 2, 7);
+        let mut effects = session.step(at(3), attempt);
+        effects.extend(lose(&mut session, at(4), 1));
+        effects.extend(effects_until(&mut session, 30));
+        assert_eq!(open_and_attach(&mut session, at(30), 2), vec![]);
+        effects.extend(effects_until(&mut session, 10_001));
+        let is_reply = |effect: &SessionEffect| matches!(effect, SessionEffect::Reply { .. });
+        assert!(!effects.iter().any(is_reply), "{effects:?}");
+        let effects = effects_until(&mut session, 10_002);
+        assert!(
+            matches!(
+                effects[..],
+                [SessionEffect::Reply {
+                    reply: CallerReply::Failed(_),
+                    ..
+                }]
+            ),
+            "{effects:?}"
+        );
+        assert_eq!(
+            session.step(at(10_003), committed(1, store::FinishResult::Applied)),
+            vec![acknowledge(1)]
+        );
+        assert!(session.awaiting_applied.is_empty());
+    }
+}
+
 /// C5: a resource manager may need the proof from the vote to identify a branch, so every commit passes it
 /// back, whether the outcome came from a delivery or an inquiry.
 #[test]

@@ -85,6 +85,11 @@ fn input() -> impl Strategy<Value = SessionInput> {
             body: CallerRequest::AwaitDelivery { gtid: gtid(number), branch_count: 1 },
             timeout: Duration::from_secs(3),
         }),
+        1 => (0..4u8).prop_map(|number| SessionInput::Request {
+            ticket: RequestTicket(APPLIED_TICKET + u64::from(number)),
+            body: CallerRequest::AwaitApplied(gtid(number)),
+            timeout: Duration::from_secs(3),
+        }),
         1 => (0..50u64).prop_map(|ticket| SessionInput::Abandon { ticket: RequestTicket(ticket) }),
         1 => (0..4u8).prop_map(|number| SessionInput::Started { branch: branch(number) }),
         2 => (0..4u8).prop_map(|number| SessionInput::Prepared {
@@ -122,6 +127,9 @@ fn proven(input: &SessionInput) -> Option<BranchId> {
         _ => None,
     }
 }
+
+/// The ticket of an `AwaitApplied` request is this plus the number of its transaction.
+const APPLIED_TICKET: u64 = 100;
 
 /// The session's current stream, as a driver would track it.
 struct CurrentStream {
@@ -265,6 +273,17 @@ fn run(
                 }) => {
                     coverage.acknowledgement_count += 1;
                     prop_assert_eq!(proven(&input), Some(acknowledged));
+                }
+                SessionEffect::Reply {
+                    ticket,
+                    reply: CallerReply::Delivered,
+                } if ticket.0 >= APPLIED_TICKET => {
+                    let awaited = branch(u8::try_from(ticket.0 - APPLIED_TICKET).unwrap());
+                    prop_assert!(
+                        !in_flight.contains_key(&awaited),
+                        "T16: {} is being applied",
+                        awaited
+                    );
                 }
                 // In this test the coordinator never responds to `AwaitDelivery`.
                 SessionEffect::Reply {

@@ -1,18 +1,19 @@
 //! Implementation of the `Bank` service: updates its own accounts and initiates transfers to the other bank
 //! service.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use synod::resource::ResourceError;
 use synod::stores::redb::RedbResource;
-use synod::{BoxError, CommitError, Committed, Participant, Resource, Transaction, TransactionOptions};
+use synod::{BoxError, Committed, Error, Participant, Resource, Transaction, TransactionOptions};
 use synod_processes::bank::bank_client::BankClient;
 use synod_processes::bank::bank_server::Bank;
 use synod_processes::bank::{
     InspectRequest, InspectResponse, MoveRequest, MoveResponse, TransferRequest, TransferResponse, Verdict,
 };
 use synod_processes::transfer_leg::{apply_leg, serve_move};
-use synod_processes::{ACCOUNT_COUNT, ACCOUNTS, Failpoint, OPENING_BALANCE, TRANSFERS, account};
+use synod_processes::{ACCOUNT_COUNT, ACCOUNTS, Failpoint, OPENING_BALANCE, account};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
@@ -42,20 +43,22 @@ impl BankHandler {
     /// Debits the account in this service, then credits it in the other.
     async fn work(&self, txn: &Transaction, request: &TransferRequest) -> Result<(), BoxError> {
         let amount = i64::try_from(request.amount)?;
-        let TransferRequest {
-            transfer, account, ..
-        } = request.clone();
-        txn.branch(&self.database, async move |mut tx| {
-            apply_leg(&mut tx, &transfer, &account, -amount).await?;
-            Ok(())
-        })
-        .await?;
-        for index in 0..request.extra_branch_count {
-            let row = format!("{}/{index}", request.transfer);
-            txn.branch(&self.database, async move |mut tx| {
-                Ok(tx.put(TRANSFERS, row, 0_i64.to_be_bytes().to_vec()).await?)
-            })
-            .await?;
+        let mut tx = txn.begin(&self.database).await?;
+        apply_leg(&mut tx, &request.transfer, &request.account, -amount).await?;
+        tx.end();
+        let mut other = txn.client(&self.other, BankClient::new);
+        // Each call is a separate branch, which would wait for the others' locks on a common account.
+        let other_accounts = (0..ACCOUNT_COUNT)
+            .map(account)
+            .filter(|name| *name != request.account);
+        for (index, account) in (0..request.extra_branch_count).zip(other_accounts) {
+            let extra = MoveRequest {
+                transfer: format!("{}/{index}", request.transfer),
+                account,
+                amount: 0,
+                is_shared: false,
+            };
+            other.r#move(extra).await?;
         }
         let there = MoveRequest {
             transfer: request.transfer.clone(),
@@ -63,39 +66,37 @@ impl BankHandler {
             amount,
             is_shared: request.is_shared,
         };
-        txn.client(&self.other, BankClient::new).r#move(there).await?;
+        other.r#move(there).await?;
         Ok(())
     }
 
     async fn decide(&self, txn: Transaction) -> (Result<Committed, (Verdict, String)>, bool) {
         let gtid = txn.gtid();
         self.failpoints
-            .pause_at(Failpoint::BeforeCommitRequest, gtid)
+            .pause_at(Failpoint::BeforeInitiatorPrepare, gtid)
             .await;
-        let mut commit = Box::pin(txn.commit());
-        // The first poll hands the commit request to the session (T7).
-        let first = futures::poll!(&mut commit);
-        self.failpoints
-            .pause_at(Failpoint::AfterCommitRequest, gtid)
-            .await;
-        let result = match first {
-            std::task::Poll::Ready(result) => result,
-            std::task::Poll::Pending => commit.await,
+        let requested = self.database.manager().commit_requested(gtid);
+        let mut commit = pin!(txn.commit());
+        let result = tokio::select! {
+            biased;
+            Ok(()) = requested => {
+                self.failpoints.pause_at(Failpoint::AfterCommitRequest, gtid).await;
+                commit.await
+            }
+            result = &mut commit => result,
         };
         match result {
             Ok(committed) => (Ok(committed), false),
-            Err(CommitError::InDoubt(in_doubt)) => {
+            Err(Error::InDoubt(in_doubt)) => {
                 self.failpoints.pause_at(Failpoint::BeforeResolve, gtid).await;
                 let resolved = in_doubt.resolve().await.map_err(|error| match &error {
-                    CommitError::Aborted { .. } => (Verdict::Aborted, error.to_string()),
+                    Error::Aborted { .. } => (Verdict::Aborted, error.to_string()),
                     _ => (Verdict::Unspecified, error.to_string()),
                 });
                 (resolved, true)
             }
-            Err(error @ CommitError::Aborted { .. }) => (Err((Verdict::Aborted, error.to_string())), false),
-            Err(error @ CommitError::Mismatch { .. }) => {
-                (Err((Verdict::Unspecified, error.to_string())), false)
-            }
+            Err(error @ Error::Aborted { .. }) => (Err((Verdict::Aborted, error.to_string())), false),
+            Err(error @ Error::Mismatch { .. }) => (Err((Verdict::Unspecified, error.to_string())), false),
             Err(error) => (Err((Verdict::Rejected, error.to_string())), false),
         }
     }

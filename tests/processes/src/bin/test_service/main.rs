@@ -89,6 +89,7 @@ fn main() -> ExitCode {
 }
 
 /// Runs a service on a single thread, so that a blocking failpoint pauses the entire service.
+/// [`PausingStore::commit_requested`] also depends on this.
 fn run(service: impl Future<Output = Result<(), Box<dyn Error>>>) -> Result<(), Box<dyn Error>> {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -165,7 +166,7 @@ async fn serve(args: &BankArgs) -> Result<(), Box<dyn Error>> {
 
     let incoming = listen(args.listen).await?;
     Server::builder()
-        .layer(participant.layer())
+        .layer(participant.grpc_layer())
         .add_service(BankServer::new(handler))
         .serve_with_incoming_shutdown(incoming, shutdown(stdin_closed)?)
         .await?;

@@ -1,12 +1,16 @@
 //! The redb resource manager with failpoints before and after each durable operation.
 
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+
 use synod::resource::{
     BranchContext, BranchState, FinishResult, InDoubtBranch, PrepareResult, ResourceError, ResourceIdentity,
     ResourceManager, Watermark,
 };
 use synod::stores::redb::{RedbResource, RedbTransaction};
-use synod::{BranchId, ClusterId};
+use synod::{BranchId, ClusterId, Gtid};
 use synod_processes::Failpoint;
+use tokio::sync::oneshot;
 
 use crate::failpoints::Failpoints;
 
@@ -15,11 +19,28 @@ use crate::failpoints::Failpoints;
 pub(crate) struct PausingStore {
     redb: RedbResource,
     failpoints: Failpoints,
+    /// The transactions that this process is committing as their initiator, until their branch is prepared.
+    committing: Mutex<BTreeMap<Gtid, oneshot::Sender<()>>>,
 }
 
 impl PausingStore {
     pub(crate) fn new(redb: RedbResource, failpoints: Failpoints) -> Self {
-        Self { redb, failpoints }
+        Self {
+            redb,
+            failpoints,
+            committing: Mutex::default(),
+        }
+    }
+
+    /// Marks this process as the initiator of `gtid`, whose prepare then ends at
+    /// [`Failpoint::BeforeCommitRequest`]. Call it before `commit`.
+    ///
+    /// The receiver resolves once the session has the commit request (T7): the library submits it without
+    /// yielding after the prepare, and the service has a single thread.
+    pub(crate) fn commit_requested(&self, gtid: Gtid) -> oneshot::Receiver<()> {
+        let (sender, receiver) = oneshot::channel();
+        self.committing.lock().unwrap().insert(gtid, sender);
+        receiver
     }
 }
 
@@ -39,13 +60,17 @@ impl ResourceManager for PausingStore {
         context: &BranchContext,
         tx: Box<RedbTransaction>,
     ) -> Result<PrepareResult, ResourceError> {
-        self.failpoints
-            .pause_at(Failpoint::BeforePrepare, context.branch.gtid)
-            .await;
+        let gtid = context.branch.gtid;
+        let initiator = self.committing.lock().unwrap().remove(&gtid);
+        self.failpoints.pause_at(Failpoint::BeforePrepare, gtid).await;
         let prepared = self.redb.prepare(context, tx).await?;
-        self.failpoints
-            .pause_at(Failpoint::AfterPrepare, context.branch.gtid)
-            .await;
+        self.failpoints.pause_at(Failpoint::AfterPrepare, gtid).await;
+        if let Some(initiator) = initiator {
+            self.failpoints
+                .pause_at(Failpoint::BeforeCommitRequest, gtid)
+                .await;
+            let _caller_may_be_gone = initiator.send(());
+        }
         Ok(prepared)
     }
 

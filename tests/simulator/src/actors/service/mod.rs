@@ -7,7 +7,8 @@
 //! | `process` | `session/driver.rs`: one run of the process |
 //! | `process_state` | `session/handle.rs`: requests from tasks |
 //! | `shared_branch` | `session/shared_branch.rs`, `transaction/shared_branch.rs`: branches that stay open between calls |
-//! | `scope` | `transaction/scope.rs`, `transaction/branch.rs`, `transaction/initiator.rs` |
+//! | `scope` | `transaction/scope.rs`, `transaction/initiator.rs`, `call/incoming.rs` |
+//! | `branch` | `transaction/branch.rs`: the guard of a local transaction |
 //! | `store` | opening a resource manager and inspecting its tables |
 //! | `disks` | nothing: it counts disk operations |
 //! | `tasks` | tokio, in virtual time |
@@ -15,6 +16,7 @@
 //! | `bank` | application code |
 
 mod bank;
+mod branch;
 mod disks;
 mod ignored;
 mod message;
@@ -27,7 +29,7 @@ mod store;
 mod tasks;
 
 pub(crate) use bank::{ACCOUNT_COUNT, ACCOUNTS, BALANCE, JOURNAL};
-pub use bank::{BankHistory, CallWork, Leg, LegKind, SharedBankHistory, TransferPlan, journal_row};
+pub use bank::{BankHistory, CallWork, GuardUse, Leg, LegKind, SharedBankHistory, TransferPlan, journal_row};
 pub use disks::ServiceDisks;
 pub use message::ServiceMessage;
 pub(crate) use messages::{APPLIED, NOTED, PUBLISHED, TOPICS};

@@ -31,8 +31,8 @@ pub struct CallResponse {
 
 pub(super) type BoxTask = Pin<Box<dyn Future<Output = ()>>>;
 
-/// Flag that is set while the caller of an attempt is still waiting.
-pub(super) type CallerPresence = Rc<Cell<bool>>;
+/// Notifies a handler that its caller has disconnected; `None` once it has.
+type DisconnectSignal = Option<oneshot::Sender<()>>;
 
 /// Actions requested by tasks, executed at the end of their turn.
 #[derive(Default)]
@@ -60,8 +60,8 @@ pub(super) struct ProcessState {
     responders: RefCell<BTreeMap<RequestTicket, oneshot::Sender<CallerReply>>>,
     waiting: RefCell<PendingCalls>,
     working: RefCell<BTreeMap<BranchId, oneshot::Sender<()>>>,
-    /// Calls being served, and whether each caller is still waiting.
-    served: RefCell<BTreeMap<(ActorId, u64), CallerPresence>>,
+    /// Calls being served, each with the signal that its caller has disconnected.
+    served: RefCell<BTreeMap<(ActorId, u64), DisconnectSignal>>,
     next: Cell<u64>,
     /// The shared branches that are open in this process.
     pub(super) shared_branches: SimSharedBranches,
@@ -108,6 +108,12 @@ impl ProcessState {
             next: Cell::new(seed >> 1),
             shared_branches: SimSharedBranches::new(instance),
         }
+    }
+
+    pub(super) fn own_store(&self) -> &SimStore {
+        self.store
+            .as_ref()
+            .expect("only a service with a database runs branches")
     }
 
     /// Increments a coverage counter.
@@ -228,12 +234,11 @@ impl ProcessState {
 
     // ---- work ----
 
-    pub(super) fn begin_serving(&self, from: ActorId, number: u64) -> CallerPresence {
-        let is_waiting = Rc::new(Cell::new(true));
-        self.served
-            .borrow_mut()
-            .insert((from, number), is_waiting.clone());
-        is_waiting
+    /// Registers an incoming call. The receiver fires if its caller disconnects.
+    pub(super) fn begin_serving(&self, from: ActorId, number: u64) -> oneshot::Receiver<()> {
+        let (disconnect, disconnected) = oneshot::channel();
+        self.served.borrow_mut().insert((from, number), Some(disconnect));
+        disconnected
     }
 
     pub(super) fn end_serving(&self, from: ActorId, number: u64) {
@@ -241,8 +246,13 @@ impl ProcessState {
     }
 
     pub(super) fn on_caller_gone(&self, from: ActorId, number: u64) {
-        if let Some(is_waiting) = self.served.borrow().get(&(from, number)) {
-            is_waiting.set(false);
+        if let Some(disconnect) = self
+            .served
+            .borrow_mut()
+            .get_mut(&(from, number))
+            .and_then(Option::take)
+        {
+            let _call_is_over = disconnect.send(());
         }
     }
 

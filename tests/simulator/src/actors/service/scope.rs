@@ -1,28 +1,27 @@
-//! One service's part of a transaction (calls, branches and commit), on top of the real vote tracking.
-//! Simulates the library's `scope.rs`, `branch.rs` and `transaction.rs`.
+//! One service's part of a transaction (calls, branches and commit), on top of the real [`TransactionScope`].
+//! Simulates the library's `transaction/scope.rs`, `transaction/initiator.rs` and `call/incoming.rs`.
 
-use super::process_state::{CallResponse, ProcessState};
+use super::branch::SimIdleBranch;
+use super::process_state::{CallResponse, ProcessState, SimWorkGuard};
 use super::{CallWork, ServiceMessage};
 use crate::actors::ActorId;
 use crate::schedule::Micros;
-use futures::channel::mpsc;
+use futures::channel::{mpsc, oneshot};
 use futures::future::{Either, select};
 use futures::{FutureExt, StreamExt};
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
-use synod::resource::{BranchContext, PrepareResult, ResourceManager};
-use synod::stores::redb::RedbTransaction;
+use synod::resource::BranchContext;
 use synod_coordinator_core::random::Random;
-use synod_participant_core::branch::{CallerStatus, LocalVote, PrepareRejection, may_prepare};
 use synod_participant_core::call_context::CallContext;
 use synod_participant_core::scope::TransactionScope;
-use synod_participant_core::session::{CallerRequest, RequestError, SessionInput};
-use synod_participant_core::transaction::{CallVotes, CommitSubmission};
+use synod_participant_core::session::{CallerRequest, RequestError};
+use synod_participant_core::transaction::CommitSubmission;
 use synod_proto::command::Decide;
-use synod_proto::ids::{BranchId, CallId, ClusterId, Gtid, ResourceId, UnixMillis};
-use synod_proto::session::Decision;
+use synod_proto::ids::{BranchId, CallId, ClusterId, Gtid, UnixMillis};
+use synod_proto::session::{AbortCause, Decision};
 
 /// The id of the call, if one was made, and its result.
 pub(super) type WorkResult = (Option<CallId>, Result<(), String>);
@@ -30,13 +29,22 @@ pub(super) type WorkResult = (Option<CallId>, Result<(), String>);
 /// Range of the timeout after which a proposal is in doubt, in milliseconds.
 const DECIDE_TIMEOUT_MS: (u64, u64) = (100, 5_000);
 
+/// Rollback reason for a branch whose transaction was decided before the branch could prepare.
+pub(super) const ALREADY_DECIDED: &str = "the transaction was decided without this branch";
+
 pub(super) struct SimScope {
     pub(super) state: Rc<ProcessState>,
     pub(super) gtid: Gtid,
     pub(super) deadline: UnixMillis,
     pub(super) cluster_id: ClusterId,
     pub(super) part: RefCell<TransactionScope>,
-    pub(super) caller_waits: Rc<Cell<bool>>,
+    /// The dedicated branch between its guards. A simulated service has at most one database.
+    pub(super) idle: Cell<Option<SimIdleBranch>>,
+    /// The shared branch, if it contains work of this scope.
+    pub(super) shared: Cell<Option<BranchId>>,
+    has_expired: Cell<bool>,
+    /// Cancels the work that [`run`](Self::run) is running.
+    interrupt: Cell<Option<oneshot::Sender<()>>>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -55,33 +63,27 @@ impl SimScope {
     ) -> Rc<Self> {
         let part =
             TransactionScope::for_initiator(Some(cluster_id), gtid, deadline, state.random(Random::next_u64));
-        Self::new(state, cluster_id, part, Rc::new(Cell::new(true)))
+        Self::new(state, cluster_id, part)
     }
 
     /// Creates the scope of an incoming call, which is a new execution of that call (T2).
-    pub(super) fn arrived(
-        state: &Rc<ProcessState>,
-        context: &CallContext,
-        caller_waits: Rc<Cell<bool>>,
-    ) -> Rc<Self> {
+    pub(super) fn arrived(state: &Rc<ProcessState>, context: &CallContext) -> Rc<Self> {
         let execution = state.execution();
         let part = TransactionScope::incoming(context, execution, state.random(Random::next_u64));
-        Self::new(state, context.cluster_id, part, caller_waits)
+        Self::new(state, context.cluster_id, part)
     }
 
-    fn new(
-        state: &Rc<ProcessState>,
-        cluster_id: ClusterId,
-        part: TransactionScope,
-        caller_waits: Rc<Cell<bool>>,
-    ) -> Rc<Self> {
+    fn new(state: &Rc<ProcessState>, cluster_id: ClusterId, part: TransactionScope) -> Rc<Self> {
         Rc::new(Self {
             state: state.clone(),
             gtid: part.votes.gtid(),
             deadline: part.votes.deadline(),
             cluster_id,
             part: RefCell::new(part),
-            caller_waits,
+            idle: Cell::new(None),
+            shared: Cell::new(None),
+            has_expired: Cell::new(false),
+            interrupt: Cell::new(None),
         })
     }
 
@@ -92,7 +94,10 @@ impl SimScope {
             .saturating_mul(1_000)
     }
 
+    // ---- step 2: work ----
+
     /// Calls another service, retrying under the same call id. The id is returned even if the call fails.
+    /// Dropping the future leaves the call pending, like one that runs in a task that is never awaited.
     pub(super) async fn call(
         self: &Rc<Self>,
         to: ActorId,
@@ -131,7 +136,7 @@ impl SimScope {
                 result: Ok(()),
                 votes: Some(votes),
             }) => {
-                let failed = votes.failed.first().map(|failed| failed.cause.to_string());
+                let failed = votes.failure.as_ref().map(AbortCause::to_string);
                 (ledger.on_reply(call, votes), failed.map_or(Ok(()), Err))
             }
             Some(CallResponse {
@@ -158,136 +163,161 @@ impl SimScope {
         (Some(call), result)
     }
 
-    /// Runs a branch on this process's own database.
-    pub(super) async fn branch(
-        self: &Rc<Self>,
-        work: impl AsyncFnOnce(&mut RedbTransaction, BranchId) -> Result<(), String>,
-    ) -> WorkResult {
-        let (store, branch) = match self.begin_branch() {
-            Ok(begun) => begun,
-            Err(rejected) => return rejected,
-        };
-        let (voted, result) = match self.work_and_prepare(branch, work).await {
-            Ok(voted) => (voted, Ok(())),
-            Err(text) => (LocalVote::to_abort(branch, store, text.clone()), Err(text)),
-        };
-        let _is_first = self.part.borrow_mut().on_vote(voted);
-        (Some(branch.call), result)
-    }
-
-    /// Runs a call's work on the transaction's shared branch in this process's own database (T3).
-    pub(super) async fn shared_branch(self: &Rc<Self>, work: &CallWork) -> WorkResult {
-        let (store, branch) = match self.begin_branch() {
-            Ok(begun) => begun,
-            Err(rejected) => return rejected,
-        };
-        let ids = (branch.call, branch.execution);
-        let called = self.state.shared_branches.call(self, ids, store, work).await;
-        let mut part = self.part.borrow_mut();
-        let (_is_first, result) = match called {
-            Ok(calls) => (part.on_shared_branch(branch, calls), Ok(())),
-            Err(text) => {
-                let voted = LocalVote::to_abort(branch, store, text.clone());
-                (part.on_vote(voted), Err(text))
-            }
-        };
-        (Some(branch.call), result)
-    }
-
-    fn begin_branch(&self) -> Result<(ResourceId, BranchId), WorkResult> {
-        let begun = self.part.borrow_mut().branch(|| self.state.execution());
-        let branch = begun.map_err(|rejected| (None, Err(rejected.to_string())))?;
-        let Some(store) = &self.state.store else {
-            return Err((Some(branch.call), Err("this service has no database".to_string())));
-        };
+    /// Checks that a branch, or a call on a shared branch, may begin.
+    pub(super) fn admit(&self, branch: BranchId) -> Result<BranchContext, String> {
         self.state.history.borrow_mut().note_begun(branch);
-        Ok((store.resource, branch))
-    }
-
-    async fn work_and_prepare(
-        &self,
-        branch: BranchId,
-        work: impl AsyncFnOnce(&mut RedbTransaction, BranchId) -> Result<(), String>,
-    ) -> Result<LocalVote, String> {
-        let state = &self.state;
-        let store = state
-            .store
-            .as_ref()
-            .expect("the caller checked that there is a database");
-        if state.core.borrow().is_decided(self.gtid) {
-            return Err("the transaction is already decided".to_string());
+        if self.has_expired.get() || self.state.core.borrow().is_decided(self.gtid) {
+            return Err("the transaction has expired or is already decided".to_string());
         }
-        let context = BranchContext {
+        Ok(BranchContext {
             branch,
             cluster_id: self.cluster_id,
             deadline: self.deadline,
-        };
-        let (guard, cancelled) = state.branch_started(branch);
-        let working = async {
-            let mut tx = store
-                .redb
-                .begin(&context)
-                .await
-                .map_err(|error| error.to_string())?;
-            work(&mut tx, branch).await?;
-            Ok::<_, String>(tx)
-        };
-        let ended = async {
-            match select(cancelled, state.clock.sleep(self.remaining_us())).await {
-                Either::Left((Ok(()), _)) => "the transaction was decided without this branch",
-                Either::Left((Err(_), sleep)) => {
-                    sleep.await;
-                    "the deadline has passed"
-                }
-                Either::Right(_) => "the deadline has passed",
-            }
-        };
-        let tx = match select(pin!(working), pin!(ended)).await {
-            Either::Left((worked, _)) => worked?,
-            Either::Right((text, _)) => return Err(text.to_string()),
-        };
-        if let Some(failed) = self.part.borrow().nested_failure() {
-            state.count("work abandoned: nested call failed");
-            return Err(failed.cause.to_string());
-        }
-        let caller = match self.caller_waits.get() {
-            true => CallerStatus::Waiting,
-            false => CallerStatus::Disconnected,
-        };
-        let ids = (branch, store.resource);
-        let preparing = may_prepare(ids, caller, self.deadline, state.clock.wall());
-        let preparing = preparing.map_err(|given_up| {
-            let reason = match given_up {
-                PrepareRejection::Abandoned => "abandoned: caller disconnected",
-                PrepareRejection::DeadlinePassed => "abandoned: deadline passed",
-            };
-            state.count(reason);
-            reason.to_string()
-        })?;
-        state.disk_latency().await;
-        let prepared = store.prepare(&context, tx).await.map_err(|error| {
-            state.count("prepare failed");
-            error.to_string()
-        })?;
-        state.count(match prepared {
-            PrepareResult::ReadOnly => "vote: read-only",
-            PrepareResult::Durable { .. } => "vote: commit",
-        });
-        state.disk_latency().await;
-        if let PrepareResult::Durable { proof } = prepared {
-            state.input(SessionInput::Prepared {
-                resource: store.resource,
-                context: context.clone(),
-                proof,
-            });
-        }
-        drop(guard);
-        Ok(preparing.complete(prepared))
+        })
     }
 
-    /// Takes the votes to return with the response.
-    pub(super) fn take_votes(&self) -> Option<CallVotes> {
-        self.part.borrow_mut().take_votes()
+    /// Excludes the dedicated branch from the transaction and rolls it back.
+    pub(super) fn discard_branch(&self) -> Result<(), String> {
+        let discarded = self
+            .part
+            .borrow_mut()
+            .discard_branch(self.state.own_store().resource);
+        discarded.map_err(|rejected| rejected.to_string())?;
+        self.idle.take();
+        Ok(())
+    }
+
+    // ---- expiry ----
+
+    /// Registers a dedicated branch with the session. While the returned guard lives, the scope expires at
+    /// the deadline, or when the transaction is decided without the branch.
+    pub(super) fn watch(self: &Rc<Self>, branch: BranchId) -> SimWorkGuard {
+        let (work, decided) = self.state.branch_started(branch);
+        let (scope, deadline) = (self.clone(), self.state.clock.sleep(self.remaining_us()));
+        self.state.spawn(async move {
+            match select(decided, deadline).await {
+                Either::Left((Ok(()), _)) => scope.expire(ALREADY_DECIDED),
+                Either::Left((Err(_work_has_ended), _)) => {}
+                Either::Right(_) => scope.expire("the deadline has passed"),
+            }
+        });
+        work
+    }
+
+    /// Rolls back the branches that have not voted, and cancels work that holds a guard.
+    pub(super) fn expire(&self, cause: &str) {
+        let mut part = self.part.borrow_mut();
+        if part.is_closed() {
+            return;
+        }
+        self.has_expired.set(true);
+        if part.is_in_use()
+            && let Some(interrupt) = self.interrupt.take()
+        {
+            let _work_is_over = interrupt.send(());
+        }
+        part.roll_back_all(cause);
+        if self.idle.take().is_some() {
+            self.state.count("idle branch expired");
+        }
+    }
+
+    /// Runs the application's work, and cancels it if it holds a guard when the scope expires.
+    pub(super) async fn run<T>(&self, work: impl Future<Output = T>) -> Result<T, String> {
+        let (interrupt, interrupted) = oneshot::channel();
+        self.interrupt.set(Some(interrupt));
+        match select(pin!(work), interrupted).await {
+            Either::Left((value, _)) => Ok(value),
+            Either::Right(_) => {
+                self.state.count("work interrupted while holding a guard");
+                Err("the work was cancelled".to_string())
+            }
+        }
+    }
+
+    // ---- step 3: prepare ----
+
+    /// Closes the scope after successful work, and prepares its branch. Returns the scope's first failure, if
+    /// any. The future must not be dropped.
+    pub(super) async fn close_and_prepare(&self) -> Result<(), String> {
+        if self.part.borrow().is_in_use() {
+            self.state.count("guard alive at close");
+        }
+        let pending = self.part.borrow_mut().close(self.state.clock.wall()).pop();
+        if let Some((pending, idle)) = pending.zip(self.idle.take()) {
+            let voted = idle.prepare(&self.state, pending).await;
+            let _is_first = self.part.borrow_mut().on_vote(voted);
+        }
+        let failure = self.part.borrow().votes.failure();
+        failure.map_or(Ok(()), |failed| Err(failed.cause.to_string()))
+    }
+
+    // ---- server side ----
+
+    /// Runs a handler, prepares its branch if it succeeds, and returns the response. Returns `None` if the
+    /// caller has disconnected, which cancels the handler but not the prepare.
+    pub(super) async fn serve(
+        &self,
+        handler: impl Future<Output = Result<(), String>>,
+        disconnected: oneshot::Receiver<()>,
+    ) -> Option<CallResponse> {
+        let mut disconnected = pin!(async {
+            // The signal is lost if the network duplicated the request.
+            if disconnected.await.is_err() {
+                futures::future::pending::<()>().await;
+            }
+        });
+        let mut result = match select(disconnected.as_mut(), pin!(self.run(handler))).await {
+            Either::Left(_) => None,
+            Either::Right((worked, _)) => Some(worked.flatten()),
+        };
+        if result == Some(Ok(())) {
+            let prepared = self.close_and_prepare().await;
+            result = disconnected.now_or_never().is_none().then_some(prepared);
+        }
+        let Some(result) = result else {
+            self.state.count("abandoned: caller disconnected");
+            self.fail("the caller disconnected");
+            return None;
+        };
+        if let Err(cause) = &result {
+            self.fail(cause);
+        }
+        let votes = self.part.borrow_mut().take_votes();
+        Some(CallResponse { result, votes })
+    }
+
+    /// Closes the scope of a call that failed, and rolls back its unprepared work.
+    fn fail(&self, cause: &str) {
+        self.part.borrow_mut().fail(cause);
+        self.idle.take();
+        if let Some(branch) = self.shared.take() {
+            self.state
+                .shared_branches
+                .call_ended(&self.state, branch, Err(cause.to_string()));
+        }
+    }
+
+    // ---- initiator side ----
+
+    /// Prepares the initiator's branch and builds the commit request. Returns `None` if there is nothing to
+    /// decide.
+    pub(super) async fn commit_request(&self) -> Result<Option<CommitSubmission>, String> {
+        self.close_and_prepare().await?;
+        let votes = &mut self.part.borrow_mut().votes;
+        if votes.is_trivial() {
+            return Ok(None);
+        }
+        votes
+            .submit_commit()
+            .map(Some)
+            .map_err(|rejected| rejected.to_string())
+    }
+
+    /// Rolls back the local work and builds the abort request, if one is needed.
+    pub(super) fn abort(&self, cause: Option<AbortCause>) -> Option<Decide> {
+        self.idle.take();
+        self.part.borrow_mut().abort(cause)
     }
 
     fn decide_timeout(&self) -> Duration {
@@ -327,9 +357,9 @@ impl SimScope {
         }
     }
 
-    /// Proposes an outcome without waiting.
-    pub(super) fn decide_in_background(&self, decide: Option<Decide>) {
-        if let Some(decide) = decide {
+    /// Aborts as a dropped transaction does, without waiting for the outcome.
+    pub(super) fn abort_in_background(&self) {
+        if let Some(decide) = self.abort(None) {
             let request = CallerRequest::Decide {
                 gtid: self.gtid,
                 command: decide.encode(),

@@ -1,10 +1,9 @@
 //! Shared branches, which stay open between calls, on top of the real core. Simulates the library's
 //! `transaction/shared_branch.rs` and `session/shared_branch.rs`.
 
-use super::CallWork;
-use super::bank;
+use super::branch::{self, NOT_ENDED};
 use super::process_state::ProcessState;
-use super::scope::SimScope;
+use super::scope::{ALREADY_DECIDED, SimScope};
 use futures::StreamExt;
 use futures::channel::{mpsc, oneshot};
 use futures::future::{Either, select};
@@ -13,7 +12,7 @@ use std::collections::BTreeMap;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
-use synod::resource::{BranchContext, PrepareResult, ResourceManager};
+use synod::resource::{BranchContext, ResourceManager};
 use synod::stores::redb::RedbTransaction;
 use synod_participant_core::session::SessionInput;
 use synod_participant_core::shared_branch::{
@@ -21,7 +20,7 @@ use synod_participant_core::shared_branch::{
 };
 use synod_participant_core::transaction::SharedBranchCalls;
 use synod_participant_core::{Now, Timestamp};
-use synod_proto::ids::{BranchId, CallId, ExecutionId, InstanceId, ResourceId, SharedBranchToken};
+use synod_proto::ids::{BranchId, InstanceId, ResourceId, SharedBranchToken};
 use synod_proto::session::Vote;
 
 /// Shorter than in production, so that it expires within a run.
@@ -41,12 +40,34 @@ struct SharedBranchHandle {
 }
 
 enum SimBranchCommand {
-    Work {
+    Lend {
         scope: Rc<SimScope>,
-        work: CallWork,
-        responder: oneshot::Sender<Result<(), String>>,
+        lend: oneshot::Sender<Result<Box<RedbTransaction>, String>>,
+        returned: oneshot::Receiver<Box<RedbTransaction>>,
     },
     Prepare,
+}
+
+/// A call's turn in a shared branch. Dropping it rolls the branch back.
+pub(super) struct SimLoan {
+    pub(super) branch: BranchId,
+    calls: SharedBranchCalls,
+    give_back: oneshot::Sender<Box<RedbTransaction>>,
+}
+
+impl SimLoan {
+    /// Returns the local transaction after the successful work of `call`.
+    pub(super) fn give_back(self, tx: Box<RedbTransaction>, scope: &SimScope, call: BranchId) {
+        let (state, branch) = (&scope.state, self.branch);
+        let _is_rolled_back = self.give_back.send(tx);
+        state.shared_branches.call_ended(state, branch, Ok(()));
+        scope.shared.set(Some(branch));
+        if !scope.part.borrow_mut().end_shared(call, self.calls) {
+            state
+                .shared_branches
+                .call_ended(state, branch, Err("a call outlived its handler".to_string()));
+        }
+    }
 }
 
 impl SimSharedBranches {
@@ -90,6 +111,12 @@ impl SimSharedBranches {
         state.count("shared branch asked to prepare");
         self.change(state, |core, now, effects| {
             core.on_prepare(now, branch, resource, prepare_request, effects);
+        });
+    }
+
+    pub(super) fn call_ended(&self, state: &ProcessState, branch: BranchId, ended: Result<(), String>) {
+        self.change(state, |core, now, effects| {
+            core.on_call_ended(now, branch, ended, effects);
         });
     }
 
@@ -140,25 +167,20 @@ impl SimSharedBranches {
         cause.unwrap_or_else(|| "the shared branch has ended".to_string())
     }
 
-    /// Runs a call on its transaction's shared branch. The first call opens the branch.
-    pub(super) async fn call(
+    /// Waits for the local transaction of the transaction's shared branch. The first call opens the branch.
+    pub(super) async fn borrow(
         &self,
         scope: &Rc<SimScope>,
-        (call, execution): (CallId, ExecutionId),
-        resource: ResourceId,
-        work: &CallWork,
-    ) -> Result<SharedBranchCalls, String> {
-        let state = &scope.state;
-        let gtid = scope.gtid;
-        if state.core.borrow().is_decided(gtid) {
-            return Err("the transaction is already decided".to_string());
-        }
+        call: BranchId,
+    ) -> Result<(Box<RedbTransaction>, SimLoan), String> {
+        let (state, gtid) = (&scope.state, scope.gtid);
+        let context = scope.admit(call)?;
         let arrival = SharedBranchCall {
             gtid,
-            resource,
-            call,
+            resource: state.own_store().resource,
+            call: call.call,
             deadline: scope.deadline,
-            execution,
+            execution: call.execution,
             token: SharedBranchToken(state.next()),
         };
         let mut effects = Vec::new();
@@ -184,11 +206,7 @@ impl SimSharedBranches {
                 _until_rolled_back: until_rolled_back,
             };
             self.tasks.borrow_mut().insert(branch, task);
-            let context = BranchContext {
-                branch,
-                cluster_id: scope.cluster_id,
-                deadline: scope.deadline,
-            };
+            let context = BranchContext { branch, ..context };
             state.spawn(run_branch(state.clone(), context, received, rolled_back));
             if !self.is_introduced.replace(true) {
                 let instance = self.core.borrow().instance();
@@ -197,27 +215,33 @@ impl SimSharedBranches {
         } else {
             state.count("further call on a shared branch");
         }
-        let (responder, response) = oneshot::channel();
-        let command = SimBranchCommand::Work {
-            scope: scope.clone(),
-            work: work.clone(),
-            responder,
+        let ((lend, lent), (give_back, returned)) = (oneshot::channel(), oneshot::channel());
+        let scope = scope.clone();
+        let command = SimBranchCommand::Lend {
+            scope,
+            lend,
+            returned,
         };
-        let is_taken = self
-            .tasks
-            .borrow()
-            .get(&branch)
-            .is_some_and(|task| task.commands.unbounded_send(command).is_ok());
-        if !is_taken {
-            return Err(self.cause(branch));
-        }
-        match response.await {
-            Ok(result) => result.map(|()| SharedBranchCalls {
-                branch: admission.shared,
-                count_seen: admission.ordinal,
-            }),
-            Err(_dropped) => Err(self.cause(branch)),
-        }
+        // If the task has ended, the command is dropped, which the receiver reports.
+        drop(
+            self.tasks
+                .borrow()
+                .get(&branch)
+                .map(move |task| task.commands.unbounded_send(command)),
+        );
+        let tx = lent.await.map_err(|_dropped| self.cause(branch))??;
+        let calls = SharedBranchCalls {
+            branch: admission.shared,
+            count_seen: admission.ordinal,
+        };
+        Ok((
+            tx,
+            SimLoan {
+                branch,
+                calls,
+                give_back,
+            },
+        ))
     }
 }
 
@@ -237,96 +261,61 @@ async fn run_branch(
 ) {
     let branch = context.branch;
     let (guard, cancelled) = state.branch_started(branch);
+    let borrower = Cell::new(None);
     let taken = {
-        let working = pin!(work_until_prepare(&state, &context, commands));
-        let ended = select(rolled_back, cancelled);
-        match select(working, ended).await {
-            Either::Left((taken, _)) => taken,
-            Either::Right(_) => None,
+        let lending = pin!(lend_until_prepare(&state, &context, commands, &borrower));
+        match select(select(rolled_back, cancelled), lending).await {
+            Either::Left(_) => None,
+            Either::Right((taken, _)) => taken,
         }
     };
+    let branches = &state.shared_branches;
     match taken {
-        None => {
-            state
-                .shared_branches
-                .abandon(&state, branch, "the transaction was decided without this branch");
+        None => branches.abandon(&state, branch, ALREADY_DECIDED),
+        Some(tx) => {
+            let prepared = branch::prepare(&state, &context, tx).await;
+            branches.change(&state, |core, now, effects| {
+                core.on_prepared(now, branch, prepared, effects);
+            });
+            branches.tasks.borrow_mut().remove(&branch);
         }
-        Some(tx) => prepare(&state, &context, tx).await,
+    }
+    // The call holds the local transaction and its locks, so it must be cancelled.
+    if let Some(scope) = borrower.take() {
+        scope.expire(&branches.cause(branch));
     }
     drop(guard);
 }
 
-/// Processes calls in order. Returns the local transaction once it is to be prepared.
-async fn work_until_prepare(
-    state: &Rc<ProcessState>,
+/// Lends the local transaction to the calls in order, and keeps the current one in `borrower`. Returns the
+/// local transaction once it is to be prepared.
+async fn lend_until_prepare(
+    state: &ProcessState,
     context: &BranchContext,
     mut commands: mpsc::UnboundedReceiver<SimBranchCommand>,
+    borrower: &Cell<Option<Rc<SimScope>>>,
 ) -> Option<Box<RedbTransaction>> {
-    let branch = context.branch;
-    let store = state.store.as_ref()?;
-    let mut held: Option<Box<RedbTransaction>> = None;
-    while let Some(command) = commands.next().await {
-        let SimBranchCommand::Work {
-            scope,
-            work,
-            responder,
-        } = command
-        else {
-            return held;
+    let mut held = None;
+    while let SimBranchCommand::Lend {
+        scope,
+        lend,
+        returned,
+    } = commands.next().await?
+    {
+        let begun = match held.take() {
+            Some(tx) => Ok(tx),
+            None => state.own_store().redb.begin(context).await,
         };
-        let worked = async {
-            let mut tx = match held.take() {
-                Some(tx) => tx,
-                None => store
-                    .redb
-                    .begin(context)
-                    .await
-                    .map_err(|error| error.to_string())?,
-            };
-            bank::do_in(&scope, &work, &mut tx, branch).await?;
-            Ok::<_, String>(tx)
-        };
-        let worked = worked.await;
-        let ended = |ended: Result<(), String>| {
-            state.shared_branches.change(state, |core, now, effects| {
-                core.on_call_ended(now, branch, ended, effects);
-            });
-        };
-        match worked {
-            Ok(tx) => {
-                held = Some(tx);
-                ended(Ok(()));
-                // If the caller is gone, this call will never be counted (T4).
-                if !scope.caller_waits.get() || responder.send(Ok(())).is_err() {
-                    ended(Err("the caller disconnected".to_string()));
-                }
-            }
-            Err(text) => {
-                ended(Err(text.clone()));
-                let _caller_is_gone = responder.send(Err(text));
-                return None;
-            }
+        let _caller_is_gone = lend.send(begun.map_err(|error| error.to_string()));
+        borrower.set(Some(scope));
+        held = returned.await.ok();
+        borrower.set(None);
+        if held.is_none() {
+            state
+                .shared_branches
+                .call_ended(state, context.branch, Err(NOT_ENDED.to_string()));
+            break;
         }
     }
-    None
-}
-
-async fn prepare(state: &Rc<ProcessState>, context: &BranchContext, tx: Box<RedbTransaction>) {
-    let branch = context.branch;
-    let Some(store) = &state.store else { return };
-    state.disk_latency().await;
-    let prepared = store.prepare(context, tx).await;
-    state.disk_latency().await;
-    if let Ok(PrepareResult::Durable { proof }) = prepared {
-        state.input(SessionInput::Prepared {
-            resource: store.resource,
-            context: context.clone(),
-            proof,
-        });
-    }
-    state.shared_branches.change(state, |core, now, effects| {
-        let prepared = prepared.map_err(|error| error.to_string());
-        core.on_prepared(now, branch, prepared, effects);
-    });
-    state.shared_branches.tasks.borrow_mut().remove(&branch);
+    held
 }

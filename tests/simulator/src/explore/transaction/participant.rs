@@ -4,10 +4,10 @@ use super::event::{BEGIN, DEADLINE, ProcessRole, TransactionEvent};
 use super::session::ModelSession;
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{Hash, Hasher};
-use synod_participant_core::branch::{CallerStatus, LocalVote, may_prepare};
+use synod_participant_core::call_context::CallContext;
+use synod_participant_core::scope::{BranchMode, TransactionScope};
 use synod_participant_core::session::{SessionEffect, SessionInput};
 use synod_participant_core::store::{self, BranchContext, InDoubtBranch, PrepareResult};
-use synod_participant_core::transaction::CallVotes;
 use synod_proto::ids::{BranchId, CallId, ClusterId, ExecutionId, Gtid, ResourceId};
 use synod_proto::session::Outcome;
 
@@ -117,8 +117,8 @@ impl ModelParticipant {
         )
     }
 
-    /// Steps 2 and 3: the work runs as a new execution (T2) and prepares, and its vote is returned with the
-    /// response.
+    /// Steps 2 and 3: the work runs as a new execution (T2), the branch prepares when the handler returns, and
+    /// its vote is returned with the response.
     fn on_call(&mut self, call: CallId, sent: &mut Vec<TransactionEvent>) -> Result<(), String> {
         if self.execution_count >= self.max_executions {
             return Ok(());
@@ -131,12 +131,21 @@ impl ModelParticipant {
             execution,
         };
         let resource = Self::resource(self.role);
-        let voted = if self.session.session().is_decided(self.gtid) {
-            LocalVote::to_abort(id, resource, "the transaction is already decided".to_string())
-        } else {
-            let preparing = may_prepare((id, resource), CallerStatus::Waiting, DEADLINE, BEGIN);
-            let preparing = preparing.map_err(|given_up| format!("{given_up:?}"))?;
+        let context = CallContext {
+            cluster_id: self.cluster_id,
+            gtid: self.gtid,
+            call,
+            deadline: DEADLINE,
+        };
+        let mut scope = TransactionScope::incoming(&context, execution, 0);
+        let begun = scope.begin(resource, BranchMode::Dedicated, || execution);
+        begun.map_err(|rejected| rejected.to_string())?;
+        if self.session.session().is_decided(self.gtid) {
+            scope.roll_back(id, "the transaction is already decided");
+        } else if scope.end(id) {
             self.step(SessionInput::Started { branch: id }, sent)?;
+        }
+        for pending in scope.close(BEGIN) {
             self.rows.insert(id, ModelBranchState::Prepared);
             let context = self.context(id);
             let prepared = SessionInput::Prepared {
@@ -145,9 +154,10 @@ impl ModelParticipant {
                 proof: PROOF,
             };
             self.step(prepared, sent)?;
-            preparing.complete(PrepareResult::Durable { proof: PROOF })
-        };
-        let reply = CallVotes::from_vote(voted);
+            let voted = pending.complete(PrepareResult::Durable { proof: PROOF });
+            scope.on_vote(voted).map_err(|ignored| ignored.to_string())?;
+        }
+        let reply = scope.take_votes().ok_or("the scope has no incoming call")?;
         sent.push(TransactionEvent::Reply { call, reply });
         Ok(())
     }

@@ -2,6 +2,7 @@
 //! through calls that can be nested, retried, read-only, failing, abandoned or explicitly discarded from
 //! their transaction.
 
+use super::branch::SimBranchGuard;
 use super::process::SimServiceProcess;
 use super::process_state::{CallResponse, ProcessState};
 use super::scope::{CallRetryPolicy, SimScope, WorkResult};
@@ -9,6 +10,7 @@ use super::{ServiceDisks, ServiceMessage, SimService, tasks};
 use crate::actors::ActorId;
 use crate::rng::{pick, random_index};
 use futures::future::{Either, join_all, select};
+use futures::lock::Mutex;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -18,8 +20,10 @@ use synod::resource::{BranchState, ResourceManager};
 use synod::stores::redb::{RedbResource, RedbTransaction};
 use synod_coordinator_core::random::Random;
 use synod_participant_core::call_context::CallContext;
+use synod_participant_core::scope::BranchMode;
 use synod_participant_core::session::{CallerReply, CallerRequest, RequestError};
-use synod_proto::command::{Decide, Proposal};
+use synod_participant_core::transaction::CommitSubmission;
+use synod_proto::command::Proposal;
 use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid, ResourceId};
 use synod_proto::session::{AbortCause, AbortKind, Decision, Rejection};
 
@@ -71,6 +75,21 @@ impl Leg {
     }
 }
 
+/// How the application handles the guard of its local transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GuardUse {
+    /// Does all work under one guard, and ends it.
+    End,
+    /// Changes the balance under one guard, and writes the journal under a second one.
+    Continue,
+    /// First makes a deposit in a branch that it discards.
+    DiscardFirst,
+    /// Drops the guard, but reports success.
+    Drop,
+    /// Reports success while another task holds the guard, which ends it after the scope has closed.
+    Keep,
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CallWork {
     /// The operation of the call's own branch.
@@ -82,6 +101,7 @@ pub struct CallWork {
     pub fails: bool,
     /// Whether the call uses the transaction's shared branch in that database, which is prepared at commit.
     pub is_shared: bool,
+    pub guard_use: GuardUse,
 }
 
 impl CallWork {
@@ -131,7 +151,8 @@ pub struct BankHistory {
     pub legs: BTreeMap<BranchId, BTreeSet<u32>>,
     /// The first branch on which work started twice.
     pub begun_again: Option<BranchId>,
-    /// The first branch that had not committed when its transaction was reported as delivered.
+    /// The first branch that had not committed when its transaction was reported as delivered, or as
+    /// visible in the branch's database.
     pub delivered_early: Option<BranchId>,
     /// Error of the first transaction that failed although it began after all faults had stopped.
     pub probe_failure: Option<String>,
@@ -150,18 +171,27 @@ impl BankHistory {
         }
     }
 
-    /// Checks a commit that was reported as delivered to every branch.
-    fn note_delivered(&mut self, commit: &Decide) {
-        self.count("delivery awaited");
-        let Proposal::Commit { branches, .. } = &commit.proposal else {
+    /// Checks a commit that was reported as applied in the selected databases.
+    fn note_applied(&mut self, commit: &CommitSubmission, is_selected: impl Fn(ResourceId) -> bool) {
+        let Proposal::Commit { branches, .. } = &commit.decide.proposal else {
             return;
         };
-        for named in branches {
-            let branch = named.id(commit.gtid);
-            let state = self
-                .stores
-                .get(&named.resource)
-                .map(|store| tasks::poll_ready(store.status(&branch)));
+        let gtid = commit.decide.gtid;
+        let dedicated = branches
+            .iter()
+            .map(|named| (named.resource, named.call, named.execution));
+        let shared = commit
+            .shared
+            .iter()
+            .map(|named| (named.resource, named.call, named.execution));
+        for (resource, call, execution) in dedicated.chain(shared) {
+            let branch = BranchId {
+                gtid,
+                call,
+                execution,
+            };
+            let store = self.stores.get(&resource).filter(|_| is_selected(resource));
+            let state = store.map(|store| tasks::poll_ready(store.status(&branch)));
             if let Some(Ok(BranchState::Working | BranchState::Prepared)) = state {
                 self.delivered_early.get_or_insert(branch);
             }
@@ -243,7 +273,7 @@ pub fn journal_row(key: &[u8], value: &[u8]) -> Option<(BranchId, Leg)> {
     Some((branch, Leg { number, kind }))
 }
 
-async fn do_leg(tx: &mut RedbTransaction, branch: BranchId, leg: Leg) -> Result<(), String> {
+async fn access_account(tx: &mut RedbTransaction, leg: Leg) -> Result<(), String> {
     let text = |error: synod::resource::ResourceError| error.to_string();
     match leg.kind {
         LegKind::Move { account, delta } => {
@@ -254,24 +284,25 @@ async fn do_leg(tx: &mut RedbTransaction, branch: BranchId, leg: Leg) -> Result<
                 .map_err(text)?
                 .unwrap_or_default();
             let balance = balance.checked_add_signed(delta).ok_or("insufficient funds")?;
-            tx.put_u64(ACCOUNTS, key, balance).await.map_err(text)?;
+            tx.put_u64(ACCOUNTS, key, balance).await
         }
-        LegKind::Deposit { .. } => {}
-        LegKind::Read { account } => {
-            return tx
-                .get_u64(ACCOUNTS, account.to_be_bytes())
-                .await
-                .map(drop)
-                .map_err(text);
-        }
-        LegKind::Lock { account } => {
-            let locked = tx.get_u64_for_update(ACCOUNTS, account.to_be_bytes()).await;
-            return locked.map(drop).map_err(text);
-        }
+        LegKind::Deposit { .. } => Ok(()),
+        LegKind::Read { account } => tx.get_u64(ACCOUNTS, account.to_be_bytes()).await.map(drop),
+        LegKind::Lock { account } => tx
+            .get_u64_for_update(ACCOUNTS, account.to_be_bytes())
+            .await
+            .map(drop),
     }
-    tx.put(JOURNAL, row_key(branch, leg), row_value(leg))
-        .await
-        .map_err(text)
+    .map_err(text)
+}
+
+async fn write_journal(guard: &mut SimBranchGuard, leg: Leg) -> Result<(), String> {
+    if leg.delta().is_none() {
+        return Ok(());
+    }
+    let key = row_key(guard.branch(), leg);
+    let written = guard.tx.put(JOURNAL, key, row_value(leg)).await;
+    written.map_err(|error| error.to_string())
 }
 
 // ---- server side ----
@@ -310,47 +341,98 @@ pub(super) fn serve(
     if !is_first {
         state.count("duplicate execution");
     }
-    let caller_waits = state.begin_serving(from, number);
-    let scope = SimScope::arrived(&state, context, caller_waits);
+    let disconnected = state.begin_serving(from, number);
+    let scope = SimScope::arrived(&state, context);
     process.state.spawn(async move {
-        let (_, result) = do_work(&scope, &work).await;
-        let votes = scope.take_votes();
+        let response = scope.serve(do_work(&scope, &work), disconnected).await;
         state.end_serving(from, number);
-        let response = CallResponse { result, votes };
-        state.send(from, ServiceMessage::Response { number, response });
+        if let Some(response) = response {
+            state.send(from, ServiceMessage::Response { number, response });
+        }
     });
 }
 
-async fn do_work(scope: &Rc<SimScope>, work: &CallWork) -> WorkResult {
-    if work.is_shared {
-        return scope.shared_branch(work).await;
+/// Maximum time that a guard is kept after its scope has closed.
+const KEPT_GUARD_US: u64 = 20_000;
+
+/// Performs a call's work, or the initiator's own, on this process's database.
+async fn do_work(scope: &Rc<SimScope>, work: &CallWork) -> Result<(), String> {
+    let state = &scope.state;
+    let mode = match work.is_shared {
+        true => BranchMode::Shared,
+        false => BranchMode::Dedicated,
+    };
+    if work.guard_use == GuardUse::DiscardFirst {
+        deposit_and_discard(scope, work.leg).await?;
     }
-    let worked = scope.branch(async |tx, branch| do_in(scope, work, tx, branch).await);
-    worked.await
+    let mut guard = SimBranchGuard::begin(scope, mode).await?;
+    access_account(&mut guard.tx, work.leg).await?;
+    if work.guard_use == GuardUse::Continue {
+        guard.end();
+        state.disk_latency().await;
+        guard = SimBranchGuard::begin(scope, mode).await?;
+    }
+    write_journal(&mut guard, work.leg).await?;
+    let branch = guard.branch();
+    state.history.borrow_mut().note_leg(branch, work.leg);
+    if let Some(messages) = &state.messages {
+        messages.publish_in_branch(state, &mut guard.tx, branch).await?;
+    }
+    // Half of the legs hold their guard during the nested calls; the others leave the branch idle.
+    if work.leg.number.is_multiple_of(2) {
+        release(scope, guard, work.guard_use);
+        call_nested(scope, work).await
+    } else {
+        call_nested(scope, work).await?;
+        release(scope, guard, work.guard_use);
+        Ok(())
+    }
 }
 
-/// Performs a call's work in a local transaction.
-pub(super) async fn do_in(
-    scope: &Rc<SimScope>,
-    work: &CallWork,
-    tx: &mut RedbTransaction,
-    branch: BranchId,
-) -> Result<(), String> {
-    do_leg(tx, branch, work.leg).await?;
-    scope.state.history.borrow_mut().note_leg(branch, work.leg);
-    if let Some(messages) = &scope.state.messages {
-        messages.publish_in_branch(&scope.state, tx, branch).await?;
+/// Makes a deposit that must not commit, because its branch is discarded, either idle or rolled back.
+async fn deposit_and_discard(scope: &Rc<SimScope>, leg: Leg) -> Result<(), String> {
+    let mut guard = SimBranchGuard::begin(scope, BranchMode::Dedicated).await?;
+    let kind = LegKind::Deposit { amount: 1 };
+    write_journal(&mut guard, Leg { kind, ..leg }).await?;
+    match scope.state.happens(500_000) {
+        true => guard.end(),
+        false => drop(guard),
     }
+    scope.state.count("branch discarded");
+    scope.discard_branch()
+}
+
+/// Gives up the guard after successful work. Unless it is ended in time, the transaction must not commit (T4).
+fn release(scope: &Rc<SimScope>, guard: SimBranchGuard, guard_use: GuardUse) {
+    match guard_use {
+        GuardUse::End | GuardUse::Continue | GuardUse::DiscardFirst => guard.end(),
+        GuardUse::Drop => scope.state.count("guard dropped"),
+        GuardUse::Keep => {
+            let kept = scope.clone();
+            scope.state.spawn(async move {
+                while !kept.part.borrow().is_closed() {
+                    kept.state.clock.sleep(KEPT_GUARD_US).await;
+                }
+                guard.end();
+            });
+        }
+    }
+}
+
+/// Makes a call's nested calls, and returns its result.
+async fn call_nested(scope: &Rc<SimScope>, work: &CallWork) -> Result<(), String> {
     for (to, nested_calls, is_discarded) in &work.nested_calls {
         let (call, result) = scope
             .call(*to, nested_calls, draw_retry_policy(&scope.state))
             .await;
         match call {
             Some(call) if *is_discarded => {
-                let _is_known = scope.part.borrow_mut().votes.discard(call);
+                let _is_known = scope.part.borrow_mut().discard(call);
             }
             // Although the error is swallowed, the caller must not commit without that call (T4).
-            _ if swallows_errors(scope.gtid) => {}
+            _ if result.is_err() && swallows_errors(scope.gtid) => {
+                scope.state.count("failed nested call ignored");
+            }
             _ => result?,
         }
     }
@@ -444,8 +526,7 @@ async fn run_probe(state: &Rc<ProcessState>, setup: &super::ServiceSetup) -> Res
     let scope = SimScope::begun(state, cluster_id, gtid, deadline);
     let worked = probe_work(state, setup, &scope).await;
     if worked.is_err() {
-        let abort = scope.part.borrow_mut().votes.on_drop();
-        scope.decide_in_background(abort);
+        scope.abort_in_background();
     }
     worked
 }
@@ -463,14 +544,11 @@ async fn probe_work(
         Some(_) => (0..ACCOUNT_COUNT).map(|account| leg(account, account)).collect(),
         None => Vec::new(),
     };
-    if !own_legs.is_empty() {
-        let worked = scope.branch(async |tx, branch| {
-            for one in &own_legs {
-                do_leg(tx, branch, *one).await?;
-            }
-            Ok(())
-        });
-        worked.await.1?;
+    for one in &own_legs {
+        let mut guard = SimBranchGuard::begin(scope, BranchMode::Dedicated).await?;
+        access_account(&mut guard.tx, *one).await?;
+        write_journal(&mut guard, *one).await?;
+        guard.end();
     }
     let own = setup.store.map(|(resource, _)| resource);
     let others = setup.banks.iter().filter(|(_, resource)| Some(*resource) != own);
@@ -481,6 +559,7 @@ async fn probe_work(
             nested_calls: Vec::new(),
             fails: false,
             is_shared: false,
+            guard_use: GuardUse::End,
         };
         let retry_policy = CallRetryPolicy {
             attempts: 3,
@@ -489,8 +568,7 @@ async fn probe_work(
         scope.call(*to, &work, retry_policy).await.1?;
         legs.push(work.leg);
     }
-    let handed_over = scope.part.borrow_mut().votes.submit_commit();
-    let request = handed_over.map_err(|rejected| rejected.to_string())?;
+    let request = scope.commit_request().await?.ok_or("the probe did no work")?;
     let gtid = scope.gtid;
     setup.history.borrow_mut().expected_legs.insert(gtid, legs);
     loop {
@@ -524,29 +602,21 @@ async fn transact(state: &Rc<ProcessState>, setup: &super::ServiceSetup) {
     let scope = SimScope::begun(state, cluster_id, gtid, deadline);
     let mut legs = Vec::new();
     let mut has_failed = false;
-    let responses = if shape.is_parallel {
-        join_all(shape.parts.iter().map(|part| do_part(&scope, part))).await
-    } else {
-        let mut responses = Vec::new();
-        for part in &shape.parts {
-            responses.push(match part.to.is_some() && skips_waiting(gtid) {
-                true => do_part_without_waiting(&scope, part).await,
-                false => do_part(&scope, part).await,
-            });
-        }
-        responses
+    let Ok(responses) = scope.run(do_parts(&scope, &shape)).await else {
+        return scope.abort_in_background();
     };
     for (part, (call, result)) in shape.parts.iter().zip(responses) {
         let discards = part.is_optional && (result.is_err() || state.happens(300_000));
-        match call {
-            Some(call) if discards => {
-                let _is_known = scope.part.borrow_mut().votes.discard(call);
-                setup.history.borrow_mut().count("call discarded");
-            }
-            _ => {
-                has_failed |= result.is_err();
-                legs.extend(part.work.legs());
-            }
+        let is_discarded = match (part.to, call) {
+            (None, _) => discards && scope.discard_branch().is_ok(),
+            (Some(_), Some(call)) => discards && scope.part.borrow_mut().discard(call).is_ok(),
+            (Some(_), None) => false,
+        };
+        if is_discarded {
+            state.count("call discarded");
+        } else {
+            has_failed |= result.is_err();
+            legs.extend(part.work.legs());
         }
     }
     legs.retain(|leg| leg.delta().is_some());
@@ -554,21 +624,45 @@ async fn transact(state: &Rc<ProcessState>, setup: &super::ServiceSetup) {
     let history = &setup.history;
     match state.random(|random| random.between(0, 99)) {
         // Abandon the transaction as if the process had crashed; the branches inquire about the outcome (T8).
-        0..=3 => history.borrow_mut().count("forgotten"),
-        4..=6 => {
-            let abort = scope.part.borrow_mut().votes.on_drop();
-            scope.decide_in_background(abort);
+        0..=3 => {
+            let _is_prepared = scope.close_and_prepare().await;
+            state.count("forgotten");
         }
+        4..=6 => scope.abort_in_background(),
         7..=11 => {
             let cause = AbortCause::new(AbortKind::Requested, "requested by the application");
-            let abort = scope.part.borrow_mut().votes.propose_abort(cause);
-            if let Ok(decision) = scope.decide(&abort).await {
+            if let Some(abort) = scope.abort(Some(cause))
+                && let Ok(decision) = scope.decide(&abort).await
+            {
                 let _is_first = scope.part.borrow_mut().votes.on_decision(decision.clone());
                 history.borrow_mut().outcomes.insert(gtid, decision);
             }
         }
         _ => commit(state, setup, &scope, legs, has_failed).await,
     }
+}
+
+async fn do_parts(scope: &Rc<SimScope>, plan: &TransferPlan) -> Vec<WorkResult> {
+    if plan.is_parallel {
+        // A database has one guard at a time, so the initiator's own parts take turns.
+        let own_turn = &Mutex::new(());
+        let parts = plan.parts.iter().map(async |part| {
+            let _turn = match part.to {
+                None => Some(own_turn.lock().await),
+                Some(_) => None,
+            };
+            do_part(scope, part).await
+        });
+        return join_all(parts).await;
+    }
+    let mut responses = Vec::new();
+    for part in &plan.parts {
+        responses.push(match part.to.is_some() && skips_waiting(scope.gtid) {
+            true => do_part_without_waiting(scope, part).await,
+            false => do_part(scope, part).await,
+        });
+    }
+    responses
 }
 
 /// Returns whether the application does not wait for all calls of this transaction; true for one gtid in
@@ -594,7 +688,7 @@ async fn do_part_without_waiting(scope: &Rc<SimScope>, part: &TransferPart) -> W
 
 async fn do_part(scope: &Rc<SimScope>, part: &TransferPart) -> WorkResult {
     match part.to {
-        None => do_work(scope, &part.work).await,
+        None => (None, do_work(scope, &part.work).await),
         Some(to) => scope.call(to, &part.work, draw_retry_policy(&scope.state)).await,
     }
 }
@@ -607,11 +701,16 @@ async fn commit(
     has_failed: bool,
 ) {
     let (gtid, history) = (scope.gtid, &setup.history);
-    let handed_over = scope.part.borrow_mut().votes.submit_commit();
-    let Ok(request) = handed_over else {
-        history.borrow_mut().count("commit rejected locally");
-        let abort = scope.part.borrow_mut().votes.on_drop();
-        return scope.decide_in_background(abort);
+    let request = match scope.commit_request().await {
+        Ok(Some(request)) => request,
+        Ok(None) => {
+            assert_eq!(legs, [], "T5: {gtid} succeeded without a log entry");
+            return state.count("trivial transaction");
+        }
+        Err(_) => {
+            state.count("commit rejected locally");
+            return scope.abort_in_background();
+        }
     };
     // T4: a transaction that keeps a failed call must not get here. The checker compares the commit with the
     // requested legs.
@@ -628,8 +727,8 @@ async fn commit(
             Err(failure) if !was_in_doubt && !matches!(failure, RequestError::NoResponse { .. }) => {
                 history.borrow_mut().count("commit request not accepted");
                 history.borrow_mut().undone.insert(gtid);
-                let abort = scope.part.borrow_mut().votes.retract_and_abort();
-                return scope.decide_in_background(abort);
+                scope.part.borrow_mut().votes.retract_commit();
+                return scope.abort_in_background();
             }
             // T14: only an operator can end the transaction before that time, and sees it once a branch
             // inquires.
@@ -659,6 +758,9 @@ async fn commit(
         false => "aborted by the log",
     });
     history.borrow_mut().outcomes.insert(gtid, decision);
+    if is_committed {
+        wait_until_visible(state, &request).await;
+    }
     if is_committed && state.happens(300_000) {
         let query = match state.happens(700_000) {
             true => CallerRequest::AwaitDelivery {
@@ -668,8 +770,31 @@ async fn commit(
             false => CallerRequest::Outcome(gtid),
         };
         if let Ok(CallerReply::Delivered) = state.request_coordinator(query, Duration::from_secs(10)).await {
-            history.borrow_mut().note_delivered(&request.decide);
+            state.count("delivery awaited");
+            history.borrow_mut().note_applied(&request, |_| true);
         }
+    }
+}
+
+/// The library's default for how long a commit waits for the initiator's own database.
+const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Waits until the initiator's own database shows a commit, and checks that it does (T16).
+async fn wait_until_visible(state: &ProcessState, commit: &CommitSubmission) {
+    let Some(store) = &state.store else { return };
+    let query = CallerRequest::AwaitApplied(commit.decide.gtid);
+    let began_at = state.clock.now();
+    match state.request_coordinator(query, VISIBILITY_TIMEOUT).await {
+        Ok(CallerReply::Delivered) => {
+            if state.clock.now() > began_at {
+                state.count("commit visible after a wait");
+            }
+            state
+                .history
+                .borrow_mut()
+                .note_applied(commit, |resource| resource == store.resource);
+        }
+        _ => state.count("commit not visible in time"),
     }
 }
 
@@ -681,7 +806,7 @@ impl TransferPlan {
             next: 0,
         };
         let amount = i64::try_from(generator.random.between(2, 120)).expect("small");
-        let mut parts = match generator.random.between(0, 13) {
+        let mut parts = match generator.random.between(0, 15) {
             0 | 1 => vec![generator.part(-amount), generator.part(amount)],
             2 | 3 => vec![generator.nested(amount)],
             4 => {
@@ -701,7 +826,7 @@ impl TransferPlan {
                 outer.work.nested_calls.push((to, middle, false));
                 vec![outer]
             }
-            6 if has_own => {
+            6 | 14 if has_own => {
                 let mut own = generator.part(-amount);
                 own.to = None;
                 vec![own, generator.part(amount)]
@@ -722,6 +847,7 @@ impl TransferPlan {
                 failing.is_optional = generator.random.between(0, 2) > 0;
                 vec![generator.part(-amount), generator.part(amount), failing]
             }
+            15 if generator.random.between(0, 2) == 0 => Vec::new(),
             9..=12 => generator.shared_parts(amount, has_own),
             _ => (0..generator.random.between(2, 4))
                 .flat_map(|_| [generator.part(-amount), generator.part(amount)])
@@ -768,6 +894,13 @@ impl TransferGenerator<'_> {
             nested_calls: Vec::new(),
             fails: false,
             is_shared: false,
+            guard_use: match self.random.between(0, 79) {
+                0 => GuardUse::Drop,
+                1 => GuardUse::Keep,
+                2..=7 => GuardUse::DiscardFirst,
+                8..=19 => GuardUse::Continue,
+                _ => GuardUse::End,
+            },
         }
     }
 
@@ -819,6 +952,10 @@ impl TransferGenerator<'_> {
     fn shared_part(&mut self, to: Option<ActorId>, delta: i64) -> TransferPart {
         let mut work = self.work(delta);
         work.is_shared = true;
+        // A shared branch cannot be discarded.
+        if work.guard_use == GuardUse::DiscardFirst {
+            work.guard_use = GuardUse::End;
+        }
         TransferPart {
             to,
             work,

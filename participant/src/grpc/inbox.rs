@@ -1,12 +1,15 @@
-//! The operator's gRPC service of an inbox.
+//! The gRPC services of an inbox: one for relays, and one for operators.
 
 use synod_proto::ids::ResourceId;
+use synod_proto::limits::MAX_MESSAGE_BYTES;
 use synod_proto::v1;
 use synod_proto::v1::inbox_admin_server::InboxAdminServer;
+use synod_proto::v1::messages_server::MessagesServer;
 use tonic::{Request, Response, Status};
 
-use super::{Inbox, SenderStatus};
-use crate::admin::{check_name, page_size, records};
+use super::admin::{check_name, page_size, records};
+use crate::inbox::server::InboxService;
+use crate::inbox::{Inbox, SenderStatus};
 
 /// The admin service of one inbox: lists and forgets senders, and lists the audit log. It has no authentication,
 /// so expose it only to operators.
@@ -16,6 +19,15 @@ pub struct InboxAdmin {
 }
 
 impl Inbox {
+    /// Returns the gRPC service that relays deliver to. Add it to the consumer's server.
+    #[must_use]
+    pub fn server(&self) -> MessagesServer<InboxService> {
+        let shared = self.shared.clone();
+        MessagesServer::new(InboxService { shared })
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_MESSAGE_BYTES)
+    }
+
     /// The operator's service, to be added to the service's server; beside that of the
     /// [outbox](crate::outbox::OutboxHandle::admin_server), if it has one.
     #[must_use]

@@ -6,9 +6,8 @@ use synod_proto::v1;
 use synod_proto::v1::outbox_admin_server::OutboxAdminServer;
 use tonic::{Request, Response, Status};
 
-use super::admin_ops::AdminAction;
-use super::{DeadLetter, DeliveryAttempts, MessageHead, OutboxHandle};
-use crate::admin::{check_name, page_size, records};
+use super::admin::{check_name, page_size, records};
+use crate::outbox::{AdminAction, DeadLetter, DeliveryAttempts, MessageHead, OutboxHandle};
 
 /// The admin service of one outbox: status, list, dead letters, a message's content, requeue, discard, scheduled
 /// messages, cancel, readmit, unsubscribe, audit log. It has no authentication, so expose it only to
@@ -270,7 +269,7 @@ impl v1::outbox_admin_server::OutboxAdmin for OutboxAdmin {
             Sequence(request.after_sequence),
         );
         let after = request.after_id.map(|_| (at, sequence));
-        let tables = &self.handle.inner.tables;
+        let tables = self.handle.tables();
         let entries = tables.scheduled(after, page_size(request.max_count)).await?;
         Ok(Response::new(v1::OutboxScheduledResponse {
             entries: entries.into_iter().map(scheduled).collect(),
@@ -336,12 +335,7 @@ impl v1::outbox_admin_server::OutboxAdmin for OutboxAdmin {
     ) -> Result<Response<v1::ListAuditRecordsResponse>, Status> {
         let request = request.into_inner();
         let max_count = page_size(request.max_count);
-        let found = self
-            .handle
-            .inner
-            .tables
-            .audit_log(request.before, max_count)
-            .await?;
+        let found = self.handle.tables().audit_log(request.before, max_count).await?;
         Ok(Response::new(records(found, max_count)))
     }
 }

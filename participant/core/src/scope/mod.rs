@@ -1,0 +1,397 @@
+//! One process's scope within a global transaction (steps 2 and 3): its outgoing calls, its local branches
+//! and, unless it is the initiator, the incoming call.
+//!
+//! A scope has at most one branch per database. The application works on it through a guard, and may take the
+//! guard several times:
+//!
+//! ```text
+//!   begin --> InUse --end--> Idle --close--> prepared --on_vote--> voted
+//!               |  <--begin--  |
+//!               `--roll_back---+--> RolledBack (a vote to abort)
+//! ```
+//! Invariant: a branch is a pending call in the vote set from `begin` until it votes. A branch that is lost on
+//! any path therefore prevents the commit.
+
+use crate::branch::{LocalVote, PendingPrepare, may_prepare};
+use crate::call_context::CallContext;
+use crate::transaction::{CallRejection, CallVotes, SharedBranchCalls, VoteIgnoreReason, VoteSet};
+use alloc::collections::BTreeMap;
+use alloc::string::String;
+use alloc::vec;
+use alloc::vec::Vec;
+use synod_proto::command::Decide;
+use synod_proto::ids::{BranchId, CallId, ClusterId, ExecutionId, Gtid, ResourceId, UnixMillis};
+use synod_proto::session::{AbortCause, AbortKind};
+
+/// Cause of the abort vote of a branch whose guard outlived the work.
+pub const STILL_IN_USE: &str =
+    "the local transaction was still in use when the work finished; call `end` on it";
+
+#[derive(Clone, Debug)]
+pub struct TransactionScope {
+    /// The calls made by this process, including branches on its own databases.
+    pub votes: VoteSet,
+    /// The incoming call; `None` at the initiator.
+    incoming: Option<CallExecution>,
+    branches: BTreeMap<ResourceId, LocalBranch>,
+    /// Whether the work has finished, so that no call or branch can be added.
+    is_closed: bool,
+}
+
+/// One execution of an incoming call.
+#[derive(Clone, Debug)]
+struct CallExecution {
+    call: CallId,
+    execution: ExecutionId,
+    /// Whether a branch has taken this call's id.
+    has_branch: bool,
+    /// The handler's error.
+    failure: Option<String>,
+}
+
+/// Which work a branch contains, and when it is prepared.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BranchMode {
+    /// The work of one scope, prepared when the scope closes.
+    Dedicated,
+    /// The work of several calls, prepared at the coordinator's request. See
+    /// [`shared_branch`](crate::shared_branch).
+    Shared,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct LocalBranch {
+    /// For a shared branch, the id of the most recent call on it.
+    id: BranchId,
+    mode: BranchMode,
+    state: LocalBranchState,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum LocalBranchState {
+    /// The application holds the guard, or is waiting for it.
+    InUse,
+    Idle,
+    RolledBack,
+}
+
+/// How the driver obtains the local transaction for a guard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BranchStart {
+    /// Begin a local transaction for this branch.
+    New(BranchId),
+    /// Continue the idle local transaction of this branch.
+    Continue(BranchId),
+    /// Run a call with this id in the transaction's shared branch.
+    Shared(BranchId),
+}
+
+impl TransactionScope {
+    /// Creates the initiator's scope. For the seed, see [`VoteSet::new`].
+    #[must_use]
+    pub const fn for_initiator(
+        cluster_id: Option<ClusterId>,
+        gtid: Gtid,
+        deadline: UnixMillis,
+        seed: u64,
+    ) -> Self {
+        Self {
+            votes: VoteSet::new(cluster_id, gtid, deadline, seed),
+            incoming: None,
+            branches: BTreeMap::new(),
+            is_closed: false,
+        }
+    }
+
+    /// Creates the scope for a new execution of an incoming call. `execution` must be freshly random.
+    #[must_use]
+    pub fn incoming(context: &CallContext, execution: ExecutionId, seed: u64) -> Self {
+        Self {
+            incoming: Some(CallExecution {
+                call: context.call,
+                execution,
+                has_branch: false,
+                failure: None,
+            }),
+            ..Self::for_initiator(Some(context.cluster_id), context.gtid, context.deadline, seed)
+        }
+    }
+
+    /// Returns whether the work has finished.
+    #[must_use]
+    pub const fn is_closed(&self) -> bool {
+        self.is_closed
+    }
+
+    /// Returns whether the application holds a guard.
+    #[must_use]
+    pub fn is_in_use(&self) -> bool {
+        !self
+            .select(|branch| branch.state == LocalBranchState::InUse)
+            .is_empty()
+    }
+
+    // ---- step 2: work ----
+
+    /// Registers an outgoing call to another service.
+    ///
+    /// # Errors
+    ///
+    /// See [`CallRejection`].
+    pub fn call(&mut self) -> Result<CallId, CallRejection> {
+        match self.is_closed {
+            true => Err(CallRejection::Closed),
+            false => self.votes.call(),
+        }
+    }
+
+    /// Hands out the guard for a database, which must be returned with [`end`](Self::end),
+    /// [`end_shared`](Self::end_shared) or [`roll_back`](Self::roll_back). If the scope already has a branch
+    /// there, that branch is continued. `fresh` must return a freshly random id.
+    ///
+    /// # Errors
+    ///
+    /// See [`CallRejection`]. An existing branch is unaffected.
+    pub fn begin(
+        &mut self,
+        resource: ResourceId,
+        mode: BranchMode,
+        fresh: impl FnOnce() -> ExecutionId,
+    ) -> Result<BranchStart, CallRejection> {
+        if self.is_closed {
+            return Err(CallRejection::Closed);
+        }
+        let (id, start) = match self.branches.get(&resource).copied() {
+            Some(known) if known.state == LocalBranchState::InUse => return Err(CallRejection::InUse),
+            Some(known) if known.state == LocalBranchState::RolledBack => {
+                return Err(CallRejection::RolledBack);
+            }
+            Some(known) if known.mode == BranchMode::Dedicated => match mode {
+                BranchMode::Dedicated => (known.id, BranchStart::Continue(known.id)),
+                BranchMode::Shared => return Err(CallRejection::NotShared),
+            },
+            None if mode == BranchMode::Dedicated => {
+                let id = self.next_branch(fresh)?;
+                (id, BranchStart::New(id))
+            }
+            Some(_) | None => {
+                let id = self.next_branch(fresh)?;
+                (id, BranchStart::Shared(id))
+            }
+        };
+        let mode = match start {
+            BranchStart::New(_) | BranchStart::Continue(_) => BranchMode::Dedicated,
+            BranchStart::Shared(_) => BranchMode::Shared,
+        };
+        let state = LocalBranchState::InUse;
+        self.branches.insert(resource, LocalBranch { id, mode, state });
+        Ok(start)
+    }
+
+    /// Takes back the guard of a dedicated branch after successful work. Returns `false` if the branch has
+    /// voted to abort in the meantime; the driver must then drop the local transaction.
+    #[must_use]
+    pub fn end(&mut self, id: BranchId) -> bool {
+        let mut branches = self.branches.values_mut();
+        let found = branches.find(|branch| branch.id == id && branch.state == LocalBranchState::InUse);
+        found
+            .map(|branch| branch.state = LocalBranchState::Idle)
+            .is_some()
+    }
+
+    /// Like [`end`](Self::end), for a call in a shared branch.
+    #[must_use]
+    pub fn end_shared(&mut self, id: BranchId, calls: SharedBranchCalls) -> bool {
+        let reply = CallVotes {
+            execution: id.execution,
+            shared: vec![calls],
+            ..CallVotes::default()
+        };
+        self.end(id) && self.votes.on_reply(id.call, reply).is_ok()
+    }
+
+    /// Votes to abort for a branch that could not begin or whose guard was dropped. Does nothing if the
+    /// branch has already voted.
+    pub fn roll_back(&mut self, id: BranchId, cause: &str) {
+        self.roll_back_where(|branch| branch.id == id, cause);
+    }
+
+    /// Votes to abort for all branches that have not voted, because the deadline has passed or the
+    /// transaction was decided without them. The driver must drop their local transactions.
+    pub fn roll_back_all(&mut self, cause: &str) {
+        self.roll_back_where(|_| true, cause);
+    }
+
+    /// Excludes an outgoing call from the transaction.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`VoteIgnoreReason`] and leaves the state unchanged if the call cannot be discarded.
+    pub fn discard(&mut self, call: CallId) -> Result<(), VoteIgnoreReason> {
+        if self.is_closed {
+            return Err(VoteIgnoreReason::Closed);
+        }
+        if self.branches.values().any(|branch| branch.id.call == call) {
+            return Err(VoteIgnoreReason::UnknownCall);
+        }
+        self.votes.discard(call)
+    }
+
+    /// Excludes the dedicated branch on a database, if there is one, from the transaction. The driver must
+    /// drop its local transaction. The next `begin` on that database starts a new branch.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CallRejection`] if the scope is closed, or the branch is in use or shared.
+    pub fn discard_branch(&mut self, resource: ResourceId) -> Result<(), CallRejection> {
+        match self.branches.get(&resource).copied() {
+            _ if self.is_closed => Err(CallRejection::Closed),
+            None => Ok(()),
+            Some(branch) if branch.state == LocalBranchState::InUse => Err(CallRejection::InUse),
+            Some(branch) if branch.mode == BranchMode::Shared => Err(CallRejection::Shared),
+            Some(branch) => {
+                self.branches.remove(&resource);
+                self.votes
+                    .discard(branch.id.call)
+                    .map_err(|_| CallRejection::Closed)
+            }
+        }
+    }
+
+    // ---- step 3: prepare ----
+
+    /// Closes the scope after successful work: the handler has returned, or the initiator commits. Returns
+    /// the branches to prepare, each of which must be followed by [`on_vote`](Self::on_vote). The driver must
+    /// drop all other local transactions.
+    ///
+    /// Nothing is prepared if the scope cannot commit anyway: a guard is still alive, a call is incomplete
+    /// or has failed, or the deadline has passed.
+    pub fn close(&mut self, wall: UnixMillis) -> Vec<PendingPrepare> {
+        if core::mem::replace(&mut self.is_closed, true) {
+            return Vec::new();
+        }
+        self.roll_back_where(|branch| branch.state == LocalBranchState::InUse, STILL_IN_USE);
+        let unvoted = self.select(LocalBranch::is_unvoted);
+        self.votes
+            .fail_pending(|call| unvoted.iter().all(|(id, _)| id.call != call));
+        if self.votes.failure().is_some() {
+            self.roll_back_all("another part of the transaction failed");
+            return Vec::new();
+        }
+        let deadline = self.votes.deadline();
+        let prepares = unvoted.into_iter().map(|ids| may_prepare(ids, deadline, wall));
+        let prepares = prepares.collect::<Option<Vec<_>>>();
+        if prepares.is_none() {
+            self.roll_back_all("the deadline passed before the branch was prepared");
+        }
+        self.branches.clear();
+        prepares.unwrap_or_default()
+    }
+
+    /// Records the result of a prepare.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`VoteIgnoreReason`] and leaves the state unchanged if the vote is unexpected.
+    pub fn on_vote(&mut self, voted: LocalVote) -> Result<(), VoteIgnoreReason> {
+        self.votes
+            .on_reply(voted.branch().call, CallVotes::from_vote(voted))
+    }
+
+    /// Closes an incoming call's scope after its handler failed or its caller disconnected. The driver must
+    /// drop all local transactions.
+    pub fn fail(&mut self, cause: &str) {
+        self.is_closed = true;
+        self.roll_back_all(cause);
+        if let Some(incoming) = &mut self.incoming {
+            incoming.failure.get_or_insert_with(|| cause.into());
+        }
+    }
+
+    /// Builds the reply to the incoming call, or returns `None` at the initiator. A branch that has not voted
+    /// counts as failed. A successful call without any branch votes read-only.
+    pub fn take_votes(&mut self) -> Option<CallVotes> {
+        let incoming = self.incoming.as_ref()?;
+        self.is_closed = true;
+        let mut reply = self.votes.reply(incoming.execution);
+        if let Some(text) = &incoming.failure {
+            // The handler's error explains more than a guard that it dropped.
+            let first = reply.failure.take();
+            let kind = first.as_ref().map_or(AbortKind::RollbackOnly, |first| first.kind);
+            let branch = first.and_then(|first| first.branch);
+            reply.fail(AbortCause {
+                branch,
+                ..AbortCause::new(kind, text.as_str())
+            });
+        }
+        if reply.failure.is_none() && reply.branch_count() == 0 {
+            reply.read_only.push((incoming.call, incoming.execution));
+        }
+        Some(reply)
+    }
+
+    // ---- step 4: the outcome ----
+
+    /// Closes the initiator's scope without a commit, and returns the abort to propose, if any. `cause` is
+    /// `None` if the transaction was dropped. The driver must drop all local transactions.
+    pub fn abort(&mut self, cause: Option<AbortCause>) -> Option<Decide> {
+        self.is_closed = true;
+        self.branches.clear();
+        match cause {
+            Some(cause) => (!self.votes.is_empty()).then(|| self.votes.propose_abort(cause)),
+            None => self.votes.on_drop(),
+        }
+    }
+
+    // ---- helpers ----
+
+    /// Registers a new branch. The first one of an incoming call takes that call's id, so that two executions
+    /// of the call can never both commit. Every other branch counts as a separate call.
+    fn next_branch(&mut self, fresh: impl FnOnce() -> ExecutionId) -> Result<BranchId, CallRejection> {
+        let gtid = self.votes.gtid();
+        let (call, execution) = match &mut self.incoming {
+            Some(incoming) if !incoming.has_branch => {
+                incoming.has_branch = true;
+                self.votes.register(incoming.call);
+                (incoming.call, incoming.execution)
+            }
+            _ => (self.votes.call()?, fresh()),
+        };
+        Ok(BranchId {
+            gtid,
+            call,
+            execution,
+        })
+    }
+
+    fn select(&self, filter: impl Fn(&LocalBranch) -> bool) -> Vec<(BranchId, ResourceId)> {
+        let selected = self.branches.iter().filter(|(_, branch)| filter(branch));
+        selected
+            .map(|(resource, branch)| (branch.id, *resource))
+            .collect()
+    }
+
+    fn roll_back_where(&mut self, filter: impl Fn(&LocalBranch) -> bool, cause: &str) {
+        for (id, resource) in self.select(|branch| branch.is_unvoted() && filter(branch)) {
+            self.branches
+                .entry(resource)
+                .and_modify(|branch| branch.state = LocalBranchState::RolledBack);
+            let _is_aborted_already = self.on_vote(LocalVote::to_abort(id, resource, cause.into()));
+        }
+    }
+}
+
+impl LocalBranch {
+    /// Returns whether the branch is still a pending call. An idle shared branch votes at the coordinator's
+    /// request instead.
+    fn is_unvoted(&self) -> bool {
+        match self.state {
+            LocalBranchState::InUse => true,
+            LocalBranchState::Idle => self.mode == BranchMode::Dedicated,
+            LocalBranchState::RolledBack => false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,211 @@
+//! The adapter for axum servers (feature `axum`): a layer, and [`IncomingCall`] as an extractor.
+//!
+//! ```
+//! use axum::extract::{Path, State};
+//! use axum::{Router, routing::post};
+//! use synod::stores::redb::RedbResource;
+//! use synod::{IncomingCall, Participant, Resource};
+//!
+//! async fn restock(
+//!     State(stock): State<Resource<RedbResource>>,
+//!     txn: IncomingCall,
+//!     Path(sku): Path<String>,
+//! ) -> Result<(), synod::Error> {
+//!     let mut tx = txn.begin(&stock).await?;
+//!     tx.put_u64("stock", &sku, 100).await?;
+//!     tx.end();
+//!     Ok(())
+//! }
+//!
+//! fn internal_routes(participant: &Participant, stock: Resource<RedbResource>) -> Router {
+//!     Router::new()
+//!         .route("/stock/{sku}", post(restock))
+//!         .route_layer(participant.axum_layer())
+//!         .with_state(stock)
+//! }
+//! ```
+//!
+//! A handler succeeds if it responds with a 2xx status. Any other status rolls back its branches. Respond
+//! with 503 to ask the caller to retry the whole transaction, for example after a deadlock; see
+//! [`Retryable`]. A route that also serves requests outside a transaction extracts `Option<IncomingCall>`.
+//!
+//! **Do not expose routes under the layer to the public.** The context is not authenticated, so any client
+//! that reaches them can prepare branches and keep their rows locked until the deadline. Routes outside the
+//! layer ignore the header.
+//!
+//! # Rejections
+//! The layer, the extractor and [`Error`] respond with `application/problem+json` (RFC 9457):
+//!
+//! | status | cause |
+//! |---|---|
+//! | 400 | the context is missing, malformed, or requires a newer version of the library |
+//! | 409 | the transaction is aborted, or cannot accept or commit this work |
+//! | 500 | a bug or a faulty deployment, a permanent failure of a database or a nested call, or an unknown outcome |
+//! | 503 | a conflict or an outage; a new transaction may succeed |
+//! | 504 | the transaction's deadline expired |
+
+use std::convert::Infallible;
+use std::task::{Context, Poll};
+
+use axum_core::extract::{FromRequestParts, OptionalFromRequestParts, Request};
+use axum_core::response::{IntoResponse, Response};
+use futures::future::BoxFuture;
+use futures::{FutureExt as _, TryFutureExt as _};
+use http::StatusCode;
+use http::header::{CACHE_CONTROL, CONTENT_TYPE};
+use http::request::Parts;
+use tower::{Layer, Service};
+
+use crate::call::{CONTEXT_HEADER, IncomingCall, VOTES_HEADER};
+use crate::error::ResourceError;
+use crate::error::text::error_message;
+use crate::session::Participant;
+use crate::transaction::{Error, Retryable};
+
+impl Participant {
+    /// Returns the layer for an axum server's transactional routes. See the [module](crate::axum).
+    ///
+    /// ```
+    /// fn transactional(routes: axum::Router, participant: &synod::Participant) -> axum::Router {
+    ///     routes.route_layer(participant.axum_layer())
+    /// }
+    /// ```
+    ///
+    /// The gRPC layer reports its rejections with HTTP status 200, so it does not compile on a router:
+    ///
+    /// ```compile_fail,E0277
+    /// fn transactional(routes: axum::Router, participant: &synod::Participant) -> axum::Router {
+    ///     routes.route_layer(participant.grpc_layer())
+    /// }
+    /// ```
+    #[must_use]
+    pub fn axum_layer(&self) -> TransactionLayer {
+        let participant = self.clone();
+        TransactionLayer { participant }
+    }
+}
+
+/// Checks each request's transaction context, prepares the handler's branches, and adds their votes to the
+/// response. Requests without a context pass through. Created by [`Participant::axum_layer`].
+#[derive(Clone, Debug)]
+pub struct TransactionLayer {
+    participant: Participant,
+}
+
+impl<S> Layer<S> for TransactionLayer {
+    type Service = TransactionService<S>;
+
+    fn layer(&self, inner: S) -> TransactionService<S> {
+        let participant = self.participant.clone();
+        TransactionService { inner, participant }
+    }
+}
+
+/// The tower service produced by [`TransactionLayer`].
+#[derive(Clone, Debug)]
+pub struct TransactionService<S> {
+    inner: S,
+    participant: Participant,
+}
+
+impl<S> Service<Request> for TransactionService<S>
+where
+    S: Service<Request, Response: IntoResponse + 'static, Error = Infallible>,
+    S::Future: Send + 'static,
+{
+    type Response = Response;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Response, Infallible>>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.inner.poll_ready(cx)
+    }
+
+    fn call(&mut self, mut request: Request) -> Self::Future {
+        // A nested router has the layer too. The outer one votes for the call.
+        if request.extensions_mut().insert(UnderLayer).is_some() {
+            return Box::pin(self.inner.call(request).map_ok(IntoResponse::into_response));
+        }
+        let call = match self.participant.accept_call(request.method(), request.headers()) {
+            Ok(Some(call)) => call,
+            Ok(None) => return Box::pin(self.inner.call(request).map_ok(IntoResponse::into_response)),
+            Err(rejected) => return Box::pin(std::future::ready(Ok(rejected.into_response()))),
+        };
+        call.attach(request.extensions_mut());
+        let handler = self.inner.call(request);
+        Box::pin(async move {
+            let failure = |response: &Response| {
+                let status = response.status();
+                (!status.is_success()).then(|| status.to_string())
+            };
+            let (result, headers) = call
+                .serve(handler.map(IntoResponse::into_response), failure)
+                .await;
+            let mut response = result.into_response();
+            response.headers_mut().remove(VOTES_HEADER);
+            response.headers_mut().extend(headers);
+            Ok(response)
+        })
+    }
+}
+
+/// Request extension that marks a request as having passed the layer.
+#[derive(Clone, Copy, Debug)]
+struct UnderLayer;
+
+/// Rejects a request that is not part of a global transaction.
+impl<S: Sync> FromRequestParts<S> for IncomingCall {
+    type Rejection = Error;
+
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Error> {
+        let call = <Self as OptionalFromRequestParts<S>>::from_request_parts(parts, state).await?;
+        call.ok_or_else(|| {
+            Error::InvalidContext(format!(
+                "missing header `{CONTEXT_HEADER}`: this route must be called inside a global transaction, for \
+                 example with `txn.send(request)`"
+            ))
+        })
+    }
+}
+
+/// Yields `None` for a request that is not part of a global transaction.
+impl<S: Sync> OptionalFromRequestParts<S> for IncomingCall {
+    type Rejection = Error;
+
+    async fn from_request_parts(parts: &mut Parts, _state: &S) -> Result<Option<Self>, Error> {
+        match parts.extensions.get::<UnderLayer>() {
+            Some(_) => Ok(Self::from_extensions(&parts.extensions)),
+            None => Err(Error::Invalid(
+                "this route is not under `participant.axum_layer()`, so it cannot join a transaction"
+                    .to_owned(),
+            )),
+        }
+    }
+}
+
+/// See [Rejections](crate::axum#rejections).
+impl IntoResponse for Error {
+    fn into_response(self) -> Response {
+        let status = match &self {
+            _ if self.is_retryable() => StatusCode::SERVICE_UNAVAILABLE,
+            Self::InvalidContext(_) => StatusCode::BAD_REQUEST,
+            Self::Closed { .. } | Self::RollbackOnly { .. } | Self::Aborted { .. } => StatusCode::CONFLICT,
+            Self::DeadlineExceeded { .. }
+            | Self::Resource {
+                source: ResourceError::DeadlineExceeded,
+                ..
+            } => StatusCode::GATEWAY_TIMEOUT,
+            _ => StatusCode::INTERNAL_SERVER_ERROR,
+        };
+        let problem = serde_json::json!({
+            "title": status.canonical_reason(),
+            "status": status.as_u16(),
+            "detail": error_message(&self),
+        });
+        let headers = [
+            (CONTENT_TYPE, "application/problem+json"),
+            (CACHE_CONTROL, "no-store"),
+        ];
+        (status, headers, problem.to_string()).into_response()
+    }
+}

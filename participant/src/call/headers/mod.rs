@@ -1,0 +1,221 @@
+//! The two headers of a transactional call, as specified in `call.proto`. All their parsing and validation
+//! happens here.
+
+use base64::Engine as _;
+use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
+use bytes::Bytes;
+use http::{HeaderMap, HeaderName, HeaderValue, Method};
+use prost::Message;
+use synod_participant_core::call_context::CallContext;
+use synod_participant_core::transaction::{CallVotes, SharedBranchCalls};
+use synod_proto::ids::{CallId, ClusterId, ExecutionId, Gtid, UnixMillis};
+use synod_proto::limits::MAX_BRANCHES;
+use synod_proto::session::AbortCause;
+use synod_proto::text::{truncate_text, truncate_to};
+use synod_proto::v1;
+
+/// The request header that carries the transaction context.
+pub const CONTEXT_HEADER: HeaderName = HeaderName::from_static("synod-context-bin");
+
+/// The response header that carries the votes.
+pub const VOTES_HEADER: HeaderName = HeaderName::from_static("synod-votes-bin");
+
+/// The version of `call.proto` that this library implements.
+const VERSION: u32 = 1;
+
+/// The encoding of gRPC's binary metadata.
+const BASE64: GeneralPurpose = GeneralPurpose::new(
+    &base64::alphabet::STANDARD,
+    GeneralPurposeConfig::new()
+        .with_encode_padding(false)
+        .with_decode_padding_mode(DecodePaddingMode::Indifferent),
+);
+
+/// Maximum length of the failure message in a vote, in bytes. The response itself has the full message.
+const MAX_FAILURE_MESSAGE_BYTES: usize = 120;
+
+/// Maximum size of the votes that this library writes, before base64 encoding.
+#[cfg(any(test, feature = "grpc"))]
+pub(crate) const MAX_VOTES_BYTES: usize = 6 << 10;
+
+/// The content of [`VOTES_HEADER`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct ResponseVotes {
+    pub(super) votes: CallVotes,
+    /// Whether the failure, if any, is known to be a conflict or an outage.
+    pub(super) is_retryable: bool,
+}
+
+/// Error returned when a header cannot be used.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("invalid header `{name}`: {reason}")]
+pub(super) struct InvalidHeader {
+    name: HeaderName,
+    reason: String,
+}
+
+pub(super) fn encode_context(context: &CallContext, method: &Method) -> HeaderValue {
+    encode(&v1::CallContext {
+        min_reader_version: VERSION,
+        cluster_id: context.cluster_id.into(),
+        gtid: context.gtid.into(),
+        call: context.call.0,
+        deadline_unix_ms: context.deadline.0,
+        method: method.to_string(),
+    })
+}
+
+/// Reads the transaction context of a request that arrived with `method`. Returns `None` if it has none.
+pub(super) fn read_context(
+    headers: &HeaderMap,
+    method: &Method,
+) -> Result<Option<CallContext>, InvalidHeader> {
+    read(headers, CONTEXT_HEADER, |wire: v1::CallContext| {
+        let context = CallContext {
+            cluster_id: ClusterId(uuid("cluster_id", &wire.cluster_id)?),
+            gtid: gtid(&wire.gtid)?,
+            call: CallId(wire.call),
+            deadline: UnixMillis(wire.deadline_unix_ms),
+        };
+        if wire.method != method.as_str() {
+            return Err(format!(
+                "it was not sent with a {method} request; a transactional call must not be redirected"
+            ));
+        }
+        Ok(context)
+    })
+}
+
+pub(super) fn encode_votes(context: &CallContext, response: ResponseVotes) -> HeaderValue {
+    let ResponseVotes {
+        mut votes,
+        is_retryable,
+    } = response;
+    if let Some(cause) = &mut votes.failure {
+        cause.text = truncate_to(std::mem::take(&mut cause.text), MAX_FAILURE_MESSAGE_BYTES);
+    }
+    // Omitted branches learn their outcome through an inquiry.
+    votes
+        .excluded
+        .truncate(MAX_BRANCHES.saturating_sub(votes.branch_count()));
+    let read_only = |(call, execution): (CallId, ExecutionId)| v1::ReadOnlyBranch {
+        call: call.0,
+        execution: execution.0,
+    };
+    let shared = |calls: SharedBranchCalls| v1::SharedBranchCalls {
+        branch: Some(calls.branch.into()),
+        count_seen: calls.count_seen,
+    };
+    encode(&v1::CallVotes {
+        min_reader_version: VERSION,
+        gtid: context.gtid.into(),
+        call: context.call.0,
+        execution: votes.execution.0,
+        prepared: votes.branches.into_iter().map(Into::into).collect(),
+        read_only: votes.read_only.into_iter().map(read_only).collect(),
+        shared: votes.shared.into_iter().map(shared).collect(),
+        excluded: votes.excluded.into_iter().map(Into::into).collect(),
+        failure: votes.failure.map(Into::into),
+        retryable: is_retryable,
+    })
+}
+
+/// Reads the votes in the response to the call that was sent with `context`. Returns `None` if it has none.
+pub(super) fn read_votes(
+    headers: &HeaderMap,
+    context: &CallContext,
+) -> Result<Option<ResponseVotes>, InvalidHeader> {
+    read(headers, VOTES_HEADER, |wire: v1::CallVotes| {
+        let (gtid, call) = (gtid(&wire.gtid)?, CallId(wire.call));
+        if (gtid, call) != (context.gtid, context.call) {
+            return Err(format!(
+                "the vote belongs to call {call} of {gtid}; check for a cache or proxy that reuses responses"
+            ));
+        }
+        let count = wire.prepared.len() + wire.read_only.len() + wire.shared.len() + wire.excluded.len();
+        if count > MAX_BRANCHES {
+            return Err(format!(
+                "it lists {count} branches; the maximum is {MAX_BRANCHES}"
+            ));
+        }
+        let read_only = |branch: v1::ReadOnlyBranch| (CallId(branch.call), ExecutionId(branch.execution));
+        let shared = |calls: v1::SharedBranchCalls| {
+            Ok::<_, String>(SharedBranchCalls {
+                branch: convert(calls.branch.unwrap_or_default())?,
+                count_seen: calls.count_seen,
+            })
+        };
+        let votes = CallVotes {
+            execution: ExecutionId(wire.execution),
+            branches: wire.prepared.into_iter().map(convert).collect::<Result<_, _>>()?,
+            read_only: wire.read_only.into_iter().map(read_only).collect(),
+            shared: wire.shared.into_iter().map(shared).collect::<Result<_, _>>()?,
+            excluded: wire.excluded.into_iter().map(convert).collect::<Result<_, _>>()?,
+            failure: wire.failure.map(read_failure).transpose()?,
+        };
+        if votes.branch_count() == 0 && votes.failure.is_none() {
+            return Err("it has neither a branch nor a failure".to_owned());
+        }
+        let is_retryable = wire.retryable;
+        Ok(ResponseVotes { votes, is_retryable })
+    })
+}
+
+/// Reads a failure leniently. Rejecting the header would lose `retryable` and the branches to notify.
+fn read_failure(mut wire: v1::AbortCause) -> Result<AbortCause, String> {
+    if wire.kind() == v1::AbortKind::Unspecified {
+        wire.set_kind(v1::AbortKind::RollbackOnly);
+    }
+    wire.text = truncate_text(wire.text);
+    convert(wire)
+}
+
+fn encode(message: &impl Message) -> HeaderValue {
+    HeaderValue::try_from(BASE64.encode(message.encode_to_vec())).expect("base64 is a valid header value")
+}
+
+fn read<M: Message + Default, T>(
+    headers: &HeaderMap,
+    name: HeaderName,
+    validate: impl FnOnce(M) -> Result<T, String>,
+) -> Result<Option<T>, InvalidHeader> {
+    let mut values = headers.get_all(&name).iter();
+    let content = match (values.next(), values.next()) {
+        (None, _) => return Ok(None),
+        (Some(value), None) => decode(value).and_then(validate),
+        (Some(_), Some(_)) => Err("it occurs more than once".to_owned()),
+    };
+    content.map(Some).map_err(|reason| InvalidHeader { name, reason })
+}
+
+fn decode<M: Message + Default>(value: &HeaderValue) -> Result<M, String> {
+    let bytes = Bytes::from(BASE64.decode(value).map_err(|_| "it is not base64")?);
+    // The version is checked first, because a newer message may not decode as this version's.
+    let version = v1::CallHeaderVersion::decode(bytes.clone()).map_err(|error| error.to_string())?;
+    match version.min_reader_version {
+        0 => Err("`min_reader_version` is missing".to_owned()),
+        1..=VERSION => M::decode(bytes).map_err(|error| error.to_string()),
+        required => Err(format!(
+            "it requires version {required} of the protocol, but the service that read it implements version \
+             {VERSION}; upgrade that service"
+        )),
+    }
+}
+
+fn convert<W, D: TryFrom<W, Error: ToString>>(wire: W) -> Result<D, String> {
+    D::try_from(wire).map_err(|error| error.to_string())
+}
+
+fn uuid(field: &str, bytes: &[u8]) -> Result<[u8; 16], String> {
+    let actual = bytes.len();
+    bytes
+        .try_into()
+        .map_err(|_| format!("`{field}` has {actual} bytes instead of 16"))
+}
+
+fn gtid(bytes: &[u8]) -> Result<Gtid, String> {
+    Gtid::from_bytes(uuid("gtid", bytes)?).map_err(|_| "`gtid` is not a version 7 UUID".to_owned())
+}
+
+#[cfg(test)]
+mod tests;

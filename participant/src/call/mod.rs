@@ -1,0 +1,52 @@
+//! Propagation of a global transaction across a call between services, independent of the transport.
+//!
+//! Applications normally use an adapter: the features `axum`, `reqwest` and `grpc`. This module is for
+//! writing another one. The request carries the transaction context in the header [`CONTEXT_HEADER`], and the
+//! response carries the votes in [`VOTES_HEADER`]. `proto/proto/synod/v1/call.proto` specifies both.
+//!
+//! ```
+//! use http::{Method, StatusCode};
+//! use synod::stores::redb::RedbResource;
+//!
+//! # #[tokio::main]
+//! # async fn main() -> Result<(), synod::BoxError> {
+//! # let coordinator = synod::testing::Coordinator::start().await?;
+//! # let (client, server) = (coordinator.participant().await?, coordinator.participant().await?);
+//! # let directory = tempfile::tempdir()?;
+//! # let stock = server.attach(RedbResource::open(directory.path().join("stock.redb"))?).await?;
+//! // The caller starts a call and sends its headers with the request.
+//! let txn = client.begin();
+//! let call = txn.start_call(&Method::POST, "the inventory service")?;
+//! let request_headers = call.headers();
+//!
+//! // The server runs its handler, and sends the returned headers with the response.
+//! let accepted = server.accept_call(&Method::POST, &request_headers)?.ok_or("no context")?;
+//! let incoming = accepted.join();
+//! let handler = async {
+//!     let mut tx = incoming.begin(&stock).await?;
+//!     tx.put_u64("stock", "bolt", 8).await?;
+//!     tx.end();
+//!     Ok::<_, synod::Error>(())
+//! };
+//! let (result, response_headers) = accepted.serve(handler, |result| result.as_ref().err().map(ToString::to_string)).await;
+//! let status = match result {
+//!     Ok(Ok(())) => StatusCode::OK,
+//!     _ => StatusCode::INTERNAL_SERVER_ERROR,
+//! };
+//!
+//! // The caller hands in the response.
+//! call.complete(status, &response_headers)?;
+//! txn.commit().await?;
+//! # Ok(())
+//! # }
+//! ```
+
+mod headers;
+mod incoming;
+mod outgoing;
+
+#[cfg(feature = "grpc")]
+pub(crate) use headers::MAX_VOTES_BYTES;
+pub use headers::{CONTEXT_HEADER, VOTES_HEADER};
+pub use incoming::{AcceptedCall, IncomingCall};
+pub use outgoing::OutgoingCall;

@@ -1,0 +1,116 @@
+//! The caller's side of a transactional call (step 2 of a transaction).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::{HeaderMap, Method, StatusCode};
+use synod_participant_core::transaction::CallVotes;
+use synod_proto::ids::CallId;
+use synod_proto::text::truncate_text;
+
+use super::headers::{CONTEXT_HEADER, ResponseVotes, encode_context, read_votes};
+use crate::transaction::{Error, PendingCall, TransactionHandle, is_retryable_http_status};
+
+const NO_VOTE: &str = "the response carries no vote: the handler is not transactional, its server lacks the \
+     transaction layer, or a proxy removed the header";
+
+impl TransactionHandle {
+    /// Starts a call to another service over a transport that has no adapter; see [`call`](crate::call).
+    /// `method` is the HTTP method that the server will receive, and `target` names the call in error
+    /// messages.
+    ///
+    /// # Errors
+    /// - [`Error::Closed`] if the handler has returned, or the initiator has called `commit` or `abort`.
+    /// - [`Error::Unavailable`] if the transaction began before the coordinator was first reached.
+    /// - [`Error::Invalid`] after 1,024 calls.
+    pub fn start_call(&self, method: &Method, target: &str) -> Result<OutgoingCall, Error> {
+        let target = Arc::<str>::from(target);
+        Ok(OutgoingCall {
+            pending: self.scope().begin_call(target.clone())?,
+            method: method.clone(),
+            target,
+        })
+    }
+}
+
+/// A call to another service that is waiting for its response. The transaction cannot commit until the call
+/// has [completed](Self::complete) successfully or is [discarded](TransactionHandle::discard). Dropping this
+/// value fails the call.
+///
+/// The request may be sent more than once, for example by a proxy. Only the execution whose response is
+/// handed in can commit.
+#[derive(Debug)]
+#[must_use = "dropping a call prevents the commit"]
+pub struct OutgoingCall {
+    pending: PendingCall,
+    method: Method,
+    target: Arc<str>,
+}
+
+impl OutgoingCall {
+    /// Returns the id by which the call can be [discarded](TransactionHandle::discard).
+    #[must_use]
+    pub fn id(&self) -> CallId {
+        self.pending.context().call
+    }
+
+    /// Returns the headers to send with the request. They must replace any headers of the same name.
+    #[must_use]
+    pub fn headers(&self) -> HeaderMap {
+        let context = encode_context(self.pending.context(), &self.method);
+        HeaderMap::from_iter([(CONTEXT_HEADER, context)])
+    }
+
+    /// Returns the time left until the transaction's deadline. Use it as the request's timeout.
+    #[must_use]
+    pub fn remaining(&self) -> Duration {
+        self.pending.remaining()
+    }
+
+    /// Hands in the response, once all of it has arrived. It must be the response to the original request,
+    /// not to a redirect.
+    ///
+    /// # Errors
+    /// Returns [`Error::CallFailed`] if the status is not 2xx, whatever the response votes; if the vote is
+    /// missing, malformed or belongs to another call; or if it is a vote to abort.
+    pub fn complete(self, status: StatusCode, headers: &HeaderMap) -> Result<(), Error> {
+        if !status.is_success() {
+            return Err(self.fail(
+                &status.to_string(),
+                is_retryable_http_status(status),
+                Some(headers),
+            ));
+        }
+        match read_votes(headers, self.pending.context()) {
+            Ok(Some(ResponseVotes { votes, is_retryable })) => match votes.failure.clone() {
+                None => {
+                    self.pending.complete(votes);
+                    Ok(())
+                }
+                Some(cause) => Err(self.record_failure(&cause.text, is_retryable, Some(votes))),
+            },
+            Ok(None) => Err(self.record_failure(NO_VOTE, false, None)),
+            Err(malformed) => Err(self.record_failure(&malformed.to_string(), false, None)),
+        }
+    }
+
+    /// Records that the call failed, and returns [`Error::CallFailed`]. `is_retryable` says whether the cause
+    /// is a conflict or an outage. Pass the response's `headers` if they arrived, so that an abort reaches
+    /// the callee's prepared branches immediately.
+    pub fn fail(self, message: &str, is_retryable: bool, headers: Option<&HeaderMap>) -> Error {
+        let response = headers.and_then(|headers| read_votes(headers, self.pending.context()).ok()?);
+        let is_retryable = is_retryable || response.as_ref().is_some_and(|response| response.is_retryable);
+        self.record_failure(message, is_retryable, response.map(|response| response.votes))
+    }
+
+    fn record_failure(self, message: &str, is_retryable: bool, votes: Option<CallVotes>) -> Error {
+        let call = self.id();
+        self.pending.fail(message, is_retryable, votes);
+        Error::CallFailed {
+            call,
+            target: self.target.to_string(),
+            message: truncate_text(message.to_owned()),
+            is_retryable,
+        }
+    }
+}

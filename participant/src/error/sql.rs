@@ -1,0 +1,64 @@
+//! Classification of sqlx errors.
+
+use super::{ResourceError, RetryAdvice};
+
+/// PostgreSQL error codes after which a new transaction may succeed: conflicts, deadlocks, timeouts,
+/// exhausted prepared transactions or connections, terminated connections, and a server that is stopping,
+/// starting or read-only during a switchover.
+#[cfg(feature = "postgres")]
+const TRANSIENT_POSTGRES_CODES: [&str; 13] = [
+    "40001", "40P01", "55P03", "57014", "53200", "53300", "25P03", "25P04", "25006", "57P01", "57P02",
+    "57P03", "57P05",
+];
+
+/// MariaDB error codes after which a new transaction may succeed. The server returns 1402, 1613 or 1614 after
+/// it has rolled back an XA transaction.
+#[cfg(feature = "mysql")]
+const TRANSIENT_MARIADB_CODES: [u16; 13] = [
+    1213, 1205, 1020, 1040, 1053, 1317, 1927, 1969, 1290, 1792, 1402, 1613, 1614,
+];
+
+/// Returns the retry advice for a database or connection error from sqlx, and `None` for other errors.
+pub(crate) fn retry_advice(error: &sqlx::Error) -> Option<RetryAdvice> {
+    let error = match error {
+        sqlx::Error::Database(error) => error,
+        sqlx::Error::Io(_) | sqlx::Error::Protocol(_) | sqlx::Error::WorkerCrashed => {
+            return Some(RetryAdvice::RetryTransaction);
+        }
+        _ => return None,
+    };
+    let mut is_transient = false;
+    #[cfg(feature = "postgres")]
+    if let Some(error) = error.try_downcast_ref::<sqlx::postgres::PgDatabaseError>() {
+        // After a schema change, a prepared statement fails once on each connection.
+        let is_stale = error.routine() == Some("RevalidateCachedQuery");
+        is_transient = TRANSIENT_POSTGRES_CODES.contains(&error.code()) || is_stale;
+    }
+    #[cfg(feature = "mysql")]
+    if let Some(error) = error.try_downcast_ref::<sqlx::mysql::MySqlDatabaseError>() {
+        is_transient = TRANSIENT_MARIADB_CODES.contains(&error.number());
+    }
+    Some(if is_transient {
+        RetryAdvice::RetryTransaction
+    } else {
+        RetryAdvice::Permanent
+    })
+}
+
+/// If the server returned an error, the statement had no effect. After any other error, its effect is
+/// unknown.
+impl From<sqlx::Error> for ResourceError {
+    fn from(error: sqlx::Error) -> Self {
+        match error {
+            // For example, the URL requires TLS but sqlx was built without it.
+            sqlx::Error::Configuration(_) | sqlx::Error::Tls(_) => {
+                Self::Invalid(format!("cannot connect with the given configuration: {error}"))
+            }
+            sqlx::Error::Database(_) => Self::Driver {
+                retry_advice: retry_advice(&error).unwrap_or(RetryAdvice::Permanent),
+                source: error.into(),
+            },
+            error => Self::Unavailable(error.into()),
+        }
+    }
+}

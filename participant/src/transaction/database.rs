@@ -1,0 +1,147 @@
+//! A database that is attached to the participant.
+
+use std::sync::Arc;
+
+use synod_proto::database::{Database, DatabaseName};
+use synod_proto::ids::{FencingToken, ResourceId};
+
+use crate::error::AttachError;
+use crate::locks::FenceError;
+use crate::resource::{
+    BranchContext, Connection, FencingStore, PrepareResult, ResourceError, ResourceManager,
+};
+use crate::session::Participant;
+
+/// Handle to a database attached to the [`Participant`], used to
+/// [begin](crate::TransactionHandle::begin) branches on that database. Cheap to clone.
+pub struct Resource<R: ResourceManager> {
+    participant: Participant,
+    manager: Arc<R>,
+    id: ResourceId,
+    /// Names this database's branches in error messages.
+    label: Arc<str>,
+}
+
+impl<R: ResourceManager> Clone for Resource<R> {
+    fn clone(&self) -> Self {
+        Self {
+            participant: self.participant.clone(),
+            manager: self.manager.clone(),
+            id: self.id,
+            label: self.label.clone(),
+        }
+    }
+}
+
+impl<R: ResourceManager> std::fmt::Debug for Resource<R> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Resource")
+            .field("id", &self.id)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Participant {
+    /// Attaches a database so that it can take part in transactions.
+    ///
+    /// A new database is bound to this participant's coordinator, and only an operator can
+    /// [rebind](crate::stores::Rebind) it. The participant then recovers all in-doubt branches in the
+    /// database, including those prepared by other processes. The coordinator lists the database under its
+    /// [name](ResourceManager::name).
+    ///
+    /// If the coordinator is unreachable, attachment completes in the background once it is reachable.
+    ///
+    /// # Errors
+    /// Returns [`AttachError::ForeignClusterId`] if the database belongs to a different coordinator. This
+    /// cannot be detected before the process has reached a leader; in that case transactional calls are
+    /// rejected later and the reason is logged. See [`AttachError`] for other errors.
+    pub async fn attach<R: ResourceManager>(&self, manager: R) -> Result<Resource<R>, AttachError> {
+        let manager = Arc::new(manager);
+        let id = self.session().attach(manager.clone()).await?;
+        let name = DatabaseName::new(&manager.name());
+        let label = match name.is_empty() {
+            true => format!("the branch on database {}", Database { id, name }),
+            false => format!("the branch on {name}"),
+        };
+        Ok(Resource {
+            participant: self.clone(),
+            manager,
+            id,
+            label: label.into(),
+        })
+    }
+}
+
+impl<R: ResourceManager> Resource<R> {
+    pub(crate) fn participant(&self) -> &Participant {
+        &self.participant
+    }
+
+    /// Returns the resource id, which is stored in the database itself.
+    #[must_use]
+    pub fn id(&self) -> ResourceId {
+        self.id
+    }
+
+    pub(super) fn label(&self) -> &Arc<str> {
+        &self.label
+    }
+
+    /// Prepares a branch, and hands it to the session, which obtains its outcome.
+    pub(super) async fn prepare(
+        &self,
+        context: &BranchContext,
+        tx: R::Transaction,
+    ) -> Result<PrepareResult, ResourceError> {
+        let prepared = self.manager.prepare(context, tx).await?;
+        if let PrepareResult::Durable { proof } = prepared {
+            self.participant
+                .session()
+                .branch_prepared(context, self.id, proof);
+        }
+        Ok(prepared)
+    }
+
+    /// Returns the resource manager, for reads and local transactions outside a global transaction.
+    #[must_use]
+    pub fn manager(&self) -> &R {
+        &self.manager
+    }
+
+    /// Validates a lock's fencing token in the local transaction that modifies the protected data, inside or
+    /// outside a branch. The database then rejects lower tokens for that lock, which fences off all previous
+    /// holders. Use it only with exclusive locks, because holders of a shared lock have different tokens.
+    ///
+    /// # Errors
+    /// Returns [`FenceError::Stale`] if the lock was lost. The local transaction must then be rolled back: drop
+    /// it.
+    pub async fn fence(
+        &self,
+        tx: &mut Connection<R>,
+        name: &str,
+        token: FencingToken,
+    ) -> Result<(), FenceError>
+    where
+        R: FencingStore,
+    {
+        let seen = self.manager.record_token(tx, name, token).await?;
+        if seen <= token {
+            return Ok(());
+        }
+        let name = name.to_owned();
+        Err(FenceError::Stale { name, token, seen })
+    }
+
+    /// Returns a handle to the same database whose branches use modified options. A branch keeps the options
+    /// of the handle that began it.
+    #[must_use]
+    pub fn with(&self, change: impl FnOnce(R) -> R) -> Self
+    where
+        R: Clone,
+    {
+        Self {
+            manager: Arc::new(change(R::clone(&self.manager))),
+            ..self.clone()
+        }
+    }
+}

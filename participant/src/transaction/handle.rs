@@ -1,0 +1,108 @@
+//! The operations on a global transaction that its initiator and the handlers of its calls have in common.
+
+use std::sync::Arc;
+
+use synod_participant_core::scope::BranchMode;
+use synod_proto::ids::{CallId, Gtid};
+
+use super::{BranchTransaction, Error, Resource, Scope};
+use crate::resource::ResourceManager;
+
+/// Adds work to a global transaction: branches on this service's databases, and calls to other services.
+///
+/// The initiator's [`Transaction`](crate::Transaction) and a handler's [`IncomingCall`](crate::IncomingCall)
+/// both dereference to it, so a function that takes `&TransactionHandle` serves both. Cheap to clone. A clone
+/// does not extend the transaction: once the handler has returned or the initiator has called `commit` or
+/// `abort`, every operation fails with [`Error::Closed`].
+#[derive(Clone, Debug)]
+pub struct TransactionHandle {
+    scope: Arc<Scope>,
+}
+
+impl TransactionHandle {
+    pub(crate) fn new(scope: Arc<Scope>) -> Self {
+        Self { scope }
+    }
+
+    pub(crate) fn scope(&self) -> &Arc<Scope> {
+        &self.scope
+    }
+
+    /// Returns the global transaction id, which is the same in all services and their logs.
+    #[must_use]
+    pub fn gtid(&self) -> Gtid {
+        self.scope.gtid()
+    }
+
+    /// Begins this service's branch on `database`, or continues it if this incoming call, or the initiator's
+    /// own work, has already begun one there. Call [`end`](BranchTransaction::end) on the result when the
+    /// work has succeeded.
+    ///
+    /// The branch occupies a connection until it is prepared. Separate calls have separate branches, which
+    /// do not see each other's writes and wait for each other's locks; see [`begin_shared`](Self::begin_shared).
+    ///
+    /// The branch is rolled back if the deadline expires, or if this process learns that the transaction was
+    /// decided without it. The coordinator does not know of an unprepared branch, and cannot notify it.
+    /// If the guard is alive at that moment, the handler or the work passed to [`retry`](crate::retry) is
+    /// cancelled. Code that runs outside both keeps its locks until it gives up the guard.
+    ///
+    /// # Errors
+    /// - [`Error::Invalid`], immediately, if the previous guard for this database is still alive. That guard
+    ///   and its branch are unaffected. Also if the database is attached to another participant.
+    /// - [`Error::Closed`] if the branch was rolled back, the handler has returned, or the initiator has
+    ///   called `commit` or `abort`.
+    /// - [`Error::Resource`], [`Error::Unavailable`] or [`Error::DeadlineExceeded`] if the branch cannot
+    ///   begin. The transaction then cannot commit unless the branch is [discarded](Self::discard_branch).
+    ///   The same holds if this future is dropped before it completes.
+    pub async fn begin<R: ResourceManager>(
+        &self,
+        database: &Resource<R>,
+    ) -> Result<BranchTransaction<R>, Error> {
+        BranchTransaction::begin(&self.scope, database, BranchMode::Dedicated).await
+    }
+
+    /// Like [`begin`](Self::begin), but for a branch that is shared by all calls of this global transaction
+    /// that use `begin_shared` on this database in this process. A later call sees the writes of earlier ones
+    /// and does not wait for their locks. The branch is prepared only when the initiator commits.
+    ///
+    /// The calls take turns: this waits until the previous call has ended its guard. A failed call rolls back
+    /// the whole branch, and cannot be [discarded](Self::discard) from it. So do a duplicate call, a caller
+    /// that disconnects, and [10 s](crate::ParticipantBuilder::shared_branch_idle_timeout) without a call or
+    /// a commit. If the process restarts before the commit, the transaction aborts.
+    ///
+    /// The commit takes one more round trip, during which the locks are held. Behind a load balancer, route
+    /// all calls of a transaction to the same process: two processes would run two branches, which wait for
+    /// each other's locks.
+    ///
+    /// # Errors
+    /// Same as [`begin`](Self::begin). Also returns [`Error::Invalid`] if this call has already used `begin`
+    /// on the database, and [`Error::Overloaded`] if this process has too many shared branches.
+    pub async fn begin_shared<R: ResourceManager>(
+        &self,
+        database: &Resource<R>,
+    ) -> Result<BranchTransaction<R>, Error> {
+        BranchTransaction::begin(&self.scope, database, BranchMode::Shared).await
+    }
+
+    /// Excludes a call to another service from the transaction. None of its work, including nested calls,
+    /// will commit, and its failure no longer prevents the rest from committing. Get the id from
+    /// [`Error::call`], or from a response with the adapter's `call_id` function.
+    ///
+    /// # Errors
+    /// Returns [`Error::Invalid`] if the call was not made through this handle, and [`Error::Closed`] if the
+    /// work has finished.
+    pub fn discard(&self, call: CallId) -> Result<(), Error> {
+        self.scope.discard(call)
+    }
+
+    /// Rolls back everything that was done on `database` through this handle, including work whose guard has
+    /// ended, and lets the rest of the transaction commit without it. The next [`begin`](Self::begin) starts
+    /// a new branch. To undo only part of the work on an SQL database, use a savepoint instead.
+    ///
+    /// # Errors
+    /// Returns [`Error::Invalid`] if the guard is still alive or the branch is shared, and [`Error::Closed`]
+    /// if the work has finished.
+    pub fn discard_branch<R: ResourceManager>(&self, database: &Resource<R>) -> Result<(), Error> {
+        self.scope.discard_branch(database.id())
+    }
+}

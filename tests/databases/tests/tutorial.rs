@@ -1,0 +1,130 @@
+//! Follows the HTTP tutorial in `participant/README.md`: builds its code in an empty crate, runs its SQL, starts
+//! its services and replays its transcript. Only the addresses and the path to the library are replaced.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use sqlx::{AssertSqlSafe, Connection as _, PgConnection};
+use synod::testing::Coordinator;
+use synod_conformance::PrivateServer;
+use synod_processes::eventually;
+use synod_processes::process::{ChildProcess, ReservedPort, command};
+use tokio::net::TcpStream;
+use tokio::process::Command;
+
+const TUTORIAL: &str = include_str!("../../../participant/README.md");
+
+#[tokio::test]
+async fn http_services_build_without_grpc_and_match_the_transcript() {
+    let dependencies = blocks(TUTORIAL, "toml").next().unwrap();
+    for name in ["tonic", "prost", "grpc"] {
+        assert!(!dependencies.contains(name), "the manifest names {name}");
+    }
+    let server = PrivateServer::postgres().unwrap();
+    let coordinator = Coordinator::start().await.unwrap();
+    let (inventory, orders) = (ReservedPort::take(), ReservedPort::take());
+    let mut page = TUTORIAL.to_owned();
+    for (documented, actual) in [
+        ("http://127.0.0.1:7401", coordinator.address()),
+        ("http://127.0.0.1:7402", coordinator.address()),
+        ("http://127.0.0.1:7403", coordinator.address()),
+        ("127.0.0.1:5432", server.url().split_once('@').unwrap().1),
+        ("127.0.0.1:9001", &inventory.address()),
+        ("127.0.0.1:8080", &orders.address()),
+    ] {
+        // Match the delimiter too, because a documented port can be a prefix of an actual one.
+        for end in ['"', '/'] {
+            page = page.replace(&format!("{documented}{end}"), &format!("{actual}{end}"));
+        }
+    }
+
+    let binaries = build(&page).await;
+    run_psql_script(server.url(), blocks(&page, "sql").next().unwrap()).await;
+    let _inventory = start(&binaries.join("inventory"), &inventory).await;
+    let _orders = start(&binaries.join("orders"), &orders).await;
+
+    let transcript = blocks(&page, "console").next().unwrap();
+    let mut replayed = Vec::new();
+    for line in transcript.lines().filter(|line| line.starts_with("$ curl ")) {
+        replayed.push(format!("{line}\n{}", curl(line).await));
+    }
+    assert_eq!(replayed.join("\n"), transcript);
+}
+
+fn blocks<'page>(page: &'page str, language: &str) -> impl Iterator<Item = &'page str> {
+    let fenced = page.split("\n```").skip(1).step_by(2);
+    fenced.filter_map(move |block| block.strip_prefix(language)?.strip_prefix('\n'))
+}
+
+/// Builds the tutorial's crate, and returns the directory of its binaries. The compiled dependencies are kept
+/// between runs.
+async fn build(page: &str) -> PathBuf {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let project = Path::new(env!("CARGO_TARGET_TMPDIR")).join("tutorial");
+    let _is_first_run = fs::remove_dir_all(project.join("src"));
+    fs::create_dir_all(project.join("src/bin")).unwrap();
+    let dependencies = blocks(page, "toml").next().unwrap();
+    let dependencies = dependencies.replace("../synod", root.to_str().unwrap());
+    // `[workspace]` keeps the crate out of the workspace that contains its directory.
+    let manifest = format!("[workspace]\n[package]\nname = \"shop\"\nedition = \"2024\"\n{dependencies}\n");
+    fs::write(project.join("Cargo.toml"), manifest).unwrap();
+    // With the workspace's versions, every dependency has already been downloaded.
+    fs::copy(root.join("Cargo.lock"), project.join("Cargo.lock")).unwrap();
+    for source in blocks(page, "rust") {
+        if let Some(name) = source.lines().next().unwrap().strip_prefix("// src/") {
+            fs::write(project.join("src").join(name), source).unwrap();
+        }
+    }
+    let output = Command::new(env!("CARGO"))
+        .args(["build", "--offline", "--quiet", "--target-dir=target"])
+        .envs([("CARGO_PROFILE_DEV_DEBUG", "false"), ("CARGO_INCREMENTAL", "0")])
+        // rustup's `rustc` would obey the toolchain file that a dependency may ship.
+        .env("RUSTC", Path::new(env!("CARGO")).with_file_name("rustc"))
+        .current_dir(&project)
+        .kill_on_drop(true)
+        .output()
+        .await
+        .unwrap();
+    let diagnostics = String::from_utf8_lossy(&output.stderr);
+    let has_compiler_warnings = diagnostics.contains("-->");
+    assert!(output.status.success() && !has_compiler_warnings, "{diagnostics}");
+    project.join("target/debug")
+}
+
+/// Runs a script that has one statement or `\c DATABASE` per line.
+async fn run_psql_script(server_url: &str, script: &str) {
+    let mut connection = PgConnection::connect(server_url).await.unwrap();
+    for line in script.lines() {
+        if let Some(database) = line.strip_prefix("\\c ") {
+            let url = format!("{server_url}/{database}");
+            connection = PgConnection::connect(&url).await.unwrap();
+        } else {
+            let statement = sqlx::raw_sql(AssertSqlSafe(line));
+            statement.execute(&mut connection).await.unwrap();
+        }
+    }
+}
+
+async fn start(binary: &Path, port: &ReservedPort) -> ChildProcess {
+    let name = binary.to_str().unwrap();
+    let service = ChildProcess::spawn(name, command(name));
+    let connect = async || TcpStream::connect(port.address()).await.ok();
+    eventually(&format!("{name} listens"), connect).await;
+    service
+}
+
+/// Returns what a `curl` command of the transcript prints.
+async fn curl(line: &str) -> String {
+    let client = reqwest::Client::new();
+    let (options, url) = line.rsplit_once(' ').unwrap();
+    let request = match options.split_once("--json ") {
+        Some((_, body)) => client
+            .post(url)
+            .header("content-type", "application/json")
+            .body(body.trim_matches('\'').to_owned()),
+        None => client.get(url),
+    };
+    let response = request.send().await.unwrap();
+    let status = response.status().as_u16();
+    format!("{} {status}", response.text().await.unwrap())
+}
