@@ -48,7 +48,7 @@ fn errors_returned_from_main_are_readable() {
         ),
         (
             Error::Mismatch { gtid }.into(),
-            "00000000-0000-7000-8000-000000000000 is committed with a different set of branches",
+            "00000000-0000-7000-8000-000000000000 is committed with a different set of branches: the transaction may have committed",
         ),
         (
             Error::from(missing()).into(),
