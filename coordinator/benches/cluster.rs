@@ -16,6 +16,7 @@ use synod_coordinator_core::time::{Now, Timestamp};
 use synod_proto::command::Proposal;
 use synod_proto::ids::{ClusterId, Incarnation, ProcessNonce, ReplicaId, RequestId, ResourceId, SessionId};
 use synod_proto::limits::DEFAULT_DEADLINE_MS;
+use synod_proto::routing::RoutingHints;
 use synod_proto::session::{Decision, SessionRequest, SessionResponse};
 use synod_proto::version::ProtocolVersion;
 
@@ -106,6 +107,7 @@ impl InProcessCluster {
             let attach = SessionRequest::Attach {
                 request: RequestId(0),
                 cluster_id: None,
+                instance: None,
                 resources,
             };
             cluster.send_request(session, attach);
@@ -167,7 +169,9 @@ impl InProcessCluster {
                     decision: Decision::Committed,
                     ..
                 } => self.decided_count += 1,
-                SessionResponse::Watermark { .. } | SessionResponse::Prove { .. } => {}
+                SessionResponse::Watermark { .. }
+                | SessionResponse::Prove { .. }
+                | SessionResponse::InitiatorLost { .. } => {}
                 other => panic!("unexpected session response {other:?}"),
             }
         }
@@ -185,7 +189,11 @@ impl InProcessCluster {
             let (request, command) = (RequestId(number), decide.encode());
             self.send_request(
                 number % SESSION_COUNT,
-                SessionRequest::Decide { request, command },
+                SessionRequest::Decide {
+                    request,
+                    command,
+                    hints: RoutingHints::NONE,
+                },
             );
         }
         self.now.monotonic = self.now.monotonic.plus(GROUP_COUNT * 1_000 / DECISIONS_PER_MS);

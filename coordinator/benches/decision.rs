@@ -14,6 +14,7 @@ use synod_coordinator_core::paxos::Slot;
 use synod_coordinator_core::state_machine::StateMachine;
 use synod_proto::command::{Command, Decide, Proposal};
 use synod_proto::ids::{BranchId, RequestId, ResourceId, UnixMillis};
+use synod_proto::routing::RoutingHints;
 use synod_proto::session::{Decision, Outcome, SessionRequest, SessionResponse};
 use synod_proto::wire::BranchPacker;
 use synod_proto::{v1, wire};
@@ -166,6 +167,7 @@ fn decisions(criterion: &mut Criterion) {
         v1::SessionRequest::from(SessionRequest::Decide {
             request: RequestId(number),
             command: command.clone(),
+            hints: RoutingHints::NONE,
         })
     });
     let message = Bytes::from(

@@ -28,6 +28,7 @@ use std::collections::BTreeSet;
 use std::error::Error;
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use synod_coordinator_core::state_machine::StateMachine;
@@ -291,7 +292,11 @@ fn create_if_absent(path: &Path) -> Result<(), DataDirError> {
     }
     // If a crash lost the directory entry, every write that the replica had acknowledged would be lost with
     // it.
-    let created = fs::create_dir_all(path).and_then(|()| sync_parent(path));
+    let created = fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(path)
+        .and_then(|()| sync_parent(path));
     created.map_err(DataDirError::Unwritable)
 }
 

@@ -209,6 +209,7 @@ fn completes_request(response: &SessionResponse) -> bool {
         | SessionResponse::Deliver { .. }
         | SessionResponse::Prepare { .. }
         | SessionResponse::Prove { .. }
+        | SessionResponse::InitiatorLost { .. }
         | SessionResponse::Watermark { .. } => false,
     }
 }

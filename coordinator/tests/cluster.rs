@@ -6,6 +6,7 @@ use crate::support::{
     within,
 };
 use synod_proto::ids::{ClusterId, Gtid, RequestId};
+use synod_proto::routing::RoutingHints;
 use synod_proto::session::{
     AbortCause, AbortKind, BranchStatus, Decision, DeliveryStatus, Rejection, SessionRequest,
     SessionResponse, TransactionStatus, TransactionSummary,
@@ -122,6 +123,7 @@ async fn a_session_decides_delivers_and_acknowledges() {
         let decide = SessionRequest::Decide {
             request: RequestId(2),
             command,
+            hints: RoutingHints::NONE,
         };
         let wait = SessionRequest::AwaitDelivery {
             request: RequestId(3),
@@ -204,6 +206,7 @@ async fn a5_followers_redirect_clients_to_the_leader() {
                 .send([SessionRequest::Attach {
                     request: RequestId(1),
                     cluster_id: None,
+                    instance: None,
                     resources: Vec::new(),
                 }])
                 .await;

@@ -7,6 +7,7 @@ use crate::support::{
 use bytes::Bytes;
 use std::time::Duration;
 use synod_proto::ids::{ClusterId, RequestId};
+use synod_proto::routing::RoutingHints;
 use synod_proto::session::{Decision, Rejection, SessionRequest, SessionResponse};
 use synod_proto::{codec, v1};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -137,7 +138,11 @@ async fn j6_messages_over_a_mebibyte_are_rejected() {
 
         let mut session = RawSession::open(&mut client).await;
         let command = vec![0; 1 << 20].into();
-        let decide = v1::Decide { request: 1, command };
+        let decide = v1::Decide {
+            request: 1,
+            command,
+            hints: Bytes::new(),
+        };
         session
             .send_wire(vec![v1::SessionRequest {
                 request: Some(v1::session_request::Request::Decide(decide)),
@@ -163,6 +168,7 @@ async fn malformed_request_does_not_close_its_session() {
         let good = SessionRequest::Decide {
             request: RequestId(3),
             command: commit(gtid(), cluster_id, &[named(1, resource(1))]).encode(),
+            hints: RoutingHints::NONE,
         };
         let query = v1::QueryOutcome {
             request: 2,
@@ -174,6 +180,7 @@ async fn malformed_request_does_not_close_its_session() {
         let garbage = SessionRequest::Decide {
             request: RequestId(4),
             command: vec![1, 2, 3].into(),
+            hints: RoutingHints::NONE,
         };
         session.send_wire(vec![bad, good.into(), garbage.into()]).await;
         let mut responses = Vec::new();

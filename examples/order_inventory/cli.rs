@@ -14,7 +14,7 @@ use synod_examples::replica::ReplicaArgs;
 const MAX_IN_FLIGHT: u16 = 1024;
 
 const EXAMPLES: &str = "\
-Examples (with cargo: cargo run --bin order_inventory -- FLAGS):
+Examples (with cargo: cargo run -p synod-examples --bin order_inventory -- FLAGS):
   order_inventory                                      400 bundled orders, three kills
   order_inventory --kill leader                        kill only the leader
   order_inventory --kill billing,relay,billing         kill a consumer and the relay
@@ -105,7 +105,7 @@ impl RunOptions {
         let wants_databases = self.with_databases || self.orders_db.is_some();
         if wants_databases && cfg!(not(feature = "databases")) {
             return Err(
-                "this binary was built without database drivers; run\n  cargo run --features databases \
+                "this binary was built without database drivers; run\n  cargo run -p synod-examples --features databases \
                  --bin order_inventory -- --with-databases",
             );
         }

@@ -2,7 +2,7 @@
 //! services consume every placed order exactly once and in order, although three processes are killed:
 //!
 //! ```text
-//! cargo run --bin order_inventory
+//! cargo run -p synod-examples --bin order_inventory
 //! ```
 //!
 //! Eight processes communicate over gRPC on loopback: three coordinator replicas; the *orders*, *inventory*,
@@ -27,7 +27,7 @@
 //! rows in MariaDB. The example starts both servers from the installed packages and kills each of them too:
 //!
 //! ```text
-//! cargo run --features databases --bin order_inventory -- --with-databases
+//! cargo run -p synod-examples --features databases --bin order_inventory -- --with-databases
 //! ```
 //!
 //! [`services::orders`] and [`services::inventory`] are the participants; `databases/orders.rs` and

@@ -2,7 +2,7 @@
 //! pause:
 //!
 //! ```text
-//! cargo run --bin single_runner
+//! cargo run -p synod-examples --bin single_runner
 //! ```
 //!
 //! Seven processes run: three coordinator replicas, three workers, and this process, which hosts a journal.

@@ -7,6 +7,7 @@
 //! | continue after a failed call | [Optional calls](#optional-calls) |
 //! | call one service several times in a transaction | [Shared branches](#shared-branches) |
 //! | avoid running out of database connections | [Connection limits](#connection-limits) |
+//! | handle deadlocks across databases | [Deadlocks](#deadlocks) |
 //! | run work that takes longer than 30 s | [Long transactions](#long-transactions) |
 //! | apply each message exactly once | [Idempotent consumers](#idempotent-consumers) |
 //! | run a global transaction for a message | [Transactions in message handlers](#transactions-in-message-handlers) |
@@ -67,7 +68,7 @@
 //! A crash is safe too, but prepared branches keep their rows locked until a process attaches the database
 //! again. A database that never returns needs [an operator](#monitoring). A dropped transaction is aborted in the
 //! background, so call [`shutdown`](crate::Participant::shutdown) on error paths as well; otherwise rows in other
-//! services may stay locked until the deadline.
+//! services stay locked for 2.5 s after the exit, or until the deadline if the leader changes.
 //!
 //! # Idempotent requests
 //! A client that gets no response cannot know whether its transaction committed, and repeats the request. Have
@@ -138,6 +139,12 @@
 //! requests take all connections, they fail after the store's `acquire_timeout` (5 s) with a retryable error.
 //! To avoid that, begin databases in a fixed order, and make calls that may come back before `begin`.
 //!
+//! # Deadlocks
+//! If two transactions lock rows in two databases in opposite orders, each database sees only one wait, and
+//! neither detects the deadlock. It ends after the store's `lock_timeout` (5 s), when one or both transactions
+//! fail with a retryable error. [`retry`](crate::retry) aborts the attempt and runs it again after a random delay.
+//! To avoid the wait, visit databases and services in a fixed order; to shorten it, lower `lock_timeout`.
+//!
 //! # Long transactions
 //! A branch holds its locks until it receives the outcome. Do slow work that needs no locks before the
 //! transaction, and move work that can wait into a message. If that is not enough, extend the deadline, up to
@@ -147,7 +154,7 @@
 //! use synod::{RetryOptions, TransactionOptions};
 //!
 //! let options = TransactionOptions::default().deadline(Duration::from_secs(120)); // For `Participant::begin_with`.
-//! let retry_options = RetryOptions::default().transaction(options);
+//! let retry_options = RetryOptions::default().transaction(options).timeout(Duration::from_secs(300));
 //! ```
 //! The deadline is also how long rows stay locked if the initiator crashes. Services with shared branches may
 //! need a longer [idle timeout](crate::ParticipantBuilder::shared_branch_idle_timeout) too.

@@ -132,7 +132,10 @@ async fn calls_are_rejected_if_the_database_belongs_to_another_coordinator() {
     let rejected = call(&txn, &channel, "bolt", 1).await;
     let rejected = rejected.expect_err("the coordinators differ");
     assert_eq!(rejected.code(), Code::FailedPrecondition, "{rejected}");
-    assert!(rejected.message().contains("`synod-rebind`"), "{rejected}");
+    assert!(
+        rejected.message().contains("`synod database rebind`"),
+        "{rejected}"
+    );
 }
 
 /// A malformed address is reported immediately, because retrying cannot fix it.

@@ -30,6 +30,13 @@ async fn https_addresses_are_rejected() {
 }
 
 #[test]
+fn unavailable_cause_is_printed_once() {
+    let error = anyhow::Error::from(Error::Unavailable("no replica leads".into()));
+    let expected = "the coordinator is unavailable: no replica leads";
+    assert_eq!(format!("{error:#}"), expected);
+}
+
+#[test]
 fn errors_returned_from_main_are_readable() {
     let gtid = Gtid::new(UnixMillis(0), [0; 10]);
     let missing = || ResourceError::Open {

@@ -59,7 +59,7 @@ async fn database_can_be_rebound_to_another_coordinator() {
         .await
         .expect_err("the database is bound to the first coordinator");
     let shown = format!("{rejected:?}");
-    let command = format!("`synod-rebind DATABASE --from {CLUSTER_ID} --to {NEXT} ");
+    let command = format!("`synod database rebind DATABASE --from {CLUSTER_ID} --to {NEXT} ");
     assert!(
         shown.starts_with("the database ") && shown.contains(&command),
         "{shown}"
@@ -163,56 +163,6 @@ async fn rebind_requires_an_outcome_for_each_in_doubt_branch() {
     assert_eq!(bound.cluster_id, Some(NEXT));
 }
 
-/// Runs `synod-rebind` and returns its exit code and output.
-async fn synod_rebind(database: &str, options: &[&str]) -> (Option<i32>, String) {
-    let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_synod-rebind"));
-    command
-        .arg(database)
-        .args(["--from", &CLUSTER_ID.to_string(), "--to", &NEXT.to_string()])
-        .args(["--author", "ann", "--reason", "a new cluster"])
-        .args(options);
-    let output = command.output().await.unwrap();
-    let printed = [output.stdout, output.stderr].concat();
-    (output.status.code(), String::from_utf8(printed).unwrap())
-}
-
-/// Runs `synod-rebind` on a file with a branch that is in doubt under the old coordinator.
-#[tokio::test]
-async fn rebind_command_succeeds_once_no_branch_is_in_doubt() {
-    let directory = tempfile::tempdir().unwrap();
-    let file = directory.path().join("orders.redb");
-    let run = async |options: &[&str]| synod_rebind(file.to_str().unwrap(), options).await;
-    let (code, _) = run(&[]).await;
-    assert_eq!(
-        (code, file.exists()),
-        (Some(1), false),
-        "the command does not create the file"
-    );
-
-    let store = open(&file).await;
-    store.identity(Some(CLUSTER_ID)).await.unwrap();
-    prepare_put(&store, branch(1), "t", "1", "x").await;
-    let (code, printed) = run(&[]).await;
-    assert!(
-        code == Some(1) && printed.contains("is already open"),
-        "{printed}"
-    );
-    drop(store);
-    drop(open(&file).await);
-
-    let name = branch(1).to_string();
-    let (code, printed) = run(&[]).await;
-    assert!(code == Some(1) && printed.contains(&name), "{printed}");
-    let (code, printed) = run(&["--commit"]).await;
-    assert!(code == Some(2) && printed.contains("usage"), "{printed}");
-    let (code, printed) = run(&["--commit", &name]).await;
-    assert!(
-        code == Some(0) && printed.contains(&NEXT.to_string()),
-        "{printed}"
-    );
-    assert_eq!(row(&open(&file).await, "t", "1"), Some("x".into()));
-}
-
 /// The old coordinator's restore count does not apply to the new coordinator.
 #[tokio::test]
 async fn rebind_resets_the_restore_count() {
@@ -220,93 +170,4 @@ async fn rebind_resets_the_restore_count() {
     assert_eq!(store.record_restore_count(2).await.unwrap(), 2);
     store.rebind(rebind([])).await.unwrap();
     assert_eq!(store.record_restore_count(0).await.unwrap(), 0);
-}
-
-/// The same tests on database servers, where another process could still prepare branches for the old
-/// coordinator.
-#[cfg(all(feature = "postgres", feature = "mysql"))]
-mod servers {
-    use super::*;
-    use sqlx::{Connection as _, Executor as _, MySqlConnection, PgConnection};
-    use synod::resource::{BranchContext, PrepareResult};
-    use synod::stores::mariadb::{MariaDbResource, MariaDbTransaction};
-    use synod::stores::postgres::{PostgresResource, PostgresTransaction};
-    use synod_conformance::PrivateServer;
-
-    const TABLE: &str = "CREATE TABLE orders (id BIGINT)";
-    const PLACE: &str = "INSERT INTO orders VALUES (1)";
-    const COUNT: &str = "SELECT count(*) FROM orders";
-
-    /// `place` inserts an order in a branch and returns the resulting order count.
-    async fn check_rebind<S: ResourceManager>(
-        url: &str,
-        open: impl AsyncFn() -> S,
-        place: impl AsyncFn(&mut S::Transaction) -> i64,
-    ) {
-        let (code, printed) = synod_rebind(url, &[]).await;
-        assert!(
-            code == Some(1) && printed.contains("synod_resource"),
-            "the command does not create tables: {printed}"
-        );
-        let store = open().await;
-        store.identity(Some(CLUSTER_ID)).await.unwrap();
-        let first = context(branch(1));
-        let mut tx = store.begin(&first).await.unwrap();
-        assert_eq!(place(&mut tx).await, 1);
-        let vote = store.prepare(&first, tx).await.unwrap();
-        assert!(matches!(vote, PrepareResult::Durable { .. }), "{vote:?}");
-
-        let (code, printed) = synod_rebind(url, &[]).await;
-        assert!(
-            code == Some(1) && printed.contains("stop all processes"),
-            "{printed}"
-        );
-        drop(store);
-        let name = branch(1).to_string();
-        let (code, printed) = synod_rebind(url, &[]).await;
-        assert!(code == Some(1) && printed.contains(&name), "{printed}");
-        let (code, printed) = synod_rebind(url, &["--commit", &name]).await;
-        assert_eq!(code, Some(0), "{printed}");
-
-        let store = open().await;
-        let next = BranchContext {
-            cluster_id: NEXT,
-            ..context(branch(2))
-        };
-        let mut tx = store.begin(&next).await.unwrap();
-        assert_eq!(place(&mut tx).await, 2, "the first order is committed");
-        store
-            .begin(&first)
-            .await
-            .map(drop)
-            .expect_err("the branch belongs to the old coordinator");
-    }
-
-    #[tokio::test]
-    async fn postgres_can_be_rebound() {
-        let server = PrivateServer::postgres().unwrap();
-        let url = server.create_database("shop").unwrap();
-        let mut admin = PgConnection::connect(&url).await.unwrap();
-        admin.execute(TABLE).await.unwrap();
-        admin.close().await.unwrap();
-        let place = async |tx: &mut PostgresTransaction| {
-            tx.execute(PLACE).await.unwrap();
-            sqlx::query_scalar(COUNT).fetch_one(&mut **tx).await.unwrap()
-        };
-        check_rebind(&url, async || PostgresResource::open(&url).await.unwrap(), place).await;
-    }
-
-    #[tokio::test]
-    async fn mariadb_can_be_rebound() {
-        let server = PrivateServer::mariadb().unwrap();
-        let url = server.create_database("shop").unwrap();
-        let mut admin = MySqlConnection::connect(&url).await.unwrap();
-        admin.execute(TABLE).await.unwrap();
-        admin.close().await.unwrap();
-        let place = async |tx: &mut MariaDbTransaction| {
-            tx.execute(PLACE).await.unwrap();
-            sqlx::query_scalar(COUNT).fetch_one(&mut **tx).await.unwrap()
-        };
-        check_rebind(&url, async || MariaDbResource::open(&url).await.unwrap(), place).await;
-    }
 }

@@ -24,6 +24,7 @@ pub mod limits;
 pub mod locks;
 pub mod message;
 pub mod random;
+pub mod routing;
 pub mod session;
 pub mod text;
 pub mod time;

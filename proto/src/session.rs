@@ -3,10 +3,11 @@
 
 use crate::database::Database;
 use crate::ids::{
-    BranchId, CallId, ClusterId, ExecutionId, Gtid, InstanceId, ReplicaId, RequestId, ResourceId,
-    SharedBranchToken, UnixMillis,
+    BranchId, CallId, ClusterId, ExecutionId, Gtid, InstanceId, InstanceTag, ReplicaId, RequestId,
+    ResourceId, SharedBranchToken, UnixMillis,
 };
 use crate::locks::{self, LockServiceRequest};
+use crate::routing::RoutingHints;
 use crate::text::AuditInfo;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -111,6 +112,8 @@ pub enum AbortKind {
     Operator,
     /// A lock that the commit required was no longer held.
     LockLost,
+    /// The initiator's session ended while the transaction was undecided, and it did not reconnect (T17).
+    InitiatorLost,
 }
 
 impl AbortKind {
@@ -124,6 +127,7 @@ impl AbortKind {
             Self::Deadline,
             Self::Operator,
             Self::LockLost,
+            Self::InitiatorLost,
         ];
         all.into_iter().find(|kind| *kind as u8 == number)
     }
@@ -139,6 +143,7 @@ impl fmt::Display for AbortKind {
             Self::Deadline => "deadline",
             Self::Operator => "operator",
             Self::LockLost => "lock-lost",
+            Self::InitiatorLost => "initiator-lost",
         })
     }
 }
@@ -168,17 +173,17 @@ pub enum SessionRequest {
         cluster_id: Option<ClusterId>,
         /// The databases and their display names.
         resources: Vec<Database>,
+        /// The run of the process, which is the same in all of its sessions. The library always sends it;
+        /// other clients need none unless they run branches.
+        instance: Option<InstanceId>,
     },
     /// Proposes an outcome with an encoded [`Decide`](crate::command::Decide), which enters the log
     /// unchanged.
     Decide {
         request: RequestId,
         command: Bytes,
-    },
-    /// Associates the session with this instance, so that [`SessionResponse::Prepare`] for its shared branches is
-    /// routed here. Sent on every new session; has no response.
-    Introduce {
-        instance: InstanceId,
+        /// The instances of the command's branches. Not logged.
+        hints: RoutingHints,
     },
     /// Prepares these shared branches at their instances, then proposes to commit them together with the
     /// branches in the command. Proposes to abort if any of them votes to abort, is unreachable or does not
@@ -191,6 +196,8 @@ pub enum SessionRequest {
         command: Bytes,
         /// The shared branches, at least one, sorted by (call, execution).
         shared: Vec<SharedBranch>,
+        /// The instances of the command's branches. Not logged.
+        hints: RoutingHints,
     },
     /// The vote that [`SessionResponse::Prepare`] requested, the same for every retransmission. The
     /// coordinator does not respond to it.
@@ -289,7 +296,6 @@ impl SessionRequest {
             | Self::Acknowledge { .. }
             | Self::Hazard { .. }
             | Self::Proved { .. }
-            | Self::Introduce { .. }
             | Self::Voted(_) => None,
         }
     }
@@ -378,6 +384,13 @@ pub enum SessionResponse {
         /// Echoed in `Proved`.
         query_id: u64,
         gtids: Vec<Gtid>,
+    },
+    /// Pushed by the leader, once: this initiator has lost its session (T17). Roll back the unprepared branches
+    /// of its transactions, and inquire about the prepared ones.
+    InitiatorLost {
+        initiator: InstanceTag,
+        /// The session's databases that the initiator had attached too, and may have left branches in.
+        resources: Vec<ResourceId>,
     },
     /// Response to `Outcome`.
     Status {

@@ -13,6 +13,7 @@ use synod_proto::message::{
     DeliveryResponse, DeliveryResult, InboxFrame, InboxWelcome, MessageDelivery, OutboxWatermark, RelayFrame,
     RelayHello,
 };
+use synod_proto::routing::RoutingHints;
 use synod_proto::session::{BranchVote, Outcome, SessionRequest, SessionResponse, SharedBranch, Vote};
 use synod_proto::v1;
 use synod_proto::wire::MalformedMessage;
@@ -166,9 +167,12 @@ fn session() -> Vec<(&'static str, GoldenFrame)> {
     let abort = Vote::Abort { cause: "no".into() };
     vec![
         (
-            "request: introduce",
-            GoldenFrame::Request(SessionRequest::Introduce {
-                instance: InstanceId([0x55; 16]),
+            "request: attach",
+            GoldenFrame::Request(SessionRequest::Attach {
+                request: RequestId(7),
+                cluster_id: None,
+                resources: Vec::new(),
+                instance: Some(InstanceId([0x55; 16])),
             }),
         ),
         (
@@ -177,6 +181,7 @@ fn session() -> Vec<(&'static str, GoldenFrame)> {
                 request: RequestId(21),
                 command: Bytes::from_static(&[0xa5, 0xa5]),
                 shared: vec![open],
+                hints: RoutingHints::from_iter([None, Some(InstanceId([0x66; 16]))]),
             }),
         ),
         ("request: voted commit", voted(Vote::Commit { proof: 762 })),

@@ -157,6 +157,7 @@ fn commands() -> BTreeMap<&'static str, Command> {
         ("abort deadline", abort(AbortKind::Deadline)),
         ("abort operator", abort(AbortKind::Operator)),
         ("abort lock-lost", abort(AbortKind::LockLost)),
+        ("abort initiator-lost", abort(AbortKind::InitiatorLost)),
         ("delivered", Command::Delivered(vec![gtid(), later])),
         (
             "settle",

@@ -57,6 +57,7 @@ fn ids_are_sixteen_bytes_and_gtids_are_uuids_of_version_7() {
         rejected(WireRequest::Attach(v1::Attach {
             request: 1,
             cluster_id,
+            instance: None,
             resources,
             names: Vec::new(),
         }))
@@ -117,6 +118,7 @@ fn lists_and_strings_are_limited() {
         rejected(WireRequest::Attach(v1::Attach {
             request: 1,
             cluster_id: None,
+            instance: None,
             resources,
             names: Vec::new(),
         })),
@@ -126,6 +128,7 @@ fn lists_and_strings_are_limited() {
         rejected(WireRequest::Attach(v1::Attach {
             request: 1,
             cluster_id: None,
+            instance: None,
             resources: vec![id()],
             names,
         }))
@@ -138,7 +141,11 @@ fn lists_and_strings_are_limited() {
     );
     let command = Bytes::from(vec![0; MAX_COMMAND_BYTES + 1]);
     assert_eq!(
-        rejected(WireRequest::Decide(v1::Decide { request: 1, command })),
+        rejected(WireRequest::Decide(v1::Decide {
+            request: 1,
+            command,
+            hints: Bytes::new()
+        })),
         limit("Decide.command", "bytes", MAX_COMMAND_BYTES)
     );
     let text = "x".repeat(MAX_TEXT_BYTES + 1);
@@ -240,7 +247,7 @@ fn unknown_outcomes_are_rejected() {
         });
         rejected_response(WireResponse::Recorded(v1::Recorded { request: 1, decision }))
     };
-    assert_eq!(cause(8, None), unknown("AbortCause.kind", 8));
+    assert_eq!(cause(9, None), unknown("AbortCause.kind", 9));
     assert_eq!(cause(1, Some(1)), missing("AbortCause.execution"));
     let not_leader = v1::NotLeader {
         leader: 256,
@@ -348,6 +355,7 @@ fn shared_branches_must_be_sorted_counted_and_unique() {
             request: 1,
             command,
             shared,
+            hints: Bytes::new(),
         }))
     };
     let field = "PrepareAndDecide.shared";

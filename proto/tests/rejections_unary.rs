@@ -14,6 +14,7 @@ fn named(call: u64, execution: u64) -> v1::BranchRef {
         execution,
         resource: id(),
         proof: 0,
+        instance: None,
     }
 }
 
@@ -112,7 +113,7 @@ fn operator_action_requires_author_and_reason() {
         action: Some(v1::resolve_request::Action::Abort(v1::Empty {})),
     };
     let resolve = |call| wire::resolve(call, RequestId(7), ClusterId([3; 16]));
-    let Ok(SessionRequest::Decide { request, command }) = resolve(call.clone()) else {
+    let Ok(SessionRequest::Decide { request, command, .. }) = resolve(call.clone()) else {
         panic!("expected an abort proposal")
     };
     let decide = Decide::decode(&command).expect("the proposal decodes");

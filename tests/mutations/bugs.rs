@@ -128,6 +128,7 @@ bugs! {
     AbortWithoutRecordForgotten: "T9", "an outcome is recorded for a transaction that was aborted without a record", Scenario("full-outcome-table");
     AbortsNeedRecords: "T14", "a full outcome table cannot abort the transactions that it rejects", Scenario("full-outcome-table");
     AbortSentBeforeDecided: "T6", "a branch is notified of an abort as soon as it is proposed", Seeds(20);
+    ReconnectedInitiatorLost: "T17", "an initiator is treated as lost although it has reconnected", Seeds(60);
     OutcomePerGtid: "T5", "a branch receives its gtid's outcome even if the commit record does not name it", Seeds(20);
     MismatchReportedCommitted: "T5", "a commit request whose branches differ from the recorded ones is reported as committed", Seeds(20);
     UndecidedWithoutQuorum: "T10", "a leader reports that there is no outcome without a quorum round", Seeds(20);

@@ -1,19 +1,18 @@
-//! The CLI's gRPC client, which calls either one replica or the leader.
+//! The connection flags, and calls to one server or, through the library's [`LeaderClient`], to the leader.
 
 use super::exit::{CliError, ExitKind};
 use super::output;
 use super::service::AuditInfoArgs;
 use crate::errors;
 use serde_json::Value;
-use std::collections::VecDeque;
 use std::error::Error;
 use std::time::Duration;
+use synod::grpc::{LeaderClient, LeaderConnection, LeaderError};
 use synod_proto::environment::host_and_port;
 use synod_proto::v1;
 use synod_proto::v1::coordinator_client::CoordinatorClient;
 use synod_proto::v1::locks_client::LocksClient;
-use synod_proto::wire::LEADER_METADATA_KEY;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
@@ -22,15 +21,6 @@ pub(super) const REPLICA_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout for finding the leader and receiving its response.
 pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Idle time before a keep-alive ping is sent, and also the timeout of that ping.
-const KEEP_ALIVE: Duration = Duration::from_secs(10);
-
-/// Delay between two passes over all replicas.
-const RETRY_DELAY: Duration = Duration::from_millis(100);
-
-/// Maximum number of redirects followed in one pass.
-const MAX_REDIRECTS: u32 = 3;
 
 /// Maximum response size. It exceeds the coordinator's largest response, a page of a list.
 const MAX_MESSAGE_BYTES: usize = 16 << 20;
@@ -43,7 +33,7 @@ pub(super) struct ReplicaClient {
 }
 
 impl ReplicaClient {
-    fn new(channel: Channel) -> Self {
+    pub(super) fn new(channel: Channel) -> Self {
         let coordinator = CoordinatorClient::new(channel.clone());
         Self {
             coordinator: coordinator.max_decoding_message_size(MAX_MESSAGE_BYTES),
@@ -62,6 +52,7 @@ pub(super) struct Endpoints {
     #[arg(
         long = "endpoints",
         alias = "endpoint",
+        env = "SYNOD_ENDPOINTS",
         value_name = "LIST",
         value_delimiter = ',',
         value_parser = host_and_port,
@@ -70,13 +61,17 @@ pub(super) struct Endpoints {
     pub(super) list: Vec<String>,
     /// Timeout for finding the leader and receiving its response, in milliseconds [default: 10000]. For
     /// `status`, the timeout for each replica [default: 2000].
-    #[arg(long, value_name = "MS")]
+    #[arg(long, env = "SYNOD_TIMEOUT_MS", value_name = "MS")]
     timeout_ms: Option<u64>,
 }
 
 impl Endpoints {
     pub(super) fn timeout_or(&self, default: Duration) -> Duration {
         self.timeout_ms.map_or(default, Duration::from_millis)
+    }
+
+    fn leader_client(&self) -> LeaderClient {
+        LeaderClient::new(&self.list, self.timeout_or(LEADER_TIMEOUT))
     }
 
     /// Appends these endpoints to each command quoted in `text`, so that it can be copied and run.
@@ -138,10 +133,6 @@ pub(super) async fn connect(address: &str, within: Duration) -> Result<Channel, 
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|error| format!("`{address}` is not HOST:PORT: {error}"))?
         .connect_timeout(within)
-        // A backup or a watch only reads, so without pings it would not detect that the replica's host has
-        // died.
-        .http2_keep_alive_interval(KEEP_ALIVE)
-        .keep_alive_timeout(KEEP_ALIVE)
         .tcp_nodelay(true);
     match timeout(within, endpoint.connect()).await {
         Ok(connected) => connected.map_err(|error| {
@@ -155,29 +146,13 @@ pub(super) async fn connect(address: &str, within: Duration) -> Result<Channel, 
     }
 }
 
-/// Connects to the current leader. The error explains why none was found.
-pub(super) async fn leader(endpoints: &[String]) -> Result<ReplicaClient, String> {
-    let mut reason = "no replica is the leader".to_owned();
-    for endpoint in endpoints {
-        match fetch_status(endpoint, REPLICA_TIMEOUT).await {
-            Ok((client, status)) if status.role == "leader" => return Ok(client),
-            Ok(_) => {}
-            Err(error) => reason = format!("{endpoint}: {error}"),
-        }
-    }
-    Err(reason)
-}
-
 /// Connects to one replica and requests its status, with one timeout for both.
-pub(super) async fn fetch_status(
-    endpoint: &str,
-    within: Duration,
-) -> Result<(ReplicaClient, v1::StatusResponse), String> {
+pub(super) async fn fetch_status(endpoint: &str, within: Duration) -> Result<v1::StatusResponse, String> {
     let result = async {
         let mut client = ReplicaClient::new(connect(endpoint, within).await?);
         let reply = client.coordinator.status(v1::StatusRequest {}).await;
         let reply = reply.map_err(|status| errors::format_replica_error(&status))?;
-        Ok((client, reply.into_inner()))
+        Ok(reply.into_inner())
     };
     let result = timeout(within, result).await;
     result.unwrap_or_else(|_| Err(timeout_message(within)))
@@ -190,7 +165,7 @@ fn timeout_message(within: Duration) -> String {
 /// Returns a message that explains why a server does not implement an RPC.
 async fn explain_unimplemented(address: &str) -> String {
     match fetch_status(address, REPLICA_TIMEOUT).await {
-        Ok((_, status)) => format!(
+        Ok(status) => format!(
             "{address}: the replica runs version {}, which does not support this request; use the \
              matching version of `synod`, or upgrade the replica",
             status.version
@@ -199,71 +174,39 @@ async fn explain_unimplemented(address: &str) -> String {
     }
 }
 
-/// Calls the leader, searching for it until the timeout expires. The call may be retried, which is safe
-/// because the coordinator's requests are idempotent.
+/// Connects to the leader, searching for it until the timeout expires.
+pub(super) async fn find_leader(endpoints: &Endpoints) -> Result<LeaderConnection, CliError> {
+    match endpoints.leader_client().find().await {
+        Ok(leader) => Ok(leader),
+        Err(error) => Err(explain(endpoints, error).await),
+    }
+}
+
+/// Calls the leader, as [`LeaderClient::call`] does.
 pub(super) async fn call_leader<T>(
     endpoints: &Endpoints,
     call: impl AsyncFn(&mut ReplicaClient) -> Result<tonic::Response<T>, Status>,
 ) -> Result<T, CliError> {
-    let within = endpoints.timeout_or(LEADER_TIMEOUT);
-    let deadline = Instant::now() + within;
-    let connect_timeout = REPLICA_TIMEOUT.min(within);
-    let mut next: VecDeque<String> = endpoints.list.iter().cloned().collect();
-    let mut last = String::from("no endpoint specified");
-    let mut redirect_count = 0;
-    loop {
-        let Some(endpoint) = next.pop_front() else {
-            if Instant::now() >= deadline {
-                let text = format!("no leader found at {}: {last}", endpoints.list.join(", "));
-                return Err(CliError::new(ExitKind::Unreachable, text));
-            }
-            sleep(RETRY_DELAY).await;
-            redirect_count = 0;
-            next.extend(endpoints.list.iter().cloned());
-            continue;
-        };
-        let mut client = match connect(&endpoint, connect_timeout).await {
-            Ok(channel) => ReplicaClient::new(channel),
-            Err(error) => {
-                last = format!("{endpoint}: {error}");
-                continue;
-            }
-        };
-        let left = deadline
-            .saturating_duration_since(Instant::now())
-            .max(connect_timeout);
-        let status = match timeout(left, call(&mut client)).await {
-            Ok(Ok(result)) => return Ok(result.into_inner()),
-            Ok(Err(status)) => status,
-            Err(_) => Status::deadline_exceeded("the request timed out and its result is unknown; retry it"),
-        };
-        let leader = status
-            .metadata()
-            .get(LEADER_METADATA_KEY)
-            .and_then(|value| value.to_str().ok());
-        match (status.code(), leader) {
-            // During an election, two replicas may redirect to each other.
-            (_, Some(leader)) if redirect_count < MAX_REDIRECTS => {
-                redirect_count += 1;
-                next.push_front(leader.to_owned());
-            }
-            (Code::FailedPrecondition, Some(_)) | (Code::Unavailable, None) => {}
-            (Code::DeadlineExceeded, None) => {
-                return Err(CliError::new(ExitKind::Unreachable, status.message()));
-            }
-            (Code::Unimplemented, _) => {
-                let text = explain_unimplemented(&endpoint).await;
-                return Err(CliError::new(ExitKind::Failed, text));
-            }
-            // The connection failed before the coordinator responded.
-            _ if status.source().is_some() => {}
-            _ => {
-                let text = endpoints.append_to_commands(&errors::format_status(&status));
-                return Err(CliError::new(ExitKind::Failed, text));
-            }
-        }
-        last = format!("{endpoint}: {}", errors::format_status(&status));
+    let call = async |channel| call(&mut ReplicaClient::new(channel)).await;
+    match endpoints.leader_client().call(call).await {
+        Ok(response) => Ok(response.into_inner()),
+        Err(error) => Err(explain(endpoints, error).await),
     }
+}
+
+async fn explain(endpoints: &Endpoints, error: LeaderError) -> CliError {
+    let (exit, text) = match error {
+        LeaderError::Unavailable(_) => (ExitKind::Unreachable, error.to_string()),
+        LeaderError::NotAReplica { address } => {
+            (ExitKind::Failed, format!("{address}: {}", errors::NOT_A_REPLICA))
+        }
+        LeaderError::Rejected { address, status } => match status.code() {
+            Code::Unimplemented => (ExitKind::Failed, explain_unimplemented(&address).await),
+            Code::DeadlineExceeded => (ExitKind::Unreachable, errors::format_status(&status)),
+            _ => (ExitKind::Failed, errors::format_status(&status)),
+        },
+    };
+    CliError::new(exit, endpoints.append_to_commands(&text))
 }
 
 #[cfg(test)]

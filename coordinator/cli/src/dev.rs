@@ -9,7 +9,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::thread;
-use std::time::Duration;
+use synod::grpc::LeaderClient;
 use synod_coordinator::config::ReplicaSettings;
 use synod_coordinator::data_dir::{DataDirError, LOST_AND_FOUND};
 use synod_coordinator::server::{self, RunError};
@@ -17,9 +17,6 @@ use synod_proto::ids::ReplicaId;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
-
-/// Interval at which the replicas are polled until a leader is elected.
-const READY_POLL: Duration = Duration::from_millis(20);
 
 #[derive(Debug, clap::Args)]
 pub(super) struct DevArgs {
@@ -193,8 +190,7 @@ fn spawn(
 }
 
 async fn announce_leader(addresses: Vec<String>) {
-    while client::leader(&addresses).await.is_err() {
-        tokio::time::sleep(READY_POLL).await;
-    }
+    let client = LeaderClient::new(&addresses, client::LEADER_TIMEOUT);
+    while client.find().await.is_err() {}
     announce(format!("ready {}\n", addresses.join(",")));
 }

@@ -13,6 +13,8 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 
 pub(super) fn init_logging(filter: &str) -> Result<(), CliError> {
     let filter = config::log_filter(filter).map_err(|text| CliError::new(ExitKind::Configuration, text))?;
+    // sqlx logs a malformed line of `~/.pgpass` with its password.
+    let filter = filter.with_target("sqlx_postgres::options::pgpass", tracing::Level::ERROR);
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(stderr::writer)
         .with_ansi(io::stderr().is_terminal())

@@ -19,6 +19,7 @@ mod client;
 mod clock;
 mod completions;
 mod config;
+mod database_admin;
 mod databases;
 mod dev;
 mod dump;
@@ -74,6 +75,9 @@ enum CliSubcommand {
     /// Inspect transactions and resolve them manually.
     #[command(subcommand)]
     Txn(txn::TxnSubcommand),
+    /// Work on a service's database directly: list or recover its in-doubt branches, rebind it, or print its DDL.
+    #[command(subcommand)]
+    Database(database_admin::DatabaseSubcommand),
     /// Confirm the replicas' clocks after the coordinator has detected a clock jump.
     #[command(subcommand)]
     Clock(clock::ClockSubcommand),
@@ -88,8 +92,10 @@ enum CliSubcommand {
     #[command(subcommand)]
     Restore(restore::RestoreSubcommand),
     /// Run a command while holding a lock, or inspect locks.
+    #[command(after_help = locks::SUPERVISION_HELP)]
     Lock(locks::LockArgs),
     /// Run a command on one elected host at a time, and publish which one.
+    #[command(after_help = locks::SUPERVISION_HELP)]
     Elect(locks::ElectArgs),
     /// Inspect leases.
     #[command(subcommand)]
@@ -98,7 +104,7 @@ enum CliSubcommand {
     #[command(subcommand)]
     Value(locks::ValueSubcommand),
     #[command(hide = true)]
-    RunChild(locks::RunChildArgs),
+    Supervise(locks::SuperviseArgs),
     /// Inspect a stopped replica's data directory without modifying it.
     Dump(dump::DumpArgs),
     /// Inspect a service's outbox and manage its dead letters.
@@ -114,13 +120,13 @@ enum CliSubcommand {
 /// Parses the arguments, runs the subcommand and reports any error.
 fn main() -> ExitCode {
     // clap prints its own usage errors and exits with 2, which is `ExitKind::Usage`.
-    let cli = Cli::parse();
+    let cli = Cli::try_parse().unwrap_or_else(|error| database_admin::redact_urls(error).exit());
     let _finish = stderr::FlushGuard;
     std::panic::set_hook(Box::new(logging::on_panic));
     // Skipped when running a command under a lock, which would inherit the raised limit.
     if !matches!(
         cli.subcommand,
-        CliSubcommand::Lock(_) | CliSubcommand::Elect(_) | CliSubcommand::RunChild(_)
+        CliSubcommand::Lock(_) | CliSubcommand::Elect(_) | CliSubcommand::Supervise(_)
     ) {
         connection_limit::raise_limit();
     }
@@ -142,7 +148,7 @@ fn run(subcommand: CliSubcommand, log: Option<&str>) -> Result<ExitCode, CliErro
     let exit = match subcommand {
         CliSubcommand::Lock(args) => return locks::lock(args),
         CliSubcommand::Elect(args) => return locks::elect(&args),
-        CliSubcommand::RunChild(args) => return Err(locks::run_child(&args)),
+        CliSubcommand::Supervise(args) => return locks::supervise(&args),
         CliSubcommand::Lease(subcommand) => locks::lease(subcommand),
         CliSubcommand::Value(subcommand) => locks::value(subcommand),
         CliSubcommand::Start(args) => start::run(args, log),
@@ -150,6 +156,7 @@ fn run(subcommand: CliSubcommand, log: Option<&str>) -> Result<ExitCode, CliErro
         CliSubcommand::Status(args) => status::run(&args),
         CliSubcommand::Bench(args) => bench::run(&args),
         CliSubcommand::Txn(subcommand) => txn::run(subcommand),
+        CliSubcommand::Database(subcommand) => database_admin::run(subcommand),
         CliSubcommand::Clock(subcommand) => clock::run(subcommand),
         CliSubcommand::Backup(args) => restore::backup(&args),
         CliSubcommand::Restore(subcommand) => restore::run(subcommand),

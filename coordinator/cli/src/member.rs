@@ -7,9 +7,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 use synod_coordinator::stderr;
 use synod_proto::v1::{self, MemberAction};
-use synod_proto::wire::LEADER_METADATA_KEY;
 use tokio::time::sleep;
-use tonic::Status;
 
 /// Interval at which a learner's progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -112,20 +110,7 @@ async fn change(operator: &OperatorArgs, action: MemberAction, replica: u8) -> R
 
 /// Returns the leader's status.
 async fn leader(endpoints: &Endpoints) -> Result<v1::StatusResponse, CliError> {
-    client::call_leader(endpoints, async |client| {
-        let reply = client.coordinator.status(v1::StatusRequest {}).await?;
-        let status = reply.get_ref();
-        if status.role == "leader" {
-            return Ok(reply);
-        }
-        let mut other = Status::unavailable("this replica is not the leader");
-        let leader = status.members.iter().find(|one| one.replica == status.leader);
-        if let Some(address) = leader.and_then(|one| one.address.parse().ok()) {
-            other.metadata_mut().insert(LEADER_METADATA_KEY, address);
-        }
-        Err(other)
-    })
-    .await
+    Ok(client::find_leader(endpoints).await?.status)
 }
 
 fn list(client_args: &ClientArgs) -> Result<ExitKind, CliError> {

@@ -9,6 +9,7 @@ use std::error::Error as _;
 use std::time::Duration;
 use synod_proto::environment::host_and_port;
 use synod_proto::ids::ResourceId;
+use synod_proto::limits::MAX_TEXT_BYTES;
 use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -20,10 +21,10 @@ pub(super) const MAX_MESSAGE_BYTES: usize = 16 << 20;
 #[derive(Debug, clap::Args)]
 pub(super) struct ServiceEndpointArgs {
     /// Address of the service that owns the outbox or inbox, as HOST:PORT.
-    #[arg(long = "service", value_name = "ADDR", value_parser = host_and_port)]
+    #[arg(long = "service", env = "SYNOD_SERVICE", value_name = "ADDR", value_parser = host_and_port)]
     address: String,
     /// Request timeout in milliseconds. Subcommands that scan all stored messages may need a longer one.
-    #[arg(long, value_name = "MS", default_value_t = 10_000)]
+    #[arg(long, env = "SYNOD_TIMEOUT_MS", value_name = "MS", default_value_t = 10_000)]
     timeout_ms: u64,
     /// Print JSON.
     #[arg(long)]
@@ -34,11 +35,21 @@ pub(super) struct ServiceEndpointArgs {
 #[derive(Debug, clap::Args)]
 pub(super) struct AuditInfoArgs {
     /// Your name, for the audit log.
-    #[arg(long)]
+    #[arg(long, value_parser = audit_text)]
     pub(super) author: String,
     /// The reason, for the audit log.
-    #[arg(long)]
+    #[arg(long, value_parser = audit_text)]
     pub(super) reason: String,
+}
+
+/// Checks an author or a reason here, because the server's error would name a protocol field.
+fn audit_text(text: &str) -> Result<String, String> {
+    match text.trim().is_empty() || text.len() > MAX_TEXT_BYTES {
+        true => Err(format!(
+            "the audit log requires a text of 1 to {MAX_TEXT_BYTES} bytes"
+        )),
+        false => Ok(text.to_owned()),
+    }
 }
 
 pub(super) async fn connect(service: &ServiceEndpointArgs) -> Result<Channel, CliError> {

@@ -4,7 +4,7 @@ use super::client::block_on;
 use super::exit::{CliError, ExitKind};
 use super::logging;
 use super::output::announce;
-use crate::config::{RawConfig, flag};
+use crate::config::{RawConfig, flag, parse_peer};
 use std::io;
 use std::path::PathBuf;
 use std::process;
@@ -35,8 +35,8 @@ pub(super) struct StartArgs {
     #[arg(long, value_name = "ADDRESS:PORT")]
     listen: Option<String>,
     /// A replica's id and advertised address. Repeat for every replica, including this one.
-    #[arg(long = "peer", value_name = "ID=HOST:PORT")]
-    peers: Vec<String>,
+    #[arg(long = "peer", value_name = "ID=HOST:PORT", value_parser = parse_peer)]
+    peers: Vec<(u8, String)>,
 }
 
 pub(super) fn run(args: StartArgs, log_filter: Option<&str>) -> Result<ExitKind, CliError> {

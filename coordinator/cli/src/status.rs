@@ -18,7 +18,7 @@ pub(super) fn run(client_args: &ClientArgs) -> Result<ExitKind, CliError> {
         let within = client_args.endpoints.timeout_or(REPLICA_TIMEOUT);
         let results = addresses
             .iter()
-            .map(|address| async move { Ok(client::fetch_status(address, within).await?.1) });
+            .map(|address| client::fetch_status(address, within));
         Ok(futures::future::join_all(results).await)
     })?;
     let replicas: Vec<_> = addresses.iter().map(String::as_str).zip(results).collect();
@@ -35,10 +35,20 @@ pub(super) fn run(client_args: &ClientArgs) -> Result<ExitKind, CliError> {
         );
         return Err(CliError::new(ExitKind::Unreachable, text));
     }
-    Ok(match results.any(|status| status.role == "leader") {
-        true => ExitKind::Success,
-        false => ExitKind::Failed,
-    })
+    if results.clone().any(|status| status.role == "leader") {
+        return Ok(ExitKind::Success);
+    }
+    let text = match results.find(|status| status.leader != 0 && status.leader != status.replica) {
+        Some(status) => format!(
+            "no replica that responded is the leader; replica {} follows replica {}, so check that \
+             `--endpoints` lists it and that it is reachable",
+            status.replica, status.leader
+        ),
+        None => {
+            "there is no leader; check that a majority of the replicas is running and connected".to_owned()
+        }
+    };
+    Err(CliError::new(ExitKind::Failed, text))
 }
 
 fn replica(address: &str, result: &StatusResult) -> Value {

@@ -3,6 +3,7 @@
 
 mod bench;
 mod cli;
+mod database;
 mod reflection;
 mod resource_exhaustion;
 mod restore;

@@ -6,6 +6,8 @@ use crate::support::{
 };
 use serde_json::Value;
 use std::collections::BTreeSet;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
 use std::time::Duration;
 use synod_proto::ids::{BranchId, ClusterId, Gtid, ResourceId};
 use synod_proto::session::{InquiryResult, Outcome, SessionRequest, SessionResponse};
@@ -111,6 +113,9 @@ async fn restore_keeps_backed_up_outcomes_and_recovers_later_ones() {
             &["--endpoints", &addresses],
         )
         .await;
+        let mode = |path: &Path| std::fs::metadata(path).expect("exists").permissions().mode() & 0o777;
+        let modes = (mode(Path::new(file)), mode(&old.path().join("replica-1")));
+        assert_eq!(modes, (0o600, 0o700), "other users cannot read the outcomes");
         let again = run(&["backup", "--to", file, "--endpoints", &addresses]).await;
         assert_eq!(again.status.code(), Some(1), "a backup never overwrites a file");
         at_leader

@@ -417,7 +417,11 @@ impl Driver {
                 tracing::info!(%replica, "admitted: the data directory is consistent with the peers' records");
             }
             Notice::NotAdmitted { contradiction } => {
-                let advice = status::advice(&self.replica.status(), replica);
+                let status = self.replica.status();
+                let advice = status::advice(&status, replica);
+                if let Some(advice) = advice.as_ref().filter(|_| status.is_newcomer) {
+                    return tracing::info!(%replica, reason = %contradiction, %advice, "not a member of the cluster");
+                }
                 let advice = advice.unwrap_or_else(|| "give this replica its own data directory".to_owned());
                 tracing::error!(
                     %replica,

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use synod_coordinator_core::replica::Config;
 use synod_proto::command::{Decide, Proposal};
 use synod_proto::ids::{ClusterId, Gtid, Incarnation, ProcessNonce, RequestId, SessionId, UnixMillis};
+use synod_proto::routing::RoutingHints;
 use synod_proto::session::{AbortCause, AbortKind, Decision, Rejection, SessionRequest, SessionResponse};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -115,6 +116,7 @@ impl SingleReplica {
         let request = SessionRequest::Decide {
             request: RequestId(request),
             command,
+            hints: RoutingHints::NONE,
         };
         self.events
             .send(SessionEvent::Requests(SessionId(session), vec![request]))

@@ -8,6 +8,7 @@ use super::disk::{AlignedBuffer, BLOCK_BYTES, Disk, DiskFile};
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
 use std::os::unix::fs::FileExt;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -135,7 +136,11 @@ impl Disk for FileDisk {
     fn create(&self, name: &str, length: u64) -> io::Result<OpenFile> {
         self.check_writable()?;
         let path = self.path.join(name);
-        let open = Self::open_file(path.clone(), OpenOptions::new().write(true).create_new(true))?;
+        // The directory may be a mounted volume that other users can read.
+        let open = Self::open_file(
+            path.clone(),
+            OpenOptions::new().write(true).create_new(true).mode(0o600),
+        )?;
         let fill = || {
             reserve(&open.file, length)?;
             open.write_zeros(length)?;
@@ -299,7 +304,6 @@ fn reserve(_: &File, _: u64) -> io::Result<()> {
 /// I/O, or have sectors larger than a block.
 #[cfg(target_os = "linux")]
 fn open_direct(path: &Path) -> Option<File> {
-    use std::os::unix::fs::OpenOptionsExt;
     let flag = i32::try_from(rustix::fs::OFlags::DIRECT.bits()).ok()?;
     let file = OpenOptions::new()
         .read(true)

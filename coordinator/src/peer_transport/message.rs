@@ -198,6 +198,8 @@ mod tests {
             .iter()
             .map(|(version, bytes)| (version.0, crc32c::crc32c(bytes)));
         assert_eq!(pinned.collect::<Vec<_>>(), [(1, 3_105_599_364)]);
+        let not_a_member = HandshakeResult::NotAMember("no".to_owned());
+        assert_eq!(codec::encode(&not_a_member)[..], [6, 2, b'n', b'o']);
         let encode = |message| codec::encode(&message).to_vec();
         assert_eq!(
             encode(TransportMessage::Rejected("no".to_owned())),

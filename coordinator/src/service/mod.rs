@@ -153,11 +153,15 @@ impl Coordinator for CoordinatorService {
     }
 
     async fn commit(&self, request: Request<v1::CommitRequest>) -> RpcResult<v1::Decision> {
-        self.propose(request.into_inner().try_into()).await
+        let request = request.into_inner();
+        let hints = request.branches.as_slice().into();
+        self.propose(request.try_into(), hints).await
     }
 
     async fn abort(&self, request: Request<v1::AbortRequest>) -> RpcResult<v1::Decision> {
-        self.propose(request.into_inner().try_into()).await
+        let request = request.into_inner();
+        let hints = request.branches.as_slice().into();
+        self.propose(request.try_into(), hints).await
     }
 
     async fn outcome(&self, request: Request<v1::OutcomeRequest>) -> RpcResult<v1::TransactionStatus> {

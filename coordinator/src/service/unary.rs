@@ -6,6 +6,7 @@ use prost::Message as _;
 use std::time::Duration;
 use synod_proto::command::Decide;
 use synod_proto::ids::{RequestId, SessionId};
+use synod_proto::routing::RoutingHints;
 use synod_proto::session::{SessionRequest, SessionResponse, TransactionSummary};
 use synod_proto::v1;
 use synod_proto::wire::MalformedMessage;
@@ -41,10 +42,15 @@ impl Drop for UnaryCallGuard {
 }
 
 impl CoordinatorService {
-    pub(super) async fn propose(&self, decide: Result<Decide, MalformedMessage>) -> RpcResult<v1::Decision> {
+    pub(super) async fn propose(
+        &self,
+        decide: Result<Decide, MalformedMessage>,
+        hints: RoutingHints,
+    ) -> RpcResult<v1::Decision> {
         let request = decide.map(|decide| SessionRequest::Decide {
             request: REQUEST,
             command: decide.encode(),
+            hints,
         });
         self.decide(request).await
     }

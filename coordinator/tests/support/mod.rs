@@ -10,6 +10,7 @@ use synod_coordinator::server::{RunError, run};
 use synod_proto::command::{BranchRef, Decide, Proposal};
 use synod_proto::environment::WallClock;
 use synod_proto::ids::{CallId, ClusterId, ExecutionId, Gtid, ReplicaId, RequestId, ResourceId, UnixMillis};
+use synod_proto::routing::RoutingHints;
 use synod_proto::session::{Decision, Outcome, SessionRequest, SessionResponse};
 use synod_proto::v1::coordinator_client::CoordinatorClient;
 use synod_proto::{v1, wire};
@@ -270,6 +271,7 @@ impl RawSession {
         let attach = SessionRequest::Attach {
             request: RequestId(1),
             cluster_id: None,
+            instance: None,
             resources: vec![resource.into()],
         };
         session.send([attach]).await;
@@ -305,7 +307,12 @@ impl RawSession {
     pub async fn commit(&mut self, number: u64, gtid: Gtid, cluster_id: ClusterId, branches: &[BranchRef]) {
         let request = RequestId(number);
         let command = commit(gtid, cluster_id, branches).encode();
-        self.send([SessionRequest::Decide { request, command }]).await;
+        self.send([SessionRequest::Decide {
+            request,
+            command,
+            hints: RoutingHints::NONE,
+        }])
+        .await;
         let committed = SessionResponse::Recorded {
             request,
             decision: Decision::Committed,

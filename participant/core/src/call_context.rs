@@ -47,7 +47,7 @@ impl fmt::Display for ContextRejection {
                     f,
                     "{gtid} belongs to coordinator {found}, but this service's database is bound to \
                      {own}; check the service's coordinator addresses, or rebind its database with \
-                     `synod-rebind`"
+                     `synod database rebind`"
                 )
             }
             Self::FromFuture { gtid, ahead_ms } => {

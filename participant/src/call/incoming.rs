@@ -42,7 +42,8 @@ impl Participant {
     /// # Errors
     /// After any error, the request must be rejected without running its handler.
     /// - [`Error::InvalidContext`] if the header is malformed or too new, or names another method.
-    /// - [`Error::Unavailable`] if this process has not reached its coordinator yet.
+    /// - [`Error::Unavailable`] if this process has not reached its coordinator yet, or has
+    ///   [lost it](Self::is_ready).
     /// - [`Error::Invalid`] if the caller uses another coordinator, or its clock is too far ahead.
     /// - [`Error::DeadlineExceeded`] or [`Error::Closed`] if the request arrived too late.
     pub fn accept_call(&self, method: &Method, headers: &HeaderMap) -> Result<Option<AcceptedCall>, Error> {
@@ -80,7 +81,8 @@ impl Participant {
                 message: "it was decided before the call arrived".to_owned(),
             },
             rejected => Error::Invalid(rejected.to_string()),
-        })
+        })?;
+        self.check_available()
     }
 }
 

@@ -21,7 +21,8 @@ impl TransactionHandle {
     ///
     /// # Errors
     /// - [`Error::Closed`] if the handler has returned, or the initiator has called `commit` or `abort`.
-    /// - [`Error::Unavailable`] if the transaction began before the coordinator was first reached.
+    /// - [`Error::Unavailable`] if the transaction began before the coordinator was first reached, or during
+    ///   an [outage](crate::Participant::is_ready). The transaction then cannot commit.
     /// - [`Error::Invalid`] after 1,024 calls.
     pub fn start_call(&self, method: &Method, target: &str) -> Result<OutgoingCall, Error> {
         let target = Arc::<str>::from(target);

@@ -48,8 +48,8 @@ pub enum AttachError {
     #[error(
         "the database {database} belongs to coordinator {found}, but this process is connected to \
          {expected}; check the addresses. To move the database to this coordinator, stop the service \
-         and run `synod-rebind DATABASE --from {found} --to {expected} --author NAME --reason TEXT`, \
-         where DATABASE is its redb file or URL"
+         and run `synod database rebind DATABASE --from {found} --to {expected} --author NAME --reason \
+         TEXT`, where DATABASE is its redb file or URL"
     )]
     ForeignClusterId {
         /// The available description of the database.

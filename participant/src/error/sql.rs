@@ -22,7 +22,11 @@ const TRANSIENT_MARIADB_CODES: [u16; 13] = [
 pub(crate) fn retry_advice(error: &sqlx::Error) -> Option<RetryAdvice> {
     let error = match error {
         sqlx::Error::Database(error) => error,
-        sqlx::Error::Io(_) | sqlx::Error::Protocol(_) | sqlx::Error::WorkerCrashed => {
+        // An application's own pool reports an unreachable server as a timeout.
+        sqlx::Error::Io(_)
+        | sqlx::Error::Protocol(_)
+        | sqlx::Error::WorkerCrashed
+        | sqlx::Error::PoolTimedOut => {
             return Some(RetryAdvice::RetryTransaction);
         }
         _ => return None,

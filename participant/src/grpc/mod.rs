@@ -27,7 +27,8 @@
 //! ```
 //!
 //! The feature also enables the gRPC services for messaging: [`Inbox::server`](crate::inbox::Inbox::server),
-//! and the admin services of the [inbox](InboxAdmin) and the [outbox](OutboxAdmin).
+//! and the admin services of the [inbox](InboxAdmin) and the [outbox](OutboxAdmin). Tools call the
+//! coordinator's own RPCs through a [`LeaderClient`].
 //!
 //! # Status codes
 //! `?` converts this library's errors to a `Status`, and [`status()`] converts other errors.
@@ -45,6 +46,7 @@ mod admin;
 mod client;
 mod header_limits;
 mod inbox;
+mod leader;
 mod outbox;
 mod server;
 mod status;
@@ -52,6 +54,7 @@ mod status;
 pub use crate::inbox::server::InboxService;
 pub use client::{BoundChannel, ResponseBody, call_id};
 pub use inbox::InboxAdmin;
+pub use leader::{LeaderClient, LeaderConnection, LeaderError};
 pub use outbox::OutboxAdmin;
 pub use server::{TransactionBody, TransactionLayer, TransactionService};
 pub use status::status;

@@ -87,7 +87,7 @@ where
                 };
                 run(handling, timeout)
             };
-            apply(&store, &origin, deliveries, handle).await
+            apply(&store, &origin, deliveries, timeout, handle).await
         })
     })
 }
@@ -98,10 +98,11 @@ pub(super) async fn apply<S: InboxStore, E: Into<HandlerFailure>, Fut: Future<Ou
     store: &S,
     origin: &Origin,
     deliveries: Vec<MessageDelivery>,
+    handler_timeout: Duration,
     handle: impl FnMut(super::Delivery, InboxTransaction<S>) -> Fut,
 ) -> BatchResult {
     let count = deliveries.len();
-    match try_apply(store, origin, deliveries, handle).await {
+    match try_apply(store, origin, deliveries, handler_timeout, handle).await {
         Ok(()) => BatchResult {
             results: vec![Some(DeliveryResult::Applied); count],
             overdue: None,
@@ -115,9 +116,12 @@ async fn try_apply<S: InboxStore, E: Into<HandlerFailure>, Fut: Future<Output = 
     store: &S,
     origin: &Origin,
     deliveries: Vec<MessageDelivery>,
+    handler_timeout: Duration,
     mut handle: impl FnMut(super::Delivery, InboxTransaction<S>) -> Fut,
 ) -> Result<(), (usize, HandlerFailure)> {
-    let begun = store.begin_deliveries(origin, &deliveries).await;
+    // The last handler of a batch starts within `MAX_BATCH_DURATION`.
+    let timeout = handler_timeout.saturating_add(MAX_BATCH_DURATION);
+    let begun = store.begin_deliveries(origin, &deliveries, timeout).await;
     let (mut tx, found) = begun.map_err(|error| (0, busy(&error).into()))?;
     for (at, (delivery, found)) in deliveries.iter().zip(found).enumerate() {
         if let Some(result) = result_without_handler(delivery, &found) {

@@ -216,6 +216,8 @@ impl<S: InboxStore> InboxBuilder<S> {
 
     /// How long a handler may run before it counts as failed, and is cancelled at its next await point; 20 s by
     /// default. Should be shorter than the sender's [response timeout](crate::outbox::Consumer::response_timeout).
+    /// In PostgreSQL and MariaDB, the handler's transaction is terminated a few seconds later even if its process is
+    /// paused.
     pub fn handler_timeout(mut self, timeout: Duration) -> Self {
         self.handler_timeout = timeout;
         self
@@ -226,6 +228,7 @@ impl<S: InboxStore> InboxBuilder<S> {
     /// # Errors
     /// [`InboxError::AlreadyOpen`]: a second one beside it would not keep the order of keys.
     pub fn build(self) -> Result<Inbox, InboxError> {
+        self.store.enforce_deadlines();
         Ok(Inbox {
             shared: Arc::new(server::SharedInboxState::new(
                 self.store.inbox().ok_or(InboxError::AlreadyOpen)?,

@@ -198,7 +198,7 @@ pub(super) async fn admit(
     {
         return Err(Status::failed_precondition(format!(
             "the outbox belongs to coordinator {theirs}, and this consumer to {ours}: check the \
-             address, or use `synod-rebind` to bind the outdated database to the other's coordinator"
+             address, or use `synod database rebind` to bind the outdated database to the other's coordinator"
         )));
     }
     let (mut watermark, mut highest_applied, mut other) = (Position(0), Position(0), None);

@@ -32,7 +32,9 @@ pub async fn apply<S: InboxStore, Fut: Future<Output = Result<(), DeliveryResult
     deliveries: Vec<MessageDelivery>,
     handle: impl FnMut(super::Delivery, InboxTransaction<S>) -> Fut,
 ) -> Vec<Option<DeliveryResult>> {
-    apply::apply(store, origin, deliveries, handle).await.results
+    apply::apply(store, origin, deliveries, super::HANDLER_TIMEOUT_DEFAULT, handle)
+        .await
+        .results
 }
 
 /// The core's names for the delivery's topic and key together, and for the topic alone.

@@ -3,6 +3,7 @@
 
 use std::ops::DerefMut;
 use std::sync::Arc;
+use std::time::Duration;
 
 use synod_participant_core::inbox::Origin;
 use synod_proto::ids::{MessageId, Position};
@@ -22,7 +23,8 @@ pub trait InboxStore: ResourceManager + Clone {
 
     /// Opens a local transaction for the effects of deliveries, at least one, in the order of their positions. Locks
     /// the row of each, and writes it if there is none. What it finds is one committed state, read after the locks were
-    /// taken: if a watermark has deleted a row, that watermark is found.
+    /// taken: if a watermark has deleted a row, that watermark is found. After `timeout`, the database or another
+    /// process may roll the transaction back.
     ///
     /// # Errors
     /// Nothing was begun.
@@ -30,6 +32,7 @@ pub trait InboxStore: ResourceManager + Clone {
         &self,
         origin: &Origin,
         deliveries: &[MessageDelivery],
+        timeout: Duration,
     ) -> impl Future<Output = Result<(Self::Local, Vec<DedupState>), ResourceError>> + Send;
 
     /// Called between two handlers in one local transaction. If a handler has ended the transaction, the deliveries

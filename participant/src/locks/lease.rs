@@ -37,8 +37,8 @@ impl LeaseOptions {
     /// Creates options with the given time to live (TTL), from 1 second to 24 hours.
     ///
     /// If the holder crashes, its locks remain held for the TTL. The holder can be partitioned from the
-    /// coordinator for seven eighths of the TTL without losing them. With a TTL below 5 s, a failure of the
-    /// leader's machine can also cause their loss, because detecting it takes 3 s.
+    /// coordinator for seven eighths of the TTL without losing them. With a TTL below 3 s, a failure of the
+    /// leader's machine can also cause their loss, because finding the next leader takes about 1 s.
     #[must_use]
     pub fn new(ttl: Duration) -> Self {
         Self {

@@ -246,6 +246,22 @@ impl Lease {
         };
         Ok(ElectionGuard { lock: claim.await? })
     }
+
+    /// Like [`campaign`](Self::campaign), but returns `None` without waiting if there is another candidate.
+    ///
+    /// # Errors
+    /// Same as [`lock`](Self::lock).
+    pub async fn try_campaign(
+        &self,
+        name: impl Into<String>,
+        value: impl Into<Bytes>,
+    ) -> Result<Option<ElectionGuard>, LockError> {
+        let claim = LockAcquisition {
+            value: Some(value.into()),
+            ..self.lock(name)
+        };
+        Ok(claim.try_acquire().await?.map(|lock| ElectionGuard { lock }))
+    }
 }
 
 /// Leadership won in an election: a [`Lock`] with an associated value.

@@ -235,13 +235,20 @@ pub trait ResourceManager: Send + Sync + 'static {
     fn record_restore_count(&self, count: u32) -> impl Future<Output = Result<u32, ResourceError>> + Send {
         async move { Ok(count) }
     }
+
+    /// Starts to roll back, in the background, the unprepared transactions that have outlived their deadline in
+    /// any process. Called whenever the database is attached or gets an inbox. A store that several processes
+    /// share needs this, because a paused process cannot roll back. It MUST NOT finish a prepared branch. The
+    /// default does nothing.
+    fn enforce_deadlines(&self) {}
 }
 
 /// A resource manager that can check the fencing tokens of [locks](crate::locks).
 pub trait FencingStore: ResourceManager {
     /// Records a fencing token for the lock `name` in the holder's local transaction, and returns the highest
     /// token recorded for that lock. A holder with a lower token has lost the lock. Another transaction that
-    /// records a token for the same lock MUST block until this one ends.
+    /// records a token for the same lock MUST block until this one ends. If its token is higher, it may roll this
+    /// one back, unless this one is prepared.
     ///
     /// # Errors
     /// After an error, roll back the local transaction.

@@ -7,7 +7,7 @@ use super::shared_branch::SharedBranchRegistry;
 use super::stream;
 use crate::error::AttachError;
 use crate::panic::payload_message;
-use crate::random::random_u64;
+use crate::random::{random_id, random_u64};
 use crate::resource::{InDoubtBranch, ResourceError, Watermark};
 use futures::FutureExt;
 use std::collections::BTreeMap;
@@ -17,14 +17,14 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use synod_participant_core::session::{
     CallerReply, CallerRequest, ConnectionId, RequestTicket, Session, SessionConfig, SessionEffect,
-    SessionInput,
+    SessionInput, SessionNotice,
 };
 use synod_proto::database::Database;
 use synod_proto::environment::{Clocks, Connector};
-use synod_proto::ids::{BranchId, ClusterId, Gtid, ResourceId};
+use synod_proto::ids::{BranchId, ClusterId, Gtid, InstanceId, ResourceId};
 use synod_proto::limits::MAX_RESOURCES;
 use synod_proto::session::{Outcome, Rejection, SessionRequest};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -76,11 +76,14 @@ pub(super) enum SessionCommand {
 
 /// State that handles read directly, without a round trip to the driver.
 pub(super) struct SharedSessionState {
+    pub(super) instance: InstanceId,
     /// Only the driver steps the core; handles inspect it.
     core: Mutex<Session>,
     resources: Mutex<BTreeMap<ResourceId, Arc<dyn ErasedResource>>>,
     pub(super) clocks: Arc<Clocks>,
     ticket_count: AtomicU64,
+    /// Notified when a coordinator outage begins.
+    pub(super) outage_began: Notify,
     pub(super) shared_branches: SharedBranchRegistry,
 }
 
@@ -134,16 +137,20 @@ pub(super) fn spawn(config: SessionConfig, options: SessionOptions) -> SessionCh
     let (results, result_receiver) = mpsc::unbounded_channel();
     let (connected, connected_receiver) = watch::channel(None);
     let clocks = Arc::new(Clocks::new(clock));
+    let instance = InstanceId(random_id());
     let shared = Arc::new(SharedSessionState {
-        core: Mutex::new(Session::new(config, random_u64())),
+        instance,
+        core: Mutex::new(Session::new(config, instance, random_u64())),
         resources: Mutex::default(),
         shared_branches: SharedBranchRegistry::new(
+            instance,
             results.clone(),
             clocks.clone(),
             shared_branch_idle_timeout,
         ),
         clocks,
         ticket_count: AtomicU64::new(1),
+        outage_began: Notify::new(),
     });
     let driver = SessionDriver {
         shared: shared.clone(),
@@ -156,6 +163,7 @@ pub(super) fn spawn(config: SessionConfig, options: SessionOptions) -> SessionCh
         connected,
         notice_log: NoticeLog::default(),
         stream: None,
+        probe: None,
         responders: BTreeMap::new(),
         working: BTreeMap::new(),
         unbound: Vec::new(),
@@ -199,6 +207,7 @@ struct SessionDriver {
     connected: watch::Sender<Option<ClusterId>>,
     notice_log: NoticeLog,
     stream: Option<ActiveStream>,
+    probe: Option<ActiveStream>,
     responders: BTreeMap<RequestTicket, oneshot::Sender<CallerReply>>,
     working: BTreeMap<BranchId, CancellationToken>,
     /// New databases that are not yet bound to a coordinator.
@@ -344,13 +353,21 @@ impl SessionDriver {
     fn apply(&mut self, effect: SessionEffect) {
         match effect {
             SessionEffect::Connect { connection, address } => self.connect(connection, address),
+            SessionEffect::Probe {
+                connection,
+                address,
+                request,
+            } => {
+                tracing::debug!(%address, "the leader is silent; probing another replica");
+                let probe = self.open_stream(connection, address);
+                let _is_lost = probe.requests.send(request);
+                self.probe = Some(probe);
+            }
             SessionEffect::Disconnect { connection } => {
-                if self
-                    .stream
-                    .as_ref()
-                    .is_some_and(|stream| stream.connection == connection)
-                {
-                    self.disconnect();
+                for stream in [&mut self.stream, &mut self.probe] {
+                    if let Some(stream) = stream.take_if(|stream| stream.connection == connection) {
+                        stream.task.abort();
+                    }
                 }
             }
             SessionEffect::Send(request) => {
@@ -407,7 +424,12 @@ impl SessionDriver {
                 tracing::warn!(%database, %rejection, "the coordinator rejected the database for now");
                 self.complete_attach(resource, &Err(rejection));
             }
-            SessionEffect::Notice(notice) => self.notice_log.log(notice, |id| self.shared.database(id)),
+            SessionEffect::Notice(notice) => {
+                if let SessionNotice::Outage(_) = notice {
+                    self.shared.outage_began.notify_waiters();
+                }
+                self.notice_log.log(notice, |id| self.shared.database(id));
+            }
             SessionEffect::Ignored(ignored) => tracing::trace!(?ignored, "ignored"),
         }
     }
@@ -415,6 +437,10 @@ impl SessionDriver {
     fn connect(&mut self, connection: ConnectionId, address: String) {
         self.disconnect();
         tracing::debug!(%address, "connecting to the coordinator");
+        self.stream = Some(self.open_stream(connection, address));
+    }
+
+    fn open_stream(&self, connection: ConnectionId, address: String) -> ActiveStream {
         let (requests, request_receiver) = mpsc::unbounded_channel();
         let task = tokio::spawn(stream::run(
             self.connector.clone(),
@@ -423,11 +449,11 @@ impl SessionDriver {
             request_receiver,
             self.events.clone(),
         ));
-        self.stream = Some(ActiveStream {
+        ActiveStream {
             connection,
             requests,
             task,
-        });
+        }
     }
 
     fn disconnect(&mut self) {
@@ -565,6 +591,9 @@ impl SessionDriver {
 
     /// Flushes the queued requests and closes the stream.
     async fn end(&mut self) {
+        if let Some(probe) = self.probe.take() {
+            probe.task.abort();
+        }
         if let Some(ActiveStream {
             requests, mut task, ..
         }) = self.stream.take()

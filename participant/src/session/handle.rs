@@ -5,18 +5,19 @@ use super::driver::{self, SessionCommand, SharedSessionState};
 use super::resource::ErasedResource;
 use super::shared_branch::SharedBranchRegistry;
 use crate::error::{AttachError, ConnectError};
+use crate::random::fill_random;
 use crate::resource::BranchContext;
 use std::fmt::Display;
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 use synod_participant_core::session::{
-    CallerReply, CallerRequest, RequestError, RequestTicket, SessionConfig, SessionInput,
+    CallerReply, CallerRequest, CoordinatorOutage, RequestError, RequestTicket, SessionConfig, SessionInput,
 };
-use synod_participant_core::transaction::CommitSubmission;
-use synod_proto::command::Decide;
+use synod_participant_core::transaction::{AbortSubmission, CommitSubmission};
 use synod_proto::database::Database;
 use synod_proto::environment::{Connector, WallClock};
-use synod_proto::ids::{BranchId, ClusterId, Gtid, ResourceId, UnixMillis};
+use synod_proto::ids::{BranchId, ClusterId, Gtid, InstanceId, ResourceId, UnixMillis};
 use synod_proto::limits::MAX_RESOURCES;
 use synod_proto::locks::{LockServiceRequest, LockServiceResponse};
 use synod_proto::session::{Decision, TransactionStatus};
@@ -84,29 +85,23 @@ impl SessionHandle {
     /// Proposes a commit, like [`decide`](Self::decide). The transaction's shared branches are prepared
     /// first.
     pub(crate) async fn commit(&self, commit: &CommitSubmission) -> Result<Decision, RequestError> {
-        let CommitSubmission { decide, shared } = commit;
-        let query = match &shared[..] {
-            [] => proposal(decide),
-            shared => CallerRequest::PrepareAndDecide {
-                gtid: decide.gtid,
-                command: decide.encode(),
-                shared: shared.to_vec(),
-            },
-        };
-        self.request(query, self.outcome_timeout).await.decision()
+        self.request(commit.request(), self.outcome_timeout)
+            .await
+            .decision()
     }
 
-    /// Proposes an outcome and waits, up to the outcome timeout, for the decided one. Once submitted, the
+    /// Proposes an abort and waits, up to the outcome timeout, for the decided one. Once submitted, the
     /// proposal continues even if the future is dropped.
-    pub(crate) async fn decide(&self, decide: Decide) -> Result<Decision, RequestError> {
-        let query = proposal(&decide);
-        self.request(query, self.outcome_timeout).await.decision()
+    pub(crate) async fn decide(&self, abort: AbortSubmission) -> Result<Decision, RequestError> {
+        self.request(abort.request(), self.outcome_timeout)
+            .await
+            .decision()
     }
 
-    /// Proposes an outcome without waiting, for dropped transactions. If the proposal is lost, the branches
+    /// Proposes an abort without waiting, for dropped transactions. If the proposal is lost, the branches
     /// inquire.
-    pub(crate) fn decide_in_background(&self, decide: &Decide) {
-        let _unawaited = self.submit(proposal(decide), self.outcome_timeout);
+    pub(crate) fn decide_in_background(&self, abort: &AbortSubmission) {
+        let _unawaited = self.submit(abort.request(), self.outcome_timeout);
     }
 
     /// Returns a transaction's status according to the coordinator's replicated log.
@@ -149,6 +144,11 @@ impl SessionHandle {
         let _unawaited = self.submit(CallerRequest::Locks(request), timeout);
     }
 
+    /// Returns the id of this run of the process.
+    pub(crate) fn instance(&self) -> InstanceId {
+        self.shared.instance
+    }
+
     /// Returns the cluster id, once it is known from a leader or an attached database.
     pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
         self.shared.core().cluster_id()
@@ -157,6 +157,26 @@ impl SessionHandle {
     /// Returns a human-readable description of the last contact with the coordinator.
     pub(crate) fn last_seen(&self) -> String {
         self.shared.core().last_status().to_owned()
+    }
+
+    pub(crate) fn is_ready(&self) -> bool {
+        self.shared.core().is_ready() && !self.commands.is_closed()
+    }
+
+    /// Returns the current coordinator outage, during which new work must be rejected.
+    pub(crate) fn outage(&self) -> Option<CoordinatorOutage> {
+        self.shared.core().outage()
+    }
+
+    /// Waits until there is a coordinator outage.
+    pub(crate) async fn await_outage(&self) -> CoordinatorOutage {
+        loop {
+            let began = self.shared.outage_began.notified();
+            if let Some(outage) = self.outage() {
+                return outage;
+            }
+            began.await;
+        }
     }
 
     /// Waits until a leader first accepts the session.
@@ -223,6 +243,16 @@ impl SessionHandle {
 
     pub(crate) fn now(&self) -> UnixMillis {
         self.shared.clocks.now().wall
+    }
+
+    /// Generates the id of a transaction that this instance begins at `now`.
+    pub(crate) fn new_gtid(&self, now: UnixMillis) -> Gtid {
+        static SEQUENCE: AtomicU16 = AtomicU16::new(0);
+        let sequence = SEQUENCE.fetch_add(1, Ordering::Relaxed);
+        let mut random = [0; 4];
+        fill_random(&mut random);
+        let initiator = self.shared.core().instance().tag();
+        Gtid::for_initiator(now, initiator, sequence, u32::from_be_bytes(random))
     }
 
     pub(crate) fn shared_branches(&self) -> &SharedBranchRegistry {
@@ -319,13 +349,6 @@ impl SessionHandle {
             let last_status = "the session ended".to_owned();
             CallerReply::Failed(RequestError::NoResponse { last_status })
         })
-    }
-}
-
-fn proposal(decide: &Decide) -> CallerRequest {
-    CallerRequest::Decide {
-        gtid: decide.gtid,
-        command: decide.encode(),
     }
 }
 

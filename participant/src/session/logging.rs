@@ -44,6 +44,9 @@ fn write(notice: &SessionNotice, database: impl Fn(ResourceId) -> Database) {
         SessionNotice::Lost { address, reason } => {
             tracing::info!(%address, %reason, "not connected to the coordinator");
         }
+        SessionNotice::Outage(outage) => {
+            tracing::warn!(%outage, "the coordinator is unavailable; rejecting new transactions, branches and calls until it is back");
+        }
         SessionNotice::Rejected { address, rejection } => {
             tracing::warn!(%address, %rejection, "the coordinator rejected the session");
         }
@@ -54,7 +57,7 @@ fn write(notice: &SessionNotice, database: impl Fn(ResourceId) -> Database) {
         } => {
             tracing::error!(%address, "this replica belongs to coordinator {found}, but this process's databases belong to \
                  {expected}, so they cannot run transactions; check the addresses. To move the \
-                 databases to this coordinator, stop the service and run `synod-rebind DATABASE --from \
+                 databases to this coordinator, stop the service and run `synod database rebind DATABASE --from \
                  {expected} --to {found} --author NAME --reason TEXT` for each, where DATABASE is its \
                  redb file or URL");
         }

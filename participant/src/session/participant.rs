@@ -151,6 +151,22 @@ impl Participant {
         }
     }
 
+    /// Returns whether this process can take part in global transactions, as far as the coordinator is
+    /// concerned. It is `false` until a leader is first reached, during an outage, and after
+    /// [`shutdown`](Self::shutdown). A leader change does not affect it, and databases are not checked.
+    ///
+    /// An outage begins after about 5 s without a leader, and is logged as a warning. Until it ends, new
+    /// transactions, branches and calls fail with [`Error::Unavailable`](crate::Error::Unavailable) before
+    /// they lock anything. Prepared branches keep waiting for their outcomes.
+    ///
+    /// **Use this as a readiness probe only if the service can do nothing without the coordinator.** All
+    /// instances lose the coordinator at the same time, so the probe would also stop their reads, local
+    /// transactions and messages. Never use it as a liveness probe: a restart does not help.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.session.is_ready()
+    }
+
     /// Returns the status of a transaction according to the coordinator's replicated log.
     ///
     /// # Errors

@@ -2,7 +2,6 @@
 //! queue of the task that owns each branch's local transaction.
 
 use super::handle::unpoisoned;
-use crate::random::random_id;
 use std::any::Any;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -33,7 +32,6 @@ pub(crate) struct BranchTaskHandle {
 struct RegistryState {
     core: SharedBranches,
     tasks: BTreeMap<BranchId, BranchTaskHandle>,
-    is_introduced: bool,
 }
 
 pub(crate) struct SharedBranchRegistry {
@@ -45,11 +43,11 @@ pub(crate) struct SharedBranchRegistry {
 
 impl SharedBranchRegistry {
     pub(super) fn new(
+        instance: InstanceId,
         inputs: mpsc::UnboundedSender<SessionInput>,
         clocks: Arc<Clocks>,
         idle_timeout: Duration,
     ) -> Self {
-        let instance = InstanceId(random_id());
         let limits = SharedBranchLimits {
             idle_timeout,
             ..SharedBranchLimits::default()
@@ -57,7 +55,6 @@ impl SharedBranchRegistry {
         let state = RegistryState {
             core: SharedBranches::new(instance, limits),
             tasks: BTreeMap::new(),
-            is_introduced: false,
         };
         Self {
             state: Mutex::new(state),
@@ -82,11 +79,6 @@ impl SharedBranchRegistry {
         let branch = branch_of(arrival.gtid, &admission);
         if admission.is_first {
             state.tasks.insert(branch, make(branch));
-            // Register this instance with the coordinator when it starts its first shared branch.
-            if !std::mem::replace(&mut state.is_introduced, true) {
-                let instance = state.core.instance();
-                let _session_is_gone = self.inputs.send(SessionInput::Introduce { instance });
-            }
         }
         let queue = state
             .tasks

@@ -15,7 +15,7 @@ use crate::resource::ResourceError;
 const MAX_LISTED_BRANCHES: usize = 20;
 
 /// An operator's request to bind a database to a different coordinator, for example when a service moves to a
-/// new cluster. The `synod-rebind` tool does this while the service is stopped.
+/// new cluster. `synod database rebind` does this while the service is stopped.
 ///
 /// In-doubt branches prevent rebinding. If the old coordinator is permanently lost, the operator must choose
 /// an outcome for each of them. Choosing a different outcome than the transaction's other branches violates
@@ -54,8 +54,8 @@ impl Rebind {
             return None;
         }
         let mut text = format!(
-            "the database has in-doubt branches whose outcomes only coordinator {} knows; start the \
-             service with that coordinator once more to finish them. If it is permanently lost, check \
+            "the database has in-doubt branches whose outcomes only coordinator {} knows; finish them \
+             with `synod database recover` and that coordinator. If it is permanently lost, check \
              the outcome in each transaction's other databases and apply the same with --commit or \
              --abort to each of these branches:",
             self.from

@@ -58,6 +58,7 @@ impl Participant {
     pub async fn attach<R: ResourceManager>(&self, manager: R) -> Result<Resource<R>, AttachError> {
         let manager = Arc::new(manager);
         let id = self.session().attach(manager.clone()).await?;
+        manager.enforce_deadlines();
         let name = DatabaseName::new(&manager.name());
         let label = match name.is_empty() {
             true => format!("the branch on database {}", Database { id, name }),
@@ -111,6 +112,11 @@ impl<R: ResourceManager> Resource<R> {
     /// Validates a lock's fencing token in the local transaction that modifies the protected data, inside or
     /// outside a branch. The database then rejects lower tokens for that lock, which fences off all previous
     /// holders. Use it only with exclusive locks, because holders of a shared lock have different tokens.
+    ///
+    /// The call waits for other transactions that have fenced the same lock. In PostgreSQL and MariaDB, it
+    /// terminates the connection of one that has a lower token, uses the same database role and has blocked it for
+    /// 300 ms, so a paused holder cannot block its successor. A prepared branch is never ended: the call waits for
+    /// its outcome, up to the lock timeout.
     ///
     /// # Errors
     /// Returns [`FenceError::Stale`] if the lock was lost. The local transaction must then be rolled back: drop

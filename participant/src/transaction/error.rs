@@ -73,7 +73,8 @@ pub enum Error {
     /// A bug or a faulty deployment, such as a second `begin` while the first guard is alive, more than 64
     /// branches, a different coordinator, or a wrong clock. A retry would fail in the same way.
     Invalid(String),
-    /// The coordinator has not been reached yet, or did not accept the commit request.
+    /// The coordinator has not been reached yet, has been [lost](crate::Participant::is_ready), or did not
+    /// accept the commit request.
     Unavailable(BoxError),
     /// The coordinator or this process is at capacity. Back off before retrying.
     Overloaded(String),
@@ -140,8 +141,11 @@ impl fmt::Display for Error {
 impl std::error::Error for Error {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match self {
+            // Although the message includes it: behind an application's `#[error(transparent)]`, only this
+            // source lets `retry` classify the error.
             Self::Resource { source, .. } => Some(source),
-            Self::Unavailable(source) => Some(&**source),
+            // The message includes the cause, so a chain printer would repeat it.
+            Self::Unavailable(cause) => cause.source(),
             Self::InDoubt(_) | Self::Unknown { .. } | Self::Mismatch { .. } => Some(&MayHaveCommitted),
             _ => None,
         }

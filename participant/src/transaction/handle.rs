@@ -50,7 +50,7 @@ impl TransactionHandle {
     /// - [`Error::Invalid`], immediately, if the previous guard for this database is still alive. That guard
     ///   and its branch are unaffected. Also if the database is attached to another participant.
     /// - [`Error::Closed`] if the branch was rolled back, the handler has returned, or the initiator has
-    ///   called `commit` or `abort`.
+    ///   called `commit` or `abort`. After a conflict or an outage, a rollback is reported as [`Error::Resource`].
     /// - [`Error::Resource`], [`Error::Unavailable`] or [`Error::DeadlineExceeded`] if the branch cannot
     ///   begin. The transaction then cannot commit unless the branch is [discarded](Self::discard_branch).
     ///   The same holds if this future is dropped before it completes.
@@ -76,7 +76,8 @@ impl TransactionHandle {
     ///
     /// # Errors
     /// Same as [`begin`](Self::begin). Also returns [`Error::Invalid`] if this call has already used `begin`
-    /// on the database, and [`Error::Overloaded`] if this process has too many shared branches.
+    /// on the database, and [`Error::Overloaded`] if this process has too many shared branches. If an
+    /// earlier call has rolled the branch back, the error is a retryable [`Error::Resource`].
     pub async fn begin_shared<R: ResourceManager>(
         &self,
         database: &Resource<R>,

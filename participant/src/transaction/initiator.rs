@@ -16,10 +16,10 @@ use tracing::Instrument as _;
 use super::scope::PrepareBatch;
 use super::{Error, Scope, TransactionHandle};
 use crate::error::text::impl_debug_as_display;
-use crate::error::{AbortError, DeliveryError};
+use crate::error::{AbortError, BoxError, DeliveryError};
 use crate::locks::{Lock, LockError};
 use crate::panic::panic_message;
-use crate::random::{fill_random, random_u64};
+use crate::random::random_u64;
 use crate::session::Participant;
 use crate::spawn_on_drop::spawn_on_drop;
 
@@ -61,12 +61,22 @@ impl TransactionOptions {
         self.visibility_timeout = timeout;
         self
     }
+
+    pub(super) fn limit_deadline(self, limit: Duration) -> Self {
+        self.deadline(self.deadline.min(limit))
+    }
 }
 
 impl Participant {
+    /// Fails during a coordinator outage, when new work would only hold locks.
+    pub(crate) fn check_available(&self) -> Result<(), Error> {
+        let outage = self.session().outage();
+        outage.map_or(Ok(()), |outage| Err(Error::Unavailable(outage.into())))
+    }
+
     /// Begins a global transaction with the default options. The gtid is generated locally, so no round trip
-    /// is needed. If this process has not yet reached the coordinator, the transaction rejects all work;
-    /// begin a new one later.
+    /// is needed. If this process has not yet reached the coordinator or has [lost it](Self::is_ready), the
+    /// transaction rejects all branches and calls; begin a new one later.
     pub fn begin(&self) -> Transaction {
         self.begin_with(TransactionOptions::default())
     }
@@ -74,12 +84,11 @@ impl Participant {
     /// Begins a global transaction with the given options.
     pub fn begin_with(&self, options: TransactionOptions) -> Transaction {
         let now = self.now();
-        let mut random = [0; 10];
-        fill_random(&mut random);
+        let gtid = self.session().new_gtid(now);
         let deadline_ms = u64::try_from(options.deadline.as_millis())
             .unwrap_or(u64::MAX)
             .clamp(1, MAX_DEADLINE_MS);
-        let scope = Scope::for_initiator(self.clone(), Gtid::new(now, random), now.plus(deadline_ms));
+        let scope = Scope::for_initiator(self.clone(), gtid, now.plus(deadline_ms));
         Transaction {
             handle: TransactionHandle::new(scope),
             visibility_timeout: options.visibility_timeout,
@@ -93,7 +102,8 @@ impl Participant {
 /// all of them atomically.
 ///
 /// Dropping an uncommitted transaction aborts it in the background. If the process exits before the abort is
-/// sent, rows in other services stay locked until the deadline. [`abort`](Self::abort),
+/// sent, rows in other services stay locked until the leader considers this process lost, after 2.5 s, or at
+/// most until the deadline. [`abort`](Self::abort),
 /// [`retry`](crate::retry) and [`Participant::shutdown`] wait for the abort.
 #[derive(Debug)]
 #[must_use = "dropping a transaction aborts it"]
@@ -162,7 +172,8 @@ impl Transaction {
     }
 
     /// Aborts the transaction and waits until the abort is in the replicated log. Branches known to be
-    /// prepared are notified immediately.
+    /// prepared are notified immediately. During a coordinator [outage](Participant::is_ready) it fails
+    /// without waiting, and the abort continues in the background.
     ///
     /// # Errors
     /// See [`AbortError`]. The transaction does not commit even if this fails.
@@ -183,16 +194,18 @@ impl Transaction {
             }
             result
         });
-        match deciding.await {
+        let decided = tokio::select! {
+            biased;
+            decided = deciding => decided.map_err(BoxError::from),
+            outage = self.scope().participant().session().await_outage() => Err(outage.into()),
+        };
+        match decided {
             // Expired: the transaction has no outcome record and can never commit.
             Ok(Decision::Aborted(_) | Decision::Expired) => Ok(()),
             Ok(Decision::Committed | Decision::Mismatch | Decision::Done) => {
                 Err(AbortError::Committed { gtid })
             }
-            Err(error) => Err(AbortError::Unconfirmed {
-                gtid,
-                source: error.into(),
-            }),
+            Err(source) => Err(AbortError::Unconfirmed { gtid, source }),
         }
     }
 }

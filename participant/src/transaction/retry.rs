@@ -3,15 +3,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use super::retryable::redact_urls;
 use super::{Committed, Error, Retryable, Transaction, TransactionOptions};
 use crate::random::random_u64;
 use crate::session::Participant;
 
+/// Time for which [`retry`] waits for an abort even after its timeout, so that other services' rows are
+/// normally free when it returns.
+const MIN_ABORT_WAIT: Duration = Duration::from_secs(1);
+
 /// Retry limits and backoff for [`retry`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RetryOptions {
     max_attempts: u32,
+    timeout: Duration,
     initial_backoff: Duration,
     max_backoff: Duration,
     resolve_timeout: Duration,
@@ -22,6 +29,7 @@ impl Default for RetryOptions {
     fn default() -> Self {
         Self {
             max_attempts: 20,
+            timeout: Duration::from_secs(60),
             initial_backoff: Duration::from_millis(20),
             max_backoff: Duration::from_secs(1),
             resolve_timeout: Duration::from_secs(30),
@@ -36,6 +44,18 @@ impl RetryOptions {
     #[must_use]
     pub fn max_attempts(mut self, count: u32) -> Self {
         self.max_attempts = count;
+        self
+    }
+
+    /// Sets the time for all attempts together. Defaults to 60 s. No attempt starts after it, and each
+    /// attempt's [deadline](TransactionOptions::deadline) is shortened to end with it.
+    ///
+    /// It does not interrupt a commit, whose result is still committed, aborted or in doubt. That can take
+    /// another [`outcome_timeout`](crate::ParticipantBuilder::outcome_timeout) and
+    /// [`resolve_timeout`](Self::resolve_timeout).
+    #[must_use]
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
         self
     }
 
@@ -56,7 +76,8 @@ impl RetryOptions {
         self
     }
 
-    /// Sets the options for each attempt's transaction.
+    /// Sets the options for each attempt's transaction. A deadline above 60 s also needs a longer
+    /// [`timeout`](Self::timeout).
     #[must_use]
     pub fn transaction(mut self, options: TransactionOptions) -> Self {
         self.transaction = options;
@@ -90,7 +111,8 @@ impl RetryOptions {
 ///
 /// An attempt is retried if its error is [retryable](Retryable), or if the first call or branch that failed in
 /// it did so because of a conflict or an outage. Attempts are separated by exponential backoff with jitter, so
-/// that conflicting transactions do not collide again.
+/// that conflicting transactions do not collide again. They end after
+/// [`max_attempts`](RetryOptions::max_attempts) or the [`timeout`](RetryOptions::timeout).
 ///
 /// If the response to a commit is lost, the outcome is [resolved](crate::InDoubt::resolve) for up to
 /// [`resolve_timeout`](RetryOptions::resolve_timeout). The work runs again only if the transaction is known
@@ -111,8 +133,10 @@ where
     E: From<Error> + Retryable,
 {
     let mut attempt_count = 1;
+    let began_at = Instant::now();
+    let remaining = || options.timeout.saturating_sub(began_at.elapsed());
     loop {
-        let txn = Arc::new(participant.begin_with(options.transaction));
+        let txn = Arc::new(participant.begin_with(options.transaction.limit_deadline(remaining())));
         let worked = txn.scope().run(work(txn.clone())).await;
         let (error, is_retryable) = match worked.unwrap_or_else(|interrupted| Err(interrupted.into())) {
             Ok(value) => match commit_and_resolve(&txn, options.resolve_timeout).await {
@@ -126,15 +150,21 @@ where
                 let is_retryable = error.is_retryable() || txn.scope().has_retryable_failure();
                 // Abort first, because the next attempt would block on this one's locks.
                 let reason = redact_urls(&error.abort_reason());
-                let aborted = txn.abort_by_ref(&reason).await;
+                // After a timeout, the abort continues in the background.
+                let wait = remaining().max(MIN_ABORT_WAIT);
+                let aborted = tokio::time::timeout(wait, txn.abort_by_ref(&reason)).await;
                 tracing::debug!(gtid = %txn.gtid(), attempt_count, %reason, ?aborted, "an attempt failed");
                 (error, is_retryable)
             }
         };
-        if !is_retryable || attempt_count >= options.max_attempts {
+        let delay = backoff_delay(options, attempt_count);
+        if !is_retryable || attempt_count >= options.max_attempts || delay >= remaining() {
             return Err(error);
         }
-        tokio::time::sleep(backoff_delay(options, attempt_count)).await;
+        tokio::time::sleep(delay).await;
+        if remaining().is_zero() {
+            return Err(error);
+        }
         attempt_count += 1;
     }
 }

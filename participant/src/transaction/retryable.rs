@@ -65,7 +65,10 @@ impl Retryable for Error {
             Self::Unavailable(_) | Self::Overloaded(_) => true,
             Self::Aborted { cause, .. } => matches!(
                 cause.kind,
-                AbortKind::Deadline | AbortKind::VotedAbort | AbortKind::RollbackOnly
+                AbortKind::Deadline
+                    | AbortKind::VotedAbort
+                    | AbortKind::RollbackOnly
+                    | AbortKind::InitiatorLost
             ),
             Self::DeadlineExceeded { .. }
             | Self::Closed { .. }

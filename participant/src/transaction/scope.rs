@@ -14,9 +14,10 @@ use synod_participant_core::branch::PendingPrepare;
 use synod_participant_core::call_context::CallContext;
 use synod_participant_core::scope::{BranchMode, BranchStart, TransactionScope};
 use synod_participant_core::transaction::{
-    CallRejection, CallVotes, CommitRejection, CommitSubmission, SharedBranchCalls, VoteIgnoreReason,
+    AbortSubmission, CallRejection, CallVotes, CommitRejection, CommitSubmission, SharedBranchCalls,
+    VoteIgnoreReason,
 };
-use synod_proto::command::{Decide, RequiredLock};
+use synod_proto::command::RequiredLock;
 use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid, ResourceId, UnixMillis};
 use synod_proto::session::{AbortCause, AbortKind, Decision};
 use tokio::task::AbortHandle;
@@ -90,7 +91,8 @@ impl std::fmt::Debug for Scope {
 
 impl Scope {
     pub(crate) fn for_initiator(participant: Participant, gtid: Gtid, deadline: UnixMillis) -> Arc<Self> {
-        let cluster_id = participant.session().cluster_id();
+        let session = participant.session();
+        let cluster_id = session.cluster_id().filter(|_| session.outage().is_none());
         let core = TransactionScope::for_initiator(cluster_id, gtid, deadline, random_u64());
         Self::new(participant, core)
     }
@@ -147,11 +149,18 @@ impl Scope {
             .call()
             .map_err(|rejected| self.rejection_error(rejected))?;
         state.record_call(id, target);
-        Ok(PendingCall {
+        let call = PendingCall {
             context: state.core.votes.context(id),
             scope: self.clone(),
             is_settled: false,
-        })
+        };
+        drop(state);
+        // The callee may still reach the coordinator, and would prepare a branch that this process cannot commit.
+        if let Err(error) = self.participant.check_available() {
+            call.fail(&error.to_string(), true, None);
+            return Err(error);
+        }
+        Ok(call)
     }
 
     /// Reserves the guard for a database. Also returns the local transaction if the branch is continued.
@@ -166,6 +175,10 @@ impl Scope {
         let start = state.core.begin(resource, mode, || ExecutionId(random_u64()));
         let start = start.map_err(|rejected| match (&state.expiry, rejected) {
             (Some(expiry), CallRejection::RolledBack) => self.expiry_error(expiry),
+            (None, CallRejection::RolledBack) => match state.retryable_failure() {
+                Some(cause) => ResourceError::RolledBack { cause }.into(),
+                None => self.rejection_error(rejected),
+            },
             _ => self.rejection_error(rejected),
         })?;
         let (BranchStart::New(id) | BranchStart::Continue(id) | BranchStart::Shared(id)) = start;
@@ -201,6 +214,7 @@ impl Scope {
         if session.is_decided(self.gtid) {
             return Err(self.expiry_error(&Expiry::Revoked(ALREADY_DECIDED.to_owned())));
         }
+        self.participant.check_available()?;
         let cluster_id = session.attached_cluster_id(resource).ok_or_else(|| {
             let last_seen = session.last_seen();
             Error::Unavailable(format!("the database is not yet registered with it ({last_seen})").into())
@@ -339,7 +353,7 @@ impl Scope {
             Ok(prepared) => pending.complete(*prepared),
             Err(error) => pending.fail(state.record_branch_failure(call, error)),
         };
-        if let Err(ignored) = state.core.on_vote(voted) {
+        if let Err(ignored) = state.core.on_vote(voted, self.participant.session().instance()) {
             tracing::debug!(gtid = %self.gtid, %call, %ignored, "ignoring a vote");
         }
         prepared.map(drop)
@@ -347,9 +361,7 @@ impl Scope {
 
     /// Returns whether the first failure in the scope was a conflict or an outage.
     pub(crate) fn has_retryable_failure(&self) -> bool {
-        let state = self.state();
-        let failed = state.core.votes.failure();
-        failed.is_some_and(|failed| state.calls[&failed.call].is_retryable)
+        self.state().retryable_failure().is_some()
     }
 
     // ---- server side ----
@@ -401,7 +413,7 @@ impl Scope {
 
     /// Rolls back the local work and builds the abort request. Returns `None` if no call was made and no
     /// branch was begun.
-    pub(super) fn abort(&self, reason: Option<&str>) -> Option<Decide> {
+    pub(super) fn abort(&self, reason: Option<&str>) -> Option<AbortSubmission> {
         let mut state = self.state();
         state.on_closed();
         state
@@ -430,12 +442,12 @@ impl Scope {
 
     fn rejection_error(&self, rejected: CallRejection) -> Error {
         match rejected {
-            CallRejection::NoCoordinator => {
+            CallRejection::NoCoordinator => self.participant.check_available().err().unwrap_or_else(|| {
                 let last_seen = self.participant.session().last_seen();
                 Error::Unavailable(
                     format!("it was not reached before the transaction began ({last_seen})").into(),
                 )
-            }
+            }),
             CallRejection::Closed | CallRejection::RolledBack => Error::Closed {
                 gtid: self.gtid,
                 message: rejected.to_string(),
@@ -454,6 +466,12 @@ impl Scope {
 }
 
 impl ScopeState {
+    /// Returns the message of the first failure, if that was a conflict or an outage.
+    fn retryable_failure(&self) -> Option<String> {
+        let failed = self.core.votes.failure()?;
+        self.calls[&failed.call].is_retryable.then_some(failed.cause.text)
+    }
+
     fn record_call(&mut self, call: CallId, target: Arc<str>) {
         let is_retryable = false;
         self.calls.insert(call, CallInfo { target, is_retryable });

@@ -65,6 +65,7 @@ pub(super) async fn borrow<R: ResourceManager>(
     });
     let (admission, commands) = admitted.map_err(|rejected| match rejected {
         SharedBranchRejection::TooManyOpen => Error::Overloaded(rejected.to_string()),
+        SharedBranchRejection::RolledBack { cause } => rolled_back_error(scope, cause),
         rejected => scope.expiry_error(&Expiry::Revoked(rejected.to_string())),
     })?;
     let branch = branch_of(gtid, &admission);
@@ -82,7 +83,7 @@ pub(super) async fn borrow<R: ResourceManager>(
         returned,
     }));
     let Ok(tx) = lent.await else {
-        return Err(scope.expiry_error(&expiry(scope, registry, branch)));
+        return Err(rolled_back_error(scope, registry.cause(branch)));
     };
     let loan = SharedBranchLoan {
         participant: resource.participant().clone(),
@@ -91,6 +92,15 @@ pub(super) async fn borrow<R: ResourceManager>(
         returned: give_back,
     };
     Ok((tx?, loan))
+}
+
+/// Returns the error for a call that finds its shared branch rolled back. Like a vote to abort at commit, it is
+/// retryable: the branch cannot tell whether an earlier call gave up its guard because of an outage.
+fn rolled_back_error(scope: &Scope, cause: String) -> Error {
+    match scope.remaining().is_zero() {
+        true => scope.expiry_error(&Expiry::Deadline),
+        false => ResourceError::RolledBack { cause }.into(),
+    }
 }
 
 /// Returns the reason that a shared branch was rolled back.

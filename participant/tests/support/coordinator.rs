@@ -153,7 +153,7 @@ impl TestCoordinatorState {
                 let gtids: Vec<Gtid> = self.records.keys().copied().collect();
                 gtids.into_iter().for_each(|gtid| self.deliver(gtid));
             }
-            SessionRequest::Decide { request, command } => {
+            SessionRequest::Decide { request, command, .. } => {
                 let decide = Decide::decode(&command).unwrap();
                 let decision = self.decide(&decide);
                 if !self.is_silent {
@@ -199,9 +199,7 @@ impl TestCoordinatorState {
                 send_response(&sender, SessionResponse::Status { request, status });
             }
             SessionRequest::Hazard { branch, text, .. } => panic!("{branch}: {text}"),
-            SessionRequest::PrepareAndDecide { .. }
-            | SessionRequest::Introduce { .. }
-            | SessionRequest::Voted(_) => {
+            SessionRequest::PrepareAndDecide { .. } | SessionRequest::Voted(_) => {
                 panic!("shared branches are tested with a real coordinator")
             }
             SessionRequest::Proved { .. }

@@ -13,7 +13,7 @@ pub struct SessionRequests {
 pub struct SessionRequest {
     #[prost(
         oneof = "session_request::Request",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12"
+        tags = "1, 2, 3, 4, 5, 6, 7, 9, 10, 11, 12"
     )]
     pub request: ::core::option::Option<session_request::Request>,
 }
@@ -35,8 +35,6 @@ pub mod session_request {
         Outcome(super::QueryOutcome),
         #[prost(message, tag = "7")]
         AwaitDelivery(super::AwaitDelivery),
-        #[prost(message, tag = "8")]
-        Introduce(super::Introduce),
         #[prost(message, tag = "9")]
         PrepareAndDecide(super::PrepareAndDecide),
         #[prost(message, tag = "10")]
@@ -63,7 +61,7 @@ pub struct SessionResponses {
 pub struct SessionResponse {
     #[prost(
         oneof = "session_response::Response",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12"
     )]
     pub response: ::core::option::Option<session_response::Response>,
 }
@@ -93,6 +91,8 @@ pub mod session_response {
         Locks(super::LockServiceResponse),
         #[prost(message, tag = "11")]
         Prove(super::Prove),
+        #[prost(message, tag = "12")]
+        InitiatorLost(super::InitiatorLost),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -126,6 +126,10 @@ pub struct Attach {
     /// current name.
     #[prost(string, repeated, tag = "4")]
     pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Identifies this run of the participant process, and is the same in all of its sessions. PrepareBranch for
+    /// its shared branches is sent to this session. Absent if the client runs no branches.
+    #[prost(bytes = "bytes", optional, tag = "5")]
+    pub instance: ::core::option::Option<::prost::bytes::Bytes>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Decide {
@@ -134,13 +138,10 @@ pub struct Decide {
     /// The proposal in the log's encoding; see the crate's `command` module.
     #[prost(bytes = "bytes", tag = "2")]
     pub command: ::prost::bytes::Bytes,
-}
-/// Associates the session with one run of a participant process. PrepareBranch for that run's shared branches
-/// is sent to this session.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Introduce {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub instance: ::prost::bytes::Bytes,
+    /// Routing hints, which are not logged: the `BranchRef.instance` of each branch in the command, in the same
+    /// order. 16 bytes per branch, all zero or omitted at the end if the instance is unknown.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub hints: ::prost::bytes::Bytes,
 }
 /// A shared branch, whose local transaction is still open, and the instance that can prepare it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -171,6 +172,9 @@ pub struct PrepareAndDecide {
     /// Sorted by (call, execution); at least one.
     #[prost(message, repeated, tag = "3")]
     pub shared: ::prost::alloc::vec::Vec<SharedBranch>,
+    /// As in `Decide`.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub hints: ::prost::bytes::Bytes,
 }
 /// The response to PrepareBranch, including retransmissions.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -334,6 +338,17 @@ pub struct Prove {
     pub query_id: u64,
     #[prost(bytes = "bytes", repeated, tag = "3")]
     pub gtids: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+/// Reports that an instance has lost its session, so an inquiry aborts the transactions that it began. Sent
+/// once, to the sessions that have announced an instance.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InitiatorLost {
+    /// The last 4 bytes, big-endian, of the instance id and of those transactions' gtids.
+    #[prost(fixed32, tag = "1")]
+    pub initiator: u32,
+    /// The session's databases that the instance had attached too, and may have left branches in.
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub resources: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct OutcomeResponse {
@@ -508,6 +523,10 @@ pub struct BranchRef {
     /// id; 0 if none is needed.
     #[prost(uint64, tag = "4")]
     pub proof: u64,
+    /// Routing hint: the `Attach.instance` of the process that ran the branch, which the leader sends the outcome
+    /// to first. Not logged. A reader ignores a value that is not 16 bytes long.
+    #[prost(bytes = "bytes", optional, tag = "5")]
+    pub instance: ::core::option::Option<::prost::bytes::Bytes>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CommitRequest {
@@ -985,6 +1004,8 @@ pub enum AbortKind {
     Operator = 6,
     /// A lock that the commit required was no longer held.
     LockLost = 7,
+    /// The initiator's session ended while the transaction was undecided, and it did not reconnect.
+    InitiatorLost = 8,
 }
 impl AbortKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1001,6 +1022,7 @@ impl AbortKind {
             Self::Deadline => "ABORT_KIND_DEADLINE",
             Self::Operator => "ABORT_KIND_OPERATOR",
             Self::LockLost => "ABORT_KIND_LOCK_LOST",
+            Self::InitiatorLost => "ABORT_KIND_INITIATOR_LOST",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1014,6 +1036,7 @@ impl AbortKind {
             "ABORT_KIND_DEADLINE" => Some(Self::Deadline),
             "ABORT_KIND_OPERATOR" => Some(Self::Operator),
             "ABORT_KIND_LOCK_LOST" => Some(Self::LockLost),
+            "ABORT_KIND_INITIATOR_LOST" => Some(Self::InitiatorLost),
             _ => None,
         }
     }
@@ -2354,7 +2377,8 @@ pub struct CallVotes {
     /// Random, chosen by the server each time it receives the request.
     #[prost(fixed64, tag = "4")]
     pub execution: u64,
-    /// The prepared branches. A commit must name all of them.
+    /// The prepared branches. A commit must name all of them. Here and in `excluded`, `instance` is optional: a
+    /// service should pass it on, but the outcome is also delivered without it.
     #[prost(message, repeated, tag = "5")]
     pub prepared: ::prost::alloc::vec::Vec<BranchRef>,
     /// The branches that changed nothing and are finished. A commit records only their number.

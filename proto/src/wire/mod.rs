@@ -180,6 +180,13 @@ fn instance(field: &'static str, bytes: &Bytes) -> Result<InstanceId, MalformedM
     uuid_bytes(field, bytes).map(InstanceId)
 }
 
+fn optional_instance(
+    field: &'static str,
+    bytes: Option<&Bytes>,
+) -> Result<Option<InstanceId>, MalformedMessage> {
+    bytes.map(|bytes| instance(field, bytes)).transpose()
+}
+
 /// Reads a string that may be empty.
 fn text(field: &'static str, text: String) -> Result<String, MalformedMessage> {
     bytes_limited(field, text.len(), MAX_TEXT_BYTES)?;

@@ -2,17 +2,24 @@
 
 use super::shared_branch::shared_branches;
 use super::{
-    MalformedMessage, bytes_limited, cluster_id, database, gtid, gtids, instance, limited,
-    optional_cluster_id, present, resource, status, text, unknown,
+    MalformedMessage, bytes_limited, cluster_id, database, gtid, gtids, limited, optional_cluster_id,
+    optional_instance, present, resource, status, text, unknown,
 };
 use crate::codec;
-use crate::ids::{BranchId, CallId, ExecutionId, ReplicaId, RequestId, SharedBranchToken, UnixMillis};
-use crate::limits::{MAX_COMMAND_BYTES, MAX_PROVE_GTIDS, MAX_RESOURCES, MAX_WATERMARK_UNFINISHED};
+use crate::ids::{
+    BranchId, CallId, ExecutionId, InstanceId, InstanceTag, ReplicaId, RequestId, SharedBranchToken,
+    UnixMillis,
+};
+use crate::limits::{
+    MAX_BRANCHES, MAX_COMMAND_BYTES, MAX_PROVE_GTIDS, MAX_RESOURCES, MAX_WATERMARK_UNFINISHED,
+};
+use crate::routing::RoutingHints;
 use crate::session::{BranchVote, InquiryResult, Outcome, SessionRequest, SessionResponse};
 use crate::text::truncate_text;
 use crate::v1;
 use crate::v1::session_request::Request as WireRequest;
 use crate::v1::session_response::Response as WireResponse;
+use bytes::Bytes;
 
 /// Returns a request's id without validating it, so that a malformed request can be rejected individually
 /// instead of closing the session. Returns `None` for request types without an id.
@@ -28,7 +35,6 @@ pub fn request_id(wire: &v1::SessionRequest) -> Option<RequestId> {
         WireRequest::Inquire(_)
         | WireRequest::Acknowledge(_)
         | WireRequest::Hazard(_)
-        | WireRequest::Introduce(_)
         | WireRequest::Proved(_)
         | WireRequest::Voted(_) => None,
     }
@@ -44,7 +50,9 @@ impl From<SessionRequest> for v1::SessionRequest {
                 request,
                 cluster_id,
                 resources,
+                instance,
             } => WireRequest::Attach(v1::Attach {
+                instance: instance.map(Into::into),
                 request: request.0,
                 cluster_id: cluster_id.map(Into::into),
                 resources: resources.iter().map(|resource| resource.id.into()).collect(),
@@ -56,21 +64,25 @@ impl From<SessionRequest> for v1::SessionRequest {
                         .collect(),
                 },
             }),
-            SessionRequest::Decide { request, command } => WireRequest::Decide(v1::Decide {
+            SessionRequest::Decide {
+                request,
+                command,
+                hints,
+            } => WireRequest::Decide(v1::Decide {
                 request: request.0,
                 command,
-            }),
-            SessionRequest::Introduce { instance } => WireRequest::Introduce(v1::Introduce {
-                instance: instance.into(),
+                hints: hints.0,
             }),
             SessionRequest::PrepareAndDecide {
                 request,
                 command,
                 shared,
+                hints,
             } => WireRequest::PrepareAndDecide(v1::PrepareAndDecide {
                 request: request.0,
                 command,
                 shared: shared.into_iter().map(Into::into).collect(),
+                hints: hints.0,
             }),
             SessionRequest::Voted(voted) => WireRequest::Voted(v1::BranchVote {
                 branch: Some(voted.branch.into()),
@@ -147,6 +159,7 @@ impl TryFrom<v1::SessionRequest> for SessionRequest {
                     request: RequestId(wire.request),
                     cluster_id: optional_cluster_id("Attach.cluster_id", wire.cluster_id.as_ref())?,
                     resources: resources.collect::<Result<_, _>>()?,
+                    instance: optional_instance("Attach.instance", wire.instance.as_ref())?,
                 }
             }
             WireRequest::Decide(wire) => {
@@ -154,11 +167,9 @@ impl TryFrom<v1::SessionRequest> for SessionRequest {
                 Self::Decide {
                     request: RequestId(wire.request),
                     command: wire.command,
+                    hints: hints("Decide.hints", wire.hints)?,
                 }
             }
-            WireRequest::Introduce(wire) => Self::Introduce {
-                instance: instance("Introduce.instance", &wire.instance)?,
-            },
             WireRequest::PrepareAndDecide(wire) => {
                 const COMMAND: &str = "PrepareAndDecide.command";
                 bytes_limited(COMMAND, wire.command.len(), MAX_COMMAND_BYTES)?;
@@ -166,6 +177,7 @@ impl TryFrom<v1::SessionRequest> for SessionRequest {
                     request: RequestId(wire.request),
                     command: wire.command,
                     shared: shared_branches("PrepareAndDecide.shared", wire.shared)?,
+                    hints: hints("PrepareAndDecide.hints", wire.hints)?,
                 }
             }
             WireRequest::Voted(wire) => Self::Voted(BranchVote {
@@ -206,6 +218,11 @@ impl TryFrom<v1::SessionRequest> for SessionRequest {
             },
         })
     }
+}
+
+fn hints(field: &'static str, bytes: Bytes) -> Result<RoutingHints, MalformedMessage> {
+    bytes_limited(field, bytes.len(), MAX_BRANCHES * size_of::<InstanceId>())?;
+    Ok(RoutingHints(bytes))
 }
 
 /// Encodes a response. `address` resolves a replica's host:port, which is needed for leader redirects and for
@@ -276,6 +293,12 @@ pub fn response(
             query_id,
             gtids: gtids.into_iter().map(Into::into).collect(),
         }),
+        SessionResponse::InitiatorLost { initiator, resources } => {
+            WireResponse::InitiatorLost(v1::InitiatorLost {
+                initiator: initiator.0,
+                resources: resources.into_iter().map(Into::into).collect(),
+            })
+        }
         SessionResponse::Status { request, status } => WireResponse::Outcome(v1::OutcomeResponse {
             request: request.0,
             status: Some(status.into()),
@@ -353,6 +376,16 @@ impl TryFrom<v1::SessionResponse> for SessionResponse {
                 query_id: wire.query_id,
                 gtids: gtids("Prove.gtids", &wire.gtids, MAX_PROVE_GTIDS)?,
             },
+            WireResponse::InitiatorLost(wire) => {
+                let resources = wire
+                    .resources
+                    .iter()
+                    .map(|id| resource("InitiatorLost.resources", id));
+                Self::InitiatorLost {
+                    initiator: InstanceTag(wire.initiator),
+                    resources: resources.collect::<Result<_, _>>()?,
+                }
+            }
             WireResponse::Outcome(wire) => Self::Status {
                 request: RequestId(wire.request),
                 status: present("OutcomeResponse.status", wire.status)?.try_into()?,

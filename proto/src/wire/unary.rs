@@ -6,9 +6,10 @@ use super::{
     replica, resource, text, transactions, unknown,
 };
 use crate::command::{BranchRef, Decide, Proposal, RequiredLock};
-use crate::ids::{CallId, ClusterId, ExecutionId, FencingToken, Gtid, RequestId, UnixMillis};
-use crate::limits::{DEFAULT_DEADLINE_MS, MAX_GUARDS, MAX_PAGE_SIZE, MAX_TEXT_BYTES};
+use crate::ids::{CallId, ClusterId, ExecutionId, FencingToken, Gtid, InstanceId, RequestId, UnixMillis};
+use crate::limits::{DEFAULT_DEADLINE_MS, MAX_BRANCHES, MAX_GUARDS, MAX_PAGE_SIZE, MAX_TEXT_BYTES};
 use crate::locks::LockName;
+use crate::routing::{RoutedBranch, RoutingHints};
 use crate::session::{
     AbortCause, AbortKind, MemberAction, OperatorAction, SessionRequest, TransactionFilter,
     TransactionSummary,
@@ -89,6 +90,7 @@ impl From<BranchRef> for v1::BranchRef {
             execution: branch.execution.0,
             resource: branch.resource.into(),
             proof: branch.proof,
+            instance: None,
         }
     }
 }
@@ -104,6 +106,39 @@ impl TryFrom<v1::BranchRef> for BranchRef {
             proof: wire.proof,
         })
     }
+}
+
+impl From<RoutedBranch> for v1::BranchRef {
+    fn from(routed: RoutedBranch) -> Self {
+        Self {
+            instance: routed.instance.map(Into::into),
+            ..routed.branch.into()
+        }
+    }
+}
+
+impl TryFrom<v1::BranchRef> for RoutedBranch {
+    type Error = MalformedMessage;
+
+    fn try_from(wire: v1::BranchRef) -> Result<Self, MalformedMessage> {
+        let instance = hint(&wire);
+        let branch = wire.try_into()?;
+        Ok(Self { branch, instance })
+    }
+}
+
+/// Reads the hints of a request's branches, sorted like the branches of its proposal.
+impl From<&[v1::BranchRef]> for RoutingHints {
+    fn from(wire: &[v1::BranchRef]) -> Self {
+        let mut sorted: Vec<_> = wire.iter().take(MAX_BRANCHES).collect();
+        sorted.sort_unstable_by_key(|branch| (branch.call, branch.execution));
+        sorted.into_iter().map(hint).collect()
+    }
+}
+
+/// Reads a hint leniently, because an unusable one must not cost a vote.
+fn hint(wire: &v1::BranchRef) -> Option<InstanceId> {
+    wire.instance.as_deref()?.try_into().ok().map(InstanceId)
 }
 
 fn branch_refs(field: &'static str, wire: Vec<v1::BranchRef>) -> Result<Vec<BranchRef>, MalformedMessage> {
@@ -160,7 +195,11 @@ pub fn resolve(
                 guards: Vec::new(),
             };
             let command = decide.encode();
-            return Ok(SessionRequest::Decide { request, command });
+            return Ok(SessionRequest::Decide {
+                request,
+                command,
+                hints: RoutingHints::NONE,
+            });
         }
         WireAction::Commit(_) => OperatorAction::CommitLost(gtid),
         WireAction::Settle(branch) => {

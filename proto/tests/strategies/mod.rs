@@ -26,6 +26,7 @@ use synod_proto::message::{
     self, DeliveryResponse, InboxFrame, InboxWelcome, MessageDelivery, OutboxWatermark, RelayFrame,
     RelayHello,
 };
+use synod_proto::routing::RoutingHints;
 use synod_proto::session::{
     AbortCause, AbortKind, BranchStatus, BranchVote, Decision, DeliveryStatus, InDoubtPage, InDoubtState,
     InDoubtTransaction, InquiringBranch, InquiryResult, Outcome, PendingRestore, Rejection, SessionRequest,
@@ -96,6 +97,7 @@ pub(crate) fn abort_kind() -> impl Strategy<Value = AbortKind> {
         AbortKind::Deadline,
         AbortKind::Operator,
         AbortKind::LockLost,
+        AbortKind::InitiatorLost,
     ])
 }
 
@@ -304,29 +306,37 @@ pub(crate) fn request() -> impl Strategy<Value = SessionRequest> {
         request_id(),
         option::of(cluster_id()),
         vec(database(), 0..=MAX_RESOURCES),
+        proptest::option::of(instance()),
     )
-        .prop_map(|(request, cluster_id, resources)| SessionRequest::Attach {
-            request,
-            cluster_id,
-            resources,
-        });
+        .prop_map(
+            |(request, cluster_id, resources, instance)| SessionRequest::Attach {
+                instance,
+                request,
+                cluster_id,
+                resources,
+            },
+        );
     // The command is opaque here, so any bytes are valid. The maximum length is rare.
     let bytes = prop_oneof![
         9 => vec(any::<u8>(), 0..200),
         1 => Just(vec![0xa5; MAX_COMMAND_BYTES]),
     ]
     .boxed();
-    let decide = (request_id(), bytes.clone()).prop_map(|(request, bytes)| SessionRequest::Decide {
-        request,
-        command: Bytes::from(bytes),
-    });
-    let prepare_and_decide = (request_id(), bytes, shared_branches()).prop_map(|(request, bytes, shared)| {
-        SessionRequest::PrepareAndDecide {
+    let decide =
+        (request_id(), bytes.clone(), hints()).prop_map(|(request, bytes, hints)| SessionRequest::Decide {
+            hints,
             request,
             command: Bytes::from(bytes),
-            shared,
-        }
-    });
+        });
+    let prepare_and_decide =
+        (request_id(), bytes, shared_branches(), hints()).prop_map(|(request, bytes, shared, hints)| {
+            SessionRequest::PrepareAndDecide {
+                hints,
+                request,
+                command: Bytes::from(bytes),
+                shared,
+            }
+        });
     let voted = (branch(), resource(), vote()).prop_map(|(branch, resource, vote)| {
         SessionRequest::Voted(BranchVote {
             branch,
@@ -347,7 +357,6 @@ pub(crate) fn request() -> impl Strategy<Value = SessionRequest> {
         decide,
         prepare_and_decide,
         voted,
-        instance().prop_map(|instance| SessionRequest::Introduce { instance }),
         inquire,
         (branch(), resource())
             .prop_map(|(branch, resource)| SessionRequest::Acknowledge { branch, resource }),
@@ -365,6 +374,11 @@ pub(crate) fn request() -> impl Strategy<Value = SessionRequest> {
             body: lock_request
         }),
     ]
+}
+
+fn hints() -> impl Strategy<Value = RoutingHints> {
+    let instances = proptest::collection::vec(proptest::option::of(instance()), 0..=MAX_BRANCHES);
+    instances.prop_map(RoutingHints::from_iter)
 }
 
 fn instance() -> impl Strategy<Value = InstanceId> {
@@ -576,6 +590,12 @@ pub(crate) fn response() -> impl Strategy<Value = SessionResponse> {
                 resource,
                 query_id,
                 gtids,
+            }
+        }),
+        (instance(), vec(resource(), 0..4)).prop_map(|(instance, resources)| {
+            SessionResponse::InitiatorLost {
+                initiator: instance.tag(),
+                resources,
             }
         }),
         (request_id(), status()).prop_map(|(request, status)| SessionResponse::Status { request, status }),

@@ -219,6 +219,11 @@ impl BenchCluster {
         }
     }
 
+    /// Pauses a replica with SIGSTOP. It keeps its connections but does not respond.
+    pub(crate) fn pause(&mut self, index: usize) {
+        self.replicas[index].signal(Signal::STOP);
+    }
+
     pub(crate) fn restart(&mut self, index: usize) {
         self.replicas[index] = ChildProcess::spawn(self.system.name(), self.synod(index));
     }

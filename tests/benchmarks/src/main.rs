@@ -12,6 +12,7 @@
 mod cluster;
 mod databases;
 mod etcd;
+mod initiator_kill;
 mod locks;
 mod postgres;
 mod results;
@@ -42,6 +43,9 @@ enum ComparisonSubcommand {
         /// Measure only uncontended purchases, in three rounds
         #[arg(long)]
         quick: bool,
+        /// Print one line of JSON at the end
+        #[arg(long)]
+        json: bool,
     },
     /// Run a steady load on Synod for half an hour and report memory, disk usage and latency
     Soak(soak::SoakArgs),
@@ -49,6 +53,8 @@ enum ComparisonSubcommand {
     EtcdLoad(LoadArgs),
     /// Generate transactions that each update two databases.
     DatabasesLoad(LoadArgs),
+    /// Run a transaction whose initiator is killed.
+    Initiator(initiator_kill::InstanceArgs),
     /// Acquire and release Synod locks.
     LocksLoad(LoadArgs),
     /// Acquire and release etcd locks.
@@ -180,9 +186,10 @@ fn main() -> Result<(), ComparisonError> {
         ComparisonSubcommand::Run(args) => return runtime.block_on(compare(&args)),
         ComparisonSubcommand::Soak(args) => return runtime.block_on(soak::soak(&args)),
         // Use a multi-threaded runtime, as a service would.
-        ComparisonSubcommand::Postgres { paths, quick } => {
-            return Runtime::new()?.block_on(postgres::compare(&paths, quick));
+        ComparisonSubcommand::Postgres { paths, quick, json } => {
+            return Runtime::new()?.block_on(postgres::compare(&paths, quick, json));
         }
+        ComparisonSubcommand::Initiator(args) => return runtime.block_on(initiator_kill::initiate(&args)),
         ComparisonSubcommand::EtcdLoad(args) => runtime.block_on(etcd::load(&args))?,
         ComparisonSubcommand::DatabasesLoad(args) => runtime.block_on(databases::load(&args))?,
         ComparisonSubcommand::LocksLoad(args) => runtime.block_on(locks::load(&args))?,
@@ -219,6 +226,10 @@ async fn compare(args: &CompareArgs) -> Result<(), ComparisonError> {
         match measure_failover(paths, System::Synod, BenchCluster::stop).await {
             Ok(gap_ms) => results.leader_transfers_ms.push(gap_ms),
             Err(error) => results.fail(format!("graceful stop of the Synod leader: {error}")),
+        }
+        match measure_leader_pause(paths).await {
+            Ok(gap_ms) => results.leader_pauses_ms.push(gap_ms),
+            Err(error) => results.fail(format!("pause of the Synod leader: {error}")),
         }
         for system in System::ALL.into_iter().filter(|system| paths.has(*system)) {
             match measure_failover(paths, system, BenchCluster::kill).await {
@@ -287,6 +298,21 @@ async fn measure_failover(
         .ok_or("the cluster had no leader to terminate")?;
     end(&mut cluster, leader).await?;
     results::gap_ms(system, &load.finish().await?)
+}
+
+/// Pauses the leader under load, and returns the time without commits, in milliseconds. The load comes from
+/// the library, because this time depends on how the client detects a silent leader.
+async fn measure_leader_pause(paths: &ComparisonPaths) -> Result<f64, ComparisonError> {
+    let mut cluster = BenchCluster::start(paths, System::Synod).await?;
+    let workload = BenchWorkload {
+        kind: WorkloadKind::Databases,
+        ..load(4, 1, 2, "leader paused", "pause")
+    };
+    let load = cluster.load(workload, 5.0)?;
+    sleep(Duration::from_millis(1_500)).await;
+    let leader = cluster.leader().await?;
+    cluster.pause(leader.ok_or("the cluster had no leader to pause")?);
+    results::number(&load.finish().await?, "/max_gap_ms")
 }
 
 /// Returns the CPU usage of three idle replicas, in percent of one core.

@@ -5,6 +5,7 @@
 use crate::ComparisonError;
 use crate::cluster::{BenchCluster, ComparisonPaths, System, cpu_of, cpu_with_children};
 use crate::databases::{begin, commit_until_visible};
+use crate::initiator_kill;
 use crate::results::Spread;
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _, PgConnection, query, query_scalar, raw_sql};
 use std::collections::BTreeMap;
@@ -349,7 +350,7 @@ async fn sell(tx: &mut PgConnection, customer: i32, item: i32) -> Result<(), sql
 }
 
 /// Runs all rounds and prints the result tables.
-pub(crate) async fn compare(paths: &ComparisonPaths, quick: bool) -> Result<(), ComparisonError> {
+pub(crate) async fn compare(paths: &ComparisonPaths, quick: bool, json: bool) -> Result<(), ComparisonError> {
     let cluster = BenchCluster::start(paths, System::Synod).await?;
     let servers = [PrivateServer::postgres()?, PrivateServer::postgres()?];
     for server in &servers {
@@ -374,7 +375,22 @@ pub(crate) async fn compare(paths: &ComparisonPaths, quick: bool) -> Result<(), 
         }
     }
     shop.participant.shutdown().await;
+    let binary = std::env::current_exe()?;
+    let release_ms = initiator_kill::measure(&binary, &cluster, servers.each_ref(), round_count).await?;
+    let release_ms = Spread::of(release_ms).expect("at least one round ran");
 
+    print_purchases(&runs, quick);
+    println!("\nThe rows of a killed initiator are released after {release_ms} ms.");
+    if json {
+        println!(
+            "{}",
+            serde_json::json!({ "initiator_kill_release_ms": release_ms.median })
+        );
+    }
+    Ok(())
+}
+
+fn print_purchases(runs: &BTreeMap<(Contention, UpdateMethod), Vec<PurchaseStats>>, quick: bool) {
     let ratio = |bare, other| other / bare;
     let added = |bare, other| other - bare;
     let per_second = |run: &PurchaseStats| run.per_second;
@@ -406,7 +422,7 @@ pub(crate) async fn compare(paths: &ComparisonPaths, quick: bool) -> Result<(), 
         added,
     );
     if quick {
-        return Ok(());
+        return;
     }
 
     for (name, method) in [("Synod", UpdateMethod::Synod), ("message", UpdateMethod::Message)] {
@@ -449,7 +465,6 @@ pub(crate) async fn compare(paths: &ComparisonPaths, quick: bool) -> Result<(), 
         let spread = Spread::of(times).expect("at least one round ran");
         println!("| commit-to-apply latency in ms, {name} | | {spread} | {target} |");
     }
-    Ok(())
 }
 
 /// Prints a table row: one metric for both variants, and their comparison within each round.

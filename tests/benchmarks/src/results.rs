@@ -26,6 +26,8 @@ pub(crate) struct ComparisonResults {
     gaps_ms: BTreeMap<System, Vec<f64>>,
     /// The period without an acknowledged write after each graceful stop of Synod's leader, in milliseconds.
     pub(crate) leader_transfers_ms: Vec<f64>,
+    /// The period without a commit after each pause of Synod's leader, in milliseconds.
+    pub(crate) leader_pauses_ms: Vec<f64>,
     pub(crate) idle_percent: Option<f64>,
     failures: Vec<String>,
 }
@@ -196,6 +198,9 @@ impl ComparisonResults {
         if let Some(gap) = Spread::of(self.leader_transfers_ms.iter().copied()) {
             text += &format!("| Synod, stopped with SIGTERM | {gap} |\n");
         }
+        if let Some(gap) = Spread::of(self.leader_pauses_ms.iter().copied()) {
+            text += &format!("| Synod, paused with SIGSTOP | {gap} |\n");
+        }
         if let Some(percent) = self.idle_percent {
             text += &format!("\nThree idle Synod replicas use {percent:.1}% of a core.\n");
         }
@@ -231,6 +236,10 @@ impl ComparisonResults {
         if let Some(gap) = Spread::of(self.leader_transfers_ms.iter().copied()) {
             json.insert("handover_ms_median".to_owned(), json!(gap.median));
             json.insert("handover_ms_worst".to_owned(), json!(gap.max));
+        }
+        if let Some(gap) = Spread::of(self.leader_pauses_ms.iter().copied()) {
+            json.insert("leader_pause_ms_median".to_owned(), json!(gap.median));
+            json.insert("leader_pause_ms_worst".to_owned(), json!(gap.max));
         }
         json.insert("idle_cpu_percent".to_owned(), json!(self.idle_percent));
         json.into()

@@ -1,6 +1,6 @@
 //! Transfers money between four bank services, backed by two PostgreSQL servers, a MariaDB server and a redb
 //! file, while database servers, services and coordinator replicas are killed. The total balance is conserved
-//! and no branch stays prepared.
+//! and no branch stays prepared. Each service on a database server has two instances.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -30,6 +30,10 @@ struct BankNode {
     /// `None` if the database is a file.
     server: Option<PrivateServer>,
     database: String,
+    instances: Vec<BankInstance>,
+}
+
+struct BankInstance {
     port: ReservedPort,
     process: Option<ChildProcess>,
 }
@@ -64,34 +68,48 @@ impl BankNode {
                 database
             }
         };
+        // Only one process can open a redb file.
+        let instance_count = if server.is_some() { 2 } else { 1 };
+        let instance = |_| BankInstance {
+            port: ReservedPort::take(),
+            process: None,
+        };
         Ok(Self {
             server,
             database,
-            port: ReservedPort::take(),
-            process: None,
+            instances: (0..instance_count).map(instance).collect(),
         })
     }
 
+    /// Starts the instances that are not running.
     async fn start(&mut self, number: usize, cluster: &Cluster, directory: &Path) {
-        let mut node = command("bank_service");
-        node.args([&self.port.address(), &self.database, &cluster.addresses()]);
-        let mut process = ChildProcess::start(&format!("service-{number}"), node, directory);
-        process.line("listening").await;
-        self.process = Some(process);
+        for (index, instance) in self.instances.iter_mut().enumerate() {
+            if instance.process.is_none() {
+                let mut node = command("bank_service");
+                node.args([&instance.port.address(), &self.database, &cluster.addresses()]);
+                let mut process = ChildProcess::start(&format!("service-{number}-{index}"), node, directory);
+                process.line("listening").await;
+                instance.process = Some(process);
+            }
+        }
     }
 
-    async fn kill(&mut self) {
-        if let Some(process) = self.process.take() {
+    async fn kill(&mut self, index: usize) {
+        if let Some(process) = self.instances[index].process.take() {
             process.kill().await;
         }
     }
 
-    fn client(&self) -> Channel {
-        let endpoint = Endpoint::from_shared(format!("http://{}", self.port.address()));
-        endpoint
-            .unwrap()
-            .connect_timeout(Duration::from_secs(1))
-            .connect_lazy()
+    /// Returns a client for each instance.
+    fn clients(&self) -> Vec<Channel> {
+        let client = |instance: &BankInstance| {
+            let endpoint = Endpoint::from_shared(format!("http://{}", instance.port.address()));
+            endpoint
+                .unwrap()
+                .connect_timeout(Duration::from_secs(1))
+                .connect_lazy()
+        };
+        self.instances.iter().map(client).collect()
     }
 
     /// Returns the total balance, the amount of each transfer and the number of prepared branches.
@@ -144,7 +162,7 @@ async fn run(url: &str, text: String) -> Result<(), BoxError> {
 /// Runs transfers until `count` have been started. Returns the names of those that committed.
 async fn transfer(
     participant: &Participant,
-    nodes: &[Channel],
+    nodes: &[Vec<Channel>],
     accounts: usize,
     numbers: &AtomicUsize,
     count: usize,
@@ -163,12 +181,13 @@ async fn transfer(
                 amount: sign * fastrand::i64(1..20),
                 is_shared: false,
             };
-            (nodes[node].clone(), leg)
+            (&nodes[node], leg)
         });
         let amount = moves[1].1.amount;
         let options = RetryOptions::default().max_attempts(60);
         let done = synod::retry(participant, options, async |txn| {
-            for (node, leg) in &moves {
+            for (instances, leg) in &moves {
+                let node = &instances[fastrand::usize(..instances.len())];
                 let amount = amount * leg.amount.signum();
                 let leg = MoveRequest {
                     amount,
@@ -209,7 +228,7 @@ async fn bank(transfer_count: usize, kill_count: usize, accounts: usize) -> Resu
     let addresses = cluster.addresses();
     let addresses = addresses.split(',').map(|address| format!("http://{address}"));
     let participant = Participant::builder().coordinators(addresses).connect().await?;
-    let clients: Vec<_> = nodes.iter().map(BankNode::client).collect();
+    let clients: Vec<_> = nodes.iter().map(BankNode::clients).collect();
 
     let numbers = AtomicUsize::new(0);
     let callers =
@@ -236,7 +255,8 @@ async fn bank(transfer_count: usize, kill_count: usize, accounts: usize) -> Resu
                 }
                 _ => {
                     let number = kill / 3 % nodes.len();
-                    nodes[number].kill().await;
+                    let index = fastrand::usize(..nodes[number].instances.len());
+                    nodes[number].kill(index).await;
                     tokio::time::sleep(downtime).await;
                     nodes[number].start(number, &cluster, path).await;
                 }
@@ -262,7 +282,9 @@ async fn bank(transfer_count: usize, kill_count: usize, accounts: usize) -> Resu
 
     let (mut total, mut booked) = (0, BTreeMap::<String, Vec<i64>>::new());
     for node in &mut nodes {
-        node.kill().await;
+        for index in 0..node.instances.len() {
+            node.kill(index).await;
+        }
         let (sum, book, _) = node.read().await?;
         total += sum;
         for (name, amount) in book {

@@ -211,14 +211,11 @@ async fn postgres_conforms() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn postgres_with_commit_markers_conforms_when_killed_at_every_step() {
+async fn postgres_conforms_when_killed_at_every_step() {
     let server = CrashableServer::new(PrivateServer::postgres(), 1);
-    run(&PostgresHarness(
-        server,
-        PostgresOptions::default().commit_markers(),
-    ))
-    .await
-    .assert_passed();
+    run(&PostgresHarness(server, PostgresOptions::default()))
+        .await
+        .assert_passed();
 }
 
 /// E2: when a commit is retried, only the commit marker shows whether the first attempt was applied.

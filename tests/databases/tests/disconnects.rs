@@ -12,7 +12,6 @@ use std::task::Poll;
 use std::time::Duration;
 
 use axum::extract::{Path, Request, State};
-use axum::http::StatusCode;
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
 use axum::{Router, routing::post};
@@ -436,14 +435,7 @@ impl<S: SqlStore> Shop<S> {
         let response = timeout(2 * STEP_TIMEOUT, probe.run_client(Service::Orders, request)).await;
         if let Some(response) = response.unwrap_or_else(|_| panic!("no response to {probe:?}")) {
             let response = response.unwrap();
-            // On MariaDB, an instance that finishes the other one's branch kills its connection. By then that
-            // connection may belong to another transaction, which fails with a retryable error.
-            let may_fail = probe.disconnect.is_some() && response.status() == StatusCode::SERVICE_UNAVAILABLE;
-            assert!(
-                response.status().is_success() || may_fail,
-                "{:?}",
-                response.text().await
-            );
+            assert!(response.status().is_success(), "{:?}", response.text().await);
         }
     }
 

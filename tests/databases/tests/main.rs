@@ -2,12 +2,17 @@
 //! themselves.
 
 mod bank;
+mod chaos;
 mod conformance;
+mod database_cli;
 mod disconnects;
+mod gateway;
 mod mariadb;
 mod messages;
 mod postgres;
 mod proxy;
+mod retryable_outages;
+mod safe_defaults;
 mod savepoints;
 mod tutorial;
 

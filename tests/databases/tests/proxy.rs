@@ -129,9 +129,18 @@ pub(crate) async fn disconnect_at_every_message<R: ResourceManager>(
     mut effect_count: impl AsyncFnMut() -> i64,
 ) {
     let mut committed_count = 0;
-    for lost in [LostMessage::Request, LostMessage::Response] {
+    let lost_messages = [LostMessage::Request, LostMessage::Response];
+    for (is_warm, lost) in [false, true]
+        .into_iter()
+        .flat_map(|is_warm| lost_messages.map(|lost| (is_warm, lost)))
+    {
         for message in 0.. {
             assert!(message < 100, "the branch did not complete within 100 messages");
+            // Opening connections takes a varying number of messages, which would skip some of the branch's own.
+            if is_warm {
+                drop(retry_until_ok(async || proxied.begin(&branch(Duration::from_secs(60))).await).await);
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
             *proxy.cut.lock().unwrap() = Some((message, lost));
             let context = branch(Duration::from_secs(60));
             let vote = async {

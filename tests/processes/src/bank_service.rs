@@ -24,6 +24,8 @@ pub struct BankService {
     other: String,
     /// See [`OUTCOME_TIMEOUT`]. A change takes effect at the next start.
     pub outcome_timeout: Duration,
+    /// Overrides the library's default from the next start.
+    pub shared_branch_idle_timeout: Option<Duration>,
 }
 
 impl Deref for BankService {
@@ -50,6 +52,7 @@ impl BankService {
             coordinators: coordinators.to_owned(),
             other,
             outcome_timeout: OUTCOME_TIMEOUT,
+            shared_branch_idle_timeout: None,
         })
     }
 
@@ -70,6 +73,9 @@ impl BankService {
             "--outcome-timeout-ms",
             &self.outcome_timeout.as_millis().to_string(),
         ]);
+        if let Some(timeout) = self.shared_branch_idle_timeout {
+            serve.arg(format!("--shared-branch-idle-timeout-ms={}", timeout.as_millis()));
+        }
         self.service.start_with(serve).await;
     }
 

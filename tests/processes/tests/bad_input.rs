@@ -54,7 +54,7 @@ async fn replica_with_invalid_id_or_address_does_not_start() {
     let text = "replica 4 is not among the peers (1, 2); list every replica as a peer, including this one";
     assert_rejected(&with(&["--replica", "4"]).await, 3, text);
     let wide = with(&["--replica", "1", "--peer", "256=127.0.0.1:7903"]).await;
-    assert_rejected(&wide, 3, "`256` is not a replica id: expected 1 to 255");
+    assert_rejected(&wide, 2, "`256` is not a replica id: expected 1 to 255");
     let same = with(&["--replica", "1", "--peer", "3=127.0.0.1:7902"]).await;
     assert_rejected(&same, 3, "replicas 2 and 3 have the same address 127.0.0.1:7902");
 

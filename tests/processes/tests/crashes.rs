@@ -37,7 +37,7 @@ enum CrashTarget {
 /// - A replica crash aborts nothing, because the other replicas continue (T1).
 /// - The transaction cannot commit without the participant's vote. Once it has voted, the outcome no longer
 ///   depends on the participant.
-/// - Without the initiator, no commit is requested and the transaction aborts at its deadline (T6). A commit
+/// - Without the initiator, no commit is requested and the transaction aborts (T6, T17). A commit
 ///   that is already in the log is final.
 fn is_committed_after(victim: CrashTarget, point: Failpoint) -> bool {
     match victim {

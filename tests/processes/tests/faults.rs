@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use synod_processes::bank::Verdict;
 use synod_processes::fixture::{BankFixture, LONG_DEADLINE_MS, SHORT_DEADLINE_MS};
 use synod_processes::load::{TransferLoad, TransferResponses, account_of};
+use synod_processes::process::Signal;
 use synod_processes::proxy::LossyProxy;
 use synod_processes::{Failpoint, account, eventually};
 use tokio::time::{Instant, sleep_until};
@@ -161,15 +162,18 @@ async fn commit_retry_after_lost_response_returns_same_outcome() {
     assert_eq!(recorded, ["t".to_owned()].into());
 }
 
-/// T6, T8: the initiator crashes after the votes and stays down. The other branch inquires about the outcome,
-/// an operator can see how long it has been in doubt, and the transaction aborts at its deadline. No branch
-/// stays in doubt.
+/// T6, T8: the initiator crashes after the votes, together with the leader (T17), and stays down. The other
+/// branch inquires about the outcome, an operator can see how long it has been in doubt, and the transaction
+/// aborts at its deadline. No branch stays in doubt.
 #[tokio::test]
 async fn orphaned_branches_abort_after_deadline() {
     let mut fixture = BankFixture::start("orphans").await;
+    let leader = fixture.cluster.leader().await;
     fixture.source.arm(Failpoint::BeforeCommitRequest).await;
     let transfer = fixture.transfer("t", 0, 2 * SHORT_DEADLINE_MS);
     let gtid = fixture.source.paused(Failpoint::BeforeCommitRequest).await;
+    fixture.source.signal(Signal::STOP);
+    fixture.cluster.kill(leader).await;
     fixture.source.kill().await;
     assert!(transfer.await.unwrap().is_err());
 

@@ -3,6 +3,8 @@
 
 mod bad_input;
 mod cli;
+mod cli_client;
+mod coordinator_outages;
 mod crashes;
 mod disks;
 mod faults;
@@ -10,7 +12,9 @@ mod in_doubt;
 mod ledger;
 mod liveness;
 mod load;
+mod lock_command;
 mod locks;
+mod lost_initiator;
 mod members;
 mod operator;
 mod outbox;

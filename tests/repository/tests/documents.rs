@@ -44,6 +44,28 @@ fn source_paths_in_the_coordinator_docs_exist() {
     assert!(path_count > 25, "parsed only {path_count} paths");
 }
 
+/// The drivers would add much to the first build. Without `-p`, cargo enables the features that the `synod`
+/// binary needs.
+#[test]
+fn first_readme_command_compiles_no_database_driver() {
+    let readme = read("README.md");
+    let (_, command) = readme.split_once("\ncargo run ").expect("a command");
+    let (packages, _) = command.split_once("--bin ").expect("a binary");
+    let mut tree = std::process::Command::new(env!("CARGO"));
+    tree.current_dir(root())
+        .args(["tree", "--frozen", "--edges", "no-dev"]);
+    let output = tree
+        .args(packages.split_whitespace())
+        .output()
+        .expect("cargo runs");
+    assert!(output.status.success(), "{output:?}");
+    let tree = String::from_utf8_lossy(&output.stdout);
+    assert!(
+        tree.contains("synod-participant") && !tree.contains("sqlx"),
+        "{tree}"
+    );
+}
+
 /// Checks that each row has three cells, none of them empty, and that the last one links to tests that run.
 /// Link targets are relative to `tests/`.
 fn check_rows(rows: &[Vec<&str>]) -> Vec<String> {

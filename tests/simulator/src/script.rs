@@ -12,6 +12,7 @@ use synod_proto::command::{BranchRef, Decide, Proposal};
 use synod_proto::ids::{
     BranchId, CallId, ClusterId, ExecutionId, Gtid, ReplicaId, RequestId, ResourceId, SessionId, UnixMillis,
 };
+use synod_proto::routing::RoutingHints;
 use synod_proto::session::{AbortCause, AbortKind, Decision, SessionRequest, SessionResponse};
 
 /// Time limit for electing a leader: two election timeouts and a few round trips.
@@ -115,7 +116,14 @@ impl TestSession {
     /// Proposes an outcome without waiting.
     pub fn propose(&mut self, world: &mut World, decide: &Decide) -> RequestId {
         let (request, command) = (self.next_request_id(), decide.encode());
-        world.send_request(self.session, SessionRequest::Decide { request, command });
+        world.send_request(
+            self.session,
+            SessionRequest::Decide {
+                request,
+                command,
+                hints: RoutingHints::NONE,
+            },
+        );
         request
     }
 
@@ -132,6 +140,7 @@ impl TestSession {
         self.call(world, |request| SessionRequest::Decide {
             request,
             command: decide.encode(),
+            hints: RoutingHints::NONE,
         })
     }
 }

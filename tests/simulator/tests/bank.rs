@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use synod_coordinator_core::replica::Limits;
+use synod_proto::ids::ReplicaId;
 use synod_simulator::actors::ActorId;
 use synod_simulator::actors::service::ServiceFault;
 use synod_simulator::faults::Fault;
@@ -86,4 +87,32 @@ fn manually_rolled_back_branch_is_a_hazard() {
         });
     });
     assert!(counts.contains_key("notice: heuristic hazard"), "{counts:?}");
+}
+
+/// Each replica is paused in turn, so the leader is among them.
+#[test]
+fn sessions_probe_for_the_successor_of_a_paused_leader() {
+    let counts = run_seeds(4, |spec| {
+        inject_every(spec, 3_000_000, |number, _| {
+            Fault::Pause(ReplicaId(u8::try_from(number % 3).expect("small") + 1), 2_000_000)
+        });
+    });
+    for what in ["committed", "replica probed", "leader found by a probe"] {
+        assert!(counts.contains_key(what), "{what}: {counts:?}");
+    }
+}
+
+#[test]
+fn new_work_is_rejected_during_a_coordinator_outage() {
+    let counts = run_seeds(4, |spec| {
+        let pause = |replica| (1_000_000, Fault::Pause(ReplicaId(replica), 12_000_000));
+        spec.schedule = (1..=3).map(pause).collect();
+    });
+    for what in [
+        "committed",
+        "notice: coordinator outage",
+        "work rejected during an outage",
+    ] {
+        assert!(counts.contains_key(what), "{what}: {counts:?}");
+    }
 }

@@ -18,6 +18,7 @@ use synod_proto::database::{Database, DatabaseName};
 use synod_proto::ids::{CallId, ClusterId, ExecutionId, Gtid, RequestId, ResourceId, UnixMillis};
 use synod_proto::limits::DEFAULT_DEADLINE_MS;
 use synod_proto::random::Random;
+use synod_proto::routing::RoutingHints;
 use synod_proto::session::{Decision, Rejection, SessionRequest, SessionResponse};
 use synod_proto::{v1, wire};
 
@@ -157,6 +158,7 @@ impl LoadGenerator {
         let attach = SessionRequest::Attach {
             request: RequestId(u64::MAX),
             cluster_id: None,
+            instance: None,
             resources: vec![Database {
                 id: one.database,
                 name: DatabaseName::new("bench"),
@@ -298,6 +300,7 @@ impl LoadGenerator {
         let decide = SessionRequest::Decide {
             request: RequestId(transaction.number),
             command: transaction.command.clone(),
+            hints: RoutingHints::NONE,
         };
         let session = lane % self.sessions.len();
         if self.sessions[session].is_attached {

@@ -6,7 +6,7 @@
 
 mod load;
 
-use super::client::{self, Endpoints, LEADER_TIMEOUT};
+use super::client::{self, Endpoints, LEADER_TIMEOUT, REPLICA_TIMEOUT, ReplicaClient};
 use super::exit::{CliError, ExitKind};
 use super::output::print;
 use super::start::shut_down_on_signal;
@@ -17,6 +17,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
+use synod::grpc::LeaderClient;
 use synod_proto::v1;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -194,7 +195,8 @@ async fn run_session(session: usize, endpoints: Vec<String>, load: SharedLoad) {
 
 /// Runs one connection of a session until it closes.
 async fn connect(session: usize, endpoints: &[String], load: &SharedLoad) -> Result<(), String> {
-    let mut leader = client::leader(endpoints).await?;
+    let leader = LeaderClient::new(endpoints, REPLICA_TIMEOUT).find().await;
+    let mut leader = ReplicaClient::new(leader.map_err(|error| error.to_string())?.channel);
     let messages = RequestStream {
         session,
         connection: lock(load).connect(session),

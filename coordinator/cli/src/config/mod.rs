@@ -97,16 +97,13 @@ impl RawConfig {
     ///
     /// # Errors
     ///
-    /// Fails if an entry is not `ID=HOST:PORT` or an id occurs twice.
-    pub(crate) fn set_peers(&mut self, peers: &[String]) -> Result<(), ConfigError> {
+    /// Fails if an id occurs twice.
+    pub(crate) fn set_peers(&mut self, peers: &[(u8, String)]) -> Result<(), ConfigError> {
         self.peers.clear();
-        for peer in peers {
-            let (id, address) = peer
-                .split_once('=')
-                .ok_or_else(|| ConfigError(format!("--peer: `{peer}` is not ID=HOST:PORT")))?;
+        for (id, address) in peers {
             if self
                 .peers
-                .insert(id.to_owned(), flag(address.to_owned()))
+                .insert(id.to_string(), flag(address.to_owned()))
                 .is_some()
             {
                 return Err(ConfigError(format!("--peer: replica {id} is specified twice")));
@@ -266,6 +263,16 @@ impl RawConfig {
             _ => ConfigError(text.to_string()),
         }
     }
+}
+
+/// Parses the value of a `--peer` flag.
+pub(crate) fn parse_peer(peer: &str) -> Result<(u8, String), String> {
+    let (id, address) = peer.split_once('=').ok_or("expected ID=HOST:PORT")?;
+    let number = id.parse().ok().filter(|id| *id != 0);
+    let number = number.ok_or_else(|| format!("`{id}` is not a replica id: expected 1 to 255"))?;
+    let checked = RawConfig::default().check_address(&flag(address.to_owned()), 1);
+    checked.map_err(|error| error.to_string())?;
+    Ok((number, address.to_owned()))
 }
 
 pub(crate) fn log_filter(filter: &str) -> Result<Targets, String> {

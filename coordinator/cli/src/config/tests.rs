@@ -103,13 +103,13 @@ fn required_keys_have_no_default() {
 #[test]
 fn peers_on_the_command_line() {
     let peers = |list: &[&str]| {
-        let list: Vec<_> = list.iter().map(ToString::to_string).collect();
+        let list: Result<Vec<_>, _> = list.iter().copied().map(parse_peer).collect();
         RawConfig::default()
-            .set_peers(&list)
+            .set_peers(&list?)
             .map_err(|error| error.to_string())
     };
     assert_eq!(peers(&["1=a:1", "2=[::1]:2"]), Ok(()));
-    assert_eq!(peers(&["1"]), Err("--peer: `1` is not ID=HOST:PORT".to_owned()));
+    assert_eq!(peers(&["1"]), Err("expected ID=HOST:PORT".to_owned()));
     assert_eq!(
         peers(&["1=a:1", "1=b:1"]),
         Err("--peer: replica 1 is specified twice".to_owned())

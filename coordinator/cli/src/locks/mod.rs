@@ -1,16 +1,19 @@
 //! The `synod lock`, `synod elect`, `synod lease` and `synod value` subcommands.
 
 mod exec;
+mod process_tree;
+mod supervisor;
 
 use super::client::{self, ClientArgs, Endpoints};
 use super::exit::{CliError, ExitKind};
 use super::output::{Listing, now_unix_ms, present, print_bytes, show, table};
 use super::service::{AuditInfoArgs, hex, uuid};
 use exec::ExecArgs;
-pub(super) use exec::{RunChildArgs, run_child};
+pub(super) use exec::SUPERVISION_HELP;
 use serde_json::{Value, json};
 use std::io::Read as _;
 use std::process::ExitCode;
+pub(super) use supervisor::{SuperviseArgs, supervise};
 use synod_proto::locks::LockName;
 use synod_proto::v1;
 use synod_proto::v1::put_value_response::Result as PutResult;
@@ -158,7 +161,7 @@ fn run_subcommand(subcommand: LockSubcommand) -> Result<ExitKind, CliError> {
 /// Like [`lock`], but also publishes a value while the command runs.
 pub(super) fn elect(elect: &ElectArgs) -> Result<ExitCode, CliError> {
     let value = elect.value.clone().unwrap_or_else(exec::holder_name);
-    exec::run(&elect.run, &elect.endpoints, Some(value))
+    exec::run(&elect.run, &elect.endpoints, Some(&value))
 }
 
 #[derive(Debug, clap::Args)]
@@ -355,7 +358,12 @@ fn set(
         value,
         expected,
         token: None,
-        id: exec::random()?,
+        id: getrandom::u64().map_err(|error| {
+            CliError::new(
+                ExitKind::Failed,
+                format!("cannot generate a random number: {error}"),
+            )
+        })?,
     };
     let reply = client::block_on(client::call_leader(&client_args.endpoints, async |client| {
         client.locks.put_value(request.clone()).await

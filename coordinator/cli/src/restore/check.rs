@@ -183,9 +183,8 @@ fn advice(lost: &[LostTransaction]) -> Vec<String> {
     }
     if open_count > 0 {
         lines.push(format!(
-            "{open_count} have no proof of commit in any database (PostgreSQL has none without \
-             `commit_markers`): check whether their other changes were committed, then run `synod txn \
-             resolve GTID --commit` or `--abort`; `synod restore release` aborts the rest"
+            "{open_count} have no proof of commit in any database: check whether their other changes were \
+             committed, then run `synod txn resolve GTID --commit` or `--abort`; `synod restore release` aborts the rest"
         ));
     }
     lines

@@ -11,6 +11,7 @@ use serde_json::json;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process;
 use synod_coordinator::checkpoint::{CheckpointDecoder, CheckpointError};
@@ -83,7 +84,13 @@ pub(super) fn backup(args: &BackupArgs) -> Result<ExitKind, CliError> {
         false => Ok(()),
     };
     check_free()?;
-    let mut output = File::create(&unfinished).map_err(cannot)?;
+    let output = File::options()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(&unfinished);
+    let mut output = output.map_err(cannot)?;
     let written = client::block_on(async {
         let mut chunks = client::call_leader(&args.client.endpoints, async |client| {
             client.coordinator.backup(v1::BackupRequest {}).await

@@ -12,6 +12,7 @@ use crate::state_machine::ApplyResult;
 use alloc::format;
 use synod_proto::command::BranchRef;
 use synod_proto::ids::Gtid;
+use synod_proto::routing::{RoutedBranch, RoutingHints};
 use synod_proto::session::{Decision, Rejection, SessionResponse};
 
 impl LeaderState {
@@ -32,16 +33,19 @@ impl LeaderState {
                 },
                 origin,
             ) => {
-                self.deliver(cx, gtid, (&decision, first), named);
+                let no_hints = RoutingHints::NONE;
+                let branches = origin.hints().unwrap_or(&no_hints).join(named);
+                self.deliver(cx, gtid, (&decision, first), branches);
                 self.inquiries.unresolved.forget(gtid);
                 self.conclude_voting(cx, gtid, &decision);
                 match origin {
-                    CommandOrigin::Session(session, request) => {
+                    CommandOrigin::Session(session, request)
+                    | CommandOrigin::Proposal(session, request, _) => {
                         cx.effects
                             .respond(session, SessionResponse::Recorded { request, decision });
                     }
                     CommandOrigin::Inquiry(gtid) => self.respond_to_inquiries(cx, gtid),
-                    CommandOrigin::Internal | CommandOrigin::Attach(..) => {}
+                    CommandOrigin::Internal | CommandOrigin::Votes(_) | CommandOrigin::Attach(..) => {}
                 }
             }
             (ApplyResult::Settled(branch, is_settled), CommandOrigin::Session(session, request)) => {
@@ -73,7 +77,10 @@ impl LeaderState {
             (ApplyResult::ClaimQueued(lease, claim), CommandOrigin::Session(session, request)) => {
                 self.on_claim_queued(lease, claim, (session, request));
             }
-            (ApplyResult::ForeignClusterId, CommandOrigin::Session(session, request)) => {
+            (
+                ApplyResult::ForeignClusterId,
+                CommandOrigin::Session(session, request) | CommandOrigin::Proposal(session, request, _),
+            ) => {
                 let rejection = Rejection::ForeignClusterId {
                     expected: cx.cluster_id(),
                 };
@@ -115,17 +122,15 @@ impl LeaderState {
         cx: &mut LeaderContext<'_>,
         gtid: Gtid,
         (decision, first): (&Decision, bool),
-        branches: &[BranchRef],
+        branches: impl Iterator<Item = RoutedBranch>,
     ) {
         if !self.is_serving {
             return;
         }
         if let Decision::Aborted(_) = decision {
-            let branches = branches.iter().map(|named| (named.id(gtid), named.resource));
-            self.deliveries.send_abort(branches, cx.effects);
+            self.deliveries.send_routed_abort(gtid, branches, cx.effects);
         } else if first {
-            self.deliveries
-                .add(gtid, branches.iter(), cx.now.monotonic, cx.effects);
+            self.deliveries.add(gtid, branches, cx.now.monotonic, cx.effects);
         }
     }
 

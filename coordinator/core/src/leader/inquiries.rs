@@ -1,5 +1,6 @@
-//! Inquiries: in-doubt branches query their outcome. After the deadline, the first inquiry makes the leader
-//! propose an abort. The first outcome in the log wins and is returned to every inquirer.
+//! Inquiries: in-doubt branches query their outcome. After the deadline, or once the initiator is lost (T17),
+//! the first inquiry makes the leader propose an abort. The first outcome in the log wins and is returned to
+//! every inquirer.
 
 use super::queue::CommandOrigin;
 use super::{LeaderContext, LeaderState};
@@ -89,10 +90,21 @@ impl LeaderState {
             .unresolved
             .note(cx.now.wall, watermark, branch, resource, deadline);
         let is_past_deadline = self.deadline_clock(cx).time_for(branch.gtid) >= deadline;
-        if may_be_lost
-            || !is_past_deadline
-            || !self.propose_abort(cx, session, (branch, resource), cluster_id, deadline)
-        {
+        let cause = if may_be_lost {
+            None
+        } else if is_past_deadline {
+            let text = "a prepared branch inquired, and no outcome was decided by the deadline";
+            Some(AbortCause::new(AbortKind::Deadline, text))
+        } else if self.initiators.is_lost(branch.gtid) {
+            let text =
+                "the initiator's session ended before an outcome was decided, and it did not reconnect";
+            Some(AbortCause::new(AbortKind::InitiatorLost, text))
+        } else {
+            None
+        };
+        let propose =
+            |cause| self.propose_abort(cx, session, (branch, resource), cluster_id, deadline, cause);
+        if !cause.is_some_and(propose) {
             respond(cx.effects, session, branch, InquiryResult::Undecided);
         }
     }
@@ -127,6 +139,7 @@ impl LeaderState {
         (branch, resource): (BranchId, ResourceId),
         cluster_id: ClusterId,
         deadline: UnixMillis,
+        cause: AbortCause,
     ) -> bool {
         let (gtid, limits) = (branch.gtid, &cx.config.limits);
         let waiting_count = self.inquiries.waiting.get(&gtid).map_or(0, BTreeSet::len);
@@ -144,13 +157,12 @@ impl LeaderState {
                 };
                 return self.parked.push(session, again, limits).is_ok();
             }
-            let text = "a prepared branch inquired, and no outcome was decided by the deadline";
             let decide = Decide {
                 cluster_id,
                 gtid,
                 deadline,
                 proposal: Proposal::Abort {
-                    cause: AbortCause::new(AbortKind::Deadline, text),
+                    cause,
                     branches: Vec::new(),
                 },
                 guards: Vec::new(),

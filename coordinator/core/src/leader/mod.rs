@@ -9,6 +9,7 @@
 //! | `queue` | commands queued for the log and their proposers; parked requests |
 //! | `reads` | linearizable reads, served once a quorum has confirmed leadership |
 //! | `voting` | commits whose shared branches are asked to prepare (step 3) |
+//! | `initiators` | initiators that have lost their session |
 //! | `inquiries` | in-doubt branches that query their outcome |
 //! | `restore_recovery` | recovery of lost outcomes from commit markers after a restore |
 //! | `bulk_abort` | transactions to abort while the outcome table is full |
@@ -22,7 +23,9 @@
 mod applied;
 mod bulk_abort;
 mod deliveries;
+mod initiators;
 pub(crate) mod inquiries;
+mod instances;
 mod locks;
 mod members;
 mod proposals;
@@ -58,7 +61,9 @@ use bulk_abort::BulkAbort;
 use bytes::Bytes;
 use core::hash::{Hash, Hasher};
 use deliveries::Deliveries;
+use initiators::Initiators;
 use inquiries::Inquiries;
+use instances::InstanceSessions;
 use locks::LeaderLockState;
 use queue::{ParkedRequests, ProposalQueue};
 use reads::ReadQueue;
@@ -127,9 +132,11 @@ pub(crate) struct LeaderState {
     parked: ParkedRequests,
     reads: ReadQueue,
     voting: VoteCollector,
+    instances: InstanceSessions,
     inquiries: Inquiries,
     restore_recovery: RestoreRecovery,
     bulk_abort: BulkAbort,
+    initiators: Initiators,
     deliveries: Deliveries,
     locks: LeaderLockState,
     /// Open sessions whose `Attach` command is not applied yet. A session that closes first must not receive
@@ -155,9 +162,11 @@ impl Hash for LeaderState {
             parked,
             reads,
             voting,
+            instances,
             inquiries,
             restore_recovery,
             bulk_abort,
+            initiators,
             deliveries,
             locks,
             attaching,
@@ -168,6 +177,7 @@ impl Hash for LeaderState {
         (paxos, queue, clock, first_own_slot, is_serving, parked, reads).hash(state);
         (
             voting,
+            instances,
             inquiries,
             restore_recovery,
             bulk_abort,
@@ -176,7 +186,7 @@ impl Hash for LeaderState {
             attaching,
         )
             .hash(state);
-        should_step_down.hash(state);
+        (initiators, should_step_down).hash(state);
     }
 }
 
@@ -192,9 +202,11 @@ impl LeaderState {
             parked: ParkedRequests::default(),
             reads: ReadQueue::default(),
             voting: VoteCollector::default(),
+            instances: InstanceSessions::default(),
             inquiries: Inquiries::default(),
             restore_recovery: RestoreRecovery::new(now),
             bulk_abort: BulkAbort::default(),
+            initiators: Initiators::default(),
             deliveries: Deliveries::new(seed),
             locks: LeaderLockState::default(),
             attaching: BTreeSet::new(),
@@ -263,6 +275,7 @@ impl LeaderState {
             }
         }
         self.advance_voting(cx);
+        self.initiators.on_heartbeat(timing.heartbeat_us, cx.effects);
         self.abort_without_records(cx);
         self.close_loss_interval(cx);
         self.query_commit_markers(cx);
@@ -321,10 +334,12 @@ impl LeaderState {
     pub(crate) fn close_session(&mut self, session: SessionId) {
         self.deliveries.close_session(session);
         self.voting.close_session(session);
+        self.instances.close_session(session);
         self.attaching.remove(&session);
         self.parked.close_session(session);
         self.reads.close_session(session);
         self.inquiries.close_session(session);
+        self.initiators.close_session(session);
         self.locks.close_session(session);
     }
 
@@ -337,8 +352,9 @@ impl LeaderState {
             effects.respond(session, SessionResponse::Rejected { request, rejection });
         };
         for origin in self.queue.take_all() {
-            if let CommandOrigin::Session(session, request) | CommandOrigin::Attach(session, request, _) =
-                origin
+            if let CommandOrigin::Session(session, request)
+            | CommandOrigin::Proposal(session, request, _)
+            | CommandOrigin::Attach(session, request, _) = origin
             {
                 reject(session, request);
             }

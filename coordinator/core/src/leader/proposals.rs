@@ -7,12 +7,13 @@ use super::{LeaderContext, LeaderState};
 use crate::effects::{Effects, Unsynced};
 use crate::state_machine::StateMachine;
 use crate::state_machine::audit::is_operator_abort;
-use alloc::boxed::Box;
 use alloc::format;
 use alloc::vec::Vec;
 use bytes::Bytes;
 use synod_proto::command::{Decide, Proposal};
+use synod_proto::ids::Gtid;
 use synod_proto::limits::{MAX_BRANCHES, MAX_DEADLINE_MS};
+use synod_proto::routing::{RoutedBranch, RoutingHints};
 use synod_proto::session::{Decision, Rejection, SessionRequest, SessionResponse, SharedBranch};
 
 /// A full outcome table still accepts operator aborts, up to its limit divided by this number beyond the
@@ -26,9 +27,10 @@ impl LeaderState {
         cx: &mut LeaderContext<'_>,
         requester: Requester,
         command: Bytes,
+        hints: RoutingHints,
     ) -> Result<(), Rejection> {
         let decide = decode(&command)?;
-        if self.try_respond_without_entry(cx, requester, &decide, &[])? {
+        if self.try_respond_without_entry(cx, requester, &decide, &[], &hints)? {
             return Ok(());
         }
         let (limits, (session, request)) = (&cx.config.limits, requester);
@@ -39,7 +41,7 @@ impl LeaderState {
         if self.has_outcome_capacity(cx, reserve) {
             return self
                 .queue
-                .push(command, CommandOrigin::Session(session, request), limits);
+                .push(command, CommandOrigin::Proposal(session, request, hints), limits);
         }
         if is_operator_abort(&decide) {
             return Err(outcome_table_full());
@@ -48,7 +50,11 @@ impl LeaderState {
         match decide.proposal {
             Proposal::Commit { .. } => Err(outcome_table_full()),
             Proposal::Abort { .. } => {
-                let again = SessionRequest::Decide { request, command };
+                let again = SessionRequest::Decide {
+                    request,
+                    command,
+                    hints,
+                };
                 self.parked.push(session, again, limits)
             }
         }
@@ -62,10 +68,11 @@ impl LeaderState {
         requester: Requester,
         command: Bytes,
         shared: Vec<SharedBranch>,
+        hints: RoutingHints,
     ) -> Result<(), Rejection> {
         let decide = decode(&command)?;
         check_shared_branches(&decide, &shared)?;
-        if self.try_respond_without_entry(cx, requester, &decide, &shared)? {
+        if self.try_respond_without_entry(cx, requester, &decide, &shared, &hints)? {
             return Ok(());
         }
         if !self.has_outcome_capacity(cx, 0) {
@@ -73,8 +80,14 @@ impl LeaderState {
             return Err(outcome_table_full());
         }
         let now = cx.now.monotonic;
-        self.voting
-            .begin(now, requester, (command, decide), shared, cx.effects)
+        self.voting.begin(
+            now,
+            requester,
+            (command, decide, hints),
+            shared,
+            &self.instances,
+            cx.effects,
+        )
     }
 
     /// Handles a proposal that needs no log entry, and returns whether it did. A duplicate is served from the
@@ -85,6 +98,7 @@ impl LeaderState {
         requester: Requester,
         decide: &Decide,
         shared: &[SharedBranch],
+        hints: &RoutingHints,
     ) -> Result<bool, Rejection> {
         let record = cx.machine.outcomes().record(decide.gtid);
         let known = record.map(|record| record.decision_for(&decide.proposal, shared));
@@ -95,17 +109,32 @@ impl LeaderState {
             self.read(cx, requester, ReadQuery::Rejected(rejection));
             return Ok(true);
         }
+        let branches = || {
+            hints
+                .join(decide.branches())
+                .chain(shared.iter().map(RoutedBranch::from))
+        };
         let Some(decision) = known else {
             let outcomes = cx.machine.outcomes();
             let is_over = outcomes.outcome_without_record(decide.gtid).is_some();
             if is_over {
-                self.read(cx, requester, ReadQuery::Proposal(Box::new(decide.clone())));
+                self.read(
+                    cx,
+                    requester,
+                    ReadQuery::Proposal(decide.gtid, branches().collect()),
+                );
             }
             return Ok(is_over);
         };
         let (session, request) = requester;
+        let is_aborted = matches!(decision, Decision::Aborted(_));
         cx.effects
             .respond(session, SessionResponse::Recorded { request, decision });
+        // The first abort may not have listed these branches, and an unprepared one never inquires.
+        if is_aborted {
+            self.deliveries
+                .send_routed_abort(decide.gtid, branches(), cx.effects);
+        }
         Ok(true)
     }
 
@@ -114,14 +143,13 @@ impl LeaderState {
     pub(super) fn outcome_without_record(
         &self,
         machine: &StateMachine,
-        decide: &Decide,
+        gtid: Gtid,
+        branches: Vec<RoutedBranch>,
         effects: &mut Effects<Unsynced>,
     ) -> Option<Decision> {
-        let decision = machine.outcomes().outcome_without_record(decide.gtid)?;
+        let decision = machine.outcomes().outcome_without_record(gtid)?;
         if matches!(decision, Decision::Aborted(_)) {
-            let branches = decide.branches().iter();
-            let branches = branches.map(|named| (named.id(decide.gtid), named.resource));
-            self.deliveries.send_abort(branches, effects);
+            self.deliveries.send_routed_abort(gtid, branches, effects);
         }
         Some(decision)
     }

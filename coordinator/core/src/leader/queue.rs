@@ -10,6 +10,7 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 use synod_proto::command::{Command, MAX_DELIVERED_GTIDS, MembershipChange};
 use synod_proto::ids::{Gtid, RequestId, ResourceId, SessionId};
+use synod_proto::routing::RoutingHints;
 use synod_proto::session::{Rejection, SessionRequest};
 use synod_proto::text::AuditInfo;
 use synod_proto::version::ProtocolVersion;
@@ -25,10 +26,24 @@ pub(crate) enum CommandOrigin {
     Internal,
     /// A session waiting for the decision.
     Session(SessionId, RequestId),
+    /// A session waiting for the outcome that it proposed.
+    Proposal(SessionId, RequestId, RoutingHints),
+    /// The leader, with the outcome that follows from the votes of shared branches.
+    Votes(RoutingHints),
     /// A session waiting for these databases to be attached.
     Attach(SessionId, RequestId, Vec<ResourceId>),
-    /// Branches that inquired after the deadline.
+    /// Branches that inquired after the deadline, or after their initiator was lost.
     Inquiry(Gtid),
+}
+
+impl CommandOrigin {
+    /// Returns the hints for the command's branches.
+    pub(super) fn hints(&self) -> Option<&RoutingHints> {
+        match self {
+            Self::Proposal(_, _, hints) | Self::Votes(hints) => Some(hints),
+            _ => None,
+        }
+    }
 }
 
 /// A membership or version change, which gets an entry of its own.

@@ -7,13 +7,12 @@ use super::requests::{Requester, not_delivered, not_found};
 use super::{LeaderContext, LeaderState};
 use crate::state_machine::outcomes::OutcomeRecord;
 use crate::state_machine::queries::MAX_LIST_BRANCHES;
-use alloc::boxed::Box;
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use core::hash::{Hash, Hasher};
-use synod_proto::command::Decide;
 use synod_proto::ids::{Gtid, SessionId};
 use synod_proto::locks::LockServiceRequest;
+use synod_proto::routing::RoutedBranch;
 use synod_proto::session::{
     Decision, DeliveryStatus, InDoubtPage, InDoubtState, InDoubtTransaction, Rejection, SessionResponse,
     TransactionFilter, TransactionStatus,
@@ -33,8 +32,9 @@ pub(super) enum ReadQuery {
     InDoubt { after: Option<Gtid>, max_count: usize },
     /// Whether the transaction has been delivered to all its branches.
     Delivery(Gtid),
-    /// The outcome of a transaction that has no record and will get none, for a session that proposed one.
-    Proposal(Box<Decide>),
+    /// The outcome of a transaction that has no record and will get none, for a session that proposed one
+    /// with these branches.
+    Proposal(Gtid, Vec<RoutedBranch>),
     /// The same, for the inquiring branches in `inquiries`.
     Inquiries(Gtid),
     /// A query about leases, locks or values.
@@ -157,8 +157,8 @@ impl LeaderState {
                     }
                     Err(rejection) => SessionResponse::Rejected { request, rejection },
                 },
-                ReadQuery::Proposal(decide) => {
-                    match self.outcome_without_record(cx.machine, &decide, cx.effects) {
+                ReadQuery::Proposal(gtid, branches) => {
+                    match self.outcome_without_record(cx.machine, gtid, branches, cx.effects) {
                         Some(decision) => SessionResponse::Recorded { request, decision },
                         // An operator just moved log time back. The client retries its proposal.
                         None => SessionResponse::Rejected {

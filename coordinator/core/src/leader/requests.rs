@@ -14,7 +14,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use synod_proto::command::Command;
 use synod_proto::database::Database;
-use synod_proto::ids::{BranchId, ClusterId, Gtid, RequestId, ResourceId, SessionId};
+use synod_proto::ids::{BranchId, ClusterId, Gtid, InstanceId, RequestId, ResourceId, SessionId};
 use synod_proto::limits::MAX_RESOURCES;
 use synod_proto::session::{
     AbortCause, DeliveryStatus, OperatorAction, Rejection, SessionRequest, SessionResponse,
@@ -58,19 +58,21 @@ impl LeaderState {
                 request,
                 cluster_id,
                 resources,
-            } => return self.on_attach(cx, (session, request), cluster_id, resources),
-            SessionRequest::Decide { request, command } => {
-                return self.on_decide(cx, (session, request), command);
+                instance,
+            } => return self.on_attach(cx, (session, request), cluster_id, resources, instance),
+            SessionRequest::Decide {
+                request,
+                command,
+                hints,
+            } => {
+                return self.on_decide(cx, (session, request), command, hints);
             }
             SessionRequest::PrepareAndDecide {
                 request,
                 command,
                 shared,
-            } => return self.on_prepare_and_decide(cx, (session, request), command, shared),
-            SessionRequest::Introduce { instance } => {
-                self.voting
-                    .introduce(session, instance, cx.now.monotonic, cx.effects);
-            }
+                hints,
+            } => return self.on_prepare_and_decide(cx, (session, request), command, shared, hints),
             SessionRequest::Voted(voted) => self.on_voted(cx, session, voted),
             SessionRequest::Inquire {
                 branch,
@@ -194,6 +196,7 @@ impl LeaderState {
         (session, request): Requester,
         cluster_id: Option<ClusterId>,
         databases: Vec<Database>,
+        instance: Option<InstanceId>,
     ) -> Result<(), Rejection> {
         let expected = cx.cluster_id();
         if cluster_id.is_some_and(|cluster_id| cluster_id != expected) {
@@ -209,6 +212,10 @@ impl LeaderState {
         let unknown_count = resources.iter().filter(|id| !known.contains(**id)).count();
         if known.count() + unknown_count > limits.max_resources {
             return Err(overloaded("attached databases"));
+        }
+        if let Some(instance) = instance {
+            self.instances.insert(session, instance);
+            self.initiators.on_attach(session, instance.tag(), &resources);
         }
         let changed: Vec<Database> = databases
             .into_iter()
@@ -240,8 +247,13 @@ impl LeaderState {
             restore_count: cx.machine.restore_count(),
         };
         cx.effects.respond(session, attached);
+        let instance = self.instances.instance_of(session);
         self.deliveries
-            .attach(session, resources, cx.now.monotonic, cx.effects);
+            .attach(session, instance, resources, cx.now.monotonic, cx.effects);
+        if let Some(instance) = instance {
+            self.voting
+                .resend_prepares(instance, &self.instances, cx.now.monotonic, cx.effects);
+        }
     }
 
     fn on_acknowledge(&mut self, cx: &mut LeaderContext<'_>, branch: BranchId, resource: ResourceId) {

@@ -7,6 +7,7 @@
 //! failover, the initiator resends its request, the new leader asks again, and the instances repeat their
 //! votes. Votes decide nothing: the first outcome in the log wins, regardless of later votes.
 
+use super::instances::InstanceSessions;
 use super::queue::CommandOrigin;
 use super::requests::{Requester, invalid, overloaded};
 use super::{LeaderContext, LeaderState};
@@ -19,11 +20,12 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use bytes::Bytes;
-use synod_proto::command::{BranchRef, Decide, Proposal};
+use synod_proto::command::{Decide, Proposal};
 use synod_proto::ids::{CallId, ExecutionId, Gtid, InstanceId, SessionId};
 use synod_proto::limits::MAX_DEADLINE_MS;
+use synod_proto::routing::{RoutedBranch, RoutingHints};
 use synod_proto::session::{
-    AbortCause, AbortKind, BranchVote, Decision, Outcome, Rejection, SessionResponse, SharedBranch, Vote,
+    AbortCause, AbortKind, BranchVote, Decision, Rejection, SessionResponse, SharedBranch, Vote,
 };
 
 /// Maximum number of commit requests collecting votes. Further ones are rejected as overloaded.
@@ -58,6 +60,7 @@ struct VotingCommit {
     /// bytes.
     command: Bytes,
     decide: Decide,
+    hints: RoutingHints,
     awaited: BTreeMap<BranchKey, AwaitedVote>,
     waiting: Vec<Requester>,
     since: Timestamp,
@@ -72,7 +75,7 @@ impl VotingCommit {
     }
 
     /// Returns the outcome to propose, if the votes determine one.
-    fn proposal(&self) -> Option<Decide> {
+    fn proposal(&self) -> Option<(Decide, RoutingHints)> {
         let Proposal::Commit {
             branches,
             read_only_count,
@@ -80,36 +83,37 @@ impl VotingCommit {
         else {
             return None;
         };
-        let proposal = if let Some(cause) = &self.abort {
-            // Omit the shared branches: only their instances know them, and those are notified through their
-            // own sessions.
+        let (proposal, hints) = if let Some(cause) = &self.abort {
+            // Omit the shared branches: `conclude_voting` notifies them, whichever proposal aborts.
             let (cause, branches) = (cause.clone(), branches.clone());
-            Proposal::Abort { cause, branches }
+            (Proposal::Abort { cause, branches }, self.hints.clone())
         } else {
-            let mut branches = branches.clone();
+            let mut branches: Vec<RoutedBranch> = self.hints.join(branches).collect();
             let mut read_only_count = *read_only_count;
             for one in self.awaited.values() {
                 match one.vote.as_ref()? {
-                    Vote::Commit { proof } => branches.push(BranchRef {
-                        call: one.shared.call,
-                        execution: one.shared.execution,
-                        resource: one.shared.resource,
-                        proof: *proof,
-                    }),
+                    Vote::Commit { proof } => {
+                        let mut routed = RoutedBranch::from(&one.shared);
+                        routed.branch.proof = *proof;
+                        branches.push(routed);
+                    }
                     Vote::ReadOnly => read_only_count = read_only_count.saturating_add(1),
                     Vote::Abort { .. } => return None,
                 }
             }
-            branches.sort_by_key(|branch| (branch.call, branch.execution));
-            Proposal::Commit {
+            branches.sort_by_key(|routed| (routed.branch.call, routed.branch.execution));
+            let (branches, hints) = RoutingHints::split(branches);
+            let commit = Proposal::Commit {
                 branches,
                 read_only_count,
-            }
+            };
+            (commit, hints)
         };
-        Some(Decide {
+        let decide = Decide {
             proposal,
             ..self.decide.clone()
-        })
+        };
+        Some((decide, hints))
     }
 
     fn set_abort_cause(&mut self, kind: AbortKind, shared: SharedBranch, text: impl Into<String>) {
@@ -118,12 +122,10 @@ impl VotingCommit {
     }
 }
 
-/// The commit requests waiting for votes, and the session of each instance.
+/// The commit requests waiting for votes.
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct VoteCollector {
     pending: BTreeMap<Gtid, VotingCommit>,
-    instances: BTreeMap<InstanceId, SessionId>,
-    sessions: BTreeMap<SessionId, InstanceId>,
 }
 
 impl VoteCollector {
@@ -137,8 +139,9 @@ impl VoteCollector {
         &mut self,
         now: Timestamp,
         requester: Requester,
-        (command, decide): (Bytes, Decide),
+        (command, decide, hints): (Bytes, Decide, RoutingHints),
         shared_branches: Vec<SharedBranch>,
+        instances: &InstanceSessions,
         effects: &mut Effects<Unsynced>,
     ) -> Result<(), Rejection> {
         let gtid = decide.gtid;
@@ -168,6 +171,7 @@ impl VoteCollector {
         let mut pending = VotingCommit {
             command,
             decide,
+            hints,
             awaited: awaited.collect(),
             waiting: Vec::from([requester]),
             since: now,
@@ -175,34 +179,24 @@ impl VoteCollector {
             is_proposed: false,
         };
         for one in pending.awaited.values_mut() {
-            send_prepare(&self.instances, gtid, one, now, effects);
+            send_prepare(instances, gtid, one, now, effects);
         }
         self.pending.insert(gtid, pending);
         Ok(())
     }
 
-    /// Associates the session with the instance, and asks the instance's branches that have not voted to
-    /// prepare.
-    pub(super) fn introduce(
+    /// Asks the instance's branches that have not voted to prepare, after it has attached a session.
+    pub(super) fn resend_prepares(
         &mut self,
-        session: SessionId,
         instance: InstanceId,
+        instances: &InstanceSessions,
         now: Timestamp,
         effects: &mut Effects<Unsynced>,
     ) {
-        if let Some(previous) = self.sessions.insert(session, instance)
-            && previous != instance
-            && self.instances.get(&previous) == Some(&session)
-        {
-            self.instances.remove(&previous);
-        }
-        if self.instances.insert(instance, session) == Some(session) {
-            return;
-        }
         for (gtid, pending) in &mut self.pending {
             for one in pending.awaited.values_mut() {
                 if one.shared.instance == instance && one.vote.is_none() {
-                    send_prepare(&self.instances, *gtid, one, now, effects);
+                    send_prepare(instances, *gtid, one, now, effects);
                 }
             }
         }
@@ -210,7 +204,7 @@ impl VoteCollector {
 
     /// Records a vote. The first one counts, and the instance repeats it on retries. Ignores a vote that is
     /// late, a duplicate, or from the wrong instance.
-    fn note_vote(&mut self, session: SessionId, voted: BranchVote) -> Result<(), IgnoreReason> {
+    fn note_vote(&mut self, voter: Option<InstanceId>, voted: BranchVote) -> Result<(), IgnoreReason> {
         let BranchVote {
             branch,
             resource,
@@ -220,7 +214,7 @@ impl VoteCollector {
         let pending = self.pending.get_mut(&branch.gtid).ok_or(unknown)?;
         let key = (branch.call, branch.execution);
         let one = pending.awaited.get_mut(&key).ok_or(unknown)?;
-        let is_from_owner = self.sessions.get(&session) == Some(&one.shared.instance);
+        let is_from_owner = voter == Some(one.shared.instance);
         if !is_from_owner || one.shared.resource != resource || one.vote.is_some() || pending.is_proposed {
             return Err(unknown);
         }
@@ -238,7 +232,13 @@ impl VoteCollector {
 
     /// Retries prepare requests, and aborts on an expired deadline or a lost instance. Deadlines are checked
     /// against `clock`.
-    fn on_heartbeat(&mut self, now: Timestamp, clock: DeadlineClock, effects: &mut Effects<Unsynced>) {
+    fn on_heartbeat(
+        &mut self,
+        now: Timestamp,
+        clock: DeadlineClock,
+        instances: &InstanceSessions,
+        effects: &mut Effects<Unsynced>,
+    ) {
         for (gtid, pending) in &mut self.pending {
             if pending.is_proposed || pending.abort.is_some() {
                 continue;
@@ -258,10 +258,10 @@ impl VoteCollector {
                     ));
                     break;
                 }
-                if self.instances.contains_key(&one.shared.instance) {
+                if instances.session_of(one.shared.instance).is_some() {
                     one.absent_since = None;
                     if one.sent_at.is_none_or(|at| now.since(at) >= PREPARE_RETRY_US) {
-                        send_prepare(&self.instances, *gtid, one, now, effects);
+                        send_prepare(instances, *gtid, one, now, effects);
                     }
                 } else if now.since(*one.absent_since.get_or_insert(now)) >= ABSENCE_US {
                     let text = "the instance that holds the shared branch is gone";
@@ -280,33 +280,13 @@ impl VoteCollector {
         }
     }
 
-    fn ready(&self, gtid: Gtid) -> Option<Decide> {
+    fn ready(&self, gtid: Gtid) -> Option<(Decide, RoutingHints)> {
         let pending = self.pending.get(&gtid)?;
         (!pending.is_proposed).then(|| pending.proposal()).flatten()
     }
 
-    /// Sends the abort to the request's instances, once. A shared branch that misses it ends on its own.
-    fn send_abort(&self, pending: &VotingCommit, effects: &mut Effects<Unsynced>) {
-        for shared in pending.shared_branches() {
-            if let Some(session) = self.instances.get(&shared.instance) {
-                let response = SessionResponse::Deliver {
-                    branch: pending.decide.gtid.branch(shared.call, shared.execution),
-                    resource: shared.resource,
-                    outcome: Outcome::Aborted,
-                    proof: 0,
-                };
-                effects.respond(*session, response);
-            }
-        }
-    }
-
     /// Removes the session's waiters. Its commit requests continue, since they were already submitted.
     pub(super) fn close_session(&mut self, session: SessionId) {
-        if let Some(instance) = self.sessions.remove(&session)
-            && self.instances.get(&instance) == Some(&session)
-        {
-            self.instances.remove(&instance);
-        }
         for pending in self.pending.values_mut() {
             pending.waiting.retain(|(waiting, _)| *waiting != session);
         }
@@ -323,7 +303,7 @@ impl VoteCollector {
 impl LeaderState {
     pub(super) fn on_voted(&mut self, cx: &mut LeaderContext<'_>, session: SessionId, voted: BranchVote) {
         let gtid = voted.branch.gtid;
-        match self.voting.note_vote(session, voted) {
+        match self.voting.note_vote(self.instances.instance_of(session), voted) {
             Ok(()) => self.propose_prepared(cx, gtid),
             Err(reason) => cx.ignore(reason),
         }
@@ -336,7 +316,8 @@ impl LeaderState {
             return;
         }
         let clock = self.deadline_clock(cx);
-        self.voting.on_heartbeat(cx.now.monotonic, clock, cx.effects);
+        self.voting
+            .on_heartbeat(cx.now.monotonic, clock, &self.instances, cx.effects);
         for gtid in self.voting.pending.keys().copied().collect::<Vec<_>>() {
             self.propose_prepared(cx, gtid);
         }
@@ -345,10 +326,10 @@ impl LeaderState {
     /// Proposes the outcome once the votes determine it. If the queue is full, the next heartbeat retries:
     /// the branches are already prepared, so a rejection would not help.
     fn propose_prepared(&mut self, cx: &LeaderContext<'_>, gtid: Gtid) {
-        if let Some(decide) = self.voting.ready(gtid) {
+        if let Some((decide, hints)) = self.voting.ready(gtid) {
             let pushed = self
                 .queue
-                .push(decide.encode(), CommandOrigin::Internal, &cx.config.limits);
+                .push(decide.encode(), CommandOrigin::Votes(hints), &cx.config.limits);
             if let Some(pending) = self.voting.pending.get_mut(&gtid) {
                 pending.is_proposed = pushed.is_ok();
             }
@@ -374,21 +355,25 @@ impl LeaderState {
                 .respond(*session, SessionResponse::Recorded { request, decision });
         }
         if matches!(decision, Decision::Aborted(_)) {
-            self.voting.send_abort(&pending, cx.effects);
+            let shared = pending
+                .awaited
+                .values()
+                .map(|one| RoutedBranch::from(&one.shared));
+            self.deliveries.send_routed_abort(gtid, shared, cx.effects);
         }
     }
 }
 
 /// Sends `Prepare` to the branch's instance, if it has a session.
 fn send_prepare(
-    instances: &BTreeMap<InstanceId, SessionId>,
+    instances: &InstanceSessions,
     gtid: Gtid,
     one: &mut AwaitedVote,
     now: Timestamp,
     effects: &mut Effects<Unsynced>,
 ) {
     let shared = one.shared;
-    let Some(session) = instances.get(&shared.instance) else {
+    let Some(session) = instances.session_of(shared.instance) else {
         return;
     };
     one.sent_at = Some(now);
@@ -398,5 +383,5 @@ fn send_prepare(
         token: shared.token,
         call_count: shared.call_count,
     };
-    effects.respond(*session, response);
+    effects.respond(session, response);
 }

@@ -192,6 +192,8 @@ pub enum HandshakeResult {
     AwaitsAdmission,
     /// The data directory contradicts what the responder knows about it, and must not vote.
     Contradiction(String),
+    /// Like `Contradiction`, but the data directory is not at fault: the peer is new or was removed.
+    NotAMember(String),
 }
 
 /// A message between replicas. The order of variants and fields defines the encoding: never change it, and

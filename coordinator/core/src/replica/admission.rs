@@ -214,6 +214,10 @@ impl Replica {
             HandshakeResult::StartCounterBehind(start) => {
                 return self.on_start_counter_behind(now, start, effects);
             }
+            HandshakeResult::NotAMember(text) => {
+                self.is_newcomer = true;
+                Some(text)
+            }
             HandshakeResult::Contradiction(text) => Some(text),
             HandshakeResult::Consistent => has_lost.then(|| {
                 format!(
@@ -419,6 +423,7 @@ impl Replica {
     }
 
     fn follow_own_admission(&mut self, now: Now, member: AdmittedMember, effects: &mut Effects<Unsynced>) {
+        self.is_newcomer = false;
         if member.incarnation != self.incarnation() {
             return self.reject_by_log(now, replaced_reason(member), effects);
         }

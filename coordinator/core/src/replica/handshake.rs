@@ -237,9 +237,7 @@ impl Replica {
             | HandshakeResult::AwaitsReadmission
             | HandshakeResult::AwaitsAdmission => None,
             HandshakeResult::DuplicateProcess => Some(Notice::DuplicatePeerProcess { peer: from }),
-            HandshakeResult::Contradiction(_) if !self.members.contains(from) => {
-                Some(Notice::NonMemberConnected { peer: from })
-            }
+            HandshakeResult::NotAMember(_) => Some(Notice::NonMemberConnected { peer: from }),
             HandshakeResult::Contradiction(text) => Some(Notice::PeerContradicted {
                 contradiction: text.clone(),
             }),
@@ -356,13 +354,15 @@ impl Replica {
             return HandshakeResult::StartCounterBehind(before.start);
         }
         let contradiction = match self.known(from) {
-            _ if !self.members.contains(from) => match self.members.removed(from) {
-                Some(slot) => format!("replica {from} was removed from the cluster in slot {slot}"),
-                None => format!(
-                    "replica {from} is new to this cluster, whose members are replicas {}",
-                    list(self.members.voters())
-                ),
-            },
+            _ if !self.members.contains(from) => {
+                return HandshakeResult::NotAMember(match self.members.removed(from) {
+                    Some(slot) => format!("replica {from} was removed from the cluster in slot {slot}"),
+                    None => format!(
+                        "replica {from} is new to this cluster, whose members are replicas {}",
+                        list(self.members.voters())
+                    ),
+                });
+            }
             // The replicas that knew its data directory may have been removed.
             None if member.is_none() && !cluster.was_admitted && self.members.changed_at() != Slot::ZERO => {
                 format!(

@@ -14,13 +14,14 @@
 
 use crate::branch::{LocalVote, PendingPrepare, may_prepare};
 use crate::call_context::CallContext;
-use crate::transaction::{CallRejection, CallVotes, SharedBranchCalls, VoteIgnoreReason, VoteSet};
+use crate::transaction::{
+    AbortSubmission, CallRejection, CallVotes, SharedBranchCalls, VoteIgnoreReason, VoteSet,
+};
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec;
 use alloc::vec::Vec;
-use synod_proto::command::Decide;
-use synod_proto::ids::{BranchId, CallId, ClusterId, ExecutionId, Gtid, ResourceId, UnixMillis};
+use synod_proto::ids::{BranchId, CallId, ClusterId, ExecutionId, Gtid, InstanceId, ResourceId, UnixMillis};
 use synod_proto::session::{AbortCause, AbortKind};
 
 /// Cause of the abort vote of a branch whose guard outlived the work.
@@ -288,14 +289,14 @@ impl TransactionScope {
         prepares.unwrap_or_default()
     }
 
-    /// Records the result of a prepare.
+    /// Records the result of a prepare. `instance` identifies this process in the vote's routing hint.
     ///
     /// # Errors
     ///
     /// Returns [`VoteIgnoreReason`] and leaves the state unchanged if the vote is unexpected.
-    pub fn on_vote(&mut self, voted: LocalVote) -> Result<(), VoteIgnoreReason> {
+    pub fn on_vote(&mut self, voted: LocalVote, instance: InstanceId) -> Result<(), VoteIgnoreReason> {
         self.votes
-            .on_reply(voted.branch().call, CallVotes::from_vote(voted))
+            .on_reply(voted.branch().call, CallVotes::from_vote(voted, Some(instance)))
     }
 
     /// Closes an incoming call's scope after its handler failed or its caller disconnected. The driver must
@@ -334,7 +335,7 @@ impl TransactionScope {
 
     /// Closes the initiator's scope without a commit, and returns the abort to propose, if any. `cause` is
     /// `None` if the transaction was dropped. The driver must drop all local transactions.
-    pub fn abort(&mut self, cause: Option<AbortCause>) -> Option<Decide> {
+    pub fn abort(&mut self, cause: Option<AbortCause>) -> Option<AbortSubmission> {
         self.is_closed = true;
         self.branches.clear();
         match cause {
@@ -376,7 +377,8 @@ impl TransactionScope {
             self.branches
                 .entry(resource)
                 .and_modify(|branch| branch.state = LocalBranchState::RolledBack);
-            let _is_aborted_already = self.on_vote(LocalVote::to_abort(id, resource, cause.into()));
+            let voted = LocalVote::to_abort(id, resource, cause.into());
+            let _is_aborted_already = self.votes.on_reply(id.call, CallVotes::from_vote(voted, None));
         }
     }
 }

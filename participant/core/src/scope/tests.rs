@@ -8,8 +8,10 @@ use alloc::collections::BTreeSet;
 use proptest::prelude::*;
 use synod_proto::command::{BranchRef, Proposal};
 use synod_proto::ids::{InstanceId, SharedBranchToken};
+use synod_proto::routing::RoutedBranch;
 use synod_proto::session::SharedBranch;
 
+const INSTANCE: InstanceId = InstanceId([4; 16]);
 const CLUSTER_ID: ClusterId = ClusterId([1; 16]);
 const ORDERS: ResourceId = ResourceId([2; 16]);
 const STOCK: ResourceId = ResourceId([3; 16]);
@@ -68,20 +70,22 @@ fn close_and_vote(scope: &mut TransactionScope, wall: UnixMillis) -> Vec<BranchI
     let vote = |pending: PendingPrepare| {
         let branch = pending.branch();
         scope
-            .on_vote(pending.complete(PrepareResult::Durable { proof: 0 }))
+            .on_vote(pending.complete(PrepareResult::Durable { proof: 0 }), INSTANCE)
             .unwrap();
         branch
     };
     prepares.into_iter().map(vote).collect()
 }
 
-fn named(id: BranchId, resource: ResourceId) -> BranchRef {
-    BranchRef {
+fn named(id: BranchId, resource: ResourceId) -> RoutedBranch {
+    let branch = BranchRef {
         call: id.call,
         execution: id.execution,
         resource,
         proof: 0,
-    }
+    };
+    let instance = Some(INSTANCE);
+    RoutedBranch { branch, instance }
 }
 
 /// Returns the `ordinal`-th call on the shared branch that `first` opened.
@@ -90,7 +94,7 @@ fn shared_call(first: BranchId, resource: ResourceId, ordinal: u32) -> SharedBra
         call: first.call,
         execution: first.execution,
         resource,
-        instance: InstanceId([4; 16]),
+        instance: INSTANCE,
         token: SharedBranchToken(5),
         call_count: 1,
     };
@@ -253,7 +257,7 @@ fn reply_requires_every_prepare_to_succeed() {
     let (first, second) = (idle(&mut scope, ORDERS), idle(&mut scope, STOCK));
     let [one, two] = scope.close(NOW).try_into().unwrap();
     scope
-        .on_vote(one.complete(PrepareResult::Durable { proof: 0 }))
+        .on_vote(one.complete(PrepareResult::Durable { proof: 0 }), INSTANCE)
         .unwrap();
     let expected = |cause| {
         Some(CallVotes {
@@ -264,7 +268,7 @@ fn reply_requires_every_prepare_to_succeed() {
     };
     let incomplete = AbortCause::new(AbortKind::RollbackOnly, "the call did not complete");
     assert_eq!(scope.clone().take_votes(), expected(incomplete));
-    scope.on_vote(two.fail("disk full".into())).unwrap();
+    scope.on_vote(two.fail("disk full".into()), INSTANCE).unwrap();
     assert_eq!(scope.take_votes(), expected(voted_abort(second, "disk full")));
 }
 
@@ -371,9 +375,9 @@ fn abort_is_proposed_only_after_work() {
             let mut branches = Vec::new();
             if is_prepared {
                 close_and_vote(&mut scope, NOW);
-                branches.push(named(id, ORDERS));
+                branches.push(named(id, ORDERS).branch);
             }
-            let proposal = scope.abort(given.clone()).map(|decide| decide.proposal);
+            let proposal = scope.abort(given.clone()).map(|abort| abort.decide.proposal);
             assert_eq!(
                 proposal,
                 Some(Proposal::Abort {
@@ -496,7 +500,7 @@ proptest! {
                         true => pending.complete(PrepareResult::Durable { proof: 0 }),
                         false => pending.fail("disk full".into()),
                     };
-                    prop_assert_eq!(scope.on_vote(voted), Ok(()));
+                    prop_assert_eq!(scope.on_vote(voted, INSTANCE), Ok(()));
                 }
                 ScopeStep::Fail => scope.fail("no"),
             }
@@ -505,8 +509,8 @@ proptest! {
             Some(reply) if reply.failure.is_some() => return Ok(()),
             Some(reply) => (reply.branches, reply.shared.iter().map(|calls| calls.branch).collect()),
             None if scope.votes.is_trivial() => (Vec::new(), Vec::new()),
-            None => match scope.votes.submit_commit().map(|commit| (commit.decide.proposal, commit.shared)) {
-                Ok((Proposal::Commit { branches, .. }, shared)) => (branches, shared),
+            None => match scope.votes.submit_commit().map(|commit| (commit.decide.proposal, commit.shared, commit.hints)) {
+                Ok((Proposal::Commit { branches, .. }, shared, hints)) => (hints.join(&branches).collect(), shared),
                 _ => return Ok(()),
             },
         };

@@ -1,6 +1,6 @@
 //! The session's connection to a replica. The session follows leader hints, and otherwise tries each address
 //! in turn with exponential backoff. On a new connection it attaches its databases and verifies the cluster
-//! id and restore count.
+//! id and restore count. The replica that it has just left is tried last, because a silent one costs a timeout.
 //!
 //! After a restore from backup, a replica of the old cluster may come back and report outcomes that differ
 //! from the restored cluster's. Every database therefore persists the restore count before the session
@@ -39,6 +39,8 @@ enum ConnectionState {
 pub(super) struct SessionConnection {
     state: ConnectionState,
     id: ConnectionId,
+    /// Number of streams opened so far, including probes.
+    opened_count: u64,
     address: String,
     /// The previous attached stream. Its late responses are accepted because they come from the same
     /// coordinator.
@@ -70,6 +72,7 @@ impl SessionConnection {
         Self {
             state: ConnectionState::Waiting,
             id: ConnectionId(0),
+            opened_count: 0,
             address: String::new(),
             previous: None,
             attachments: BTreeMap::new(),
@@ -85,6 +88,15 @@ impl SessionConnection {
     /// Returns the attached stream on which requests may be sent, if any.
     pub(super) fn serving(&self) -> Option<ConnectionId> {
         matches!(self.state, ConnectionState::Serving { .. }).then_some(self.id)
+    }
+
+    pub(super) fn address(&self) -> &str {
+        &self.address
+    }
+
+    pub(super) fn next_id(&mut self) -> ConnectionId {
+        self.opened_count += 1;
+        ConnectionId(self.opened_count)
     }
 
     pub(super) fn last_received(&self) -> Timestamp {
@@ -159,6 +171,7 @@ impl Session {
             request,
             cluster_id: self.cluster_id,
             resources: resources.iter().map(database).collect(),
+            instance: Some(self.instance),
         }));
         self.connection.attachments.insert(request, resources);
     }
@@ -216,11 +229,6 @@ impl Session {
         effects.push(SessionEffect::Ready(cluster_id));
         self.mark_attached(&offered, effects);
         self.attach_missing(&offered, effects);
-        // Must precede the pending requests, which may include a commit of shared branches held by this
-        // process.
-        if let Some(instance) = self.instance {
-            effects.push(SessionEffect::Send(SessionRequest::Introduce { instance }));
-        }
         self.send_pending_requests(now, effects);
         self.send_inquiries(now, effects);
     }
@@ -362,6 +370,14 @@ impl Session {
         self.reconnect(now, reason, None, effects);
     }
 
+    /// Leaves a silent replica for the leader at this address.
+    pub(super) fn move_to(&mut self, now: Now, leader: String, effects: &mut Vec<SessionEffect>) {
+        let connection = self.connection.id;
+        effects.push(SessionEffect::Disconnect { connection });
+        let reason = format!("the replica stopped responding, and {leader} is the leader");
+        self.reconnect(now, reason, Some(leader), effects);
+    }
+
     /// Attaches an additional database on an established session.
     pub(super) fn attach_late(&mut self, resource: ResourceId, effects: &mut Vec<SessionEffect>) {
         let is_offered = self
@@ -397,6 +413,11 @@ impl Session {
     ) {
         if self.connection.serving().is_some() {
             self.connection.previous = Some(self.connection.id);
+            self.reset_monitor(effects);
+            let position = self
+                .known_addresses()
+                .position(|address| *address == self.connection.address);
+            self.connection.next_address = position.map_or(self.connection.next_address, |index| index + 1);
         }
         self.connection.state = ConnectionState::Waiting;
         self.connection.attachments.clear();
@@ -424,17 +445,17 @@ impl Session {
         let address = if let Some(hint) = self.connection.hint.take() {
             hint
         } else {
-            let known: Vec<&String> = self
-                .config
-                .addresses
-                .iter()
-                .chain(&self.connection.discovered)
-                .collect();
-            let address = known[self.connection.next_address % known.len()].clone();
-            self.connection.next_address = (self.connection.next_address + 1) % known.len();
+            let known: Vec<&String> = self.known_addresses().collect();
+            let mut index = self.connection.next_address % known.len();
+            // A hint may have led to this address out of turn.
+            if *known[index] == self.connection.address {
+                index = (index + 1) % known.len();
+            }
+            let address = known[index].clone();
+            self.connection.next_address = (index + 1) % known.len();
             address
         };
-        self.connection.id = ConnectionId(self.connection.id.0 + 1);
+        self.connection.id = self.connection.next_id();
         self.connection.state = ConnectionState::Opening;
         self.connection.address.clone_from(&address);
         self.timers.set(
@@ -447,8 +468,12 @@ impl Session {
         });
     }
 
+    pub(super) fn known_addresses(&self) -> impl Iterator<Item = &String> {
+        self.config.addresses.iter().chain(&self.connection.discovered)
+    }
+
     /// Converts a `host:port` hint to a URI with the scheme of the configured addresses.
-    fn uri(&self, hint: String) -> String {
+    pub(super) fn uri(&self, hint: String) -> String {
         if hint.contains("://") {
             return hint;
         }

@@ -14,6 +14,8 @@
 //! |---|---|
 //! | `types.rs` | inputs, effects, configuration |
 //! | `connection.rs` | replica selection, attachment, cluster id |
+//! | `probe.rs` | detection of a silent leader, and the search for its successor |
+//! | `outage.rs` | rejection of new work while there is no leader |
 //! | `requests.rs` | requests and their responses |
 //! | `branches/mod.rs` | in-doubt branches: listings, inquiries |
 //! | `branches/delivery.rs` | deliveries, resource manager results, acknowledgements |
@@ -23,9 +25,12 @@
 
 mod branches;
 mod connection;
+mod outage;
+mod probe;
 mod requests;
 mod types;
 
+pub use outage::CoordinatorOutage;
 pub use types::{
     CallerReply, CallerRequest, ConnectionId, RequestError, RequestTicket, SessionConfig, SessionEffect,
     SessionIgnoreReason, SessionInput, SessionNotice, SessionQueueSizes, UnfinishedBranch,
@@ -38,15 +43,18 @@ use alloc::vec::Vec;
 use branches::{AttachmentState, ResourceState, TrackedBranch};
 use connection::SessionConnection;
 use core::hash::{Hash, Hasher};
+use outage::Availability;
+use probe::LeaderMonitor;
 use requests::PendingRequest;
 use synod_proto::ids::{BranchId, ClusterId, Gtid, InstanceId, RequestId, ResourceId, UnixMillis};
 use synod_proto::random::Random;
-use synod_proto::session::{SessionRequest, SessionResponse};
+use synod_proto::session::{Rejection, SessionRequest, SessionResponse};
 use synod_proto::time::{Now, Timers, Timestamp};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum SessionTimer {
     Connection,
+    Monitor,
     Request(RequestId),
     Branch(BranchId),
     List(ResourceId),
@@ -58,15 +66,16 @@ pub struct Session {
     random: Random,
     timers: Timers<SessionTimer>,
     connection: SessionConnection,
+    monitor: LeaderMonitor,
+    availability: Availability,
     /// The coordinator's cluster id, from the first database or leader that reported one. All later ones must
     /// match.
     cluster_id: Option<ClusterId>,
     /// Number of times the coordinator was restored from backup: the highest count reported by a leader or a
     /// database.
     restore_count: u32,
-    /// Set once this process has held a shared branch. Sent to every new leader so that it can route Prepare
-    /// here.
-    instance: Option<InstanceId>,
+    /// Announced to every leader, so that it can route messages to this process.
+    instance: InstanceId,
     /// The last observed connection status, for error messages.
     last_status: String,
     request_count: u64,
@@ -89,7 +98,7 @@ impl Session {
     ///
     /// Panics if the configuration has no address.
     #[must_use]
-    pub fn new(config: SessionConfig, seed: u64) -> Self {
+    pub fn new(config: SessionConfig, instance: InstanceId, seed: u64) -> Self {
         assert!(
             !config.addresses.is_empty(),
             "a session requires at least one address"
@@ -101,9 +110,11 @@ impl Session {
             random: Random::new(seed),
             timers,
             connection: SessionConnection::new(),
+            monitor: LeaderMonitor::default(),
+            availability: Availability::Starting(None),
             cluster_id: None,
             restore_count: 0,
-            instance: None,
+            instance,
             last_status: String::from("no replica has been reached yet"),
             request_count: 0,
             requests: BTreeMap::new(),
@@ -126,6 +137,10 @@ impl Session {
     pub fn step(&mut self, now: Now, input: SessionInput) -> Vec<SessionEffect> {
         let mut effects = Vec::new();
         match input {
+            SessionInput::Opened { connection } if self.is_probe(connection) => {}
+            SessionInput::Lost { connection, .. } if self.is_probe(connection) => {
+                self.close_probe(&mut effects);
+            }
             SessionInput::Opened { connection } => self.on_opened(connection, &mut effects),
             SessionInput::Lost { connection, reason } => self.on_lost(now, connection, reason, &mut effects),
             SessionInput::Received {
@@ -155,11 +170,6 @@ impl Session {
                 context,
                 proof,
             } => self.on_prepared(now, resource, &context, proof, &mut effects),
-            SessionInput::Introduce { instance } => {
-                if self.instance.replace(instance) != Some(instance) {
-                    self.send(SessionRequest::Introduce { instance }, &mut effects);
-                }
-            }
             // Without a stream the vote is lost. The next leader resends Prepare and receives the same vote.
             SessionInput::Voted(vote) => {
                 self.send(SessionRequest::Voted(vote), &mut effects);
@@ -192,11 +202,14 @@ impl Session {
         while let Some(timer) = self.timers.pop_due(now.monotonic) {
             match timer {
                 SessionTimer::Connection => self.on_connection_timer(now, &mut effects),
+                SessionTimer::Monitor => self.on_monitor_timer(now, &mut effects),
                 SessionTimer::Request(request) => self.on_request_timer(now, request, &mut effects),
                 SessionTimer::Branch(branch) => self.on_branch_timer(now, branch, &mut effects),
                 SessionTimer::List(resource) => self.on_list_timer(now, resource, &mut effects),
             }
         }
+        self.monitor_leader(now);
+        self.update_availability(now, &mut effects);
         effects
     }
 
@@ -208,6 +221,19 @@ impl Session {
         leader: Option<String>,
         effects: &mut Vec<SessionEffect>,
     ) {
+        if self.is_probe(connection) {
+            return self.on_probe_response(now, &response, leader, effects);
+        }
+        if self.connection.serving() == Some(connection) && self.on_leader_message(now, &response, effects) {
+            if let SessionResponse::Rejected {
+                rejection: rejection @ Rejection::NotLeader { .. },
+                ..
+            } = &response
+            {
+                self.on_session_rejected(now, rejection, leader, effects);
+            }
+            return;
+        }
         if !self.connection.accept_response(now, connection) {
             return effects.push(SessionEffect::Ignored(SessionIgnoreReason::StaleConnection));
         }
@@ -287,6 +313,9 @@ impl Session {
                 token,
                 call_count,
             }),
+            SessionResponse::InitiatorLost { initiator, resources } => {
+                self.on_initiator_lost(now, initiator, &resources, effects);
+            }
             // This session never sends the corresponding requests.
             SessionResponse::Listed { .. }
             | SessionResponse::ListedInDoubt { .. }
@@ -300,7 +329,7 @@ impl Session {
 
     /// Hashes the state that determines future behavior, so that a model checker can deduplicate states.
     /// Timestamps, backoff counters and the random generator are excluded; the order in which timers expire
-    /// is included.
+    /// is included. The leader monitor is excluded because it never runs with a model's single address.
     pub fn hash_state<H: Hasher>(&self, state: &mut H) {
         (
             &self.timers,
@@ -311,6 +340,12 @@ impl Session {
             .hash(state);
         (self.instance, self.request_count, &self.requests, &self.tickets).hash(state);
         (&self.resources, &self.branches, &self.decided, self.is_closing).hash(state);
+    }
+
+    /// Returns the id of this run of the process.
+    #[must_use]
+    pub const fn instance(&self) -> InstanceId {
+        self.instance
     }
 
     /// Returns the coordinator's cluster id, once a leader or a database has reported it.

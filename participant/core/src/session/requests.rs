@@ -102,14 +102,21 @@ impl PendingRequest {
     /// Returns the message to send to the coordinator, or `None` if the request is served locally.
     fn message(&self, request: RequestId) -> Option<SessionRequest> {
         Some(match &self.body {
-            CallerRequest::Decide { command, .. } => SessionRequest::Decide {
+            CallerRequest::Decide { command, hints, .. } => SessionRequest::Decide {
                 request,
                 command: command.clone(),
+                hints: hints.clone(),
             },
-            CallerRequest::PrepareAndDecide { command, shared, .. } => SessionRequest::PrepareAndDecide {
+            CallerRequest::PrepareAndDecide {
+                command,
+                shared,
+                hints,
+                ..
+            } => SessionRequest::PrepareAndDecide {
                 request,
                 command: command.clone(),
                 shared: shared.clone(),
+                hints: hints.clone(),
             },
             CallerRequest::Outcome(gtid) => SessionRequest::Outcome { request, gtid: *gtid },
             CallerRequest::AwaitDelivery { gtid, .. } => {

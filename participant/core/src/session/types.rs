@@ -1,5 +1,6 @@
 //! Inputs, effects and configuration of a [`Session`](super::Session).
 
+use super::CoordinatorOutage;
 use crate::store::{self, BranchContext, InDoubtBranch, Watermark};
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -7,8 +8,9 @@ use bytes::Bytes;
 use core::fmt;
 use core::time::Duration;
 use synod_proto::database::Database;
-use synod_proto::ids::{BranchId, ClusterId, Gtid, InstanceId, ResourceId, SharedBranchToken};
+use synod_proto::ids::{BranchId, ClusterId, Gtid, ResourceId, SharedBranchToken};
 use synod_proto::locks::{self, LockServiceRequest};
+use synod_proto::routing::RoutingHints;
 use synod_proto::session::{
     BranchVote, Decision, Outcome, Rejection, SessionRequest, SessionResponse, SharedBranch,
     TransactionStatus,
@@ -31,6 +33,7 @@ pub enum CallerRequest {
         gtid: Gtid,
         /// The encoded command, which enters the log unchanged.
         command: Bytes,
+        hints: RoutingHints,
     },
     /// Prepares these shared branches, then proposes to commit them together with the branches in the
     /// command.
@@ -39,6 +42,7 @@ pub enum CallerRequest {
         /// The encoded command, without the shared branches.
         command: Bytes,
         shared: Vec<SharedBranch>,
+        hints: RoutingHints,
     },
     Outcome(Gtid),
     /// Waits until every branch of a committed transaction has acknowledged.
@@ -196,8 +200,6 @@ pub enum SessionInput {
         /// The proof in its vote.
         proof: u64,
     },
-    /// This process now holds shared branches. The session notifies the coordinator.
-    Introduce { instance: InstanceId },
     /// The result of [`SessionEffect::Prepare`].
     Voted(BranchVote),
     /// A branch ended without being prepared: it was rolled back or read-only.
@@ -239,7 +241,15 @@ pub enum SessionEffect {
         /// The replica's URI.
         address: String,
     },
-    /// Close the stream. A `Connect` follows later.
+    /// Open a second stream to this address and send the request on it. Its events are reported like those of
+    /// the current stream, which stays open. There is at most one probe at a time.
+    Probe {
+        connection: ConnectionId,
+        /// The replica's URI.
+        address: String,
+        request: SessionRequest,
+    },
+    /// Close this probe or stream. For a stream, a `Connect` follows later.
     Disconnect { connection: ConnectionId },
     /// Send this request on the current stream. From now on it counts as sent.
     Send(SessionRequest),
@@ -308,6 +318,8 @@ pub enum SessionEffect {
 pub enum SessionNotice {
     /// The stream closed or failed to open.
     Lost { address: String, reason: String },
+    /// The grace period has elapsed without a leader. Emitted once per outage.
+    Outage(CoordinatorOutage),
     /// A replica rejected the session.
     Rejected { address: String, rejection: Rejection },
     /// The replica at this address belongs to a different coordinator than the session.
@@ -436,10 +448,17 @@ pub struct SessionConfig {
     pub attach_timeout: Duration,
     /// Time after which a silent stream is closed while a response is expected.
     pub response_timeout: Duration,
+    /// Time after which a silent leader is pinged. The other replicas are probed at half this interval until
+    /// it responds. `None` disables both.
+    pub ping_interval: Option<Duration>,
+    /// Time without a leader after which new work is rejected. It covers several rounds of an election.
+    pub outage_grace: Duration,
     pub max_pending_requests: usize,
     pub max_branches: usize,
     /// Delay between a prepare and the first inquiry. Most outcomes are delivered much sooner.
     pub inquire_backoff: Duration,
+    /// Maximum backoff between inquiries. This, `max_finish_backoff` and `list_interval` limit how long rows stay
+    /// locked after an outage, which must be under 10 s including the detection of a silent connection.
     pub max_inquire_backoff: Duration,
     /// Initial backoff after the resource manager fails to finish a branch.
     pub finish_backoff: Duration,
@@ -464,13 +483,15 @@ impl SessionConfig {
             max_connect_backoff: Duration::from_millis(100),
             attach_timeout: Duration::from_secs(2),
             response_timeout: Duration::from_secs(3),
+            ping_interval: Some(Duration::from_millis(500)),
+            outage_grace: Duration::from_secs(5),
             max_pending_requests: 8192,
             max_branches: 65_536,
             inquire_backoff: Duration::from_secs(1),
-            max_inquire_backoff: Duration::from_secs(15),
+            max_inquire_backoff: Duration::from_secs(5),
             finish_backoff: Duration::from_millis(100),
-            max_finish_backoff: Duration::from_secs(15),
-            list_interval: Duration::from_secs(5),
+            max_finish_backoff: Duration::from_secs(3),
+            list_interval: Duration::from_secs(2),
             hazard_timeout: Duration::from_secs(10),
             in_doubt_warning_interval: Duration::from_secs(60),
             max_decided_gtids: 65_536,

@@ -18,8 +18,8 @@
 mod types;
 
 pub use types::{
-    CallRejection, CallVotes, CommitRejection, CommitSubmission, FailedCall, MAX_CALLS, SharedBranchCalls,
-    TransactionState, VoteIgnoreReason,
+    AbortSubmission, CallRejection, CallVotes, CommitRejection, CommitSubmission, FailedCall, MAX_CALLS,
+    SharedBranchCalls, TransactionState, VoteIgnoreReason,
 };
 
 use crate::branch::LocalVote;
@@ -28,9 +28,10 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use synod_proto::command::{BranchRef, Decide, Proposal, RequiredLock};
-use synod_proto::ids::{BranchId, CallId, ClusterId, ExecutionId, Gtid, UnixMillis};
+use synod_proto::ids::{BranchId, CallId, ClusterId, ExecutionId, Gtid, InstanceId, UnixMillis};
 use synod_proto::limits::{MAX_BRANCHES, MAX_GUARDS};
 use synod_proto::random::Random;
+use synod_proto::routing::{RoutedBranch, RoutingHints};
 use synod_proto::session::{AbortCause, AbortKind, BranchVote, Decision, SharedBranch, Vote};
 use synod_proto::text::truncate_text;
 
@@ -40,7 +41,7 @@ enum CallState {
     Replied(CallVotes),
     Failed(AbortCause),
     /// Retains the branches known to be prepared, so that an abort can be delivered to them immediately.
-    Discarded(Vec<BranchRef>),
+    Discarded(Vec<RoutedBranch>),
 }
 
 #[derive(Clone, Debug, Hash)]
@@ -305,17 +306,18 @@ impl VoteSet {
     /// Builds an abort proposal that lists every branch known to be prepared, so that they are notified
     /// immediately. If a commit was already submitted, the state is unchanged and log order determines the
     /// outcome.
-    pub fn propose_abort(&mut self, cause: AbortCause) -> Decide {
+    pub fn propose_abort(&mut self, cause: AbortCause) -> AbortSubmission {
         if self.state == TransactionState::Open {
             self.state = TransactionState::AbortProposed;
         }
-        let branches = self.known_prepared();
-        self.decide(Proposal::Abort { cause, branches })
+        let (branches, hints) = RoutingHints::split(self.known_prepared());
+        let decide = self.decide(Proposal::Abort { cause, branches });
+        AbortSubmission { decide, hints }
     }
 
     /// Handles the application dropping the transaction. Returns an abort proposal if it is open and made any
     /// call.
-    pub fn on_drop(&mut self) -> Option<Decide> {
+    pub fn on_drop(&mut self) -> Option<AbortSubmission> {
         if self.state != TransactionState::Open || self.is_empty() {
             return None;
         }
@@ -355,7 +357,7 @@ impl VoteSet {
         if let Some(rejection) = self.rejected {
             return Err(CommitRejection::Incomplete(rejection));
         }
-        let mut voted: BTreeMap<CallId, (ExecutionId, Option<&BranchRef>)> = BTreeMap::new();
+        let mut voted: BTreeMap<CallId, (ExecutionId, Option<&RoutedBranch>)> = BTreeMap::new();
         let mut shared: Vec<SharedBranchCalls> = Vec::new();
         for (call, entry) in &self.calls {
             let CallState::Replied(reply) = entry else {
@@ -369,7 +371,8 @@ impl VoteSet {
                 add_calls(&mut shared, calls);
             }
             let branches = reply.branches.iter();
-            let branches = branches.map(|branch| (branch.call, (branch.execution, Some(branch))));
+            let branches =
+                branches.map(|routed| (routed.branch.call, (routed.branch.execution, Some(routed))));
             let read_only = reply.read_only.iter();
             let read_only = read_only.map(|(call, execution)| (*call, (*execution, None)));
             for (of, vote) in branches.chain(read_only) {
@@ -382,7 +385,7 @@ impl VoteSet {
                 }
             }
         }
-        let branches: Vec<BranchRef> = voted.values().filter_map(|(_, branch)| branch.cloned()).collect();
+        let (branches, hints) = RoutingHints::split(voted.values().filter_map(|(_, routed)| routed.cloned()));
         let mut read_only_count = voted.len() - branches.len();
         if voted.is_empty() && shared.is_empty() {
             if self.is_trivial() {
@@ -422,6 +425,7 @@ impl VoteSet {
         Ok(CommitSubmission {
             decide: self.decide(proposal),
             shared: shared.into_iter().map(|calls| calls.branch).collect(),
+            hints,
         })
     }
 
@@ -479,10 +483,10 @@ impl VoteSet {
 
     /// Returns the branches that may hold locks, sorted, deduplicated and truncated to the limit of an
     /// outcome record.
-    fn known_prepared(&self) -> Vec<BranchRef> {
-        let mut known: BTreeMap<(CallId, ExecutionId), BranchRef> = BTreeMap::new();
-        let mut add = |branch: BranchRef| {
-            known.insert((branch.call, branch.execution), branch);
+    fn known_prepared(&self) -> Vec<RoutedBranch> {
+        let mut known: BTreeMap<(CallId, ExecutionId), RoutedBranch> = BTreeMap::new();
+        let mut add = |routed: RoutedBranch| {
+            known.insert((routed.branch.call, routed.branch.execution), routed);
         };
         for entry in self.calls.values() {
             match entry {
@@ -506,9 +510,9 @@ impl CallState {
 }
 
 impl CallVotes {
-    /// Creates the reply of a single branch without nested calls.
+    /// Creates the reply of a single branch without nested calls, which `instance` ran.
     #[must_use]
-    pub fn from_vote(voted: LocalVote) -> Self {
+    pub fn from_vote(voted: LocalVote, instance: Option<InstanceId>) -> Self {
         let BranchVote {
             branch: BranchId { call, execution, .. },
             resource,
@@ -519,11 +523,14 @@ impl CallVotes {
             ..Self::default()
         };
         match vote {
-            Vote::Commit { proof } => reply.branches.push(BranchRef {
-                call,
-                execution,
-                resource,
-                proof,
+            Vote::Commit { proof } => reply.branches.push(RoutedBranch {
+                branch: BranchRef {
+                    call,
+                    execution,
+                    resource,
+                    proof,
+                },
+                instance,
             }),
             Vote::ReadOnly => reply.read_only.push((call, execution)),
             Vote::Abort { cause } => {
@@ -554,8 +561,8 @@ fn incomplete_call() -> AbortCause {
     AbortCause::new(AbortKind::RollbackOnly, "the call did not complete")
 }
 
-fn prepared_of(reply: &CallVotes) -> impl Iterator<Item = BranchRef> + '_ {
-    let shared = reply.shared.iter().map(SharedBranchCalls::branch_ref);
+fn prepared_of(reply: &CallVotes) -> impl Iterator<Item = RoutedBranch> + '_ {
+    let shared = reply.shared.iter().map(|calls| RoutedBranch::from(&calls.branch));
     let known = reply.branches.iter().chain(&reply.excluded).cloned();
     known.chain(shared)
 }

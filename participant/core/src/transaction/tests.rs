@@ -45,7 +45,12 @@ fn to_abort() -> Vote {
     Vote::Abort { cause }
 }
 
-fn named(call: CallId, execution: u64) -> BranchRef {
+/// Every call runs in another instance, so that swapped hints are detected.
+fn instance_of(call: CallId) -> InstanceId {
+    InstanceId((u128::from(call.0) + 1).to_be_bytes())
+}
+
+fn named(call: CallId, execution: u64) -> RoutedBranch {
     voted(call, execution).branches.remove(0)
 }
 
@@ -58,7 +63,9 @@ fn reply_of(mut nested: VoteSet, execution: u64, votes: Vec<LocalVote>) -> CallV
     for vote in votes {
         let call = vote.branch().call;
         nested.register(call);
-        nested.on_reply(call, CallVotes::from_vote(vote)).unwrap();
+        nested
+            .on_reply(call, CallVotes::from_vote(vote, Some(instance_of(call))))
+            .unwrap();
     }
     nested.reply(ExecutionId(execution))
 }
@@ -67,7 +74,8 @@ fn voted(call: CallId, execution: u64) -> CallVotes {
     reply(execution, vec![vote(call, execution, to_commit())])
 }
 
-fn commit_of(branches: Vec<BranchRef>, read_only_count: u32) -> CommitSubmission {
+fn commit_of(branches: Vec<RoutedBranch>, read_only_count: u32) -> CommitSubmission {
+    let (branches, hints) = RoutingHints::split(branches);
     let proposal = Proposal::Commit {
         branches,
         read_only_count,
@@ -75,11 +83,14 @@ fn commit_of(branches: Vec<BranchRef>, read_only_count: u32) -> CommitSubmission
     CommitSubmission {
         decide: decide(proposal),
         shared: vec![],
+        hints,
     }
 }
 
-fn abort_of(cause: AbortCause, branches: Vec<BranchRef>) -> Decide {
-    decide(Proposal::Abort { cause, branches })
+fn abort_of(cause: AbortCause, branches: Vec<RoutedBranch>) -> AbortSubmission {
+    let (branches, hints) = RoutingHints::split(branches);
+    let decide = decide(Proposal::Abort { cause, branches });
+    AbortSubmission { decide, hints }
 }
 
 fn decide(proposal: Proposal) -> Decide {
@@ -456,7 +467,7 @@ fn branches_and_calls_are_bounded() {
     let Some(Decide {
         proposal: Proposal::Abort { branches, .. },
         ..
-    }) = wide.on_drop()
+    }) = wide.on_drop().map(|abort| abort.decide)
     else {
         panic!("no abort")
     };
@@ -566,21 +577,25 @@ proptest! {
         }
         let mut branches = Vec::new();
         let mut read_only_count = 0;
-        let mut may_commit = false;
+        let mut has_vote = false;
         for (call, state) in calls.iter().zip(&states) {
             match state {
                 ModelCallState::Voted(execution, Vote::Commit { .. }) => branches.push(named(*call, *execution)),
                 ModelCallState::Voted(_, Vote::ReadOnly) => read_only_count += 1,
                 ModelCallState::Discarded | ModelCallState::Open | ModelCallState::Failed | ModelCallState::Voted(_, Vote::Abort { .. }) => {}
             }
-            may_commit |= matches!(state, ModelCallState::Voted(..));
+            has_vote |= matches!(state, ModelCallState::Voted(..));
         }
         let is_rollback_only = states
             .iter()
             .any(|state| matches!(state, ModelCallState::Open | ModelCallState::Failed | ModelCallState::Voted(_, Vote::Abort { .. })));
         branches.sort();
         let submitted = vote_set.submit_commit();
-        if may_commit && !is_rollback_only {
+        if !has_vote {
+            // An initiator that discarded every call votes read-only.
+            read_only_count = 1;
+        }
+        if !calls.is_empty() && !is_rollback_only {
             let expected = commit_of(branches, read_only_count);
             // The submitted commit is a valid command (J9: encoded once, decoded by every replica).
             prop_assert_eq!(Decide::decode(&expected.decide.encode()), Ok(expected.decide.clone()));
@@ -705,7 +720,7 @@ fn missing_call_of_a_shared_branch_is_detected() {
     };
     assert_eq!(vote_set.submit_commit(), Err(rejected));
     let cause = AbortCause::new(AbortKind::Requested, "so");
-    let expected_branch = shared_calls(first, 1, 2).branch_ref();
+    let expected_branch = RoutedBranch::from(&shared_calls(first, 1, 2).branch);
     assert_eq!(
         vote_set.propose_abort(cause.clone()),
         abort_of(cause, vec![expected_branch])

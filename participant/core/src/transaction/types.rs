@@ -1,10 +1,12 @@
 //! Inputs and outputs of a vote set: calls, replies, the commit request and errors.
 
+use crate::session::CallerRequest;
 use alloc::vec::Vec;
 use core::fmt;
-use synod_proto::command::{BranchRef, Decide, Proposal};
+use synod_proto::command::{Decide, Proposal};
 use synod_proto::ids::{CallId, ExecutionId};
 use synod_proto::limits::MAX_BRANCHES;
+use synod_proto::routing::{RoutedBranch, RoutingHints};
 use synod_proto::session::{AbortCause, Decision, SharedBranch};
 
 /// Maximum number of calls that one participant may make in a transaction, including discarded ones. Every
@@ -32,21 +34,6 @@ impl SharedBranchCalls {
         };
         uncounted(self) == uncounted(other)
     }
-
-    pub(super) fn branch_ref(&self) -> BranchRef {
-        let SharedBranch {
-            call,
-            execution,
-            resource,
-            ..
-        } = self.branch;
-        BranchRef {
-            call,
-            execution,
-            resource,
-            proof: 0,
-        }
-    }
 }
 
 /// A commit request that is ready to be sent.
@@ -56,6 +43,8 @@ pub struct CommitSubmission {
     pub decide: Decide,
     /// The shared branches, which must be prepared first, in id order.
     pub shared: Vec<SharedBranch>,
+    /// The instances of the proposal's branches.
+    pub hints: RoutingHints,
 }
 
 impl CommitSubmission {
@@ -68,6 +57,42 @@ impl CommitSubmission {
             Proposal::Abort { .. } => 0,
         };
         voted + self.shared.len()
+    }
+
+    /// Returns the request to pass to the session.
+    #[must_use]
+    pub fn request(&self) -> CallerRequest {
+        let (gtid, command, hints) = (self.decide.gtid, self.decide.encode(), self.hints.clone());
+        match self.shared.is_empty() {
+            true => CallerRequest::Decide { gtid, command, hints },
+            false => CallerRequest::PrepareAndDecide {
+                gtid,
+                command,
+                shared: self.shared.clone(),
+                hints,
+            },
+        }
+    }
+}
+
+/// An abort request that is ready to be sent.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AbortSubmission {
+    /// The proposal, listing the branches to notify.
+    pub decide: Decide,
+    /// The instances of the proposal's branches.
+    pub hints: RoutingHints,
+}
+
+impl AbortSubmission {
+    /// Returns the request to pass to the session.
+    #[must_use]
+    pub fn request(&self) -> CallerRequest {
+        CallerRequest::Decide {
+            gtid: self.decide.gtid,
+            command: self.decide.encode(),
+            hints: self.hints.clone(),
+        }
     }
 }
 
@@ -85,14 +110,14 @@ pub struct CallVotes {
     /// The execution that produced the reply.
     pub execution: ExecutionId,
     /// Branches in the call tree that voted to commit. A commit must include them.
-    pub branches: Vec<BranchRef>,
+    pub branches: Vec<RoutedBranch>,
     /// Branches that voted read-only. A commit records only their number.
     pub read_only: Vec<(CallId, ExecutionId)>,
     /// Shared branches in the call tree, each with the calls that ran on it.
     pub shared: Vec<SharedBranchCalls>,
     /// Prepared branches of discarded or failed calls, which a commit must not include. An abort is delivered
     /// to them immediately; otherwise they learn the outcome by inquiry.
-    pub excluded: Vec<BranchRef>,
+    pub excluded: Vec<RoutedBranch>,
     /// The first failure in the call tree. It makes the whole call a vote to abort.
     pub failure: Option<AbortCause>,
 }

@@ -5,6 +5,7 @@ use protox::prost_reflect::{DescriptorPool, DynamicMessage};
 use synod_proto::command::BranchRef;
 use synod_proto::ids::{InstanceId, ResourceId, SharedBranchToken};
 use synod_proto::limits::MAX_TEXT_BYTES;
+use synod_proto::routing::RoutedBranch;
 use synod_proto::session::{AbortKind, SharedBranch};
 
 use super::*;
@@ -121,11 +122,14 @@ fn fields_have_their_specified_meaning() {
         read_context(&headers("context"), &Method::POST),
         Ok(Some(context()))
     );
-    let branch = |call, execution, resource: &[u8; 16], proof| BranchRef {
-        call: CallId(call),
-        execution: ExecutionId(execution),
-        resource: ResourceId(*resource),
-        proof,
+    let branch = |call, execution, resource: &[u8; 16], proof| RoutedBranch {
+        branch: BranchRef {
+            call: CallId(call),
+            execution: ExecutionId(execution),
+            resource: ResourceId(*resource),
+            proof,
+        },
+        instance: None,
     };
     let shared = SharedBranchCalls {
         branch: SharedBranch {
@@ -174,6 +178,8 @@ fn votes_size_is_bounded() {
         resource: ResourceId([0xff; 16]),
         proof: u64::MAX,
     };
+    let instance = Some(shared.branch.instance);
+    let branch = RoutedBranch { branch, instance };
     let cause = AbortCause::new(AbortKind::VotedAbort, "ä".repeat(1000)).with_branch(call, execution);
     for (prepared_count, read_only_count, shared_count, excluded_count) in [
         (MAX_BRANCHES, 0, 0, 0),

@@ -12,11 +12,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
+use synod_participant_core::transaction::AbortSubmission;
 use synod_proto::command::{Decide, Proposal};
 use synod_proto::database::{Database, DatabaseName};
 use synod_proto::ids::{
     BranchId, CallId, ClusterId, ExecutionId, Gtid, ReplicaId, RequestId, ResourceId, UnixMillis,
 };
+use synod_proto::routing::RoutingHints;
 use synod_proto::session::{AbortCause, AbortKind, Outcome, Rejection, SessionRequest, SessionResponse};
 use synod_proto::v1::coordinator_server::SERVICE_NAME;
 use synod_proto::{v1, wire};
@@ -55,18 +57,22 @@ pub(super) fn branch(number: u8) -> BranchId {
     }
 }
 
-pub(super) fn decide(number: u8) -> Decide {
+pub(super) fn decide(number: u8) -> AbortSubmission {
     let cause = AbortCause::new(AbortKind::Requested, "a test");
     let proposal = Proposal::Abort {
         cause,
         branches: vec![],
     };
-    Decide {
+    let decide = Decide {
         cluster_id: CLUSTER_ID,
         gtid: gtid(number),
         deadline: UnixMillis(60_000),
         proposal,
         guards: vec![],
+    };
+    AbortSubmission {
+        decide,
+        hints: RoutingHints::NONE,
     }
 }
 
@@ -113,7 +119,7 @@ impl FakeStream {
     /// Receives the next request, which must be a proposal.
     pub(super) async fn proposal(&mut self) -> (RequestId, Bytes) {
         match self.request().await {
-            SessionRequest::Decide { request, command } => (request, command),
+            SessionRequest::Decide { request, command, .. } => (request, command),
             other => panic!("expected a proposal, got {other:?}"),
         }
     }
@@ -124,6 +130,7 @@ impl FakeStream {
             request,
             cluster_id,
             resources,
+            instance: Some(_),
         } = self.request().await
         else {
             panic!("expected an attach request");

@@ -31,6 +31,8 @@ fn config(addresses: &[&str]) -> SessionConfig {
         .collect();
     SessionConfig {
         finish_backoff: Duration::from_millis(10),
+        // On a slow machine, a ping could come between the requests that a test expects.
+        ping_interval: None,
         ..SessionConfig::new(addresses)
     }
 }
@@ -113,7 +115,7 @@ async fn decision_is_returned_to_its_caller() {
 
     let deciding = deciding(&session, 1);
     let (request, command) = stream.proposal().await;
-    assert_eq!(command, decide(1).encode());
+    assert_eq!(command, decide(1).decide.encode());
     stream.send(committed(request)).await;
     assert_eq!(deciding.await.unwrap(), Ok(Decision::Committed));
 
@@ -152,7 +154,7 @@ async fn requests_are_batched_without_timers() {
         let (_, command) = stream.proposal().await;
         assert_eq!(
             command,
-            decide(number).encode(),
+            decide(number).decide.encode(),
             "requests arrive in submission order"
         );
     }

@@ -1,6 +1,7 @@
 //! MariaDB's own statements for outbox, inbox and fencing tokens. `stores/sql` has those that all databases share.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use sqlx::MySqlConnection;
 use synod_participant_core::inbox::Origin;
@@ -8,14 +9,14 @@ use synod_proto::ids::{FencingToken, MessageId};
 use synod_proto::message::MessageDelivery;
 
 use super::phase_two::error_number;
-use super::{MariaDbResource, MariaDbTransaction};
+use super::{MariaDbResource, MariaDbTransaction, termination};
 use crate::inbox::store::{DedupState, InboxStore, InboxTables};
 use crate::outbox::store::{OutboxStore, OutboxTables, ordering_key};
 use crate::outbox::{Message, PublishError};
 use crate::resource::{FencingStore, ResourceError};
 use crate::stores::sql::{
-    Dialect, IN_PROGRESS_ID, SqlInboxTables, SqlOutboxTables, SqlValue, applied_sql, deliveries_sql, found,
-    publish, run_verified, with_timeout,
+    Dialect, IN_PROGRESS_ID, SqlConnection as _, SqlInboxTables, SqlOutboxTables, SqlValue, applied_sql,
+    deliveries_sql, found, publish, run_verified, with_timeout,
 };
 
 pub(super) static DIALECT: Dialect = Dialect {
@@ -24,7 +25,7 @@ pub(super) static DIALECT: Dialect = Dialect {
     bytes: ("x'", "'"),
     text: ("_utf8mb4 x'", "'"),
     lock: "SELECT GET_LOCK(sha1(?), 0)",
-    lock_holder: "SELECT CAST(IS_USED_LOCK(sha1(?)) AS SIGNED)",
+    kill_lock_holder: "KILL IS_USED_LOCK(sha1(?))",
     count_other_connections: "SELECT count(*) FROM information_schema.processlist WHERE db = DATABASE() AND id <> CONNECTION_ID()",
     deletes_lock_neighbors: true,
     short_lock_timeout: "SET STATEMENT innodb_lock_wait_timeout = 1 FOR",
@@ -49,7 +50,7 @@ pub(super) const ROLLBACK: &str = "ROLLBACK; SET autocommit = 1";
 async fn record_applied(tx: &mut MariaDbTransaction, then: &str) -> Result<(), sqlx::Error> {
     let applied = tx.applied.pop_front().unwrap_or_default();
     let text = format!("RELEASE {SAVEPOINT}; {applied}; {then};");
-    with_timeout(run_verified(&mut **tx, &text)).await
+    with_timeout(run_verified(tx.pooled(), &text)).await
 }
 
 fn not_applied(error: sqlx::Error) -> ResourceError {
@@ -68,10 +69,10 @@ impl FencingStore for MariaDbResource {
         name: &str,
         token: FencingToken,
     ) -> Result<FencingToken, ResourceError> {
-        let note = "INSERT INTO synod_fence (name, token) VALUES (?, ?) \
-                    ON DUPLICATE KEY UPDATE token = greatest(token, VALUES(token)) RETURNING token";
-        let values = vec![name.as_bytes().into(), token.0.into()];
-        let highest = self.inner.sql_store.tables.run(tx, note, values).await?;
+        let store = &self.inner.sql_store;
+        let recording = tx.run_script(termination::record_token_sql(&store.tables, name, token));
+        let terminate_older = || termination::terminate_older_sql(&store.tables, name, token);
+        let highest = store.await_fence(name, recording, terminate_older).await?;
         Ok(FencingToken(highest.value().map_or(0, SqlValue::integer)))
     }
 }
@@ -123,9 +124,11 @@ impl InboxStore for MariaDbResource {
         &self,
         origin: &Origin,
         deliveries: &[MessageDelivery],
+        timeout: Duration,
     ) -> Result<(MariaDbTransaction, Vec<DedupState>), ResourceError> {
+        let left_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
         let (settings, first) = (
-            self.reset_settings_sql(u64::MAX),
+            self.reset_settings_sql(left_ms),
             deliveries_sql(&DIALECT, origin, deliveries, |_| IN_PROGRESS_ID),
         );
         let tables = &self.inner.sql_store.tables;
@@ -146,7 +149,8 @@ impl InboxStore for MariaDbResource {
     }
 
     async fn commit_deliveries(mut tx: MariaDbTransaction) -> Result<(), ResourceError> {
-        let committed = record_applied(&mut tx, "COMMIT; SET autocommit = 1").await;
+        let commit = format!("COMMIT; SET autocommit = 1; {}", termination::withdraw_sql());
+        let committed = record_applied(&mut tx, &commit).await;
         tx.into_connection().finish(committed).map_err(not_applied)
     }
 }

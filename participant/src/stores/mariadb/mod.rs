@@ -19,6 +19,13 @@
 //! a nested `tx.begin()` (a savepoint) work as usual. Use the [pool](MariaDbResource::pool) for work outside
 //! global transactions.
 //!
+//! # Change data capture
+//! **Readers of the binary log see the changes of aborted branches.** Debezium emits a branch's rows when it is
+//! prepared, and nothing when it is rolled back. Its snapshots can also miss a branch that commits while they
+//! are taken, and then stay stale without any error: with Debezium 3.7.1, this affected 13 of 2,500 rows under
+//! ordinary load. Publish events through the [outbox](crate::outbox) instead. If you must use Debezium, exclude
+//! the tables `synod_.*`, and take snapshots only while writers are paused and `XA RECOVER` lists nothing.
+//!
 //! # Replication
 //! **MariaDB's XA transactions are not crash-safe in combination with replication.** A primary or replica
 //! that is killed under load may stop replicating, or be left with a branch that cannot be finished. Synod's
@@ -84,18 +91,57 @@
 //! one for the outbox relay, those of the pool, and one for each of its 64 most recent in-doubt branches. The
 //! server's `max_connections` must exceed the total for all processes.
 //!
+//! # Connections
+//! The library's connections use the current options of the [pool](MariaDbResource::pool), so a password changed with
+//! `set_connect_options` applies to them too.
+//!
+//! **Switchover.** The server's role, its durability settings and the database's identity are checked on every new
+//! connection, and again before using one that was last checked over 2 s ago. While a check fails or the server is
+//! read-only, new branches fail with a retryable error and no connection is kept, so the service recovers as soon
+//! as the name leads to a suitable primary. Connections of the pool itself are not checked.
+//!
+//! **Silent connections.** While one of the library's statements is pending for over 1 s, it asks the server on a
+//! further connection whether the statement is running. If not, it replaces the connection after about 4 s, and
+//! treats the result as unknown. Your own statements, including `publish` and `fence`, run directly on the driver's
+//! connection and are not probed: on a silent connection they wait until they are cancelled or TCP gives up. Give
+//! requests a timeout; dropping the guard ends the server's side of the connection and releases its locks.
+//!
+//! **Connection limits.** From the first branch on, two connections are kept open for phase 2. If the server
+//! refuses a further connection, a branch waits for an existing one until the
+//! [acquire timeout](MariaDbOptions::acquire_timeout).
+//!
+//! # Deadlines
+//! A paused or unreachable process cannot roll back, so a branch or an inbox handler is ended from outside, about
+//! 4 s after its deadline. Each process that has attached the database or built an inbox on it kills the
+//! connections of overdue transactions of its role, and logs a warning. It reads the deadline from named locks, so
+//! do not run `RELEASE_ALL_LOCKS()` or `USE` in a transaction. Without another process, the server's
+//! `idle_transaction_timeout` and `net_write_timeout` apply, which restart at each statement. A prepared branch has
+//! no deadline.
+//!
 //! # Effects of an in-doubt branch
 //! A prepared branch holds the locks on the rows it modified until its outcome is known, even across a
-//! restart. It also blocks `ALTER` on its tables. While a branch stays in doubt because the coordinator is
+//! restart. While a branch stays in doubt because the coordinator is
 //! unreachable for a long time, the server retains old versions of all rows and slows down.
 //! [`Participant::in_doubt`](crate::Participant::in_doubt), `synod txn list --in-doubt` and `XA RECOVER` list
 //! in-doubt branches. Never finish a branch manually before `synod txn get` has reported its outcome. Exports
 //! of individual tables (`FLUSH TABLES … FOR EXPORT`, `mariadb-backup --export`) include the changes of
 //! in-doubt branches as if they were committed.
 //!
+//! **Change no schema while `XA RECOVER` lists a branch.** A plain `ALTER` waits or times out. `DROP PARTITION`
+//! and `TRUNCATE` of a partitioned table can report a timeout and delete committed rows all the same, and
+//! `pt-online-schema-change` loses the branch's rows. If the server restarts while a branch is in doubt, rebuild
+//! the `FULLTEXT` indexes of its tables, which can miss its rows. [`open`](MariaDbOptions::open) logs a warning
+//! for partitioned tables and those with such an index.
+//!
+//! Synod leaves the XA transactions of other transaction managers alone, and warns about those that are older
+//! than a minute.
+//!
 //! **Read locks do not survive a server restart.** A lock taken by `SELECT … FOR UPDATE` is lost, and the
-//! branch still commits. Write every row that a business invariant depends on, even if only with its current
-//! value.
+//! branch still commits. So is the lock of a write that leaves the row unchanged, such as `SET v = v`. Change
+//! every row that a business invariant depends on, for example by incrementing a version column.
+//!
+//! Without a running service, `synod database recover URL` finishes the branches; run it before each schema
+//! migration.
 //!
 //! # Limitations
 //! - The server rejects `COMMIT` and statements that commit implicitly (`TRUNCATE`, `CREATE`, `ALTER`) in a
@@ -121,21 +167,24 @@
 //!
 //! # Rebinding and copying a database
 //! A database is bound to the first coordinator it is attached to. To move it to another one, stop all
-//! processes of the service and run `synod-rebind URL --from OLD --to NEW --author WHO --reason WHY`. A copy
+//! processes of the service and run `synod database rebind URL`, as the operations guide describes. A copy
 //! that will run alongside the original needs a new resource id before any service opens it: roll back its
 //! prepared branches (list them with `XA RECOVER`, then use `XA ROLLBACK`), and run
 //! `UPDATE synod_resource SET id = '', cluster_id = ''`.
 
+mod admin;
 mod messages;
 mod phase_two;
 mod preflight;
+mod termination;
 mod transaction;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use sqlx::mysql::{MySqlConnectOptions, MySqlPoolOptions};
+use futures::future::BoxFuture;
+use sqlx::mysql::MySqlConnectOptions;
 use sqlx::{MySqlConnection, MySqlPool};
 use synod_proto::ids::{BranchId, ClusterId, Gtid};
 
@@ -158,8 +207,11 @@ const MAX_PINNED: usize = 64;
 #[derive(Clone, Debug)]
 pub struct MariaDbOptions {
     name: Option<String>,
+    /// Set by [`open_existing`](Self::open_existing).
+    must_exist: bool,
     max_connections: u32,
     acquire_timeout: Duration,
+    after_connect: sql::AfterConnect<MySqlConnection>,
     lock_timeout: Duration,
 }
 
@@ -167,8 +219,10 @@ impl Default for MariaDbOptions {
     fn default() -> Self {
         Self {
             name: None,
+            must_exist: false,
             max_connections: 32,
             acquire_timeout: sql::DEFAULT_ACQUIRE_TIMEOUT,
+            after_connect: sql::AfterConnect::default(),
             lock_timeout: Duration::from_secs(5),
         }
     }
@@ -198,6 +252,20 @@ impl MariaDbOptions {
         self
     }
 
+    /// Sets a callback that runs on each new connection for branches and system tables, and on those of the pool
+    /// that [`open`](Self::open) creates. If it fails, the connection is closed and the error is returned.
+    ///
+    /// Each branch sets its own default database, isolation level, timeouts and constraint checks. The callback
+    /// must leave `autocommit` on.
+    #[must_use]
+    pub fn after_connect(
+        mut self,
+        callback: impl Fn(&mut MySqlConnection) -> BoxFuture<'_, Result<(), sqlx::Error>> + Send + Sync + 'static,
+    ) -> Self {
+        self.after_connect = sql::AfterConnect::new(callback);
+        self
+    }
+
     /// Sets the maximum wait for a single lock, in whole seconds. Defaults to 5 s.
     #[must_use]
     pub fn lock_timeout(mut self, lock_timeout: Duration) -> Self {
@@ -213,51 +281,52 @@ impl MariaDbOptions {
     /// - [`ResourceError::Invalid`] if the server or role is unsuitable. The message says what to change.
     pub async fn open(self, url: &str) -> Result<MariaDbResource, ResourceError> {
         let options: MySqlConnectOptions = sql::parse_url(url, ["mysql", "mariadb"])?;
-        self.connect(
-            options.clone(),
-            MySqlPoolOptions::new().connect_lazy_with(options),
-        )
-        .await
+        let pool = self.after_connect.pool_options().connect_lazy_with(options);
+        self.open_pool(&pool).await
     }
 
     /// Opens the database of an existing pool. Branches use separate connections created from the pool's
-    /// connect options; these do not count against the pool's limit and do not run its `after_connect` hook.
+    /// connect options; these do not count against the pool's limit and run [`after_connect`](Self::after_connect)
+    /// instead of the pool's hook.
     ///
     /// # Errors
     /// Same as [`open`](Self::open).
     pub async fn open_pool(self, pool: &MySqlPool) -> Result<MariaDbResource, ResourceError> {
-        self.connect((*pool.connect_options()).clone(), pool.clone())
-            .await
-    }
-
-    async fn connect(
-        self,
-        options: MySqlConnectOptions,
-        pool: MySqlPool,
-    ) -> Result<MariaDbResource, ResourceError> {
+        let options = pool.connect_options();
         let Some(schema) = options.get_database().map(str::to_owned) else {
             return Err(ResourceError::Invalid(
                 "the URL names no database; expected `mysql://user@host/database`".into(),
             ));
         };
         let session_sql = sql::SessionSql {
-            init: phase_two::CONNECTION_ID_QUERY.to_owned(),
-            kill: phase_two::kill_sql,
+            init: termination::connection_id_sql(),
+            is_running: termination::is_running_sql,
+            kill: termination::kill_sql,
         };
         let connections = ConnectionPool::new(
-            options,
+            sql::Connector::new(pool, &self.after_connect),
             session_sql,
             self.max_connections as usize,
             self.acquire_timeout,
         );
-        let (tables, identity) = preflight::open(&connections, &schema).await?;
+        let (tables, identity) = match self.must_exist {
+            true => preflight::open_existing(&connections, &schema).await?,
+            false => preflight::open(&connections, &schema).await?,
+        };
         Ok(MariaDbResource {
             inner: Arc::new(MariaDbInner {
-                pool,
+                pool: pool.clone(),
+                foreign: sql::ForeignBranches::default(),
                 schema: quoted(&schema),
                 name: self.name.unwrap_or(schema),
                 lock_timeout: self.lock_timeout.as_secs().max(1),
-                sql_store: SqlStore::new(connections, tables, &messages::DIALECT, identity),
+                sql_store: SqlStore::new(
+                    connections,
+                    tables,
+                    &messages::DIALECT,
+                    identity,
+                    preflight::recheck(),
+                ),
                 branches: Mutex::default(),
                 pinned: Mutex::default(),
             }),
@@ -283,6 +352,7 @@ impl std::fmt::Debug for MariaDbResource {
 }
 
 struct MariaDbInner {
+    foreign: sql::ForeignBranches,
     pool: MySqlPool,
     name: String,
     /// The schema name, quoted for use in statements.
@@ -329,7 +399,10 @@ const AUTOCOMMIT: &str = "SET autocommit = 1";
 
 fn rollback_sql(name: &BranchName) -> String {
     let xid = xid(name);
-    format!("XA END {xid}; XA ROLLBACK {xid}; {AUTOCOMMIT}")
+    format!(
+        "XA END {xid}; XA ROLLBACK {xid}; {AUTOCOMMIT}; {}",
+        termination::withdraw_sql()
+    )
 }
 
 impl MariaDbInner {
@@ -367,7 +440,7 @@ impl MariaDbInner {
         // A statement whose future was dropped may still be running, or may have left the connection out of
         // sync. The check takes its own round trip, because the server would run a prepare that was sent with
         // it even if the check failed.
-        let verified = tokio::time::timeout(left, sql::run_verified(&mut *tx, "")).await;
+        let verified = tokio::time::timeout(left, sql::run_verified(tx.pooled(), "")).await;
         verified.map_err(|_| ResourceError::DeadlineExceeded)??;
         match self.branches().get_mut(&branch) {
             Some(stage @ XaBranchPhase::Working) => *stage = XaBranchPhase::Preparing,
@@ -381,11 +454,14 @@ impl MariaDbInner {
         // cannot be rolled back. The server does not warn about other non-transactional engines, so those are
         // checked when the database is opened.
         let xid = xid(&name);
+        // The work may have disabled both checks, and InnoDB then loads an empty table without undo records.
         let text = format!(
-            "{}; XA END {xid}; XA PREPARE {xid}; SHOW WARNINGS",
+            "SET SESSION foreign_key_checks = 1, unique_checks = 1; {}; {}; XA END {xid}; XA PREPARE {xid}; SHOW WARNINGS",
             self.sql_store
                 .tables
-                .sql(&sql::insert_marker_sql(&messages::DIALECT, branch))
+                .sql(&sql::insert_marker_sql(&messages::DIALECT, branch)),
+            // After the marker, because the branch stays open if its insertion fails.
+            termination::withdraw_sql(),
         );
         let result = sql::with_timeout(connection.run_script(text)).await;
         let prepared = match result {
@@ -460,13 +536,14 @@ impl MariaDbResource {
     }
 
     /// Returns the SQL that resets the connection settings Synod relies on, which earlier work may have
-    /// changed.
+    /// changed, and publishes the deadline.
     fn reset_settings_sql(&self, left_ms: u64) -> String {
         let lock_timeout = self.inner.lock_timeout.min(left_ms.div_ceil(1000));
         format!(
-            "USE {}; DO RELEASE_ALL_LOCKS(); SET SESSION innodb_lock_wait_timeout = {lock_timeout}, lock_wait_timeout = {lock_timeout}, \
+            "USE {}; {}; SET SESSION innodb_lock_wait_timeout = {lock_timeout}, lock_wait_timeout = {lock_timeout}, \
              foreign_key_checks = DEFAULT, unique_checks = DEFAULT; SET SESSION TRANSACTION ISOLATION LEVEL {}",
             self.inner.schema,
+            termination::publish_deadline_sql(left_ms),
             self.isolation.sql()
         )
     }
@@ -474,7 +551,7 @@ impl MariaDbResource {
     async fn begin_on(
         &self,
         name: &BranchName,
-        left_ms: u64,
+        context: &BranchContext,
     ) -> Result<(PooledConnection<MySqlConnection>, BranchName), ResourceError> {
         // Include the connection id in the name, because another process must kill this connection before it
         // can finish the branch.
@@ -485,7 +562,7 @@ impl MariaDbResource {
         let text = |id| {
             format!(
                 "{}; XA START {}",
-                self.reset_settings_sql(left_ms),
+                self.reset_settings_sql(sql::remaining_ms(context)),
                 xid(&name_on(id))
             )
         };
@@ -501,7 +578,7 @@ impl ResourceManager for MariaDbResource {
     async fn begin(&self, context: &BranchContext) -> Result<MariaDbTransaction, ResourceError> {
         let left_ms = self.inner.sql_store.admit(context)?;
         let name = BranchName::new(self.inner.sql_store.identity().resource, context);
-        let begun = tokio::time::timeout(Duration::from_millis(left_ms), self.begin_on(&name, left_ms)).await;
+        let begun = tokio::time::timeout(Duration::from_millis(left_ms), self.begin_on(&name, context)).await;
         let Ok(begun) = begun else {
             self.inner.sql_store.connections.close_idle();
             return Err(ResourceError::DeadlineExceeded);
@@ -577,6 +654,13 @@ impl ResourceManager for MariaDbResource {
 
     async fn identity(&self, bind: Option<ClusterId>) -> Result<ResourceIdentity, ResourceError> {
         self.inner.sql_store.bind(bind).await
+    }
+
+    fn enforce_deadlines(&self) {
+        let (inner, owner) = (&self.inner, Arc::downgrade(&self.inner));
+        inner
+            .sql_store
+            .enforce_deadlines(&inner.name, owner, termination::terminate_overdue);
     }
 
     fn name(&self) -> String {

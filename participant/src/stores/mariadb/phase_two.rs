@@ -4,6 +4,7 @@ use sqlx::MySqlConnection;
 use sqlx::mysql::MySqlDatabaseError;
 use synod_proto::ids::BranchId;
 
+use super::termination::kill_sql;
 use super::{AUTOCOMMIT, MariaDbInner, PinnedBranch, XaBranchPhase, xid};
 use crate::resource::{BranchContext, FinishResult, ResourceError};
 use crate::stores::sql::{
@@ -15,21 +16,6 @@ pub(super) fn error_number(error: &sqlx::Error) -> Option<u16> {
     Some(error.try_downcast_ref::<MySqlDatabaseError>()?.number())
 }
 
-/// Query that returns the server's start time (seconds since the Unix epoch) and the connection id, packed
-/// into one number.
-pub(super) const CONNECTION_ID_QUERY: &str = "SELECT CAST((UNIX_TIMESTAMP() - variable_value) << 32 | CONNECTION_ID() AS SIGNED) \
-                                FROM information_schema.global_status WHERE variable_name = 'UPTIME'";
-
-/// Unpacks the result of [`CONNECTION_ID_QUERY`] into the server's start time and the connection id.
-fn unpack_connection_id(id: u64) -> (u64, u64) {
-    (id >> 32, id & u64::from(u32::MAX))
-}
-
-/// Returns the statement that kills a connection.
-pub(super) fn kill_sql(id: u64) -> String {
-    format!("KILL {}", unpack_connection_id(id).1)
-}
-
 /// Returns the name of the advisory lock that a process holds while it checks that a connection still has a
 /// prepared branch and then kills it. The connection's owner may finish the branch between those two steps. If
 /// it then finds this lock taken, it closes the connection, so that the `KILL` cannot hit another branch.
@@ -39,6 +25,19 @@ fn kill_lock(id: u64) -> String {
 
 /// Error code for "Unknown XID": the branch is finished, or the connection that prepared it is still open.
 const UNKNOWN_XID: u16 = 1397;
+
+/// Error code for a statement that a read-only server rejects.
+const READ_ONLY: u16 = 1290;
+
+/// Returns whether a connection with a prepared branch still leads to a writable server. The pool's own check
+/// reads a table, which such a connection cannot do.
+async fn is_writable(connection: &mut PooledConnection<MySqlConnection>) -> bool {
+    if !connection.is_check_due() {
+        return true;
+    }
+    let read_only = with_timeout(connection.run_script("SELECT @@GLOBAL.read_only".to_owned())).await;
+    read_only.is_ok_and(|result| result.value() == Some(&SqlValue::Integer(0)))
+}
 
 /// Replication state from `SHOW GLOBAL STATUS`.
 #[derive(Debug, Default)]
@@ -94,6 +93,11 @@ impl MariaDbInner {
             branches.insert(branch, XaBranchPhase::Finishing);
             pinned
         };
+        // After a switchover, only a new connection reaches the server on which the branch must be finished.
+        if !is_writable(&mut pinned.connection).await {
+            self.branches().remove(&branch);
+            return None;
+        }
         let (xid, lock) = (xid(&pinned.name), kill_lock(pinned.connection.id));
         let text = format!("XA {command} {xid}; {AUTOCOMMIT}; SELECT IS_FREE_LOCK({lock})");
         let finished = with_timeout(pinned.connection.run_script(text)).await;
@@ -105,7 +109,9 @@ impl MariaDbInner {
                 }
                 Ok(())
             }
-            // The branch is still prepared: the server is temporarily read-only, or a backup holds its lock.
+            // Closes the connection, because the server may have been demoted.
+            Err(error) if error_number(&error) == Some(READ_ONLY) => Err(error.into()),
+            // The branch is still prepared, for example because a backup holds its lock.
             Err(error @ sqlx::Error::Database(_)) if error_number(&error) != Some(UNKNOWN_XID) => {
                 self.pin(pinned);
                 Err(error.into())
@@ -141,7 +147,7 @@ impl MariaDbInner {
             let text = "the server has become a replica; connect to the primary".to_owned();
             return Err(ResourceError::Unavailable(text.into()));
         }
-        let mut listed = Vec::new();
+        let (mut listed, mut names) = (Vec::new(), Vec::new());
         for row in &result.rows {
             let [_, global_length, _, data] = &row[..] else {
                 continue;
@@ -150,6 +156,7 @@ impl MariaDbInner {
                 SqlValue::Bytes(data) => String::from_utf8_lossy(data).into_owned(),
                 data => data.text().to_owned(),
             };
+            names.push(data.clone());
             let at = usize::try_from(global_length.integer()).unwrap_or(usize::MAX);
             let Some((global, branch)) = data.split_at_checked(at) else {
                 continue;
@@ -164,6 +171,7 @@ impl MariaDbInner {
                 listed.push((context, name, prepared_by));
             }
         }
+        self.foreign.on_listed(&self.name, names.into_iter());
         listed.sort_by_key(|(context, _, _)| context.branch);
         Ok(listed)
     }
@@ -187,14 +195,11 @@ impl MariaDbInner {
             }
             Err(error) if error_number(&error) == Some(UNKNOWN_XID) => {
                 // While the connection that prepared the branch is open, no other connection can finish it,
-                // so kill that connection. Check first that the server has not restarted, which reuses
-                // connection ids, and that another process has not just finished the branch.
+                // so kill that connection. Check first that another process has not just finished the branch.
                 let lock = kill_lock(prepared_by);
                 // If another process holds the lock, continue without it: that process may hang.
                 with_timeout(connection.run_script(format!("DO GET_LOCK({lock}, 0)"))).await?;
-                if unpack_connection_id(prepared_by).0 == unpack_connection_id(connection.id).0
-                    && find(&mut connection).await?.is_some()
-                {
+                if find(&mut connection).await?.is_some() {
                     let _is_gone = with_timeout(connection.run_script(kill_sql(prepared_by))).await;
                 }
                 with_timeout(connection.run_script(format!("DO RELEASE_LOCK({lock})"))).await?;

@@ -8,10 +8,12 @@ use super::phase_two::{ServerStatus, error_number};
 use super::quoted;
 use crate::resource::ResourceError::{self, Invalid};
 use crate::resource::ResourceIdentity;
-use crate::stores::sql::{ConnectionPool, SqlConnection as _, SqlValue, SystemTables};
+use crate::stores::sql::{
+    CheckSettings, ConnectionPool, ServerAccess, SqlConnection as _, SqlValue, SystemTables,
+};
 
 /// Schema migrations. The first creates version 1 of the tables, and so on.
-const MIGRATIONS: [&str; 1] = [include_str!("migrations/0001_initial.sql")];
+pub(super) const MIGRATIONS: [&str; 1] = [include_str!("migrations/0001_initial.sql")];
 
 /// First version in which a prepared branch survives the loss of its connection.
 const MIN_SERVER_VERSION: (u64, u64, u64) = (10, 5, 2);
@@ -22,7 +24,7 @@ pub(super) async fn open(
     schema: &str,
 ) -> Result<(SystemTables, ResourceIdentity), ResourceError> {
     let mut connection = connections.acquire().await?;
-    check_server(&mut connection).await?;
+    check_server(&mut connection).await?.accept_at_startup()?;
     check_tables(&mut connection).await?;
     let tables = SystemTables::new(schema, &quoted(schema));
     if tables.version(&mut *connection).await? != MIGRATIONS.len() as u64 {
@@ -45,6 +47,21 @@ pub(super) async fn open(
     Ok((tables, identity))
 }
 
+/// Validates the server and Synod's tables, without writing. Skips the checks of the application's tables:
+/// reading the engine of a table waits for an `ALTER TABLE`, which may itself be waiting for a prepared branch.
+pub(super) async fn open_existing(
+    connections: &Arc<ConnectionPool<MySqlConnection>>,
+    schema: &str,
+) -> Result<(SystemTables, ResourceIdentity), ResourceError> {
+    let mut connection = connections.acquire().await?;
+    check_server(&mut connection).await?;
+    let tables = SystemTables::new(schema, &quoted(schema));
+    tables.check_existing(&mut *connection, &MIGRATIONS).await?;
+    let identity = tables.identity(&mut *connection).await?;
+    connection.recycle();
+    Ok((tables, identity))
+}
+
 /// Error code for "command denied to user for table".
 const DENIED: u16 = 1142;
 
@@ -55,7 +72,7 @@ async fn check_privileges(
     schema: &str,
 ) -> Result<(), ResourceError> {
     let no_rows = "SELECT number FROM synod_audit_log WHERE 1 = 0; INSERT INTO synod_audit_log (recorded_at, message) SELECT 0, '' FROM DUAL WHERE 1 = 0; \
-                   UPDATE synod_audit_log SET message = '' WHERE 1 = 0; DELETE FROM synod_audit_log WHERE 1 = 0";
+                   UPDATE synod_audit_log SET message = '' WHERE number = 0; DELETE FROM synod_audit_log WHERE number = 0";
     match connection.run_script(tables.sql(no_rows)).await {
         Err(error) if error_number(&error) == Some(DENIED) => Err(Invalid(format!(
             "the role lacks privileges; run `GRANT SELECT, INSERT, UPDATE, DELETE ON {}.* TO …` \
@@ -66,7 +83,42 @@ async fn check_privileges(
     }
 }
 
-async fn check_server(connection: &mut MySqlConnection) -> Result<(), ResourceError> {
+/// Returns the checks that are repeated while the service runs.
+pub(super) fn recheck() -> CheckSettings<MySqlConnection> {
+    Box::new(|connection| Box::pin(async { Ok(check_server(connection).await?.access) }))
+}
+
+/// The properties of a suitable server that are rejected or logged only at startup.
+struct ServerReport {
+    access: ServerAccess,
+    rolls_back_on_timeout: bool,
+    has_replicas: bool,
+}
+
+impl ServerReport {
+    fn accept_at_startup(&self) -> Result<(), ResourceError> {
+        if self.access == ServerAccess::ReadOnly {
+            return Err(Invalid(
+                "this server is read-only and may be a replica; connect to the primary".into(),
+            ));
+        }
+        if !self.rolls_back_on_timeout {
+            tracing::info!(
+                "`innodb_rollback_on_timeout` is off: a branch that ignores a lock timeout commits without \
+                 the failed statement; enable it in the server's configuration to reject such branches"
+            );
+        }
+        if self.has_replicas {
+            tracing::warn!(
+                "this MariaDB server has replicas, and XA transactions are not crash-safe with \
+                 replication; prefer the outbox (see the documentation of `synod::stores::mariadb`)"
+            );
+        }
+        Ok(())
+    }
+}
+
+async fn check_server(connection: &mut MySqlConnection) -> Result<ServerReport, ResourceError> {
     let text = "SELECT VERSION(), @@GLOBAL.innodb_flush_log_at_trx_commit, @@GLOBAL.read_only, @@GLOBAL.innodb_rollback_on_timeout, \
                 @@GLOBAL.log_bin AND @@GLOBAL.sync_binlog <> 1";
     let result = connection.run_script(text.to_owned()).await?;
@@ -101,26 +153,9 @@ async fn check_server(connection: &mut MySqlConnection) -> Result<(), ResourceEr
                 .into(),
         ));
     }
-    if is_read_only.integer() == 1 {
-        return Err(Invalid(
-            "this server is read-only and may be a replica; connect to the primary".into(),
-        ));
-    }
-    if rolls_back.integer() == 0 {
-        tracing::info!(
-            "`innodb_rollback_on_timeout` is off: a branch that ignores a lock timeout commits without \
-             the failed statement; enable it in the server's configuration to reject such branches"
-        );
-    }
     let status = ServerStatus::parse(&connection.run_script(ServerStatus::QUERY.to_owned()).await?);
     if status.is_replica() {
         return Err(Invalid("this server is a replica; connect to the primary".into()));
-    }
-    if status.connected_replicas > 0 {
-        tracing::warn!(
-            "this MariaDB server has replicas, and XA transactions are not crash-safe with \
-             replication; prefer the outbox (see the documentation of `synod::stores::mariadb`)"
-        );
     }
     if status.galera_cluster_size > 0 {
         return Err(Invalid(
@@ -129,7 +164,14 @@ async fn check_server(connection: &mut MySqlConnection) -> Result<(), ResourceEr
                 .into(),
         ));
     }
-    Ok(())
+    Ok(ServerReport {
+        access: match is_read_only.integer() {
+            1 => ServerAccess::ReadOnly,
+            _ => ServerAccess::ReadWrite,
+        },
+        rolls_back_on_timeout: rolls_back.integer() != 0,
+        has_replicas: status.connected_replicas > 0,
+    })
 }
 
 async fn check_tables(connection: &mut MySqlConnection) -> Result<(), ResourceError> {
@@ -144,16 +186,36 @@ async fn check_tables(connection: &mut MySqlConnection) -> Result<(), ResourceEr
              ENGINE = InnoDB` or move it to another database"
         )));
     }
-    let text = "SELECT table_name FROM information_schema.columns WHERE table_schema = DATABASE() AND data_type = 'bigint' AND \
-                generation_expression = 'ROW START'"
-        .to_owned();
-    let versioned = connection.run_script(text).await?;
-    for table in versioned.rows.iter().filter_map(|row| row.first()) {
-        tracing::warn!(
-            table = table.text(),
-            "the table has transaction-precise history; `AS OF` a timestamp fails after a branch has \
-             modified it"
+    for (query, problem) in UNSAFE_TABLES {
+        let query = format!(
+            "SELECT DISTINCT table_name FROM information_schema.{query} AND table_schema = DATABASE() LIMIT 10"
         );
+        let found = connection.run_script(query).await?.rows.concat();
+        if !found.is_empty() {
+            let tables = found.iter().map(SqlValue::text).collect::<Vec<_>>().join(", ");
+            tracing::warn!(
+                tables,
+                "{problem} (see the documentation of `synod::stores::mariadb`)"
+            );
+        }
     }
     Ok(())
 }
+
+/// Tables that need care with XA: the catalog and the condition that find them, and the problem.
+const UNSAFE_TABLES: [(&str, &str); 3] = [
+    (
+        "columns WHERE data_type = 'bigint' AND generation_expression = 'ROW START'",
+        "the table has transaction-precise history; `AS OF` a timestamp fails after a branch has modified it",
+    ),
+    (
+        "statistics WHERE index_type = 'FULLTEXT'",
+        "a FULLTEXT index can miss the rows of a branch that is in doubt during a server restart; rebuild it after \
+         such a restart",
+    ),
+    (
+        "partitions WHERE partition_name IS NOT NULL",
+        "partition maintenance can destroy committed rows while a branch is in doubt; run it only when `XA RECOVER` \
+         lists nothing",
+    ),
+];

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use sqlx::MySqlConnection;
 
-use super::{MariaDbInner, messages};
+use super::{MariaDbInner, messages, termination};
 use crate::resource::BranchContext;
 use crate::stores::sql::{BranchName, PooledConnection};
 
@@ -43,6 +43,13 @@ impl MariaDbTransaction {
         }
     }
 
+    /// Returns the connection for the library's own statements, which are probed.
+    pub(super) fn pooled(&mut self) -> &mut PooledConnection<MySqlConnection> {
+        self.connection
+            .as_mut()
+            .expect("the connection is present until taken")
+    }
+
     /// Returns the connection. The caller is responsible for ending the transaction.
     pub(super) fn into_connection(mut self) -> PooledConnection<MySqlConnection> {
         self.connection
@@ -76,7 +83,7 @@ impl Drop for MariaDbTransaction {
                 self.store.remove_working(&context.branch);
                 super::rollback_sql(name)
             }
-            None => messages::ROLLBACK.to_owned(),
+            None => format!("{}; {}", messages::ROLLBACK, termination::withdraw_sql()),
         };
         // Without a runtime, the connection is closed and the server rolls back.
         if let Some(connection) = self.connection.take()

@@ -1,13 +1,14 @@
 //! PostgreSQL's own statements for outbox, inbox and fencing tokens. `stores/sql` has those that all databases share.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use sqlx::PgConnection;
 use synod_participant_core::inbox::Origin;
 use synod_proto::ids::{FencingToken, MessageId};
 use synod_proto::message::MessageDelivery;
 
-use super::{PostgresResource, PostgresTransaction, RESET_ROLE};
+use super::{PostgresResource, PostgresTransaction, RESET_ROLE, termination};
 use crate::inbox::store::{DedupState, InboxStore, InboxTables};
 use crate::outbox::store::{OutboxStore, OutboxTables, ordering_key};
 use crate::outbox::{Message, PublishError};
@@ -27,7 +28,7 @@ pub(super) static DIALECT: Dialect = Dialect {
         "', 'hex'), 'UTF8') COLLATE pg_catalog.\"default\")",
     ),
     lock: "SELECT pg_try_advisory_lock(hashtextextended(?, 0))::int::bigint",
-    lock_holder: "SELECT pid::bigint FROM pg_locks WHERE locktype = 'advisory' AND granted AND objsubid = 1 \
+    kill_lock_holder: "SELECT pg_terminate_backend(pid)::int::bigint FROM pg_locks WHERE locktype = 'advisory' AND granted AND objsubid = 1 \
                   AND database = (SELECT oid FROM pg_database WHERE datname = current_database()) \
                   AND (classid::bigint << 32 | objid::bigint) = hashtextextended(?, 0)",
     count_other_connections: "SELECT count(*) FROM pg_stat_activity \
@@ -39,8 +40,7 @@ pub(super) static DIALECT: Dialect = Dialect {
 
 /// Makes the connection read-only outside of the transaction that follows: if a handler rolls that transaction back,
 /// the writes of later handlers fail. Returns whether the server itself is read-only for now.
-const GUARD: &str =
-    "BEGIN; RESET ALL; SHOW default_transaction_read_only; SET default_transaction_read_only = on; COMMIT";
+const GUARD: &str = "SHOW default_transaction_read_only; SET default_transaction_read_only = on";
 
 /// Takes back the [`GUARD`].
 pub(super) const UNGUARD: &str = "RESET default_transaction_read_only";
@@ -71,10 +71,11 @@ impl FencingStore for PostgresResource {
         name: &str,
         token: FencingToken,
     ) -> Result<FencingToken, ResourceError> {
-        let note = "INSERT INTO synod_fence AS known (name, token) VALUES (?, ?) \
-                    ON CONFLICT (name) DO UPDATE SET token = greatest(known.token, excluded.token) RETURNING token";
+        let store = &self.inner.sql_store;
         let values = vec![name.as_bytes().into(), token.0.into()];
-        let highest = self.inner.sql_store.tables.run(tx, note, values).await?;
+        let recording = store.tables.run(tx, termination::RECORD_TOKEN, values);
+        let terminate_older = || termination::terminate_older_sql(name, token);
+        let highest = store.await_fence(name, recording, terminate_older).await?;
         Ok(FencingToken(highest.value().map_or(0, SqlValue::integer)))
     }
 }
@@ -124,11 +125,14 @@ impl InboxStore for PostgresResource {
         &self,
         origin: &Origin,
         deliveries: &[MessageDelivery],
+        timeout: Duration,
     ) -> Result<(PostgresTransaction, Vec<DedupState>), ResourceError> {
-        let begin = self.begin_sql("READ WRITE", u64::MAX);
+        let left_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+        let begin = self.begin_sql("READ WRITE", left_ms);
         let first = deliveries_sql(&DIALECT, origin, deliveries, |delivery| delivery.id);
         let text = format!(
-            "{GUARD}; {begin}; {}; {KEEP_OPEN}",
+            "BEGIN; {}; {GUARD}; COMMIT; {begin}; {}; {KEEP_OPEN}",
+            self.inner.reset_sql,
             self.inner.sql_store.tables.sql(&first)
         );
         let (connection, result) =

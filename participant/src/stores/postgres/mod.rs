@@ -43,6 +43,34 @@
 //! leave a prepared branch, so allow for half a second of requests from all services. If the server requires
 //! TLS, enable one of sqlx's `tls-rustls-…` features.
 //!
+//! # Connections
+//! The library's connections use the current options of the [pool](PostgresResource::pool), so a password changed with
+//! `set_connect_options` applies to them too. The role must stay the same.
+//!
+//! **Switchover.** The server's role, its durability settings and the database's identity are checked on every new
+//! connection, and again before using one that was last checked over 2 s ago. While a check fails or the server is
+//! read-only, new branches fail with a retryable error and no connection is kept, so the service recovers as soon
+//! as the name leads to a suitable primary. Connections of the pool itself are not checked.
+//!
+//! **Silent connections.** While one of the library's statements is pending for over 1 s, it asks the server on a
+//! further connection whether the statement is running. If not, it replaces the connection after about 4 s, and
+//! treats the result as unknown. Your own statements, including `publish` and `fence`, run directly on the driver's
+//! connection and are not probed: on a silent connection they wait until they are cancelled or TCP gives up. Give
+//! requests a timeout; dropping the guard ends the server's side of the connection and releases its locks.
+//!
+//! **Connection limits.** From the first branch on, two connections are kept open for phase 2. If the server
+//! refuses a further connection, a branch waits for an existing one until the
+//! [acquire timeout](PostgresOptions::acquire_timeout).
+//!
+//! # Deadlines
+//! A paused or unreachable process cannot roll back, so a branch or an inbox handler is ended from outside, about
+//! 3 s after its deadline. Each process that has attached the database or built an inbox on it terminates the
+//! connections of overdue transactions of its role, and logs a warning. It reads the deadline from the
+//! transaction's `application_name`, which starts with `synod:`. Do not change that setting in a transaction, and
+//! keep `track_activities` on. Without another process, the server's timeouts apply:
+//! `idle_in_transaction_session_timeout` and `tcp_user_timeout`, which restart at each statement, and from version
+//! 17 `transaction_timeout`. A prepared branch has no deadline.
+//!
 //! # Effects of an in-doubt branch
 //! A prepared branch holds its row locks until its outcome is known, even across a server restart. While a
 //! branch stays in doubt because the coordinator is unreachable for a long time, `VACUUM` cannot remove dead
@@ -54,15 +82,37 @@
 //!   stays partially detached and its rows are invisible until `DETACH … FINALIZE`;
 //! - `SERIALIZABLE` transactions that read the branch's rows;
 //! - transactions that publish a message with the same topic and key as the branch;
-//! - in PostgreSQL 19, creating the first logical slot and `REPACK (CONCURRENTLY)`, even in other databases
-//!   on the server.
+//! - creating a logical replication slot, and in PostgreSQL 19 `REPACK (CONCURRENTLY)`, even in other
+//!   databases on the server;
+//! - pg_repack, which meanwhile terminates all other users of the table. Run it with `--no-kill-backend`.
 //!
 //! [`Participant::in_doubt`](crate::Participant::in_doubt) and `synod txn list --in-doubt` list in-doubt
 //! branches. To list them in the database:
 //! ```sql
 //! SELECT gid, prepared, owner FROM pg_prepared_xacts WHERE database = current_database() ORDER BY prepared;
 //! ```
-//! Never finish a branch manually before `synod txn get` has reported its outcome.
+//! Never finish a branch manually before `synod txn get` has reported its outcome. Without a running service,
+//! `synod database recover URL` finishes the branches; run it before each schema migration.
+//!
+//! # Extensions and other software
+//! [`open`](PostgresOptions::open) logs a warning if the database contains any of the following:
+//!
+//! | object | problem |
+//! |---|---|
+//! | unlogged table | a crash loses its writes, even those of a prepared branch |
+//! | mysql_fdw table, PL/Proxy function | its writes are not part of the branch, and persist after an abort |
+//! | trigger that sends `NOTIFY`, as in procrastinate, pgqueuer, graphile-worker and pgmq | a branch that fires it cannot be prepared; enqueue the job from an [outbox](crate::outbox) message instead |
+//! | TimescaleDB continuous aggregate | a refresh can miss a `READ COMMITTED` branch that is in doubt, until a forced refresh; use `REPEATABLE READ` |
+//! | pg_ivm view | a view over a join can lose a row if another writer uses `REPEATABLE READ` |
+//!
+//! pgpool's query cache can keep a value from before the commit, so connect to the primary directly.
+//!
+//! Debezium reports only committed changes. Exclude the tables `synod_.*`, and do not give it a slot with
+//! `two_phase`. pgvector, pg_search, pglogical, wal2json, Slony, pg_squeeze, pg_rewind and incremental backups
+//! are also compatible with two-phase commit.
+//!
+//! Synod leaves the prepared transactions of other transaction managers alone, and warns about those that are
+//! older than a minute.
 //!
 //! # Limitations
 //! - A branch cannot use temporary tables, `LISTEN`, `NOTIFY`, cursors `WITH HOLD` or foreign tables.
@@ -79,8 +129,7 @@
 //! - A branch occupies a connection until it is prepared, even while it waits for other databases or
 //!   services. See [Connection limits](crate::recipes#connection-limits).
 //! - Failover to a lagging standby loses the most recently prepared branches. Use synchronous replication
-//!   (`synchronous_standby_names`), and enable [commit markers](PostgresOptions::commit_markers) to detect such
-//!   losses.
+//!   (`synchronous_standby_names`). A lost branch of a committed transaction is reported as a heuristic hazard.
 //! - Connection poolers in transaction mode are not supported. PgBouncer in session mode needs
 //!   `ignore_startup_parameters = extra_float_digits`.
 //!
@@ -89,21 +138,24 @@
 //!
 //! # Rebinding and copying a database
 //! A database is bound to the first coordinator it is attached to. To move it to another one, stop all
-//! processes of the service and run `synod-rebind URL --from OLD --to NEW --author WHO --reason WHY`. A copy
+//! processes of the service and run `synod database rebind URL`, as the operations guide describes. A copy
 //! that will run alongside the original needs a new resource id before any service opens it: roll back its
 //! prepared branches, and run `UPDATE synod_resource SET id = '', cluster_id = ''`.
 
+mod admin;
 mod messages;
 mod phase_two;
 mod preflight;
+mod termination;
 mod transaction;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
-use sqlx::{Connection as _, PgConnection, PgPool};
+use futures::future::BoxFuture;
+use sqlx::postgres::PgConnectOptions;
+use sqlx::{PgConnection, PgPool};
 use synod_proto::ids::{BranchId, ClusterId, Gtid};
 
 use crate::resource::{
@@ -121,22 +173,25 @@ pub use transaction::PostgresTransaction;
 #[derive(Clone, Debug)]
 pub struct PostgresOptions {
     name: Option<String>,
+    /// Set by [`open_existing`](Self::open_existing).
+    must_exist: bool,
     schema: Option<String>,
     max_connections: u32,
     acquire_timeout: Duration,
+    after_connect: sql::AfterConnect<PgConnection>,
     lock_timeout: Duration,
-    use_commit_markers: bool,
 }
 
 impl Default for PostgresOptions {
     fn default() -> Self {
         Self {
             name: None,
+            must_exist: false,
             schema: None,
             max_connections: 32,
             acquire_timeout: sql::DEFAULT_ACQUIRE_TIMEOUT,
+            after_connect: sql::AfterConnect::default(),
             lock_timeout: Duration::from_secs(5),
-            use_commit_markers: false,
         }
     }
 }
@@ -173,22 +228,45 @@ impl PostgresOptions {
         self
     }
 
+    /// Sets a callback that runs on each new connection for branches and system tables, and on those of the pool
+    /// that [`open`](Self::open) creates. If it fails, the connection is closed and the error is returned.
+    ///
+    /// With a callback, session settings are no longer reset before each branch, so branches must use `SET LOCAL`.
+    /// The callback must not change the role, because every branch ends by restoring the login role.
+    /// ```
+    /// use synod::stores::postgres::PostgresOptions;
+    ///
+    /// let options = PostgresOptions::default().after_connect(|connection| {
+    ///     Box::pin(async move { sqlx::query("SET search_path = shop").execute(connection).await.map(drop) })
+    /// });
+    /// ```
+    #[must_use]
+    pub fn after_connect(
+        mut self,
+        callback: impl Fn(&mut PgConnection) -> BoxFuture<'_, Result<(), sqlx::Error>> + Send + Sync + 'static,
+    ) -> Self {
+        let callback = Arc::new(callback);
+        self.after_connect = sql::AfterConnect::new(move |connection: &mut PgConnection| {
+            let callback = callback.clone();
+            Box::pin(async move {
+                let role = || "SELECT current_user::text".to_owned();
+                let before = connection.run_script(role()).await?;
+                callback(connection).await?;
+                if connection.run_script(role()).await?.rows != before.rows {
+                    let text =
+                        "`after_connect` changed the role; use `SET LOCAL ROLE` in each branch instead";
+                    return Err(sqlx::Error::Configuration(text.into()));
+                }
+                Ok(())
+            })
+        });
+        self
+    }
+
     /// Sets the maximum wait for a single lock. Defaults to 5 s.
     #[must_use]
     pub fn lock_timeout(mut self, lock_timeout: Duration) -> Self {
         self.lock_timeout = lock_timeout;
-        self
-    }
-
-    /// Makes each branch write a commit marker: a row that proves its commit and is deleted later.
-    ///
-    /// Without markers, the proof of commit is the server's status for the transaction id, which the server
-    /// discards after about 200 million transactions. After a restore or a failover to a lagging standby, the
-    /// id may also be reused by another transaction, so that a lost branch appears committed. Enable markers
-    /// wherever that can happen.
-    #[must_use]
-    pub fn commit_markers(mut self) -> Self {
-        self.use_commit_markers = true;
         self
     }
 
@@ -200,25 +278,19 @@ impl PostgresOptions {
     /// - [`ResourceError::Invalid`] if the server or role is unsuitable. The message says what to change.
     pub async fn open(self, url: &str) -> Result<PostgresResource, ResourceError> {
         let options: PgConnectOptions = sql::parse_url(url, ["postgres", "postgresql"])?;
-        self.connect(options.clone(), PgPoolOptions::new().connect_lazy_with(options))
-            .await
+        let pool = self.after_connect.pool_options().connect_lazy_with(options);
+        self.open_pool(&pool).await
     }
 
     /// Opens the database of an existing pool. Branches use separate connections created from the pool's
-    /// connect options; these do not count against the pool's limit and do not run its `after_connect` hook.
+    /// connect options; these do not count against the pool's limit and run [`after_connect`](Self::after_connect)
+    /// instead of the pool's hook.
     ///
     /// # Errors
     /// Same as [`open`](Self::open).
     pub async fn open_pool(self, pool: &PgPool) -> Result<PostgresResource, ResourceError> {
-        self.connect((*pool.connect_options()).clone(), pool.clone())
-            .await
-    }
-
-    async fn connect(
-        self,
-        options: PgConnectOptions,
-        pool: PgPool,
-    ) -> Result<PostgresResource, ResourceError> {
+        let options = pool.connect_options();
+        let connector = || sql::Connector::new(pool, &self.after_connect);
         let name = self.name.clone();
         let name = name.unwrap_or_else(|| {
             options
@@ -228,27 +300,41 @@ impl PostgresOptions {
         });
         let lock_timeout_ms = u64::try_from(self.lock_timeout.as_millis()).unwrap_or(u64::MAX);
         let session_sql_with = |text: &str| sql::SessionSql {
-            init: format!("{text} SELECT pg_backend_pid()::bigint"),
-            kill: |id| format!("SELECT pg_terminate_backend({id})::int::bigint"),
+            init: format!("{text} {}", termination::connection_id_sql()),
+            is_running: termination::is_running_sql,
+            kill: termination::kill_sql,
         };
         // Run the checks first: the query from `vote_sql` cannot be prepared on an old server or behind a
         // pooler.
-        let probing = ConnectionPool::new(options.clone(), session_sql_with(""), 1, self.acquire_timeout);
+        let probing = ConnectionPool::new(connector(), session_sql_with(""), 1, self.acquire_timeout);
         let (tables, identity) = preflight::open(&probing, &self).await?;
+        let deadline_settings = termination::DeadlineSettings::read(&mut *probing.acquire().await?).await?;
         let session_sql = session_sql_with(&vote_sql());
         let connections = ConnectionPool::new(
-            options,
+            connector(),
             session_sql,
             self.max_connections as usize,
             self.acquire_timeout,
         );
         Ok(PostgresResource {
             inner: Arc::new(PostgresInner {
-                pool,
+                pool: pool.clone(),
+                // `RESET ALL` would undo the callback's settings.
+                reset_sql: match self.after_connect.is_set() {
+                    true => "RESET synchronous_commit",
+                    false => "RESET ALL",
+                },
                 name,
+                deadline_settings,
                 lock_timeout_ms,
-                use_commit_markers: self.use_commit_markers,
-                sql_store: SqlStore::new(connections, tables, &messages::DIALECT, identity),
+                sql_store: SqlStore::new(
+                    connections,
+                    tables,
+                    &messages::DIALECT,
+                    identity,
+                    preflight::recheck(&self),
+                ),
+                foreign: sql::ForeignBranches::default(),
                 branches: Mutex::default(),
             }),
             isolation: Isolation::default(),
@@ -274,9 +360,12 @@ impl std::fmt::Debug for PostgresResource {
 
 struct PostgresInner {
     pool: PgPool,
+    /// Resets the settings that earlier work may have left on a connection.
+    reset_sql: &'static str,
     name: String,
+    deadline_settings: termination::DeadlineSettings,
     lock_timeout_ms: u64,
-    use_commit_markers: bool,
+    foreign: sql::ForeignBranches,
     sql_store: Arc<SqlStore<PgConnection>>,
     /// This process's branches, plus other processes' prepared branches as listed by the database.
     branches: Mutex<BTreeMap<BranchId, PgBranchPhase>>,
@@ -288,17 +377,8 @@ enum PgBranchPhase {
     /// Aborted before it was prepared.
     Aborted,
     Preparing,
-    Prepared(PgPreparedBranch),
-}
-
-/// A branch that is known to be prepared on the server.
-#[derive(Clone, Debug)]
-struct PgPreparedBranch {
-    name: String,
-    proof: u64,
-    /// Whether this process prepared it. If so, this process receives the outcome even if another one
-    /// finishes the branch.
-    is_own: bool,
+    /// Known to be prepared on the server, under this name.
+    Prepared(String),
 }
 
 impl PostgresInner {
@@ -322,7 +402,7 @@ impl PostgresInner {
         let left = Duration::from_millis(self.sql_store.admit(context)?);
         // A statement whose future was dropped may still be running, and must not keep the branch's locks
         // beyond the deadline. `flush` waits for it, and sends nothing on an idle connection.
-        let flushed = tokio::time::timeout(left, tx.flush()).await;
+        let flushed = tokio::time::timeout(left, tx.pooled().flush()).await;
         flushed.map_err(|_| ResourceError::DeadlineExceeded)??;
         match self.branches().get_mut(&branch) {
             Some(stage @ PgBranchPhase::Working) => *stage = PgBranchPhase::Preparing,
@@ -330,34 +410,18 @@ impl PostgresInner {
         }
         let BranchName { global, branch: rest } =
             BranchName::new(self.sql_store.identity().resource, context);
-        // The name shows other processes whether the proof of commit is a commit marker or the transaction
-        // id.
-        let marker_suffix = if self.use_commit_markers { "_1" } else { "" };
-        let name = format!("{global}_{rest}{marker_suffix}");
+        let name = format!("{global}_{rest}");
         let mut connection = tx.into_connection();
-        let write = match self.use_commit_markers {
-            true => {
-                self.sql_store
-                    .tables
-                    .sql(&sql::insert_marker_sql(&messages::DIALECT, branch))
-                    + ";"
-            }
-            false => String::new(),
-        };
-        let result = sql::with_timeout(connection.run_script(prepare_sql(&write, &name))).await;
+        let marker = self
+            .sql_store
+            .tables
+            .sql(&sql::insert_marker_sql(&messages::DIALECT, branch));
+        let result = sql::with_timeout(connection.run_script(prepare_sql(&marker, &name))).await;
         let prepared = match result {
-            Ok(result) => {
+            Ok(_) => {
                 connection.recycle();
-                let id = result.value().map_or(0, sql::SqlValue::integer);
-                let proof = if self.use_commit_markers {
-                    phase_two::PROOF_BY_MARKER
-                } else {
-                    id
-                };
-                let is_own = true;
-                let known = PgPreparedBranch { name, proof, is_own };
-                self.branches().insert(branch, PgBranchPhase::Prepared(known));
-                return Ok(PrepareResult::Durable { proof });
+                self.branches().insert(branch, PgBranchPhase::Prepared(name));
+                return Ok(PrepareResult::Durable { proof: 0 });
             }
             Err(error) if message_contains(&error, READ_ONLY) => Ok(PrepareResult::ReadOnly),
             // Close the connection: later statements may have changed state that `RESET` does not restore.
@@ -403,22 +467,22 @@ const RESET_ROLE: &str = "RESET SESSION AUTHORIZATION; RESET ROLE";
 ///
 /// `PREPARE TRANSACTION` reports success without preparing anything if a statement has failed or user code
 /// has ended the transaction. The vote query runs first and fails in both cases. It also fails for a
-/// transaction that has no id, and is therefore read-only. Otherwise it returns the id. A serializable
-/// transaction is always assigned an id, because its reads are valid only if it commits.
+/// transaction that has no id, and is therefore read-only. A serializable
+/// transaction is never read-only, because its reads are valid only if it commits.
 fn vote_sql() -> String {
     format!(
         "PREPARE synod_vote AS SELECT CASE WHEN coalesce(current_setting('synod.branch', true), '') = '' \
          THEN (current_setting('server_version') || ' {ENDED}')::bigint \
          WHEN pg_current_xact_id_if_assigned() IS NULL AND current_setting('transaction_isolation') <> 'serializable' \
          THEN (current_setting('server_version') || ' {READ_ONLY}')::bigint \
-         ELSE pg_current_xact_id()::text::bigint END;"
+         ELSE 0 END;"
     )
 }
 
 /// Returns the SQL that prepares a branch. It restores the login role first, because only the role that
 /// prepares a branch can finish it.
-fn prepare_sql(write: &str, name: &str) -> String {
-    format!("EXECUTE synod_vote; {RESET_ROLE}; {write} PREPARE TRANSACTION '{name}'")
+fn prepare_sql(marker: &str, name: &str) -> String {
+    format!("EXECUTE synod_vote; {RESET_ROLE}; {marker}; PREPARE TRANSACTION '{name}'")
 }
 
 /// Returns the SQL that rolls back and restores the login role. A rollback alone would not undo a role that
@@ -475,7 +539,10 @@ impl PostgresResource {
     fn begin_sql(&self, mode: &str, left_ms: u64) -> String {
         let isolation = self.isolation.sql();
         let lock_timeout_ms = left_ms.min(self.inner.lock_timeout_ms);
-        format!("BEGIN ISOLATION LEVEL {isolation} {mode}; SET LOCAL lock_timeout = {lock_timeout_ms}")
+        let deadline = self.inner.deadline_settings.sql(left_ms);
+        format!(
+            "BEGIN ISOLATION LEVEL {isolation} {mode}; SET LOCAL lock_timeout = {lock_timeout_ms}; {deadline}"
+        )
     }
 }
 
@@ -486,8 +553,10 @@ impl ResourceManager for PostgresResource {
         let left_ms = self.inner.sql_store.admit(context)?;
         // An earlier branch's settings persist on the connection, even if it was rolled back after being
         // prepared.
-        let text = format!("RESET ALL; {}; {SET_BRANCH_OPEN}", self.begin_sql("", left_ms));
-        let beginning = self.inner.sql_store.connections.begin(|_| text.clone());
+        let beginning = self.inner.sql_store.connections.begin(|_| {
+            let begin = self.begin_sql("", sql::remaining_ms(context));
+            format!("{}; {begin}; {SET_BRANCH_OPEN}", self.inner.reset_sql)
+        });
         let begun = tokio::time::timeout(Duration::from_millis(left_ms), beginning).await;
         let Ok(begun) = begun else {
             self.inner.sql_store.connections.close_idle();
@@ -523,9 +592,9 @@ impl ResourceManager for PostgresResource {
         prepared.unwrap_or(Err(ResourceError::DeadlineExceeded))
     }
 
-    async fn commit(&self, branch: &BranchId, proof: u64) -> Result<FinishResult, ResourceError> {
+    async fn commit(&self, branch: &BranchId, _proof: u64) -> Result<FinishResult, ResourceError> {
         let (inner, branch) = (self.inner.clone(), *branch);
-        spawn_on_drop(async move { inner.commit(branch, proof).await }).await
+        spawn_on_drop(async move { inner.commit(branch).await }).await
     }
 
     async fn abort(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {
@@ -552,6 +621,13 @@ impl ResourceManager for PostgresResource {
 
     async fn identity(&self, bind: Option<ClusterId>) -> Result<ResourceIdentity, ResourceError> {
         self.inner.sql_store.bind(bind).await
+    }
+
+    fn enforce_deadlines(&self) {
+        let (inner, owner) = (&self.inner, Arc::downgrade(&self.inner));
+        inner
+            .sql_store
+            .enforce_deadlines(&inner.name, owner, termination::terminate_overdue);
     }
 
     fn name(&self) -> String {

@@ -7,10 +7,12 @@ use sqlx::PgConnection;
 use super::PostgresOptions;
 use crate::resource::ResourceError::{self, Invalid};
 use crate::resource::ResourceIdentity;
-use crate::stores::sql::{BranchName, ConnectionPool, SqlConnection, SqlValue, SystemTables};
+use crate::stores::sql::{
+    BranchName, CheckSettings, ConnectionPool, ServerAccess, SqlConnection, SqlValue, SystemTables,
+};
 
 /// Schema migrations. The first creates version 1 of the tables, and so on.
-const MIGRATIONS: [&str; 1] = [include_str!("migrations/0001_initial.sql")];
+pub(super) const MIGRATIONS: [&str; 1] = [include_str!("migrations/0001_initial.sql")];
 
 /// First version with `xid8`, the 64-bit transaction ids that never wrap around.
 const MIN_SERVER_VERSION: u64 = 130_000;
@@ -24,17 +26,36 @@ pub(super) async fn open(
     check_server(&mut connection, options).await?;
     check_pooler(connections, &mut connection).await?;
     let tables = tables(&mut connection, options).await?;
-    migrate(&mut connection, &tables).await?;
+    match options.must_exist {
+        true => tables.check_existing(&mut *connection, &MIGRATIONS).await?,
+        false => {
+            migrate(&mut connection, &tables).await?;
+            warn_about_objects(&mut connection).await?;
+        }
+    }
     let identity = tables.identity(&mut *connection).await?;
     check_role(&mut connection, &identity).await?;
     connection.recycle();
     Ok((tables, identity))
 }
 
-async fn check_server(connection: &mut PgConnection, options: &PostgresOptions) -> Result<(), ResourceError> {
+/// Returns the checks that are repeated while the service runs.
+pub(super) fn recheck(options: &PostgresOptions) -> CheckSettings<PgConnection> {
+    let options = Arc::new(options.clone());
+    Box::new(move |connection| {
+        let options = options.clone();
+        Box::pin(async move { check_server(connection, &options).await })
+    })
+}
+
+async fn check_server(
+    connection: &mut PgConnection,
+    options: &PostgresOptions,
+) -> Result<ServerAccess, ResourceError> {
     let text = "SELECT current_setting('server_version_num')::bigint, current_setting('max_prepared_transactions')::bigint, \
                 (current_setting('fsync') = 'on')::int::bigint, pg_is_in_recovery()::int::bigint, current_setting('server_version'), \
-                current_setting('server_encoding'), (current_setting('synchronous_commit') = 'off')::int::bigint, quote_ident(current_user)";
+                current_setting('server_encoding'), (current_setting('synchronous_commit') = 'off')::int::bigint, quote_ident(current_user), \
+                current_setting('default_transaction_read_only')";
     let result = connection.run_script(text.to_owned()).await?;
     let row = result.rows.first().map(Vec::as_slice);
     let Some(
@@ -47,6 +68,7 @@ async fn check_server(connection: &mut PgConnection, options: &PostgresOptions) 
             encoding,
             is_async_commit,
             role,
+            read_only,
         ],
     ) = row
     else {
@@ -95,7 +117,10 @@ async fn check_server(connection: &mut PgConnection, options: &PostgresOptions) 
             options.max_connections
         )));
     }
-    Ok(())
+    Ok(match read_only.text() {
+        "on" => ServerAccess::ReadOnly,
+        _ => ServerAccess::ReadWrite,
+    })
 }
 
 async fn tables(
@@ -197,5 +222,52 @@ async fn check_pooler(
         return Err(Invalid(text.to_owned()));
     }
     other.recycle();
+    Ok(())
+}
+
+/// Objects that do not work correctly with two-phase commit: a catalog query for their names, and the problem.
+const UNSAFE_OBJECTS: [(&str, &str); 6] = [
+    (
+        "SELECT oid::regclass::text FROM pg_class WHERE relkind = 'r' AND relpersistence = 'u'",
+        "the table is unlogged, so a crash loses its writes even if their branch is prepared",
+    ),
+    (
+        "SELECT ftrelid::regclass::text FROM pg_foreign_table JOIN pg_foreign_server s ON s.oid = ftserver \
+         JOIN pg_foreign_data_wrapper w ON w.oid = srvfdw WHERE fdwname = 'mysql_fdw'",
+        "writes through mysql_fdw are not part of a branch, and persist after an abort",
+    ),
+    (
+        "SELECT proname::text FROM pg_proc JOIN pg_language l ON l.oid = prolang WHERE lanname = 'plproxy'",
+        "writes through PL/Proxy are not part of a branch, and persist after an abort",
+    ),
+    (
+        "SELECT tgrelid::regclass::text FROM pg_trigger JOIN pg_proc p ON p.oid = tgfoid \
+         WHERE prosrc ~* '[[:<:]](pg_)?notify[[:>:]]'",
+        "a trigger on the table sends NOTIFY, so a branch that fires it cannot be prepared; use the outbox",
+    ),
+    (
+        "SELECT relname::text FROM pg_class WHERE relkind = 'r' AND starts_with(relname::text, '_materialized_hypertable_')",
+        "a TimescaleDB continuous aggregate can miss a READ COMMITTED branch that is in doubt during a refresh; \
+         use REPEATABLE READ",
+    ),
+    (
+        "SELECT tgrelid::regclass::text FROM pg_trigger WHERE starts_with(tgname::text, 'IVM_trigger_')",
+        "a pg_ivm view over a join with this table can lose rows if another writer uses REPEATABLE READ",
+    ),
+];
+
+/// These are only warnings, because the application's branches may never touch the objects.
+async fn warn_about_objects(connection: &mut PgConnection) -> Result<(), ResourceError> {
+    for (query, problem) in UNSAFE_OBJECTS {
+        let query = format!("SELECT DISTINCT * FROM ({query}) AS found ORDER BY 1 LIMIT 10");
+        let found = connection.run_script(query).await?.rows.concat();
+        if !found.is_empty() {
+            let objects = found.iter().map(SqlValue::text).collect::<Vec<_>>().join(", ");
+            tracing::warn!(
+                objects,
+                "{problem} (see the documentation of `synod::stores::postgres`)"
+            );
+        }
+    }
     Ok(())
 }

@@ -38,6 +38,13 @@ impl PostgresTransaction {
         }
     }
 
+    /// Returns the connection for the library's own statements, which are probed.
+    pub(super) fn pooled(&mut self) -> &mut PooledConnection<PgConnection> {
+        self.connection
+            .as_mut()
+            .expect("the connection is present until taken")
+    }
+
     /// Returns the connection. The caller is responsible for ending the transaction.
     pub(super) fn into_connection(mut self) -> PooledConnection<PgConnection> {
         self.connection

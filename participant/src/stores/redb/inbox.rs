@@ -183,6 +183,7 @@ impl InboxStore for RedbResource {
         &self,
         origin: &Origin,
         deliveries: &[MessageDelivery],
+        _timeout: std::time::Duration,
     ) -> Result<(LocalTransaction, Vec<DedupState>), ResourceError> {
         let mut tx = self.begin_local()?;
         let origin = origin_key(origin);

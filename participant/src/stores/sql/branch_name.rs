@@ -12,7 +12,9 @@ pub(in crate::stores) struct BranchName {
     /// `synod_`, a prefix of the resource id, and the gtid. The resource id is included because a server
     /// lists the branches of all its databases.
     pub(in crate::stores) global: String,
-    /// Call id, execution id and deadline. MariaDB appends the id of the connection that prepared the branch.
+    /// `x`, call id, execution id and deadline. MariaDB appends the id of the connection that prepared the
+    /// branch. The first character is fixed because Atomikos rolls back every old branch whose qualifier
+    /// begins with its own name.
     pub(in crate::stores) branch: String,
 }
 
@@ -34,7 +36,7 @@ impl BranchName {
         let deadline = context.deadline.0.min((1 << 48) - 1);
         Self {
             global: format!("{}{gtid:032x}", Self::prefix(resource)),
-            branch: format!("{:016x}_{:016x}_{:012x}", call.0, execution.0, deadline),
+            branch: format!("x{:016x}_{:016x}_{:012x}", call.0, execution.0, deadline),
         }
     }
 
@@ -49,7 +51,7 @@ impl BranchName {
         let hex = |text: &str| u64::from_str_radix(text, 16).ok();
         let gtid = global.strip_prefix(&Self::prefix(resource))?;
         let gtid = u128::from_str_radix(gtid, 16).ok()?;
-        let mut parts = branch.split('_');
+        let mut parts = branch.strip_prefix('x')?.split('_');
         let (call, execution, deadline) = (hex(parts.next()?)?, hex(parts.next()?)?, hex(parts.next()?)?);
         let context = BranchContext {
             branch: BranchId {

@@ -1,15 +1,16 @@
 //! Access to Synod's system tables outside the user's transactions.
 
 use std::fmt::Write as _;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 use std::time::Duration;
 
 use sqlx::Connection;
 use synod_proto::ids::ClusterId;
 
+use super::server_check::ServerCheck;
 use super::{
-    ConnectionPool, MessagingState, PooledConnection, QueryResult, SqlConnection, SqlValue, SystemTables,
-    now, with_timeout,
+    CheckSettings, ConnectionPool, MessagingState, PooledConnection, QueryResult, SqlConnection, SqlValue,
+    SystemTables, now, with_timeout,
 };
 use crate::resource::{BranchContext, ResourceError, ResourceIdentity};
 use crate::stores::check_cluster_id;
@@ -30,8 +31,8 @@ pub(in crate::stores) struct Dialect {
     pub(in crate::stores) text: (&'static str, &'static str),
     /// Tries to acquire the named advisory lock. Returns 1 on success.
     pub(in crate::stores) lock: &'static str,
-    /// Returns the id of the connection that holds the named advisory lock.
-    pub(in crate::stores) lock_holder: &'static str,
+    /// Kills the connection that holds the named advisory lock.
+    pub(in crate::stores) kill_lock_holder: &'static str,
     /// Returns the number of other connections to the database.
     pub(in crate::stores) count_other_connections: &'static str,
     /// Whether a multi-row `DELETE` by key also blocks on the locks of neighboring rows.
@@ -97,7 +98,7 @@ pub(in crate::stores) trait SystemDatabase: Send + Sync {
 /// An advisory lock that is held until its connection closes.
 #[tonic::async_trait]
 pub(in crate::stores) trait AdvisoryLock: Send {
-    /// Completes when the connection is lost.
+    /// Completes when the connection is lost, or its server is no longer the primary.
     async fn lost(&mut self);
 }
 
@@ -107,7 +108,7 @@ where
     C::Options: Sync,
 {
     async fn lost(&mut self) {
-        while with_timeout(self.run_script("SELECT 1".to_owned())).await.is_ok() {
+        while self.is_usable().await {
             tokio::time::sleep(LOCK_CHECK_INTERVAL).await;
         }
     }
@@ -120,6 +121,9 @@ pub(in crate::stores) struct SqlStore<C: Connection> {
     pub(in crate::stores) messaging: Arc<MessagingState>,
     dialect: &'static Dialect,
     identity: Mutex<ResourceIdentity>,
+    /// The runtime that opened the database. An inbox may be built outside it.
+    pub(super) runtime: tokio::runtime::Handle,
+    pub(super) deadline_task: Once,
 }
 
 impl<C: Connection + SqlConnection + Sync + 'static> SqlStore<C>
@@ -131,13 +135,21 @@ where
         tables: SystemTables,
         dialect: &'static Dialect,
         identity: ResourceIdentity,
+        check_settings: CheckSettings<C>,
     ) -> Arc<Self> {
+        connections.server_check.get_or_init(|| ServerCheck {
+            settings: check_settings,
+            tables: tables.clone(),
+            identity: Mutex::new(identity.clone()),
+        });
         Arc::new(Self {
             connections,
             tables,
             messaging: Arc::default(),
             dialect,
             identity: Mutex::new(identity),
+            runtime: tokio::runtime::Handle::current(),
+            deadline_task: Once::new(),
         })
     }
 
@@ -162,12 +174,27 @@ where
         let Some(cluster_id) = bind.filter(|cluster_id| known.cluster_id != Some(*cluster_id)) else {
             return Ok(known);
         };
-        let mut connection = self.acquire().await?;
-        let bound = self.tables.bind(&mut *connection, cluster_id).await?;
+        // After a rebind, the database already has the new cluster id.
+        self.expect(ResourceIdentity {
+            cluster_id: None,
+            ..known.clone()
+        });
+        let connection = self.acquire().await;
+        self.expect(known);
+        let mut connection = connection?;
+        let bound = self.tables.bind(&mut connection, cluster_id).await?;
         connection.recycle();
+        self.expect(bound.clone());
         *self.known_identity() = bound.clone();
         check_cluster_id(bound.cluster_id, cluster_id)?;
         Ok(bound)
+    }
+
+    /// Sets the identity that the database must have when a connection is checked.
+    fn expect(&self, identity: ResourceIdentity) {
+        if let Some(check) = self.connections.server_check.get() {
+            check.expect(identity);
+        }
     }
 
     /// Rejects a branch with a different cluster id or an expired deadline. Returns the milliseconds left
@@ -220,16 +247,12 @@ where
     }
 
     async fn kill_holder(&self, name: &str) -> Result<(), ResourceError> {
-        let mut connection = self.acquire().await?;
-        let holder = self
-            .dialect
-            .fill(self.dialect.lock_holder, &[self.tables.sql(name)[..].into()]);
-        let result = with_timeout(connection.run_script(holder)).await?;
-        if let Some(SqlValue::Integer(holder)) = result.value() {
-            let kill = self.connections.kill(holder.unsigned_abs());
-            with_timeout(connection.run_script(kill)).await?;
-        }
-        connection.recycle();
+        let name = self.tables.sql(name);
+        self.run_check(
+            self.dialect
+                .fill(self.dialect.kill_lock_holder, &[name[..].into()]),
+        )
+        .await?;
         Ok(())
     }
 }

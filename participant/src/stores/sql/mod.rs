@@ -2,20 +2,28 @@
 //! databases, with `?` placeholders.
 
 mod branch_name;
+mod checkout;
 mod commit_marker;
 mod connection;
+mod connector;
 mod database;
+mod foreign_branches;
 mod inbox;
 mod outbox;
 mod pool;
+mod probe;
 mod rebind;
+mod server_check;
 mod tables;
+mod termination;
 
 pub(super) use branch_name::BranchName;
 pub(super) use commit_marker::{committed, forget, has_commit_marker, insert_marker_sql};
 pub(super) use connection::run_verified;
 pub(crate) use connection::{QueryResult, SqlConnection, SqlValue};
+pub(super) use connector::{AfterConnect, Connector};
 pub(super) use database::{Dialect, SqlStore, SystemDatabase};
+pub(super) use foreign_branches::ForeignBranches;
 #[cfg(feature = "mysql")]
 pub(super) use inbox::{IN_PROGRESS_ID, applied_sql};
 pub(super) use inbox::{SqlInboxTables, deliveries_sql, found};
@@ -24,8 +32,10 @@ pub(super) use outbox::{MessagingState, SqlOutboxTables, publish};
 pub(super) use pool::timeout_error;
 pub(super) use pool::{ConnectionPool, DEFAULT_ACQUIRE_TIMEOUT, PooledConnection, SessionSql, with_timeout};
 pub(super) use rebind::rebind;
+pub(super) use server_check::{CheckSettings, ServerAccess};
 pub(crate) use tables::SystemTables;
-pub(super) use tables::record_restore_count;
+pub(super) use tables::{ddl, record_restore_count};
+pub(super) use termination::termination_delay_ms;
 
 use std::str::FromStr;
 
@@ -72,6 +82,12 @@ impl Isolation {
 /// Returns the time on the local clock, which is the clock used for deadlines.
 pub(super) fn now() -> UnixMillis {
     WallClock::system().now()
+}
+
+/// Returns the time until a branch's deadline, and at least 1 because 0 disables a server's timeout. Call it
+/// after waiting for a connection, since the server counts from the statement.
+pub(super) fn remaining_ms(context: &crate::resource::BranchContext) -> u64 {
+    context.deadline.0.saturating_sub(now().0).max(1)
 }
 
 /// Parses connect options from a URL with one of the given schemes. sqlx itself accepts any scheme.

@@ -270,7 +270,7 @@ impl OutboxTables for SqlOutboxTables {
 
     async fn subscribe(&self, consumers: BTreeMap<String, SubscriptionChange>) -> Result<(), ResourceError> {
         // This statement comes first: it makes other processes wait that subscribe at the same time.
-        let mut script = vec!["UPDATE synod_outbox_counter SET run = run".to_owned()];
+        let mut script = vec!["UPDATE synod_outbox_counter SET run = run WHERE singleton = 1".to_owned()];
         for (name, subscription) in &consumers {
             let name: SqlValue = (&**name).into();
             if !matches!(subscription, SubscriptionChange::Add(_)) {
@@ -297,7 +297,7 @@ impl OutboxTables for SqlOutboxTables {
 
     async fn next_run(&self) -> Result<u64, ResourceError> {
         let script = [
-            "UPDATE synod_outbox_counter SET run = run + 1",
+            "UPDATE synod_outbox_counter SET run = run + 1 WHERE singleton = 1",
             "SELECT run FROM synod_outbox_counter",
         ];
         let run = self.database.change(&script.map(str::to_owned)).await?;
@@ -465,7 +465,7 @@ impl OutboxTables for SqlOutboxTables {
         let (condition, values) = position_filter(&arrived);
         script.insert(
             0,
-            format!("UPDATE synod_outbox_counter SET position = position + {count}"),
+            format!("UPDATE synod_outbox_counter SET position = position + {count} WHERE singleton = 1"),
         );
         let enqueue = format!(
             "INSERT INTO synod_outbox (queue, position, sequence, id, topic, message_key, published_at, deliver_at, headers, body, is_dead, \

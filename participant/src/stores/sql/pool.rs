@@ -1,30 +1,40 @@
 //! The resource manager's connection pool. sqlx's pool pings each connection on acquire and release, which
-//! would add four round trips to each branch. This pool instead closes any connection whose state is unknown.
+//! would add four round trips to each branch. This pool instead closes any connection whose state is unknown,
+//! and [checks](super::server_check) a connection at most once per [`CHECK_INTERVAL`].
 
 use std::ops::{Deref, DerefMut};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
 
+use futures::future::BoxFuture;
 use sqlx::{Connection, Database};
 use sqlx_core::transaction::TransactionManager;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
 
-use super::{QueryResult, SqlConnection, SqlValue, run_verified};
+use super::checkout::{IdleConnection, PoolState, Purpose};
+use super::probe::ProbeState;
+use super::server_check::ServerCheck;
+use super::{Connector, QueryResult, ServerAccess, SqlConnection, SqlValue, run_verified};
 use crate::resource::ResourceError;
 
 /// Number of connections reserved for phase 2. Active branches may hold all the others while waiting for a
-/// lock that only a commit or rollback releases.
-const RESERVED_CONNECTIONS: usize = 2;
+/// lock that only a commit or rollback releases. They are kept open, because the server may refuse new ones.
+pub(super) const RESERVED_CONNECTIONS: usize = 2;
 
 /// Default time that a branch waits for a free connection. Same as the default lock timeout, because both waits
 /// can be part of a deadlock that no server detects.
 pub(in crate::stores) const DEFAULT_ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Idle time after which a connection is closed, because a firewall or load balancer may have dropped it
-/// silently.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The part of [`CONNECT_TIMEOUT`] for the login. An attempt that began during a network outage must not delay
+/// recovery for long.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Time for which a connection is used without checking its server again. A primary can be demoted without
+/// closing its connections, and the pool does not see the errors of the application's statements.
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Time allowed for a rollback before the connection is killed. An earlier statement may still be blocked on
 /// a lock.
@@ -45,20 +55,29 @@ fn depth<C: Connection>(connection: &C) -> usize {
 /// Database-specific SQL for managing connections.
 #[derive(Clone, Debug)]
 pub(in crate::stores) struct SessionSql {
-    /// Initializes a new connection and returns its id.
+    /// Initializes a new connection and returns its id, which is not reused after a server restart or failover.
+    /// The low 32 bits are the server's own id for the connection.
     pub(in crate::stores) init: String,
+    /// Returns an integer expression that is 1 if the connection with the given id is running a statement.
+    pub(in crate::stores) is_running: fn(u64) -> String,
     /// Returns the statement that kills the connection with the given id.
     pub(in crate::stores) kill: fn(u64) -> String,
 }
 
 pub(in crate::stores) struct ConnectionPool<C: Connection> {
-    options: C::Options,
-    session_sql: SessionSql,
-    /// Idle connections, most recently used last.
-    idle: Mutex<Vec<IdleConnection<C>>>,
+    pub(super) connector: Connector<C>,
+    pub(super) session_sql: SessionSql,
+    /// Set once the startup checks have passed.
+    pub(super) server_check: OnceLock<ServerCheck<C>>,
+    pub(super) probe: ProbeState,
+    state: Mutex<PoolState<C>>,
+    /// Notified when a connection is no longer in use.
+    pub(super) released: Notify,
+    /// Serves branches in order of arrival while the server refuses connections.
+    pub(super) queue: tokio::sync::Mutex<()>,
     working: Arc<Semaphore>,
     finishing: Arc<Semaphore>,
-    acquire_timeout: Duration,
+    pub(super) acquire_timeout: Duration,
 }
 
 /// Builds a timeout error.
@@ -77,12 +96,6 @@ pub(in crate::stores) async fn with_timeout<T, E: From<sqlx::Error>>(
     result.unwrap_or_else(|_| Err(timeout_error("the server did not respond in time").into()))
 }
 
-struct IdleConnection<C> {
-    connection: C,
-    id: u64,
-    since: Instant,
-}
-
 /// Returns whether the server closed the connection or is unreachable.
 fn is_lost(error: &sqlx::Error) -> bool {
     let Some(error) = error.as_database_error() else {
@@ -99,34 +112,30 @@ where
     C::Options: Sync,
 {
     pub(in crate::stores) fn new(
-        options: C::Options,
+        connector: Connector<C>,
         session_sql: SessionSql,
         max_connections: usize,
         acquire_timeout: Duration,
     ) -> Arc<Self> {
         Arc::new(Self {
-            options,
+            connector,
             session_sql,
-            idle: Mutex::default(),
+            server_check: OnceLock::new(),
+            probe: ProbeState::default(),
+            state: Mutex::new(PoolState::new()),
+            released: Notify::new(),
+            queue: tokio::sync::Mutex::default(),
             working: Arc::new(Semaphore::new(max_connections)),
             finishing: Arc::new(Semaphore::new(RESERVED_CONNECTIONS)),
             acquire_timeout,
         })
     }
 
-    /// Returns the statement that kills the connection with the given id.
-    pub(in crate::stores) fn kill(&self, id: u64) -> String {
-        (self.session_sql.kill)(id)
-    }
-
-    fn idle(&self) -> MutexGuard<'_, Vec<IdleConnection<C>>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Acquires a connection for work that may block on locks. Waits if the connection limit is reached.
     pub(in crate::stores) async fn acquire(self: &Arc<Self>) -> Result<PooledConnection<C>, sqlx::Error> {
         let permit = self.working.clone().acquire_owned().await;
-        self.checkout(permit.map_err(|_| sqlx::Error::PoolClosed)?).await
+        let permit = permit.map_err(|_| sqlx::Error::PoolClosed)?;
+        self.checkout(permit, Purpose::Working, Instant::now()).await
     }
 
     /// Acquires a connection and runs the SQL that `text` builds from its id. Retries on another connection
@@ -135,15 +144,22 @@ where
         self: &Arc<Self>,
         text: impl Fn(u64) -> String,
     ) -> Result<(PooledConnection<C>, QueryResult), ResourceError> {
+        if !std::mem::replace(&mut self.state().keeps_reserve, true) {
+            tokio::spawn(Self::maintain(Arc::downgrade(self)));
+        }
         loop {
+            let since = Instant::now();
             let permit =
                 tokio::time::timeout(self.acquire_timeout, self.working.clone().acquire_owned()).await;
             let permit = permit.map_err(|_| ResourceError::AcquireTimeout {
                 waited: self.acquire_timeout,
             })?;
-            let mut connection = self
-                .checkout(permit.map_err(|_| sqlx::Error::PoolClosed)?)
-                .await?;
+            let permit = permit.map_err(|_| sqlx::Error::PoolClosed)?;
+            let mut connection = self.checkout(permit, Purpose::Working, since).await?;
+            if connection.access == ServerAccess::ReadOnly {
+                let text = "the server is read-only; if no switchover is in progress, connect to the primary";
+                return Err(ResourceError::Unavailable(text.into()));
+            }
             let (text, was_idle) = (text(connection.id), connection.was_idle);
             match connection.run_script(text).await {
                 Ok(result) => return Ok((connection, result)),
@@ -165,7 +181,8 @@ where
             Ok(permit) => Ok(permit),
             Err(_) => self.finishing.clone().acquire_owned().await,
         };
-        self.checkout(permit.map_err(|_| sqlx::Error::PoolClosed)?).await
+        let permit = permit.map_err(|_| sqlx::Error::PoolClosed)?;
+        self.checkout(permit, Purpose::Finishing, Instant::now()).await
     }
 
     /// Kills the connection with the given id. Retries on another connection if an idle one turns out to be
@@ -173,7 +190,7 @@ where
     async fn kill_connection(self: Arc<Self>, id: u64) {
         while let Ok(mut other) = self.acquire_reserved().await {
             let was_idle = other.was_idle;
-            let killed = with_timeout(other.run_script(self.kill(id))).await;
+            let killed = with_timeout(other.run_script((self.session_sql.kill)(id))).await;
             if !other
                 .finish(killed)
                 .is_err_and(|error| was_idle && is_lost(&error))
@@ -183,38 +200,29 @@ where
         }
     }
 
-    async fn checkout(
+    pub(super) fn lend(
         self: &Arc<Self>,
-        permit: OwnedSemaphorePermit,
-    ) -> Result<PooledConnection<C>, sqlx::Error> {
-        let idle = {
-            let mut idle = self.idle();
-            if idle
-                .last()
-                .is_some_and(|last| last.since.elapsed() > IDLE_TIMEOUT)
-            {
-                idle.clear();
-            }
-            idle.pop()
-        };
-        let was_idle = idle.is_some();
-        let (connection, id) = match idle {
-            Some(IdleConnection { connection, id, .. }) => (connection, id),
-            None => tokio::time::timeout(CONNECT_TIMEOUT, self.connect())
-                .await
-                .map_err(|_| timeout_error("timed out connecting to the server"))??,
-        };
-        Ok(PooledConnection {
-            connection: Some(connection),
-            id,
-            was_idle,
+        state: &mut PoolState<C>,
+        idle: IdleConnection<C>,
+        purpose: Purpose,
+    ) -> PooledConnection<C> {
+        *state.count_mut(purpose) += 1;
+        PooledConnection {
+            connection: Some(idle.connection),
+            id: idle.id,
+            was_idle: true,
+            is_silent: false,
+            access: ServerAccess::ReadWrite,
+            check_at: idle.check_at,
+            purpose: Some(purpose),
             connections: self.clone(),
-            permit: Some(permit),
-        })
+            permit: None,
+        }
     }
 
-    async fn connect(&self) -> Result<(C, u64), sqlx::Error> {
-        let mut connection = C::connect_with(&self.options).await?;
+    pub(super) async fn connect(&self) -> Result<(C, u64), sqlx::Error> {
+        let mut connection = within_connect_timeout(LOGIN_TIMEOUT, self.connector.log_in()).await?;
+        self.connector.after_connect.run(&mut connection).await?;
         // Our transactions are begun and ended with raw SQL, which sqlx does not track; see `BASE_TRANSACTION_DEPTH`.
         while depth(&connection) < BASE_TRANSACTION_DEPTH {
             std::mem::forget(connection.begin().await?);
@@ -224,20 +232,52 @@ where
         Ok((connection, id.value().map_or(0, SqlValue::integer)))
     }
 
+    fn on_silence(self: &Arc<Self>, id: u64) {
+        tracing::warn!(
+            "a database connection has gone silent although the server is reachable; reconnecting"
+        );
+        self.close_idle();
+        // The server will not see the connection close, and would keep its locks.
+        tokio::spawn(self.clone().kill_connection(id));
+    }
+
     /// Closes all idle connections, which are probably also broken after a network error.
     pub(in crate::stores) fn close_idle(&self) {
-        self.idle().clear();
+        self.state().idle.clear();
     }
 }
 
+impl<C: Connection> ConnectionPool<C> {
+    pub(super) fn state(&self) -> MutexGuard<'_, PoolState<C>> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+pub(super) async fn within_connect_timeout<T>(
+    timeout: Duration,
+    connecting: impl Future<Output = Result<T, sqlx::Error>>,
+) -> Result<T, sqlx::Error> {
+    let result = tokio::time::timeout(timeout, connecting).await;
+    result.map_err(|_| timeout_error("timed out connecting to the server"))?
+}
+
 /// A connection checked out of the pool. Dropping it closes the connection instead of returning it.
+///
+/// Statements that run through its own [`SqlConnection`] methods are [probed](super::probe). Those that run on the
+/// driver's connection, to which it dereferences, are not.
 pub(in crate::stores) struct PooledConnection<C: Connection> {
     connection: Option<C>,
-    /// The server-side connection id.
+    /// The connection id; see [`SessionSql::init`].
     pub(in crate::stores) id: u64,
-    was_idle: bool,
+    pub(super) was_idle: bool,
+    is_silent: bool,
+    pub(super) access: ServerAccess,
+    /// When the server must be checked again.
+    check_at: Instant,
+    /// `None` once the connection is pinned or returned.
+    purpose: Option<Purpose>,
     connections: Arc<ConnectionPool<C>>,
-    permit: Option<OwnedSemaphorePermit>,
+    pub(super) permit: Option<OwnedSemaphorePermit>,
 }
 
 impl<C: Connection + SqlConnection + 'static> PooledConnection<C>
@@ -247,6 +287,52 @@ where
     /// Releases the pool permit of a connection that holds a prepared branch or a lock.
     pub(in crate::stores) fn pin(&mut self) {
         self.permit = None;
+        self.release(None);
+    }
+
+    pub(super) fn is_needed_as_reserve(&self) -> bool {
+        self.access == ServerAccess::ReadWrite && self.connections.state().is_reserve_short()
+    }
+
+    /// Returns whether the server may have been demoted since it was last checked.
+    pub(in crate::stores) fn is_check_due(&self) -> bool {
+        self.check_at <= Instant::now()
+    }
+
+    /// Returns whether the connection still leads to a suitable primary, which it checks if that is due.
+    pub(super) async fn is_usable(&mut self) -> bool {
+        !self.is_check_due()
+            || (Box::pin(self.check()).await.is_ok() && self.access == ServerAccess::ReadWrite)
+    }
+
+    pub(super) async fn check(&mut self) -> Result<(), sqlx::Error> {
+        let pool = self.connections.clone();
+        if let Some(check) = pool.server_check.get() {
+            let (connection, probe) = self.split();
+            self.access = with_timeout(probe.watch(check.run(connection))).await?;
+        }
+        self.check_at = Instant::now() + CHECK_INTERVAL;
+        Ok(())
+    }
+
+    /// Waits for the responses to statements whose futures were dropped.
+    #[cfg(feature = "postgres")]
+    pub(in crate::stores) async fn flush(&mut self) -> Result<(), sqlx::Error> {
+        let (connection, probe) = self.split();
+        probe.watch(connection.flush()).await
+    }
+
+    fn split(&mut self) -> (&mut C, StatementProbe<'_, C>) {
+        let probe = StatementProbe {
+            pool: &self.connections,
+            id: self.id,
+            is_silent: &mut self.is_silent,
+        };
+        let connection = self.connection.as_mut();
+        (
+            connection.expect("the connection is present until recycled"),
+            probe,
+        )
     }
 
     /// Returns the connection to the pool. It must have no open transaction or statement in progress.
@@ -255,14 +341,18 @@ where
             .connection
             .take()
             .expect("the connection is present until recycled");
-        if depth(&connection) != BASE_TRANSACTION_DEPTH {
+        if depth(&connection) != BASE_TRANSACTION_DEPTH
+            || self.is_silent
+            || self.access == ServerAccess::ReadOnly
+        {
             return;
         }
-        self.connections.idle().push(IdleConnection {
+        self.release(Some(IdleConnection {
             connection,
             id: self.id,
             since: Instant::now(),
-        });
+            check_at: self.check_at,
+        }));
     }
 
     /// Rolls back with the given SQL. Kills the connection if that times out, because a cancelled caller's
@@ -284,12 +374,81 @@ where
         result
     }
 
-    /// Closes the connection after a failed statement. Also closes the idle connections if the connection to
-    /// the server was lost.
+    /// Closes the connection after a failed statement. If the connection to the server was lost, the idle ones
+    /// are checked before their next use. Closing them could lose the reserved connections to other clients.
     pub(in crate::stores) fn discard(self, error: &sqlx::Error) {
         if is_lost(error) {
-            self.connections.close_idle();
+            let now = Instant::now();
+            for idle in &mut self.connections.state().idle {
+                idle.check_at = now;
+            }
         }
+    }
+}
+
+impl<C: Connection> PooledConnection<C> {
+    /// Stops counting the connection as in use, and makes it idle in the same step if it is given.
+    fn release(&mut self, idle: Option<IdleConnection<C>>) {
+        let mut state = self.connections.state();
+        if let Some(purpose) = self.purpose.take() {
+            *state.count_mut(purpose) -= 1;
+        }
+        state.idle.extend(idle);
+        if state.refusal.is_some() {
+            self.connections.released.notify_waiters();
+        }
+    }
+}
+
+impl<C: Connection> Drop for PooledConnection<C> {
+    fn drop(&mut self) {
+        if self.purpose.is_some() {
+            self.release(None);
+        }
+    }
+}
+
+impl<C: Connection + SqlConnection + 'static> SqlConnection for PooledConnection<C>
+where
+    C::Options: Sync,
+{
+    fn run(&mut self, sql: String, values: Vec<SqlValue>) -> BoxFuture<'_, Result<QueryResult, sqlx::Error>> {
+        let (connection, probe) = self.split();
+        Box::pin(probe.watch(connection.run(sql, values)))
+    }
+
+    fn run_script(&mut self, sql: String) -> BoxFuture<'_, Result<QueryResult, sqlx::Error>> {
+        let (connection, probe) = self.split();
+        Box::pin(probe.watch(connection.run_script(sql)))
+    }
+}
+
+/// The parts of a [`PooledConnection`] that the probe needs while a statement borrows the driver's connection.
+struct StatementProbe<'c, C: Connection> {
+    pool: &'c Arc<ConnectionPool<C>>,
+    id: u64,
+    is_silent: &'c mut bool,
+}
+
+impl<C: Connection + SqlConnection + 'static> StatementProbe<'_, C>
+where
+    C::Options: Sync,
+{
+    /// Awaits the statement, and fails with an I/O error, which means an unknown result, if the connection is silent.
+    async fn watch<T>(
+        self,
+        statement: impl Future<Output = Result<T, sqlx::Error>>,
+    ) -> Result<T, sqlx::Error> {
+        if !*self.is_silent {
+            if let Some(result) = self.pool.unless_silent(self.id, statement).await {
+                return result;
+            }
+            *self.is_silent = true;
+            self.pool.on_silence(self.id);
+        }
+        Err(timeout_error(
+            "the connection has gone silent, so the result of its statement is unknown",
+        ))
     }
 }
 

@@ -41,11 +41,11 @@ pub(in crate::stores) async fn rebind(
         }
     }
     let ids = [&rebind.to.0[..], &rebind.from.0[..]].map(SqlValue::from);
-    let bind = "UPDATE synod_resource SET cluster_id = ? WHERE cluster_id = ?";
+    let bind = "UPDATE synod_resource SET cluster_id = ? WHERE singleton = 1 AND cluster_id = ?";
     let mut script = vec![
         database.dialect().fill(bind, &ids),
         // The fencing tokens and the restore count belong to the old coordinator.
-        "UPDATE synod_fence SET token = 0".to_owned(),
+        "UPDATE synod_fence SET token = 0 WHERE name >= ''".to_owned(),
     ];
     script.extend(audit_record_sql(database, &rebind.audit_record()));
     database.change(&script).await?;

@@ -48,11 +48,22 @@ impl SystemTables {
         connection: &mut dyn SqlConnection,
         migrations: &[&str],
     ) -> Result<(), ResourceError> {
-        let open_error = |error: sqlx::Error| ResourceError::Open {
-            what: "the `synod_…` tables (on first start the role must be allowed to create tables; if \
-                 they exist, the role lacks privileges on them)"
-                .into(),
-            source: error.into(),
+        let open_error = |error: sqlx::Error| {
+            // PostgreSQL's SQLSTATE for a missing privilege, or MariaDB's message for one.
+            let is_denied = error.as_database_error().is_some_and(|error| {
+                error.code().as_deref() == Some("42501") || error.message().contains("denied")
+            });
+            let hint = match is_denied {
+                true => {
+                    " (on first start the role must be allowed to create tables; if they exist, the role lacks \
+                     privileges on them)"
+                }
+                false => "",
+            };
+            ResourceError::Open {
+                what: format!("the `synod_…` tables{hint}"),
+                source: error.into(),
+            }
         };
         let (found, known) = (
             self.version(connection).await.map_err(open_error)?,
@@ -65,10 +76,40 @@ impl SystemTables {
             )));
         }
         for (version, migration) in (1u64..).zip(migrations).filter(|(version, _)| *version > found) {
-            let text = format!("{migration}\nUPDATE synod_resource SET version = {version};");
+            let text = migration_sql(version, migration);
             connection.run_script(self.sql(&text)).await.map_err(open_error)?;
         }
         Ok(())
+    }
+
+    /// Checks, without writing, that a service has opened the database and that no migration is pending.
+    pub(crate) async fn check_existing(
+        &self,
+        connection: &mut dyn SqlConnection,
+        migrations: &[&str],
+    ) -> Result<(), ResourceError> {
+        let (found, known) = (self.version(connection).await?, migrations.len() as u64);
+        let schema = &self.schema;
+        if found == 0 {
+            return Err(ResourceError::Invalid(format!(
+                "there is no table `synod_resource` in `{schema}`; check that the URL, the role and the \
+                 schema are those of the service"
+            )));
+        }
+        if found != known {
+            return Err(ResourceError::Invalid(format!(
+                "the `synod_…` tables have version {found}, but this build expects {known}; use the \
+                 version of Synod that last opened the database"
+            )));
+        }
+        let find = "SELECT id FROM synod_resource WHERE id <> ?";
+        match self.run(connection, find, vec![[][..].into()]).await?.value() {
+            Some(_) => Ok(()),
+            None => Err(ResourceError::Invalid(format!(
+                "no service has opened the `synod_…` tables in `{schema}` yet; check that the URL and the \
+                 schema are those of the service"
+            ))),
+        }
     }
 
     /// Returns the schema version, or 0 if the tables do not exist.
@@ -95,7 +136,7 @@ impl SystemTables {
         let mut found = self.run(connection, find, vec![[][..].into()]).await?;
         if found.rows.is_empty() {
             let id = random_id();
-            let set = "UPDATE synod_resource SET id = ? WHERE id = ?";
+            let set = "UPDATE synod_resource SET id = ? WHERE singleton = 1 AND id = ?";
             self.run(connection, set, vec![id[..].into(), [][..].into()])
                 .await?;
             found = self.run(connection, find, vec![[][..].into()]).await?;
@@ -113,11 +154,23 @@ impl SystemTables {
         connection: &mut dyn SqlConnection,
         cluster_id: ClusterId,
     ) -> Result<ResourceIdentity, sqlx::Error> {
-        let bind = "UPDATE synod_resource SET cluster_id = ? WHERE cluster_id = ?";
+        let bind = "UPDATE synod_resource SET cluster_id = ? WHERE singleton = 1 AND cluster_id = ?";
         self.run(connection, bind, vec![cluster_id.0[..].into(), [][..].into()])
             .await?;
         self.identity(connection).await
     }
+}
+
+fn migration_sql(version: u64, migration: &str) -> String {
+    format!("{migration}\nUPDATE synod_resource SET version = {version} WHERE singleton = 1;\n")
+}
+
+/// Returns all migrations as one script, with unqualified table names.
+pub(in crate::stores) fn ddl(migrations: &[&str]) -> String {
+    let numbered = (1..).zip(migrations);
+    numbered
+        .map(|(version, migration)| migration_sql(version, migration))
+        .collect()
 }
 
 /// Raises the restore count, which is stored in the fencing token table, and returns the highest count.

@@ -1,9 +1,18 @@
 //! Tests of the MariaDB XA behavior that Synod relies on. `conformance.rs` covers the contract common to all
 //! resource managers.
 
+mod administration;
+#[path = "../blocking.rs"]
+mod blocking;
+#[path = "../connections.rs"]
+mod connections;
 #[path = "../guards.rs"]
 mod guards;
+#[path = "../instances.rs"]
+mod instances;
 mod outages;
+mod routing;
+mod stale_id;
 
 use std::io::{Read as _, Seek as _};
 use std::sync::LazyLock;
@@ -144,7 +153,7 @@ async fn e1_connection_that_may_be_killed_is_not_reused() {
         let first = connection_id(&mut tx).await;
         shop.store.prepare(&context, tx).await.unwrap();
         if is_kill_pending {
-            // The branch's name ends with the server's start time and the connection id.
+            // The branch's name ends with the connection id.
             let listed = sqlx::raw_sql("XA RECOVER")
                 .fetch_all(&mut shop.admin)
                 .await

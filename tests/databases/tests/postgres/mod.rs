@@ -1,14 +1,25 @@
 //! Tests of the PostgreSQL prepared-transaction behavior that Synod relies on. `conformance.rs` covers the
 //! contract common to all resource managers.
 
+mod administration;
+#[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
+#[path = "../blocking.rs"]
+mod blocking;
+#[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
+#[path = "../connections.rs"]
+mod connections;
 #[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
 #[path = "../guards.rs"]
 mod guards;
+#[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
+#[path = "../instances.rs"]
+mod instances;
 mod outages;
 mod outcomes;
 mod participant;
 mod pooler;
 mod servers;
+mod stale_id;
 mod work;
 
 use std::sync::LazyLock;

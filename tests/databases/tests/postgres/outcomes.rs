@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use synod::resource::{FinishResult, ResourceManager as _, Watermark};
-use synod::stores::postgres::{PostgresOptions, PostgresResource};
+use synod::stores::postgres::PostgresResource;
 use synod_conformance::PrivateServer;
 
 use super::{PostgresShop, SELL, SERVER, connect, open, run, text};
@@ -18,7 +18,7 @@ fn detail(effect: FinishResult) -> String {
 
 /// D8: an operator has finished the branch manually in the server.
 #[tokio::test(flavor = "multi_thread")]
-async fn d8_manual_outcome_is_proven_by_transaction_id() {
+async fn d8_manual_outcome_is_proven_by_marker() {
     let mut shop = PostgresShop::new(&SERVER).await;
     let name = "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()";
 
@@ -40,14 +40,7 @@ async fn d8_manual_outcome_is_proven_by_transaction_id() {
         .await
         .unwrap();
     let found = detail(shop.store.commit(&branch, proof).await.unwrap());
-    assert!(found.contains("`aborted`"), "{found}");
-    // The server no longer has the status of such an old transaction.
-    let found = detail(shop.store.commit(&branch, 3).await.unwrap());
-    assert!(found.contains("`unknown`"), "{found}");
-    // As after a restore from an older backup: the server has not reached this transaction id yet.
-    let found = detail(shop.store.commit(&branch, 1 << 40).await.unwrap());
-    assert!(found.contains("`still to come`"), "{found}");
-    detail(shop.store.commit(&branch, 0).await.unwrap());
+    assert!(found.contains("no commit marker"), "{found}");
 }
 
 /// D8: a branch of an aborted transaction was committed manually, which must be reported.
@@ -71,16 +64,12 @@ async fn manually_committed_branch_is_not_reported_aborted() {
     }
 }
 
-/// Every process finds the commit marker, even one that does not write markers itself.
+/// Every process finds the commit marker.
 #[tokio::test(flavor = "multi_thread")]
 async fn commit_is_proven_by_marker() {
     let mut shop = PostgresShop::new(&SERVER).await;
     let other = shop.store;
-    shop.store = PostgresOptions::default()
-        .commit_markers()
-        .open(&shop.url)
-        .await
-        .unwrap();
+    shop.store = open(&shop.url).await.unwrap();
     let (done, proof) = shop.prepared(SELL).await;
     let commit = async |store: &PostgresResource, branch| store.commit(branch, proof).await.unwrap();
     assert_eq!(commit(&shop.store, &done).await, FinishResult::Applied);

@@ -242,7 +242,7 @@ async fn check_rejections(service: &str, id: &str, receiver: &MessageService) {
     let blank = ["--author", "ada", "--reason", " "];
     let elsewhere = ["--consumer", "nobody"];
     for (arguments, expected, expected_error) in [
-        ([&[id], &blank[..]].concat(), 1, "the reason must be 1 to"),
+        ([&[id], &blank[..]].concat(), 2, "requires a text of 1 to"),
         ([&[unknown], &AUDIT_ARGS[..]].concat(), 1, "is no dead letter"),
         (
             [&[id], &AUDIT_ARGS[..], &elsewhere[..]].concat(),

@@ -7,8 +7,9 @@ use crate::rng::index_of;
 use crate::schedule::Micros;
 use bytes::Bytes;
 use std::collections::BTreeMap;
-use synod_proto::command::{BranchRef, Decide, Proposal};
+use synod_proto::command::{Decide, Proposal};
 use synod_proto::ids::{CallId, ClusterId, Gtid, ReplicaId, RequestId, SessionId, UnixMillis};
+use synod_proto::routing::{RoutedBranch, RoutingHints};
 use synod_proto::session::{AbortCause, AbortKind, Decision, Rejection, SessionRequest, SessionResponse};
 
 #[derive(Clone, Debug)]
@@ -70,12 +71,13 @@ const BEGIN: u64 = 0;
 enum InitiatorPhase {
     Calling {
         open: BTreeMap<CallId, ActorId>,
-        votes: Vec<BranchRef>,
+        votes: Vec<RoutedBranch>,
         read_only_count: u32,
         attempts: u32,
     },
     Deciding {
         command: Bytes,
+        hints: RoutingHints,
         is_commit: bool,
     },
     Awaiting {
@@ -197,19 +199,30 @@ impl Initiator {
                 }
                 context.wake_after(CALL_TIMEOUT_US, timer);
             }
-            InitiatorPhase::Deciding { command, is_commit } => {
+            InitiatorPhase::Deciding {
+                command,
+                hints,
+                is_commit,
+            } => {
                 // T7: an initiator that is still in doubt past its deadline proposes an abort and receives
                 // the log's outcome.
                 if *is_commit && context.wall > deadline.plus(2_000) {
                     return self.propose_abort(context, token, AbortKind::Requested);
                 }
-                let command = command.clone();
+                let (command, hints) = (command.clone(), hints.clone());
                 if self.link.is_unresponsive(context.now) {
                     self.link.reconnect(context, None);
                 } else if let Some(session) = self.link.ready() {
                     let request = self.link.next_request_id(context.now);
                     self.note_pending_request(token, request);
-                    context.send_request(session, SessionRequest::Decide { request, command });
+                    context.send_request(
+                        session,
+                        SessionRequest::Decide {
+                            request,
+                            command,
+                            hints,
+                        },
+                    );
                 }
                 context.wake_after(DECIDE_TIMEOUT_US, timer);
             }
@@ -242,7 +255,13 @@ impl Initiator {
         }
     }
 
-    fn propose(&mut self, context: &mut ActorContext<'_>, token: u64, proposal: Proposal) {
+    fn propose(
+        &mut self,
+        context: &mut ActorContext<'_>,
+        token: u64,
+        proposal: Proposal,
+        hints: RoutingHints,
+    ) {
         let Some(transaction) = self.transactions.get_mut(&token) else {
             return;
         };
@@ -261,7 +280,11 @@ impl Initiator {
             guards: Vec::new(),
         }
         .encode();
-        transaction.phase = InitiatorPhase::Deciding { command, is_commit };
+        transaction.phase = InitiatorPhase::Deciding {
+            command,
+            hints,
+            is_commit,
+        };
         self.advance(context, token);
     }
 
@@ -274,6 +297,7 @@ impl Initiator {
             _ => Vec::new(),
         };
         branches.sort_unstable();
+        let (branches, hints) = RoutingHints::split(branches);
         self.propose(
             context,
             token,
@@ -281,6 +305,7 @@ impl Initiator {
                 cause: AbortCause::new(kind, "initiator"),
                 branches,
             },
+            hints,
         );
     }
 
@@ -313,6 +338,7 @@ impl Initiator {
         }
         let (mut branches, read_only_count) = (std::mem::take(votes), *read_only_count);
         branches.sort_unstable();
+        let (branches, hints) = RoutingHints::split(branches);
         if context.happens(self.profile.abandon_ppm) {
             self.transactions.remove(&token);
         } else if context.happens(self.profile.abort_ppm) {
@@ -325,6 +351,7 @@ impl Initiator {
                     branches,
                     read_only_count,
                 },
+                hints,
             );
         }
     }

@@ -3,7 +3,7 @@
 use super::ActorContext;
 use crate::rng::random_index;
 use crate::schedule::Micros;
-use synod_proto::ids::{ClusterId, ReplicaId, RequestId, ResourceId, SessionId};
+use synod_proto::ids::{ClusterId, InstanceId, ReplicaId, RequestId, ResourceId, SessionId};
 use synod_proto::session::{Rejection, SessionRequest, SessionResponse};
 
 /// Timeout for an attach request, after which another replica is tried.
@@ -27,6 +27,8 @@ pub enum LeaderSessionEvent {
 pub struct LeaderSession {
     replicas: Vec<ReplicaId>,
     resources: Vec<ResourceId>,
+    /// Set at each start of a service that has a database.
+    instance: Option<InstanceId>,
     target: usize,
     session: Option<SessionId>,
     is_attached: bool,
@@ -44,6 +46,7 @@ impl LeaderSession {
         Self {
             replicas,
             resources,
+            instance: None,
             target: 0,
             session: None,
             is_attached: false,
@@ -51,6 +54,10 @@ impl LeaderSession {
             attempt: 0,
             waiting_since: None,
         }
+    }
+
+    pub fn instance(&self) -> Option<InstanceId> {
+        self.instance
     }
 
     /// Returns the session if it is usable.
@@ -86,7 +93,10 @@ impl LeaderSession {
     pub fn start(&mut self, context: &mut ActorContext<'_>) {
         let (replicas, resources, attempt) = (self.replicas.clone(), self.resources.clone(), self.attempt);
         let target = random_index(context.random, replicas.len());
+        // Unique without a random draw, which would change the runs of saved plans.
+        let run = (u128::from(context.own.0) + 1) << 64 | u128::from(attempt);
         *self = Self {
+            instance: (!resources.is_empty()).then(|| InstanceId(run.to_be_bytes())),
             target,
             attempt,
             ..Self::new(replicas, resources)
@@ -165,6 +175,7 @@ impl LeaderSession {
             SessionRequest::Attach {
                 request,
                 cluster_id,
+                instance: self.instance,
                 resources: self.resources.iter().copied().map(Into::into).collect(),
             },
         );

@@ -19,6 +19,7 @@ use synod_proto::locks::{
     LeaseClock, LeaseGrant, LockClaim, LockCommand, LockMode, LockName, LockServiceRequest,
     LockServiceResponse,
 };
+use synod_proto::routing::RoutingHints;
 use synod_proto::session::{SessionRequest, SessionResponse};
 
 use super::databases::proof_of;
@@ -298,7 +299,14 @@ impl LockClient {
         };
         let request = self.link.next_request_id(context.now);
         let command = decide.encode();
-        context.send_request(session, SessionRequest::Decide { request, command });
+        context.send_request(
+            session,
+            SessionRequest::Decide {
+                request,
+                command,
+                hints: RoutingHints::NONE,
+            },
+        );
         self.history.borrow_mut().count("commit guarded by a lock");
     }
 

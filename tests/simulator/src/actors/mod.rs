@@ -17,8 +17,8 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use synod_coordinator_core::random::Random;
 use synod_participant_core::session::SessionQueueSizes;
-use synod_proto::command::BranchRef;
 use synod_proto::ids::{CallId, ClusterId, Gtid, ReplicaId, SessionId, UnixMillis};
+use synod_proto::routing::RoutedBranch;
 use synod_proto::session::{SessionRequest, SessionResponse};
 
 /// Identifier of a service process.
@@ -48,7 +48,7 @@ pub enum ActorMessage {
 /// A vote as it is returned in a call's response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CallVote {
-    Commit(BranchRef),
+    Commit(RoutedBranch),
     /// Nothing was written.
     ReadOnly,
     Abort,

@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use synod_proto::command::{Decide, Proposal};
 use synod_proto::ids::{Gtid, ReplicaId, RequestId, SessionId};
 use synod_proto::limits::DEFAULT_WATERMARK_LAG_MS;
+use synod_proto::routing::RoutingHints;
 use synod_proto::session::{AbortCause, AbortKind, SessionRequest};
 
 /// Range of the delay between two rounds of queries.
@@ -123,7 +124,14 @@ impl ObserverActor {
         };
         let request = self.next_request_id();
         let command = decide.encode();
-        context.send_request(session, SessionRequest::Decide { request, command });
+        context.send_request(
+            session,
+            SessionRequest::Decide {
+                request,
+                command,
+                hints: RoutingHints::NONE,
+            },
+        );
     }
 
     fn next_request_id(&mut self) -> RequestId {

@@ -7,6 +7,7 @@ use super::{Actor, ActorContext};
 use crate::schedule::Micros;
 use synod_proto::command::{Decide, Proposal};
 use synod_proto::ids::{BranchId, ClusterId, Gtid, ReplicaId, SessionId};
+use synod_proto::routing::RoutingHints;
 use synod_proto::session::{
     AbortCause, AbortKind, DeliveryStatus, InDoubtState, InDoubtTransaction, OperatorAction, SessionRequest,
     SessionResponse, TransactionFilter, TransactionStatus,
@@ -92,7 +93,14 @@ impl OperatorActor {
         };
         let request = self.link.next_request_id(context.now);
         let command = decide.encode();
-        context.send_request(session, SessionRequest::Decide { request, command });
+        context.send_request(
+            session,
+            SessionRequest::Decide {
+                request,
+                command,
+                hints: RoutingHints::NONE,
+            },
+        );
     }
 
     fn settle(&mut self, context: &mut ActorContext<'_>, session: SessionId, branch: BranchId, found: &str) {

@@ -13,6 +13,7 @@ use synod_proto::ids::{
     BranchId, ClusterId, ExecutionId, Gtid, ReplicaId, ResourceId, SessionId, UnixMillis,
 };
 use synod_proto::limits::MAX_CLOCK_SKEW_MS;
+use synod_proto::routing::RoutedBranch;
 use synod_proto::session::{InquiryResult, Outcome, SessionRequest, SessionResponse};
 
 /// Interval between scans for prepared branches that are past their deadline.
@@ -88,12 +89,14 @@ impl ScriptedParticipant {
             .databases
             .prepare(self.resource, branch, cluster_id, deadline);
         let BranchId { call, execution, .. } = branch;
-        CallVote::Commit(BranchRef {
+        let branch = BranchRef {
             call,
             execution,
             resource: self.resource,
             proof: proof_of(execution),
-        })
+        };
+        let instance = self.link.instance();
+        CallVote::Commit(RoutedBranch { branch, instance })
     }
 
     fn inquire(&mut self, context: &mut ActorContext<'_>) {

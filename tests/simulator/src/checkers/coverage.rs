@@ -78,6 +78,8 @@ const REQUIRED: &[CoveragePoint] = &[
     ("response", "members changed"),
     ("response", "lock response"),
     ("response", "watermark"),
+    ("response", "initiator lost"),
+    ("outcome", "aborted for a lost initiator"),
     ("response", "rejected: overloaded"),
     ("response", "rejected: from the future"),
     ("response", "rejected: not the leader"),
@@ -265,7 +267,9 @@ fn name_of_message(message: &PeerMessage) -> &'static str {
             HandshakeResult::AwaitsReadmission => "hello response to a rejected replica",
             HandshakeResult::AwaitsAdmission => "hello response to a non-member",
             HandshakeResult::StartCounterBehind(_) => "hello response with a start counter",
-            HandshakeResult::Contradiction(_) => "hello response with a contradiction",
+            HandshakeResult::Contradiction(_) | HandshakeResult::NotAMember(_) => {
+                "hello response with a contradiction"
+            }
         },
         PeerMessage::PreVote { .. } => "pre-vote",
         PeerMessage::PreVoteResponse { granted: true, .. } => "pre-vote granted",
@@ -316,6 +320,7 @@ fn name_of_response(response: &SessionResponse) -> &'static str {
         SessionResponse::Prepare { .. } => "prepare",
         SessionResponse::Watermark { .. } => "watermark",
         SessionResponse::Prove { .. } => "prove",
+        SessionResponse::InitiatorLost { .. } => "initiator lost",
         SessionResponse::Status { status, .. } => match status {
             TransactionStatus::Undecided => "status undecided",
             TransactionStatus::Committed { .. } => "status committed",

@@ -7,11 +7,13 @@ pub mod clocks;
 pub mod coverage;
 pub mod directories;
 pub mod gate;
+pub mod initiators;
 pub mod locks;
 pub mod log;
 pub mod outcomes;
 pub mod queues;
 pub mod reads;
+pub mod routing;
 pub mod shared_branch;
 
 use crate::actors::databases::ModelDatabases;
@@ -73,7 +75,11 @@ pub struct Checkers {
     pub outcomes: outcomes::OutcomeChecker,
     /// Linearizable reads: "undecided" is reported only after a quorum has confirmed the leader.
     pub reads: reads::ReadChecker,
+    /// Aborts for lost initiators.
+    pub initiators: initiators::InitiatorChecker,
     pub queues: queues::QueueChecker,
+    /// Which instance received each outcome.
+    pub routing: routing::RoutingObserver,
     /// Coverage counters.
     pub coverage: coverage::Coverage,
 }
@@ -90,8 +96,18 @@ impl Checkers {
     ) -> CheckKind {
         let host = &hosts[&id];
         self.coverage.after_turn(host, output);
+        self.initiators
+            .after_turn(now, host, output)
+            .map_err(by("initiators"))?;
         let decided = self.log.after_turn(hosts, host, &self.ballots);
         for (gtid, record) in decided.map_err(by("agreement"))? {
+            if self
+                .initiators
+                .on_decided(gtid, &record)
+                .map_err(by("initiators"))?
+            {
+                self.coverage.hit("outcome", "aborted for a lost initiator");
+            }
             self.outcomes.on_decided(gtid, record).map_err(by("outcomes"))?;
         }
         let aborted_before = self.log.reference().outcomes().aborted_before();
@@ -119,6 +135,9 @@ impl Checkers {
             alarms::after_turn(id, output, ignored).map_err(by("alarms"))?;
         }
         for response in &output.responses {
+            if let Some(point) = self.routing.on_response(response) {
+                self.coverage.hit("routing", point);
+            }
             self.outcomes
                 .on_response(now, response, &self.log, databases)
                 .map_err(by("outcomes"))?;
@@ -135,6 +154,7 @@ impl Checkers {
                     .hit("request", "acknowledgement below the watermark");
             }
         }
+        self.routing.on_request(session, request);
         self.reads.on_request(session, request);
         self.outcomes.on_request(now, session, request);
     }

@@ -251,6 +251,7 @@ impl OutcomeChecker {
             SessionResponse::Rejected { .. }
             | SessionResponse::Prepare { .. }
             | SessionResponse::Prove { .. }
+            | SessionResponse::InitiatorLost { .. }
             | SessionResponse::MembersChanged { .. } => Ok(()),
         }
     }

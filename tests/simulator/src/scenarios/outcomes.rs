@@ -22,6 +22,7 @@ fn attached(world: &mut World) -> Result<TestSession, Violation> {
     let reply = client.call(world, |request| SessionRequest::Attach {
         request,
         cluster_id: Some(cluster_id),
+        instance: None,
         resources: vec![ABSENT_RESOURCE.into()],
     })?;
     require(matches!(reply, SessionResponse::Attached { .. }), || {

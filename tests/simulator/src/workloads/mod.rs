@@ -2,6 +2,7 @@
 //! its actors, checker, faults and required coverage points. Add a new one to [`for_run`] and [`WorkloadSizes`].
 
 pub mod bank;
+pub mod instances;
 pub mod locks;
 pub mod messages;
 pub mod observer;
@@ -69,6 +70,9 @@ pub struct WorkloadSizes {
     pub has_messages: bool,
     /// Number of services that contend for locks.
     pub locks: u32,
+    /// Number of instances that share one scripted database, or 0 for no such database.
+    #[serde(default)]
+    pub instances: u32,
 }
 
 impl WorkloadSizes {
@@ -78,6 +82,7 @@ impl WorkloadSizes {
             bank: bank::draw_size(seed),
             has_messages: messages::are_drawn(seed),
             locks: locks::draw_size(seed),
+            instances: instances::draw_size(seed),
         }
     }
 }
@@ -101,6 +106,9 @@ pub fn for_run(draw: &RunSpec) -> Vec<Box<dyn Workload>> {
     if sizes.locks > 0 {
         all.push(Box::new(locks::LockWorkload::new(draw)));
     }
+    if sizes.instances > 0 {
+        all.push(Box::new(instances::InstancesWorkload::new(draw)));
+    }
     all
 }
 
@@ -110,6 +118,7 @@ pub fn required() -> impl Iterator<Item = CoveragePoint> {
         ("bank", bank::REQUIRED),
         ("messages", messages::REQUIRED),
         ("locks", locks::REQUIRED),
+        ("routing", instances::REQUIRED),
     ];
     groups
         .into_iter()

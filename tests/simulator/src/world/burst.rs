@@ -8,6 +8,7 @@ use crate::schedule::Micros;
 use crate::script::abort;
 use std::collections::BTreeMap;
 use synod_proto::ids::{Gtid, ReplicaId, RequestId, SessionId};
+use synod_proto::routing::RoutingHints;
 use synod_proto::session::{SessionRequest, SessionResponse};
 
 /// Marks the gtids of burst proposals.
@@ -55,7 +56,14 @@ impl World {
             let gtid = Gtid::new(true_wall(self.now()), random);
             let command = abort(self, gtid).encode();
             let request = self.burst_request();
-            self.send_request(session, SessionRequest::Decide { request, command });
+            self.send_request(
+                session,
+                SessionRequest::Decide {
+                    request,
+                    command,
+                    hints: RoutingHints::NONE,
+                },
+            );
             self.burst.last.push(gtid);
         }
     }

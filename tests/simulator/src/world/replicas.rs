@@ -47,6 +47,7 @@ impl World {
         let host = self.hosts.get_mut(&id).expect("the replica exists");
         let Some(process) = &host.process else { return };
         let delay = self.random.between(0, process.max_input_delay_us);
+        self.checkers.initiators.on_input(now, host, &input);
         let input_count = host.enqueue_input(input);
         self.checkers.queues.on_input_queued(input_count);
         self.schedule_wake(id, now + delay);

@@ -213,6 +213,7 @@ fn t16_delivery_wait_resumes_at_next_leader() -> CheckKind {
         SessionRequest::Attach {
             request: attaching,
             cluster_id,
+            instance: None,
             resources: vec![silent.into()],
         },
     );

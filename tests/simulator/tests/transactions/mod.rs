@@ -83,6 +83,7 @@ pub(crate) fn attach_silent(world: &mut World, client: &mut TestSession) -> Reso
         .call(world, |request| SessionRequest::Attach {
             request,
             cluster_id: None,
+            instance: None,
             resources: vec![silent.into()],
         })
         .expect("a response");

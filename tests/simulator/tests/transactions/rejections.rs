@@ -4,6 +4,7 @@ use super::{decide, fixture, is_invalid, rejection};
 use bytes::Bytes;
 use synod_proto::command::{Decide, Proposal};
 use synod_proto::ids::ClusterId;
+use synod_proto::routing::RoutingHints;
 use synod_proto::session::{Decision, Rejection, SessionRequest, SessionResponse};
 use synod_simulator::checkers::CheckKind;
 use synod_simulator::run::resource;
@@ -65,6 +66,7 @@ fn invalid_requests_are_rejected_and_not_logged() {
     let response = client.call(&mut world, |request| SessionRequest::Decide {
         request,
         command: Bytes::from_static(b"\x02"),
+        hints: RoutingHints::NONE,
     });
     assert!(
         matches!(response, Ok(SessionResponse::Rejected { rejection, .. }) if is_invalid(&rejection, "malformed"))
@@ -73,6 +75,7 @@ fn invalid_requests_are_rejected_and_not_logged() {
     let response = client.call(&mut world, |request| SessionRequest::Attach {
         request,
         cluster_id: Some(ClusterId([7; 16])),
+        instance: None,
         resources: vec![resource(0).into()],
     });
     assert!(
@@ -144,7 +147,14 @@ fn a_full_queue_rejects_as_overloaded() -> CheckKind {
     for number in 1..=3 {
         let command = abort(&world, gtid(&world, number, 0)).encode();
         let request = client.next_request_id();
-        world.send_request(client.session, SessionRequest::Decide { request, command });
+        world.send_request(
+            client.session,
+            SessionRequest::Decide {
+                request,
+                command,
+                hints: RoutingHints::NONE,
+            },
+        );
     }
     world.run_for(100_000)?;
     let responses = world.take_responses(client.session);

@@ -6,6 +6,7 @@ use crate::leader::{LeaderContext, LeaderState};
 use crate::state_machine::outcomes::{OutcomeRecord, RecordedOutcome};
 use alloc::collections::BTreeSet;
 use synod_proto::ids::Gtid;
+use synod_proto::routing::RoutedBranch;
 
 /// Number of commits resumed per heartbeat, which takes about 2 ms. New requests are served in between.
 pub(crate) const RESUME_BATCH_SIZE: usize = 2048;
@@ -74,6 +75,11 @@ impl LeaderState {
             let unsettled = branches
                 .iter()
                 .filter(|named| !settled.contains(&(named.call, named.execution)));
+            // The log has no routing hints.
+            let unsettled = unsettled.cloned().map(|branch| RoutedBranch {
+                branch,
+                instance: None,
+            });
             self.deliveries.add(gtid, unsettled, cx.now.monotonic, cx.effects);
             if !self.deliveries.is_open(gtid) {
                 self.queue.push_delivered(gtid);

@@ -1,10 +1,11 @@
 //! Outcome delivery (step 5, phase 2 of two-phase commit): the leader sends a commit to each branch and
 //! retries until it is acknowledged.
 //!
-//! Any session attached to the branch's database may receive the outcome, since any instance that reaches the
-//! database can finish the branch. Retries rotate through the sessions. A per-database window limits the
-//! deliveries in flight, so that a participant that returns to a large backlog is not flooded. A branch that
-//! is repeatedly unacknowledged leaves the window, so that it does not block others.
+//! The outcome goes to the instance that voted, if its routing hint is known and it has a session. Otherwise,
+//! and for retries, any session attached to the branch's database may receive it, since any instance that
+//! reaches the database can finish a prepared branch. A per-database window limits the deliveries in flight,
+//! so that a participant that returns to a large backlog is not flooded. A branch that is repeatedly
+//! unacknowledged leaves the window, so that it does not block others.
 
 mod backlog;
 mod deferred_drop;
@@ -24,9 +25,9 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use backlog::DeliveryBacklog;
 use core::hash::{Hash, Hasher};
-use synod_proto::command::BranchRef;
 use synod_proto::database::Database;
-use synod_proto::ids::{BranchId, Gtid, RequestId, ResourceId, SessionId};
+use synod_proto::ids::{BranchId, Gtid, InstanceId, RequestId, ResourceId, SessionId};
+use synod_proto::routing::RoutedBranch;
 use synod_proto::session::{DeliveryStatus, Outcome, SessionResponse};
 use unfinished::{CommitDelivery, DeliveryTarget, DeliveryWaiters, RetrySchedule};
 use watermark::WatermarkScan;
@@ -98,6 +99,7 @@ impl Hash for Deliveries {
                 execution,
                 resource,
                 proof,
+                instance,
                 state: delivery_state,
                 attempts,
                 resend_at,
@@ -108,7 +110,7 @@ impl Hash for Deliveries {
                     matches!(delivery_state, DeliveryState::Stuck(_)),
                 );
                 let attempts = (*attempts).min(STUCK_AFTER_ATTEMPTS);
-                (call, execution, resource, proof, attempts, is_sent).hash(state);
+                (call, execution, resource, proof, instance, attempts, is_sent).hash(state);
             }
         }
         (unfinished.len(), resources, sessions, awaiting, backlog).hash(state);
@@ -133,6 +135,7 @@ impl Deliveries {
     pub(super) fn attach(
         &mut self,
         session: SessionId,
+        instance: Option<InstanceId>,
         resources: &[ResourceId],
         now: Timestamp,
         effects: &mut Effects<Unsynced>,
@@ -146,10 +149,17 @@ impl Deliveries {
         }
         for id in fresh {
             let resource = self.resources.entry(id).or_default();
-            resource.sessions.push(session);
+            resource.attach(session, instance);
             // Deliveries sent to a previous session of this database may have been lost with it.
             for branch in resource.branches_to_resend() {
                 if let Some(target) = target_mut(&mut self.unfinished, branch) {
+                    // The voter keeps its first attempt, so that starting an instance does not divert the
+                    // deliveries of the others.
+                    match self.resources[&id].session_of(target.instance) {
+                        Some(voter) if target.attempts == 1 && voter != session => continue,
+                        Some(_) if target.attempts == 1 => target.attempts = 0,
+                        _ => {}
+                    }
                     target.resend_at = None;
                 }
                 self.send(branch, now, effects);
@@ -161,7 +171,7 @@ impl Deliveries {
     pub(super) fn close_session(&mut self, session: SessionId) {
         for id in self.sessions.remove(&session).unwrap_or_default() {
             if let Some(resource) = self.resources.get_mut(&id) {
-                resource.sessions.retain(|one| *one != session);
+                resource.close_session(session);
             }
         }
         self.awaiting
@@ -170,10 +180,10 @@ impl Deliveries {
     }
 
     /// Starts delivering a commit to its branches.
-    pub(super) fn add<'a>(
+    pub(super) fn add(
         &mut self,
         gtid: Gtid,
-        branches: impl Iterator<Item = &'a BranchRef>,
+        branches: impl Iterator<Item = RoutedBranch>,
         now: Timestamp,
         effects: &mut Effects<Unsynced>,
     ) {
@@ -181,15 +191,21 @@ impl Deliveries {
             inherited.note_known(gtid);
         }
         let mut targets: Vec<DeliveryTarget> = branches
-            .map(|named| DeliveryTarget {
-                call: named.call,
-                execution: named.execution,
-                resource: named.resource,
-                proof: named.proof,
-                state: DeliveryState::Waiting,
-                attempts: 0,
-                resend_at: None,
-            })
+            .map(
+                |RoutedBranch {
+                     branch: named,
+                     instance,
+                 }| DeliveryTarget {
+                    call: named.call,
+                    execution: named.execution,
+                    resource: named.resource,
+                    proof: named.proof,
+                    instance,
+                    state: DeliveryState::Waiting,
+                    attempts: 0,
+                    resend_at: None,
+                },
+            )
             .collect();
         if targets.is_empty() {
             return;
@@ -209,7 +225,7 @@ impl Deliveries {
             if resource.has_capacity() && resource.waiting.is_empty() {
                 resource.enter(target, branch);
                 self.schedule
-                    .send(&mut unfinished, index, branch, &resource.sessions, now, effects);
+                    .send(&mut unfinished, index, branch, resource, now, effects);
             } else {
                 resource.waiting.insert(branch);
                 waiting.push(id);
@@ -232,17 +248,39 @@ impl Deliveries {
         effects: &mut Effects<Unsynced>,
     ) {
         for (branch, resource) in branches {
-            let known = self.resources.get(&resource);
-            let Some(session) = known.and_then(|one| one.sessions.first()) else {
-                continue;
-            };
+            self.send_one_abort(branch, resource, None, effects);
+        }
+    }
+
+    /// Like [`send_abort`](Self::send_abort), preferring the instance that ran each branch. Only that one can
+    /// roll back an unprepared shared branch.
+    pub(super) fn send_routed_abort(
+        &self,
+        gtid: Gtid,
+        branches: impl IntoIterator<Item = RoutedBranch>,
+        effects: &mut Effects<Unsynced>,
+    ) {
+        for RoutedBranch { branch, instance } in branches {
+            self.send_one_abort(branch.id(gtid), branch.resource, instance, effects);
+        }
+    }
+
+    fn send_one_abort(
+        &self,
+        branch: BranchId,
+        resource: ResourceId,
+        instance: Option<InstanceId>,
+        effects: &mut Effects<Unsynced>,
+    ) {
+        let known = self.resources.get(&resource);
+        if let Some(session) = known.and_then(|known| known.route(instance, 0)) {
             let response = SessionResponse::Deliver {
                 branch,
                 resource,
                 outcome: Outcome::Aborted,
                 proof: 0,
             };
-            effects.respond(*session, response);
+            effects.respond(session, response);
         }
     }
 
@@ -497,7 +535,7 @@ impl Deliveries {
             return;
         }
         self.schedule
-            .send(unfinished, index, branch, &resource.sessions, now, effects);
+            .send(unfinished, index, branch, resource, now, effects);
     }
 
     fn target(&self, branch: BranchId) -> Option<&DeliveryTarget> {

@@ -1,13 +1,13 @@
 //! Commits with unacknowledged branches: their retry schedule, and the requests that await their last
 //! acknowledgement. Part of outcome delivery (step 5).
 
-use super::window::DeliveryState;
+use super::window::{DeliveryState, DeliveryWindow};
 use crate::effects::{Effects, Unsynced};
 use crate::random::Random;
 use crate::time::Timestamp;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
-use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid, RequestId, ResourceId, SessionId};
+use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid, InstanceId, RequestId, ResourceId, SessionId};
 use synod_proto::session::{Outcome, SessionResponse};
 
 /// Initial backoff before a delivery is retried, in microseconds. It is long because a delivery is resent
@@ -30,6 +30,8 @@ pub(super) struct DeliveryTarget {
     pub(super) execution: ExecutionId,
     pub(super) resource: ResourceId,
     pub(super) proof: u64,
+    /// Routing hint: the instance that voted.
+    pub(super) instance: Option<InstanceId>,
     pub(super) state: DeliveryState,
     pub(super) attempts: u32,
     /// When to resend. `None` while the branch waits for space in the window or for a session.
@@ -106,7 +108,7 @@ impl RetrySchedule {
         unfinished: &mut CommitDelivery,
         index: usize,
         branch: BranchId,
-        sessions: &[SessionId],
+        window: &DeliveryWindow,
         now: Timestamp,
         effects: &mut Effects<Unsynced>,
     ) {
@@ -114,7 +116,9 @@ impl RetrySchedule {
         let at = self.retry_time(unfinished, attempts, now);
         self.schedule_check(branch.gtid, unfinished, at);
         let target = &mut unfinished.targets[index];
-        let session = sessions[target.attempts as usize % sessions.len()];
+        let session = window
+            .route(target.instance, target.attempts)
+            .expect("a delivery is sent only if its database has a session");
         target.attempts = attempts;
         target.resend_at = Some(at);
         let response = SessionResponse::Deliver {

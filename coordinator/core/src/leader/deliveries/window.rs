@@ -5,7 +5,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::hash::{Hash, Hasher};
-use synod_proto::ids::{BranchId, SessionId, UnixMillis};
+use synod_proto::ids::{BranchId, InstanceId, SessionId, UnixMillis};
 
 /// Maximum number of unacknowledged deliveries in flight per database.
 const WINDOW_BRANCHES: usize = 1024;
@@ -63,6 +63,8 @@ impl InFlightBranches {
 #[derive(Clone, Debug, Default)]
 pub(super) struct DeliveryWindow {
     pub(super) sessions: Vec<SessionId>,
+    /// The instance of each of `sessions`.
+    instances: Vec<Option<InstanceId>>,
     pub(super) waiting: BTreeSet<BranchId>,
     /// Alternates between the newest and the oldest queued branch.
     is_newest_next: bool,
@@ -81,6 +83,7 @@ impl Hash for DeliveryWindow {
     fn hash<H: Hasher>(&self, state: &mut H) {
         let Self {
             sessions,
+            instances,
             waiting,
             is_newest_next: _,
             window: _,
@@ -88,11 +91,43 @@ impl Hash for DeliveryWindow {
             hazards,
             watermark,
         } = self;
-        (sessions, waiting, hazards, watermark).hash(state);
+        (sessions, instances, waiting, hazards, watermark).hash(state);
     }
 }
 
 impl DeliveryWindow {
+    pub(super) fn attach(&mut self, session: SessionId, instance: Option<InstanceId>) {
+        self.sessions.push(session);
+        self.instances.push(instance);
+    }
+
+    pub(super) fn close_session(&mut self, session: SessionId) {
+        if let Some(index) = self.sessions.iter().position(|one| *one == session) {
+            self.sessions.remove(index);
+            self.instances.remove(index);
+        }
+    }
+
+    /// Returns the session for a delivery after `attempts` previous ones. The first goes to the hinted
+    /// instance if possible, and retries rotate through all sessions.
+    pub(super) fn route(&self, instance: Option<InstanceId>, attempts: u32) -> Option<SessionId> {
+        let first = self.index_of(instance).unwrap_or(0);
+        let index = first
+            .wrapping_add(attempts as usize)
+            .checked_rem(self.sessions.len())?;
+        Some(self.sessions[index])
+    }
+
+    /// Returns the instance's latest session that is attached to this database.
+    pub(super) fn session_of(&self, instance: Option<InstanceId>) -> Option<SessionId> {
+        self.index_of(instance).map(|index| self.sessions[index])
+    }
+
+    fn index_of(&self, instance: Option<InstanceId>) -> Option<usize> {
+        let instance = instance?;
+        self.instances.iter().rposition(|one| *one == Some(instance))
+    }
+
     pub(super) fn has_capacity(&self) -> bool {
         !self.sessions.is_empty() && self.window.count() < WINDOW_BRANCHES
     }

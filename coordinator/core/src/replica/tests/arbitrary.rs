@@ -212,6 +212,7 @@ fn any_request(random: &mut Random) -> SessionRequest {
         0 => SessionRequest::Attach {
             request,
             cluster_id: Some(cluster_id),
+            instance: None,
             resources: vec![
                 DATABASE.into(),
                 Database {
@@ -234,6 +235,7 @@ fn any_request(random: &mut Random) -> SessionRequest {
             SessionRequest::Decide {
                 request,
                 command: decide.encode(),
+                hints: RoutingHints::NONE,
             }
         }
         2 => SessionRequest::Inquire {

@@ -43,7 +43,10 @@ fn first_proposal_wins() {
 
     let mut bench = serving();
     assert_eq!(bench.decide(1, &abort()), [aborted(1)]);
-    assert_eq!(bench.decide(2, &commit(&[1])), [aborted(2)]);
+    assert_eq!(
+        bench.decide(2, &commit(&[1])),
+        [aborted(2), rolled_back(branch(1))]
+    );
 }
 
 /// With two concurrent proposals, log order decides, not arrival order.

@@ -169,6 +169,7 @@ fn a20_a_request_for_too_many_databases_is_rejected() {
     let out = bench.send_request(SessionRequest::Attach {
         request: RequestId(1),
         cluster_id: Some(CLUSTER_ID),
+        instance: None,
         resources,
     });
     let text = "more than 64 databases in one request".to_string();

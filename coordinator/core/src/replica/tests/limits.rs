@@ -50,6 +50,7 @@ fn invalid_proposals_do_not_enter_the_log() {
     let out = bench.send_request(SessionRequest::Decide {
         request: RequestId(1),
         command: abort().encode().slice(..20),
+        hints: RoutingHints::NONE,
     });
     assert_eq!(out, StepOutput::responses(vec![rejected(1, invalid(text))]));
     assert_eq!(bench.replica.status().decided_up_to, slots);
@@ -283,6 +284,7 @@ fn a20_parked_requests_are_bounded_in_bytes() {
         let request = SessionRequest::Decide {
             request: RequestId(number),
             command: command.clone(),
+            hints: RoutingHints::NONE,
         };
         bench.send_request_as(session, request).responses
     };
@@ -296,6 +298,7 @@ fn a20_parked_requests_are_bounded_in_bytes() {
     let request = SessionRequest::Decide {
         request: RequestId(4),
         command,
+        hints: RoutingHints::NONE,
     };
     assert_eq!(bench.send_request(request).responses, vec![]);
 }

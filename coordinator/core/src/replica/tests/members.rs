@@ -82,6 +82,7 @@ fn l6_a_readmission_is_a_barrier_that_the_others_decide() {
     let held = bench.send_request(SessionRequest::Attach {
         request: RequestId(2),
         cluster_id: None,
+        instance: None,
         resources: vec![DATABASE.into()],
     });
     assert!(held.early.is_empty(), "nothing is proposed above it: {held:?}");
@@ -560,7 +561,7 @@ fn removed_replica_does_not_disrupt_the_cluster() {
     );
     bench.step(connect(3, ProcessNonce(3)));
     match handshake_result(&bench.receive(3, hello(3, 2, ProcessNonce(3)))) {
-        HandshakeResult::Contradiction(text) => {
+        HandshakeResult::NotAMember(text) => {
             assert!(text.contains("was removed from the cluster in slot 2"), "{text}");
         }
         other => panic!("{other:?}"),

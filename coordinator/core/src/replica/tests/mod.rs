@@ -12,12 +12,14 @@ mod deliveries;
 mod divergence;
 mod gate;
 mod handshake;
+mod initiators;
 mod invalid_inputs;
 mod limits;
 mod locks;
 mod log;
 mod members;
 mod outcomes;
+mod routing;
 mod unavailable;
 mod version;
 mod voting;
@@ -42,6 +44,7 @@ use synod_proto::ids::{
     BranchId, CallId, ClusterId, ExecutionId, Gtid, Incarnation, ProcessNonce, ReplicaId, RequestId,
     ResourceId, SessionId, UnixMillis,
 };
+use synod_proto::routing::RoutingHints;
 use synod_proto::session::{
     AbortCause, AbortKind, BranchStatus, Decision, InquiryResult, OperatorAction, Outcome, Rejection,
     SessionRequest, SessionResponse, TransactionStatus,
@@ -624,6 +627,7 @@ fn propose_as(request: u64, decide: &Decide) -> SessionRequest {
     SessionRequest::Decide {
         request: RequestId(request),
         command: decide.encode(),
+        hints: RoutingHints::NONE,
     }
 }
 
@@ -631,6 +635,7 @@ fn attach(request: u64, database: impl Into<Database>) -> SessionRequest {
     SessionRequest::Attach {
         request: RequestId(request),
         cluster_id: Some(CLUSTER_ID),
+        instance: None,
         resources: vec![database.into()],
     }
 }

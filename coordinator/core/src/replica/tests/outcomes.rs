@@ -127,7 +127,10 @@ fn b9_commit_after_an_inquiry_abort_is_aborted() {
     );
     let text = "a prepared branch inquired, and no outcome was decided by the deadline";
     let aborted = Decision::Aborted(AbortCause::new(AbortKind::Deadline, text));
-    assert_eq!(bench.decide(1, &commit(&[1])), [decided(1, aborted)]);
+    assert_eq!(
+        bench.decide(1, &commit(&[1])),
+        [decided(1, aborted), rolled_back(branch(1))]
+    );
 }
 
 /// B15, T6: when an inquiry's abort races with a commit, the log decides once, and the branch receives that

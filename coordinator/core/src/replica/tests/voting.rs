@@ -25,6 +25,7 @@ fn request(number: u64, voted: &[u64], calls: &[u64]) -> SessionRequest {
         request: RequestId(number),
         command: commit(voted).encode(),
         shared: calls.iter().map(|call| shared_branch(*call)).collect(),
+        hints: RoutingHints::NONE,
     }
 }
 
@@ -36,6 +37,10 @@ fn prepare_sent(call: u64) -> OutgoingResponse {
         call_count: 2,
     };
     sent_to(HOST, response)
+}
+
+fn deliver_to_host(call: u64) -> OutgoingResponse {
+    sent_to(HOST, deliver(call).response)
 }
 
 fn voting(call: u64, vote: Vote) -> SessionRequest {
@@ -68,6 +73,17 @@ impl ReplicaFixture {
         self.request_and_sync(HOST, request)
     }
 
+    /// Attaches a session of [`INSTANCE`]. Returns the responses after `Attached`.
+    fn attach_instance(&mut self, session: SessionId) -> Vec<OutgoingResponse> {
+        let attach = SessionRequest::Attach {
+            request: RequestId(0),
+            cluster_id: None,
+            resources: vec![DATABASE.into()],
+            instance: Some(INSTANCE),
+        };
+        self.request_and_sync(session, attach).split_off(1)
+    }
+
     fn initiator(&mut self, request: SessionRequest) -> Vec<OutgoingResponse> {
         self.request_and_sync(SESSION, request)
     }
@@ -76,10 +92,7 @@ impl ReplicaFixture {
 /// Returns a serving replica with the instance connected.
 fn hosted() -> ReplicaFixture {
     let mut bench = serving();
-    assert_eq!(
-        bench.host(SessionRequest::Introduce { instance: INSTANCE }),
-        vec![]
-    );
+    assert_eq!(bench.attach_instance(HOST), vec![]);
     bench
 }
 
@@ -96,7 +109,10 @@ fn t3_shared_branches_are_prepared_in_parallel_and_committed_in_one_entry() {
     assert_eq!(bench.host(to_commit(3)), vec![]);
     assert_eq!(bench.replica.status().decided_up_to, slots, "no entry yet");
     let sent = bench.host(to_commit(2));
-    assert_eq!(sent, vec![deliver(1), deliver(2), deliver(3), committed(1)]);
+    assert_eq!(
+        sent,
+        vec![deliver(1), deliver_to_host(2), deliver_to_host(3), committed(1)]
+    );
     assert_eq!(bench.replica.status().decided_up_to, slots.next());
     // B8: retry the request, then send a plain commit of the same branches.
     assert_eq!(bench.initiator(request(2, &[1], &[2, 3])), vec![committed(2)]);
@@ -168,7 +184,10 @@ fn b7_an_outcome_that_comes_first_wins_over_the_votes() {
     assert_eq!(bench.host(to_commit(2)), vec![]);
     assert_eq!(
         bench.initiator(request(3, &[], &[2])),
-        vec![decided(3, abort_decision)]
+        vec![
+            decided(3, abort_decision),
+            sent_to(HOST, rolled_back(branch(2)).response)
+        ]
     );
 }
 
@@ -182,7 +201,7 @@ fn retry_joins_the_pending_request_and_a_different_one_is_rejected() {
     let other = bench.initiator(request(3, &[], &[2, 3]));
     assert!(invalid_in(&other).contains("with different branches"));
     let sent = bench.host(to_commit(2));
-    assert_eq!(sent, vec![deliver(2), committed(1), committed(2)]);
+    assert_eq!(sent, vec![deliver_to_host(2), committed(1), committed(2)]);
 }
 
 /// T7: a submitted commit request continues even if the initiator disconnects.
@@ -191,7 +210,11 @@ fn t7_commit_continues_without_its_initiator() {
     let mut bench = hosted();
     bench.initiator(request(1, &[], &[2]));
     bench.step(ReplicaInput::SessionClosed(SESSION));
-    assert_eq!(bench.host(to_commit(2)), vec![], "no session is left to notify");
+    assert_eq!(
+        bench.host(to_commit(2)),
+        vec![deliver_to_host(2)],
+        "no initiator is left to notify"
+    );
     let known = bench.initiator(request(2, &[], &[2]));
     assert_eq!(known, vec![committed(2)]);
 }
@@ -210,7 +233,7 @@ fn next_leader_prepares_again_or_uses_the_record() {
     let mut next = hosted();
     assert_eq!(next.initiator(request(1, &[], &[2])), vec![prepare_sent(2)]);
     let sent = next.host(to_commit(2));
-    assert_eq!(sent, vec![deliver(2), committed(1)]);
+    assert_eq!(sent, vec![deliver_to_host(2), committed(1)]);
 
     let (mut with_record, _) = serving_after(&[Command::Decide(commit(&[2]))]);
     assert_eq!(with_record.initiator(request(1, &[], &[2])), vec![committed(1)]);
@@ -223,10 +246,7 @@ fn absent_instance_is_awaited_until_a_timeout() {
     let mut bench = serving();
     assert_eq!(bench.initiator(request(1, &[], &[2])), vec![]);
     assert_eq!(bench.wait_and_sync(1_000_000), vec![]);
-    assert_eq!(
-        bench.host(SessionRequest::Introduce { instance: INSTANCE }),
-        vec![prepare_sent(2)]
-    );
+    assert_eq!(bench.attach_instance(HOST), vec![prepare_sent(2)]);
     // `Prepare` is retried while the instance is silent, since it may have been lost.
     assert_eq!(bench.wait_and_sync(1_000_000), vec![prepare_sent(2)]);
     bench.step(ReplicaInput::SessionClosed(HOST));
@@ -237,7 +257,7 @@ fn absent_instance_is_awaited_until_a_timeout() {
     let sent = bench.wait_and_sync(900_000);
     let text = "the instance that holds the shared branch is gone";
     let gone = voted_abort(2, &alloc::format!("{text} ({INSTANCE})"));
-    assert_eq!(sent, vec![decided(1, gone)]);
+    assert_eq!(sent, vec![decided(1, gone), rolled_back(branch(2))]);
 }
 
 /// T3: vote collection ends at the transaction's deadline.
@@ -273,15 +293,15 @@ fn only_the_instance_that_was_asked_votes() {
     assert_eq!(bench.replica.ignored(), [IgnoreReason::UnknownVote]);
     // The instance reconnects and votes through its new session.
     let next = SessionId(9);
-    let introduced = bench.request_and_sync(next, SessionRequest::Introduce { instance: INSTANCE });
+    let resent = bench.attach_instance(next);
     let again = OutgoingResponse {
         session: next,
         ..prepare_sent(2)
     };
-    assert_eq!(introduced, vec![again]);
+    assert_eq!(resent, vec![again]);
     bench.step(ReplicaInput::SessionClosed(HOST));
     let sent = bench.request_and_sync(next, to_commit(2));
-    assert_eq!(sent, vec![deliver(2), committed(1)]);
+    assert_eq!(sent, vec![sent_to(next, deliver(2).response), committed(1)]);
 }
 
 /// B5, T2, A20: a malformed prepare request is rejected with a reason, and no branch is contacted.
@@ -293,6 +313,7 @@ fn malformed_requests_are_rejected() {
             request: RequestId(1),
             command: command.encode(),
             shared,
+            hints: RoutingHints::NONE,
         });
         invalid_in(&sent)
     };

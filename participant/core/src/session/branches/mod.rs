@@ -9,6 +9,7 @@
 //! ```
 
 mod delivery;
+mod lost_initiator;
 
 use super::{Session, SessionEffect, SessionIgnoreReason, SessionNotice, SessionTimer, UnfinishedBranch};
 use crate::store::{BranchContext, InDoubtBranch};
@@ -19,7 +20,9 @@ use core::hash::{Hash, Hasher};
 use core::ops::RangeBounds;
 use core::time::Duration;
 use synod_proto::database::{Database, DatabaseName};
-use synod_proto::ids::{BranchId, CallId, ClusterId, ExecutionId, Gtid, RequestId, ResourceId, UnixMillis};
+use synod_proto::ids::{
+    BranchId, CallId, ClusterId, ExecutionId, Gtid, InstanceTag, RequestId, ResourceId, UnixMillis,
+};
 use synod_proto::session::{InquiryResult, Outcome, Rejection, SessionRequest};
 use synod_proto::time::{Now, Timestamp};
 
@@ -41,6 +44,8 @@ pub(super) struct ResourceState {
     /// Whether a listing has succeeded. The first one contains branches of previous runs, which inquire
     /// immediately.
     is_listed: bool,
+    /// Lost initiators whose branches inquire as soon as the listing in progress ends.
+    lost_initiators: BTreeSet<InstanceTag>,
     /// Time of the last warning about long in-doubt branches.
     warned_at: Option<Timestamp>,
 }
@@ -186,6 +191,7 @@ impl Session {
             attachment: AttachmentState::New,
             restore_count,
             is_listed: false,
+            lost_initiators: BTreeSet::new(),
             warned_at: None,
         };
         self.resources.insert(resource, state);
@@ -245,6 +251,7 @@ impl Session {
             return effects.push(SessionEffect::Ignored(SessionIgnoreReason::UnknownResource));
         };
         let requested_at = state.listing_since.take().unwrap_or(now.monotonic);
+        let lost_initiators = core::mem::take(&mut state.lost_initiators);
         let interval = self.random.jittered(self.config.list_interval);
         self.timers.set(
             SessionTimer::List(resource),
@@ -259,6 +266,9 @@ impl Session {
         let present: BTreeSet<BranchId> = branches.iter().map(|listed| listed.context.branch).collect();
         for listed in branches {
             self.adopt(now, resource, listed, is_first, effects);
+        }
+        for initiator in lost_initiators {
+            self.inquire_for_initiator(now, initiator, effects);
         }
         self.track_absent(resource, &present, requested_at, effects);
         self.warn_long_in_doubt(now, resource, effects);

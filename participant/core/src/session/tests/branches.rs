@@ -470,6 +470,31 @@ fn unknown_is_not_a_hazard_while_the_branch_is_listed() {
     assert_eq!(seen, vec![]);
 }
 
+/// However long a database has been down, the session soon lists it and retries its outcomes. The rest of the 10 s
+/// in which rows must be free is needed to detect silent connections.
+#[test]
+fn database_outage_does_not_delay_recovery() {
+    let mut session = serving();
+    let down = || finished(1, Outcome::Committed, Err("down".to_string()));
+    session.step(at(0), prepared(1));
+    session.step(at(0), deliver(1, 1, Outcome::Committed));
+    session.step(at(0), down());
+    let (mut listed_ms, mut finished_ms) = (0, 0);
+    for ms in (0..120_000).step_by(100) {
+        for effect in session.step(at(ms), SessionInput::Tick) {
+            if let SessionEffect::List { resource } = effect {
+                let branches = None;
+                session.step(at(ms), SessionInput::Listed { resource, branches });
+                listed_ms = ms;
+            } else if effect == finish(1, Outcome::Committed) {
+                session.step(at(ms), down());
+                finished_ms = ms;
+            }
+        }
+        assert!(ms - listed_ms <= 2_000 && ms - finished_ms <= 3_000, "at {ms} ms");
+    }
+}
+
 /// T6, T8: the session first inquires after one to two seconds, then indefinitely with backoff.
 #[test]
 fn in_doubt_branch_inquires_with_backoff() {
@@ -481,7 +506,7 @@ fn in_doubt_branch_inquires_with_backoff() {
     assert!((1_000..=2_000).contains(&times[0]), "{times:?}");
     let gaps: Vec<u64> = times.windows(2).map(|pair| pair[1] - pair[0]).collect();
     assert!(
-        gaps[3..].iter().all(|gap| (7_499..=15_000).contains(gap)),
+        gaps[3..].iter().all(|gap| (2_499..=5_000).contains(gap)),
         "{gaps:?}"
     );
     let count = u32::try_from(times.len()).unwrap();
@@ -724,7 +749,7 @@ fn deliveries_to_unknown_databases_or_over_the_limit_are_ignored() {
         max_branches: 1,
         ..SessionConfig::new(addresses())
     };
-    let mut session = Session::new(config, 1);
+    let mut session = Session::new(config, INSTANCE, 1);
     session.step(at(0), attach(RESOURCE));
     open_and_attach(&mut session, at(0), 1);
     let stray = deliver_to(OTHER, branch(1), Outcome::Committed, 0);
@@ -763,7 +788,7 @@ fn failed_listing_is_retried() {
         session.step(now, SessionInput::Tick),
         vec![SessionEffect::List { resource: RESOURCE }]
     );
-    assert!((2_500..=5_001).contains(&(next.0 / 1000)));
+    assert!((1_000..=2_001).contains(&(next.0 / 1000)));
 }
 
 /// E4: MariaDB's list of prepared branches has no timestamps.

@@ -6,9 +6,12 @@ use alloc::vec;
 use bytes::Bytes;
 use core::time::Duration;
 use synod_proto::ids::{CallId, ExecutionId, ReplicaId};
+use synod_proto::routing::RoutingHints;
 use synod_proto::session::{AbortCause, AbortKind, Decision, Outcome, Rejection};
 
 mod branches;
+mod failover;
+mod lost_initiator;
 mod random;
 mod requests;
 
@@ -37,6 +40,8 @@ pub(super) fn branch(number: u8) -> BranchId {
     }
 }
 
+pub(super) const INSTANCE: InstanceId = InstanceId([4; 16]);
+
 pub(super) fn addresses() -> Vec<String> {
     vec![
         "http://a:1".to_string(),
@@ -45,8 +50,13 @@ pub(super) fn addresses() -> Vec<String> {
     ]
 }
 
+/// Returns a session that sends no pings; `failover.rs` covers those.
 pub(super) fn session() -> Session {
-    Session::new(SessionConfig::new(addresses()), 42)
+    let config = SessionConfig {
+        ping_interval: None,
+        ..SessionConfig::new(addresses())
+    };
+    Session::new(config, INSTANCE, 42)
 }
 
 pub(super) fn received(connection: u64, response: SessionResponse) -> SessionInput {
@@ -126,6 +136,7 @@ pub(super) fn offer(request: u64, cluster_id: Option<ClusterId>, resources: &[Re
         request: RequestId(request),
         cluster_id,
         resources: resources.iter().map(|resource| (*resource).into()).collect(),
+        instance: Some(INSTANCE),
     })
 }
 
@@ -486,6 +497,7 @@ pub(super) fn decide(number: u8) -> CallerRequest {
     CallerRequest::Decide {
         gtid: gtid(number),
         command: Bytes::from(vec![number]),
+        hints: RoutingHints::NONE,
     }
 }
 

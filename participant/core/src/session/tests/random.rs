@@ -214,7 +214,10 @@ fn run(
         hazard_timeout: Duration::from_millis(100),
         ..SessionConfig::new(addresses())
     };
-    let (mut one, mut two) = (Session::new(config.clone(), seed), Session::new(config, seed));
+    let (mut one, mut two) = (
+        Session::new(config.clone(), INSTANCE, seed),
+        Session::new(config, INSTANCE, seed),
+    );
     let mut now_ms = 0;
     let mut in_flight: BTreeMap<BranchId, Outcome> = BTreeMap::new();
     let mut commands: BTreeMap<RequestId, Bytes> = BTreeMap::new();
@@ -293,7 +296,7 @@ fn run(
                     coverage.delivered_count += 1;
                     prop_assert!(proven(&input).is_some(), "delivered by {:?}", input);
                 }
-                SessionEffect::Send(SessionRequest::Decide { request, command }) => {
+                SessionEffect::Send(SessionRequest::Decide { request, command, .. }) => {
                     if let Some(first) = commands.get(&request) {
                         coverage.repeated_proposal_count += 1;
                         prop_assert_eq!(first, &command);

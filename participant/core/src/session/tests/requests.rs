@@ -1,13 +1,14 @@
 //! Tests of requests: retries have the same content, and a missing response is reported correctly (T7).
 
 use super::*;
-use synod_proto::ids::{InstanceId, SharedBranchToken};
+use synod_proto::ids::SharedBranchToken;
 use synod_proto::session::{SharedBranch, TransactionStatus};
 
 fn sent(request: u64, number: u8) -> SessionEffect {
     SessionEffect::Send(SessionRequest::Decide {
         request: RequestId(request),
         command: Bytes::from(vec![number]),
+        hints: RoutingHints::NONE,
     })
 }
 
@@ -202,7 +203,7 @@ fn excess_requests_are_rejected_locally() {
         max_pending_requests: 1,
         ..SessionConfig::new(addresses())
     };
-    let mut session = Session::new(config, 1);
+    let mut session = Session::new(config, INSTANCE, 1);
     submit(&mut session, at(0), 1, decide(1));
     assert_eq!(
         submit(&mut session, at(1), 2, decide(2)),
@@ -316,21 +317,17 @@ fn close_completes_every_pending_request() {
     );
 }
 
-/// T3: the session sends its instance id to every new leader before any request. A commit with shared
-/// branches is resent unchanged and may take longer than the response timeout.
+/// T3: a commit with shared branches is resent unchanged and may take longer than the response timeout.
 #[test]
-fn t3_introduce_precedes_requests_to_a_new_leader() {
+fn t3_commit_with_shared_branches_is_resent_to_a_new_leader() {
     let mut session = session();
     session.step(at(0), SessionInput::Tick);
-    let instance = InstanceId([4; 16]);
-    assert_eq!(session.step(at(0), SessionInput::Introduce { instance }), vec![]);
-    let introduce = SessionEffect::Send(SessionRequest::Introduce { instance });
-    assert_eq!(open_and_attach(&mut session, at(1), 1), vec![introduce.clone()]);
+    assert_eq!(open_and_attach(&mut session, at(1), 1), vec![]);
     let shared = vec![SharedBranch {
         call: CallId(1),
         execution: ExecutionId(2),
         resource: RESOURCE,
-        instance,
+        instance: INSTANCE,
         token: SharedBranchToken(5),
         call_count: 2,
     }];
@@ -339,6 +336,7 @@ fn t3_introduce_precedes_requests_to_a_new_leader() {
         gtid: gtid(1),
         command: command.clone(),
         shared: shared.clone(),
+        hints: RoutingHints::NONE,
     };
     let submitted = submit(&mut session, at(2), 7, body);
     let [SessionEffect::Send(SessionRequest::PrepareAndDecide { request, .. })] = submitted[..] else {
@@ -348,6 +346,7 @@ fn t3_introduce_precedes_requests_to_a_new_leader() {
         request,
         command,
         shared,
+        hints: RoutingHints::NONE,
     });
     assert_eq!(submitted, vec![sent.clone()]);
     // Longer than the response timeout that applies to other requests.
@@ -355,7 +354,7 @@ fn t3_introduce_precedes_requests_to_a_new_leader() {
     assert_eq!(quiet, vec![]);
     lose(&mut session, at(9_001), 1);
     session.step(at(9_200), SessionInput::Tick);
-    assert_eq!(open_and_attach(&mut session, at(9_201), 2), vec![introduce, sent]);
+    assert_eq!(open_and_attach(&mut session, at(9_201), 2), vec![sent]);
     let decision = Decision::Committed;
     let effects = session.step(
         at(9_300),

@@ -1,10 +1,12 @@
+-- Every table has a primary key, even with a single row: strictly configured servers require one.
 CREATE TABLE IF NOT EXISTS synod_resource (
+    singleton SMALLINT PRIMARY KEY,
     version BIGINT NOT NULL,
     id VARBINARY(16) NOT NULL,
     -- Cluster id of the coordinator that the database is bound to; empty until it is first attached.
     cluster_id VARBINARY(16) NOT NULL
 ) ENGINE = InnoDB;
-INSERT INTO synod_resource SELECT 0, '', '' FROM DUAL WHERE NOT EXISTS (SELECT * FROM synod_resource);
+INSERT INTO synod_resource SELECT 1, 0, '', '' FROM DUAL WHERE NOT EXISTS (SELECT * FROM synod_resource);
 -- Commit markers. A branch inserts its row before it votes, so the row is visible if and only if the branch
 -- committed.
 CREATE TABLE IF NOT EXISTS synod_branch (
@@ -22,11 +24,12 @@ CREATE TABLE IF NOT EXISTS synod_audit_log (
 ) ENGINE = InnoDB;
 
 CREATE TABLE IF NOT EXISTS synod_outbox_counter (
+    singleton SMALLINT PRIMARY KEY,
     -- Position of the next message to become visible.
     position BIGINT NOT NULL,
     run BIGINT NOT NULL
 ) ENGINE = InnoDB;
-INSERT INTO synod_outbox_counter SELECT 1, 0 FROM DUAL WHERE NOT EXISTS (SELECT * FROM synod_outbox_counter);
+INSERT INTO synod_outbox_counter SELECT 1, 1, 0 FROM DUAL WHERE NOT EXISTS (SELECT * FROM synod_outbox_counter);
 CREATE TABLE IF NOT EXISTS synod_outbox_consumer (
     name VARCHAR(128) CHARACTER SET utf8mb4 COLLATE utf8mb4_nopad_bin NOT NULL PRIMARY KEY,
     watermark BIGINT NOT NULL,
@@ -97,5 +100,10 @@ CREATE TABLE IF NOT EXISTS synod_inbox_sender (
 -- The highest fencing token seen for each lock.
 CREATE TABLE IF NOT EXISTS synod_fence (
     name VARBINARY(1024) NOT NULL PRIMARY KEY,
-    token BIGINT NOT NULL
+    token BIGINT NOT NULL,
+    -- Makes every write change the row.
+    write_count BIGINT NOT NULL DEFAULT 0,
+    -- A named lock that the last writer's connection holds, and that writer's token.
+    writer VARCHAR(64) CHARACTER SET ascii NOT NULL DEFAULT '',
+    writer_token BIGINT NOT NULL DEFAULT 0
 ) ENGINE = InnoDB;

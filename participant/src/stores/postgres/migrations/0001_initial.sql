@@ -1,12 +1,14 @@
+-- Every table has a primary key, even with a single row: a publication rejects updates of tables without one.
 CREATE TABLE synod_resource (
+    singleton SMALLINT PRIMARY KEY,
     version BIGINT NOT NULL,
     id BYTEA NOT NULL,
     -- Cluster id of the coordinator that the database is bound to; empty until it is first attached.
     cluster_id BYTEA NOT NULL
 );
-INSERT INTO synod_resource VALUES (0, '', '');
--- Commit markers. With the `commit_markers` option, a branch inserts its row before it votes, so the row is
--- visible if and only if the branch committed.
+INSERT INTO synod_resource VALUES (1, 0, '', '');
+-- Commit markers. A branch inserts its row before it votes, so the row is visible if and only if the branch
+-- committed.
 CREATE TABLE synod_branch (
     gtid BYTEA NOT NULL,
     call_number BIGINT NOT NULL,
@@ -22,11 +24,12 @@ CREATE TABLE synod_audit_log (
 );
 
 CREATE TABLE synod_outbox_counter (
+    singleton SMALLINT PRIMARY KEY,
     -- Position of the next message to become visible.
     position BIGINT NOT NULL,
     run BIGINT NOT NULL
 );
-INSERT INTO synod_outbox_counter VALUES (1, 0);
+INSERT INTO synod_outbox_counter VALUES (1, 1, 0);
 CREATE TABLE synod_outbox_consumer (
     name TEXT PRIMARY KEY,
     watermark BIGINT NOT NULL,

@@ -70,6 +70,8 @@ struct BankArgs {
     other: SocketAddr,
     #[arg(long)]
     outcome_timeout_ms: u64,
+    #[arg(long)]
+    shared_branch_idle_timeout_ms: Option<u64>,
 }
 
 fn main() -> ExitCode {
@@ -138,15 +140,17 @@ fn shutdown(stdin_closed: oneshot::Receiver<()>) -> std::io::Result<impl Future<
 
 async fn serve(args: &BankArgs) -> Result<(), Box<dyn Error>> {
     let (failpoints, stdin_closed) = init_logging_and_failpoints();
-    let participant = Participant::builder()
+    let mut builder = Participant::builder()
         .coordinators(
             args.coordinators
                 .iter()
                 .map(|address| format!("http://{address}")),
         )
-        .outcome_timeout(Duration::from_millis(args.outcome_timeout_ms))
-        .connect()
-        .await?;
+        .outcome_timeout(Duration::from_millis(args.outcome_timeout_ms));
+    if let Some(timeout_ms) = args.shared_branch_idle_timeout_ms {
+        builder = builder.shared_branch_idle_timeout(Duration::from_millis(timeout_ms));
+    }
+    let participant = builder.connect().await?;
     let redb = RedbResource::open(&args.database)?;
     bank::open_accounts(&redb).await?;
     // Once attached, the participant resolves the branches that a previous run left in doubt (C9).

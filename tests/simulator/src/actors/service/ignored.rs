@@ -23,6 +23,7 @@ pub(super) fn name_of_ignored(reason: SessionIgnoreReason) -> &'static str {
 pub(super) fn name_of_notice(notice: &SessionNotice) -> &'static str {
     match notice {
         SessionNotice::Lost { .. } => "notice: stream lost",
+        SessionNotice::Outage(_) => "notice: coordinator outage",
         SessionNotice::Rejected { .. } => "notice: session rejected",
         SessionNotice::ForeignCoordinator { .. } => "notice: foreign coordinator",
         SessionNotice::FinishFailed { .. } => "notice: phase 2 failed",

@@ -18,7 +18,7 @@ use synod_participant_core::session::{
 };
 use synod_participant_core::{Now, Timestamp};
 use synod_proto::database::{Database, DatabaseName};
-use synod_proto::ids::{BranchId, Gtid, ReplicaId, ResourceId, SessionId};
+use synod_proto::ids::{BranchId, Gtid, InstanceId, ReplicaId, ResourceId, SessionId};
 use synod_proto::session::{Outcome, Rejection, SessionResponse};
 
 /// More loop iterations than this without time advancing indicate an infinite loop.
@@ -37,6 +37,7 @@ pub(super) struct SimServiceProcess {
     pub(super) state: Rc<ProcessState>,
     tasks: SimExecutor,
     stream: Option<(ConnectionId, SessionId)>,
+    probe: Option<(ConnectionId, SessionId)>,
     is_ready: bool,
     wake_at: Option<Micros>,
     /// Invariant violations.
@@ -62,17 +63,15 @@ impl SimServiceProcess {
     ) -> Self {
         clock.set(ctx.now, ctx.wall);
         let config = SessionConfig {
-            // Shorter than typical settings, so that they expire within a run.
-            list_interval: Duration::from_secs(2),
+            // Shorter than the defaults, so that they expire within a run.
             hazard_timeout: Duration::from_secs(5),
-            max_inquire_backoff: Duration::from_secs(5),
-            max_finish_backoff: Duration::from_secs(3),
+            outage_grace: Duration::from_secs(2),
             // Low enough for a run to reach these limits.
             max_pending_requests: 64,
             max_decided_gtids: 16,
             ..SessionConfig::new(setup.replicas.iter().map(|one| address(*one)).collect())
         };
-        let session = Session::new(config, ctx.random.next_u64());
+        let session = Session::new(config, InstanceId(ctx.random.bytes16()), ctx.random.next_u64());
         let seed = ctx.random.next_u64();
         Self {
             state: Rc::new(ProcessState::new(
@@ -80,6 +79,7 @@ impl SimServiceProcess {
             )),
             tasks: SimExecutor::default(),
             stream: None,
+            probe: None,
             is_ready: false,
             wake_at: None,
             violations: Vec::new(),
@@ -93,7 +93,8 @@ impl SimServiceProcess {
     }
 
     pub(super) fn on_response(&mut self, session: SessionId, response: SessionResponse) {
-        let Some((connection, _)) = self.stream.filter(|(_, current)| *current == session) else {
+        let mut streams = self.stream.into_iter().chain(self.probe);
+        let Some((connection, _)) = streams.find(|(_, current)| *current == session) else {
             return;
         };
         let leader = match &response {
@@ -111,7 +112,9 @@ impl SimServiceProcess {
     }
 
     pub(super) fn on_session_lost(&mut self, session: SessionId) {
-        if let Some((connection, _)) = self.stream.take_if(|(_, current)| *current == session) {
+        let mut streams = [&mut self.stream, &mut self.probe].into_iter();
+        let lost = streams.find_map(|stream| stream.take_if(|(_, current)| *current == session));
+        if let Some((connection, _)) = lost {
             let reason = "the stream broke".to_string();
             self.state.input(SessionInput::Lost { connection, reason });
         }
@@ -217,7 +220,25 @@ impl SimServiceProcess {
                 let delay = ctx.random.between(200, 2_000);
                 ctx.wake_after(delay, OPENED_FLOOR + connection.0);
             }
+            SessionEffect::Probe {
+                connection,
+                address,
+                request,
+            } => {
+                self.state.count("replica probed");
+                let Some(replica) = replica(&address).filter(|_| self.probe.is_none()) else {
+                    self.violations
+                        .push(format!("invalid or second probe: {address}"));
+                    return;
+                };
+                let session = ctx.open_stream(replica);
+                ctx.send_request(session, request);
+                self.probe = Some((connection, session));
+            }
             SessionEffect::Disconnect { connection } => {
+                if let Some((_, session)) = self.probe.take_if(|(probe, _)| *probe == connection) {
+                    ctx.close(session);
+                }
                 if self.stream.is_some_and(|(current, _)| current == connection) {
                     self.disconnect(ctx);
                 }
@@ -301,6 +322,10 @@ impl SimServiceProcess {
                 .prepare(&self.state, branch, resource, (token, call_count)),
             SessionEffect::Notice(notice) => {
                 self.state.count(name_of_notice(&notice));
+                if matches!(&notice, SessionNotice::Lost { reason, .. } if reason.ends_with("is the leader"))
+                {
+                    self.state.count("leader found by a probe");
+                }
                 if let SessionNotice::Contradiction { branch, first, .. } = notice {
                     self.violations.push(format!(
                         "branch {branch} first received {first} and then the opposite outcome"

@@ -20,7 +20,7 @@ use synod_coordinator_core::random::Random;
 use synod_participant_core::call_context::CallContext;
 use synod_participant_core::session::{CallerReply, CallerRequest, RequestTicket, Session, SessionInput};
 use synod_participant_core::transaction;
-use synod_proto::ids::{BranchId, ClusterId, ExecutionId, InstanceId};
+use synod_proto::ids::{BranchId, ClusterId, ExecutionId};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CallResponse {
@@ -76,6 +76,15 @@ impl fmt::Debug for ProcessState {
 }
 
 impl ProcessState {
+    /// Fails during a coordinator outage, when the library rejects new work.
+    pub(super) fn check_available(&self) -> Result<(), String> {
+        let Some(outage) = self.core.borrow().outage() else {
+            return Ok(());
+        };
+        self.count("work rejected during an outage");
+        Err(outage.to_string())
+    }
+
     pub(super) fn new(
         own: ActorId,
         clock: VirtualClock,
@@ -85,8 +94,8 @@ impl ProcessState {
         setup: &super::ServiceSetup,
         seed: u64,
     ) -> Self {
-        let mut random = Random::new(seed);
-        let instance = InstanceId(random.bytes16());
+        let random = Random::new(seed);
+        let instance = core.instance();
         Self {
             own,
             clock,

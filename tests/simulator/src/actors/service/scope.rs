@@ -18,8 +18,7 @@ use synod_coordinator_core::random::Random;
 use synod_participant_core::call_context::CallContext;
 use synod_participant_core::scope::TransactionScope;
 use synod_participant_core::session::{CallerRequest, RequestError};
-use synod_participant_core::transaction::CommitSubmission;
-use synod_proto::command::Decide;
+use synod_participant_core::transaction::{AbortSubmission, CommitSubmission};
 use synod_proto::ids::{BranchId, CallId, ClusterId, Gtid, UnixMillis};
 use synod_proto::session::{AbortCause, Decision};
 
@@ -108,6 +107,10 @@ impl SimScope {
             Ok(call) => call,
             Err(rejected) => return (None, Err(rejected.to_string())),
         };
+        if let Err(text) = self.state.check_available() {
+            let _is_closed = self.part.borrow_mut().votes.on_failure(call, text.clone());
+            return (Some(call), Err(text));
+        }
         let context = self.part.borrow().votes.context(call);
         let (sender, mut responses) = mpsc::unbounded();
         let mut numbers = Vec::new();
@@ -169,6 +172,7 @@ impl SimScope {
         if self.has_expired.get() || self.state.core.borrow().is_decided(self.gtid) {
             return Err("the transaction has expired or is already decided".to_string());
         }
+        self.state.check_available()?;
         Ok(BranchContext {
             branch,
             cluster_id: self.cluster_id,
@@ -246,7 +250,8 @@ impl SimScope {
         let pending = self.part.borrow_mut().close(self.state.clock.wall()).pop();
         if let Some((pending, idle)) = pending.zip(self.idle.take()) {
             let voted = idle.prepare(&self.state, pending).await;
-            let _is_first = self.part.borrow_mut().on_vote(voted);
+            let instance = self.state.core.borrow().instance();
+            let _is_first = self.part.borrow_mut().on_vote(voted, instance);
         }
         let failure = self.part.borrow().votes.failure();
         failure.map_or(Ok(()), |failed| Err(failed.cause.to_string()))
@@ -315,7 +320,7 @@ impl SimScope {
     }
 
     /// Rolls back the local work and builds the abort request, if one is needed.
-    pub(super) fn abort(&self, cause: Option<AbortCause>) -> Option<Decide> {
+    pub(super) fn abort(&self, cause: Option<AbortCause>) -> Option<AbortSubmission> {
         self.idle.take();
         self.part.borrow_mut().abort(cause)
     }
@@ -327,23 +332,12 @@ impl SimScope {
 
     /// Requests the commit and waits for the response.
     pub(super) async fn commit(&self, commit: &CommitSubmission) -> Result<Decision, RequestError> {
-        let CommitSubmission { decide, shared } = commit;
-        if shared.is_empty() {
-            return self.decide(decide).await;
-        }
-        let (gtid, command, shared) = (self.gtid, decide.encode(), shared.clone());
-        self.propose(CallerRequest::PrepareAndDecide {
-            gtid,
-            command,
-            shared,
-        })
-        .await
+        self.propose(commit.request()).await
     }
 
-    /// Proposes an outcome and waits for the response.
-    pub(super) async fn decide(&self, decide: &Decide) -> Result<Decision, RequestError> {
-        let (gtid, command) = (self.gtid, decide.encode());
-        self.propose(CallerRequest::Decide { gtid, command }).await
+    /// Proposes an abort and waits for the response.
+    pub(super) async fn decide(&self, abort: &AbortSubmission) -> Result<Decision, RequestError> {
+        self.propose(abort.request()).await
     }
 
     async fn propose(&self, request: CallerRequest) -> Result<Decision, RequestError> {
@@ -359,12 +353,11 @@ impl SimScope {
 
     /// Aborts as a dropped transaction does, without waiting for the outcome.
     pub(super) fn abort_in_background(&self) {
-        if let Some(decide) = self.abort(None) {
-            let request = CallerRequest::Decide {
-                gtid: self.gtid,
-                command: decide.encode(),
-            };
-            drop(self.state.request_coordinator(request, self.decide_timeout()));
+        if let Some(abort) = self.abort(None) {
+            drop(
+                self.state
+                    .request_coordinator(abort.request(), self.decide_timeout()),
+            );
         }
     }
 }

@@ -30,7 +30,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct SimSharedBranches {
     core: RefCell<SharedBranches>,
     tasks: RefCell<BTreeMap<BranchId, SharedBranchHandle>>,
-    is_introduced: Cell<bool>,
 }
 
 /// Handle to the task that owns a shared branch. Dropping it rolls the branch back.
@@ -79,7 +78,6 @@ impl SimSharedBranches {
         Self {
             core: RefCell::new(SharedBranches::new(instance, limits)),
             tasks: RefCell::default(),
-            is_introduced: Cell::new(false),
         }
     }
 
@@ -208,10 +206,6 @@ impl SimSharedBranches {
             self.tasks.borrow_mut().insert(branch, task);
             let context = BranchContext { branch, ..context };
             state.spawn(run_branch(state.clone(), context, received, rolled_back));
-            if !self.is_introduced.replace(true) {
-                let instance = self.core.borrow().instance();
-                state.input(SessionInput::Introduce { instance });
-            }
         } else {
             state.count("further call on a shared branch");
         }

@@ -13,6 +13,7 @@ use synod_coordinator_core::paxos::{Ballot, Envelope, HandshakeResult, PeerMessa
 use synod_coordinator_core::replica::{AdmissionState, Config, Replica, ReplicaInput, RoleName};
 use synod_coordinator_core::time::{Now, Timestamp};
 use synod_proto::ids::{ClusterId, Incarnation, ProcessNonce, ReplicaId, RequestId, SessionId, UnixMillis};
+use synod_proto::routing::RoutingHints;
 use synod_proto::session::{Decision, Outcome, SessionRequest, SessionResponse, TransactionFilter};
 
 /// The wall-clock time, which is constant so that the log depends only on ballots.
@@ -239,6 +240,7 @@ impl PaxosHost {
                 let request = SessionRequest::Decide {
                     request: RequestId(1),
                     command: command.clone(),
+                    hints: RoutingHints::NONE,
                 };
                 Some(ReplicaInput::Request {
                     session: SessionId(1),

@@ -118,7 +118,7 @@ impl fmt::Display for TransactionEvent {
                 connection,
                 request,
             } => match request {
-                SessionRequest::Decide { request, command } => {
+                SessionRequest::Decide { request, command, .. } => {
                     let proposal =
                         synod_proto::command::Decide::decode(command).map(|decide| decide.proposal);
                     write!(

@@ -10,7 +10,6 @@ use synod_participant_core::session::{
     CallerReply, CallerRequest, RequestError, RequestTicket, SessionEffect, SessionInput,
 };
 use synod_participant_core::transaction::{TransactionState, VoteSet};
-use synod_proto::command::Decide;
 use synod_proto::ids::{ClusterId, Gtid};
 use synod_proto::session::{AbortCause, AbortKind, Decision, Outcome, TransactionStatus};
 
@@ -26,7 +25,7 @@ pub struct ModelInitiator {
     /// The initiator received "undecided" or no response, and will ask again (T7: `resolve`).
     is_resolving: bool,
     has_proposed: bool,
-    proposed: Option<Decide>,
+    proposed: Option<CallerRequest>,
     outcomes: BTreeSet<Outcome>,
 }
 
@@ -93,13 +92,13 @@ impl ModelInitiator {
             }
             TransactionEvent::Commit => {
                 if let Ok(commit) = self.ledger.submit_commit() {
-                    self.propose(&commit.decide, &mut sent)?;
+                    self.propose(commit.request(), &mut sent)?;
                 }
             }
             TransactionEvent::Abandon if self.is_open() => {
                 let cause = AbortCause::new(AbortKind::Requested, "aborted by the application");
-                let decide = self.ledger.propose_abort(cause);
-                self.propose(&decide, &mut sent)?;
+                let abort = self.ledger.propose_abort(cause);
+                self.propose(abort.request(), &mut sent)?;
             }
             TransactionEvent::Response { .. } | TransactionEvent::Lost { .. } => {
                 if let Some(input) = self.session.input_of(event) {
@@ -124,32 +123,19 @@ impl ModelInitiator {
         Ok(sent)
     }
 
-    fn propose(&mut self, decide: &Decide, sent: &mut Vec<TransactionEvent>) -> Result<(), String> {
+    fn propose(&mut self, request: CallerRequest, sent: &mut Vec<TransactionEvent>) -> Result<(), String> {
         self.has_proposed = true;
-        self.proposed = Some(decide.clone());
-        self.request(
-            CallerRequest::Decide {
-                gtid: self.gtid,
-                command: decide.encode(),
-            },
-            sent,
-        )
+        self.proposed = Some(request.clone());
+        self.request(request, sent)
     }
 
     /// Alternates between querying the outcome and repeating the proposal (T7).
     fn resolve(&mut self, sent: &mut Vec<TransactionEvent>) -> Result<(), String> {
         let again = self
             .proposed
-            .as_ref()
-            .filter(|_| self.ticket_count.is_multiple_of(2))
-            .map(Decide::encode);
-        let request = match again {
-            Some(command) => CallerRequest::Decide {
-                gtid: self.gtid,
-                command,
-            },
-            None => CallerRequest::Outcome(self.gtid),
-        };
+            .clone()
+            .filter(|_| self.ticket_count.is_multiple_of(2));
+        let request = again.unwrap_or(CallerRequest::Outcome(self.gtid));
         self.request(request, sent)
     }
 

@@ -155,7 +155,9 @@ impl ModelParticipant {
             };
             self.step(prepared, sent)?;
             let voted = pending.complete(PrepareResult::Durable { proof: PROOF });
-            scope.on_vote(voted).map_err(|ignored| ignored.to_string())?;
+            scope
+                .on_vote(voted, self.session.session().instance())
+                .map_err(|ignored| ignored.to_string())?;
         }
         let reply = scope.take_votes().ok_or("the scope has no incoming call")?;
         sent.push(TransactionEvent::Reply { call, reply });

@@ -9,6 +9,7 @@ use synod_participant_core::session::{
     ConnectionId, Session, SessionConfig, SessionEffect, SessionInput, SessionNotice,
 };
 use synod_participant_core::{Now, Timestamp};
+use synod_proto::ids::InstanceId;
 
 /// Maximum number of streams per run of a process. Stream ids are unique across runs, since each run counts
 /// from its own base.
@@ -31,6 +32,7 @@ impl ModelSession {
     pub fn new(role: ProcessRole, start_count: u64) -> Self {
         let session = Session::new(
             SessionConfig::new(vec!["http://coordinator".to_string()]),
+            InstanceId([role as u8 + 1; 16]),
             role as u64,
         );
         Self {

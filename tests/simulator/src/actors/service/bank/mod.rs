@@ -323,6 +323,7 @@ pub(super) fn serve(
             context
                 .check(cluster_id, state.clock.wall(), is_settled)
                 .map_err(|rejected| rejected.to_string())
+                .and_then(|()| state.check_available())
         }
     };
     if let Err(text) = checked {
@@ -499,6 +500,12 @@ pub(super) fn begin_probe(service: &SimService) {
             if failure.is_none() {
                 break;
             }
+            if failure
+                .as_ref()
+                .is_some_and(|text| text.contains("no leader has been reachable"))
+            {
+                state.clock.sleep(RECONNECT_US).await;
+            }
         }
         if let Some(text) = failure {
             let first = &mut setup.history.borrow_mut().probe_failure;
@@ -513,6 +520,9 @@ pub(super) fn begin_probe(service: &SimService) {
 const PROBE_DEADLINE_MS: u64 = 60_000;
 
 const PROBE_ATTEMPTS: u32 = 3;
+
+/// Time in which a service notices the end of an outage: a connection attempt may first have to time out.
+const RECONNECT_US: u64 = 3_000_000;
 
 async fn run_probe(state: &Rc<ProcessState>, setup: &super::ServiceSetup) -> Result<(), String> {
     let cluster_id = loop {
@@ -586,9 +596,10 @@ async fn probe_work(
 }
 
 fn new_gtid(state: &ProcessState) -> Gtid {
-    let mut entropy = [0; 10];
-    entropy.copy_from_slice(&state.random(Random::bytes16)[..10]);
-    Gtid::new(state.clock.wall(), entropy)
+    let [a, b, c, d, e, f, ..] = state.random(Random::bytes16);
+    let (sequence, random) = (u16::from_be_bytes([a, b]), u32::from_be_bytes([c, d, e, f]));
+    let initiator = state.core.borrow().instance().tag();
+    Gtid::for_initiator(state.clock.wall(), initiator, sequence, random)
 }
 
 async fn transact(state: &Rc<ProcessState>, setup: &super::ServiceSetup) {

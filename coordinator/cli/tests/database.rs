@@ -1,0 +1,180 @@
+//! Tests of `synod database` that need no database server. The others are in `tests/databases`.
+
+use crate::cli::{STEP_TIMEOUT, dev, directory, json, run, run_json};
+use crate::support::{gtid, now};
+use serde_json::json;
+use std::path::Path;
+use std::process::{Output, Stdio};
+use synod::resource::{BranchContext, ResourceManager as _};
+use synod::stores::redb::{RedbFile, RedbResource};
+use synod::{BranchId, CallId, ClusterId, ExecutionId, UnixMillis};
+use synod_processes::process::{ChildProcess, ReservedPort};
+use tokio::process::Command;
+
+const OLD: ClusterId = ClusterId([7; 16]);
+const NEW: ClusterId = ClusterId([8; 16]);
+
+/// Returns the exit code, and stdout followed by stderr.
+fn printed(output: Output) -> (Option<i32>, String) {
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).expect("UTF-8");
+    (output.status.code(), text)
+}
+
+/// Creates a file with one prepared branch, whose deadline is five seconds away.
+async fn file_with_branch(file: &Path, cluster_id: ClusterId) -> (RedbResource, BranchContext) {
+    let store = RedbResource::open(file).unwrap();
+    store.identity(Some(cluster_id)).await.unwrap();
+    let context = BranchContext {
+        branch: BranchId {
+            gtid: gtid(),
+            call: CallId(1),
+            execution: ExecutionId(1),
+        },
+        cluster_id,
+        deadline: UnixMillis(now().0 + 5_000),
+    };
+    let mut tx = store.begin(&context).await.unwrap();
+    tx.put("orders", "1", "placed").await.unwrap();
+    store.prepare(&context, tx).await.unwrap();
+    (store, context)
+}
+
+fn has_order(file: &Path) -> bool {
+    let snapshot = RedbFile::open(file).unwrap().snapshot().unwrap();
+    snapshot.get("orders", "1").unwrap().is_some()
+}
+
+#[tokio::test]
+async fn branch_in_a_redb_file_is_listed_and_recovered() {
+    let directory = directory();
+    let (_daemon, addresses) = dev(&directory.path().join("dev")).await;
+    let status = run_json(&["status"], &addresses).await;
+    let mut replicas = status.as_array().unwrap().iter();
+    let cluster_id = replicas
+        .find_map(|replica| replica["cluster_id"].as_str())
+        .unwrap();
+    let file = directory.path().join("orders.redb");
+    let path = file.to_str().unwrap();
+    let (store, context) = file_with_branch(&file, cluster_id.parse().unwrap()).await;
+    let resource = store.identity(None).await.unwrap().resource;
+    store.close().await.unwrap();
+
+    let bytes = std::fs::read(&file).unwrap();
+    let mut expected = json!({
+        "resource": resource.to_string(),
+        "resource_name": "orders",
+        "cluster_id": cluster_id,
+        "branches": [{
+            "branch": context.branch.to_string(),
+            "gtid": context.branch.gtid.to_string(),
+            "began_at_unix_ms": context.branch.gtid.began_at().0,
+            "deadline_unix_ms": context.deadline.0,
+        }],
+    });
+    assert_eq!(
+        json(&run(&["database", "in-doubt", path, "--json"]).await),
+        expected
+    );
+    assert!(
+        bytes == std::fs::read(&file).unwrap(),
+        "`in-doubt` does not write"
+    );
+
+    expected["branches"] = json!([]);
+    assert_eq!(
+        run_json(&["database", "recover", path], &addresses).await,
+        expected
+    );
+    assert_eq!(
+        json(&run(&["database", "in-doubt", path, "--json"]).await),
+        expected
+    );
+    assert!(!has_order(&file), "the undecided transaction is aborted");
+}
+
+#[tokio::test]
+async fn rebind_succeeds_once_no_branch_is_in_doubt() {
+    let directory = directory();
+    let file = directory.path().join("orders.redb");
+    let (old, new) = (OLD.to_string(), NEW.to_string());
+    let rebind = async |options: &[&str]| {
+        let command = [
+            "database",
+            "rebind",
+            file.to_str().unwrap(),
+            "--from",
+            &old,
+            "--to",
+            &new,
+        ];
+        printed(
+            run(&[
+                &command[..],
+                &["--author", "ann", "--reason", "a new cluster"],
+                options,
+            ]
+            .concat())
+            .await,
+        )
+    };
+    let (code, _) = rebind(&[]).await;
+    assert_eq!((code, file.exists()), (Some(2), false), "the file is not created");
+
+    let (store, context) = file_with_branch(&file, OLD).await;
+    let (code, text) = rebind(&[]).await;
+    assert!(code == Some(1) && text.contains("is already open"), "{text}");
+    store.close().await.unwrap();
+
+    let name = context.branch.to_string();
+    let (code, text) = rebind(&[]).await;
+    assert!(code == Some(1) && text.contains(&name), "{text}");
+    let (code, text) = rebind(&["--commit", &name, "--abort", &name]).await;
+    assert!(code == Some(2) && text.contains("more than once"), "{text}");
+    let (code, text) = rebind(&["--commit", &name]).await;
+    assert!(code == Some(0) && text.contains(&new), "{text}");
+    assert!(has_order(&file));
+}
+
+#[tokio::test]
+async fn password_is_never_printed() {
+    let port = ReservedPort::take();
+    let host = port.address();
+    let url = format!("postgres://shop:hunter2@{host}/shop");
+    let directory = directory();
+    let pgpass = directory.path().join("pgpass");
+    std::fs::write(&pgpass, "hunter2\n").unwrap();
+    std::fs::set_permissions(&pgpass, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
+    let cases: [(&[&str], i32); 14] = [
+        (&["in-doubt"], 1),
+        (&["in-doubt", "--help"], 0),
+        (&["schema"], 0),
+        (&["recover", &format!("mysql://shop:hunter2@{host}/shop")], 1),
+        (&["in-doubt", &format!("postgres://shop@{host}/shop")], 1),
+        (
+            &["in-doubt", &format!("postgres://{host}/shop?password=hunter2")],
+            1,
+        ),
+        (
+            &["in-doubt", &format!("postgres://{host}/shop?sslpassword=hunter2")],
+            2,
+        ),
+        (&["in-doubt", "postgres://shop:hunter2@host:port/shop"], 1),
+        (&["in-doubt", "postgres://shop:1?hunter2@host/shop"], 2),
+        (&["in-doubt", "oracle://shop:hunter2@host/shop"], 2),
+        (&["in-doubt", "host=db password=hunter2"], 2),
+        (&[&url], 2),
+        (&["in-doubt", "orders", &url], 2),
+        (&["recover", "--endpoints", &url], 2),
+    ];
+    for (arguments, expected) in cases {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_synod"));
+        command.args(["--log", "trace", "database"]).args(arguments);
+        command.env("SYNOD_DATABASE_URL", &url).env("PGPASSFILE", &pgpass);
+        command.stderr(Stdio::piped());
+        let (code, text) = printed(ChildProcess::spawn("synod", command).output(STEP_TIMEOUT).await);
+        assert!(
+            code == Some(expected) && !text.contains("hunter2"),
+            "{arguments:?}: {code:?}: {text}"
+        );
+    }
+}

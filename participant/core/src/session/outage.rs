@@ -1,0 +1,89 @@
+//! Detection of a coordinator outage. Without a leader, a prepared branch cannot learn its outcome and keeps
+//! its locks, so new work is rejected once the session has had no leader for longer than an election takes.
+//!
+//! An outage only rejects work that has not begun. Requests are still resent, and branches still wait for
+//! their outcomes.
+
+use super::{Session, SessionEffect, SessionNotice};
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::fmt;
+use core::time::Duration;
+use synod_proto::time::{Now, Timestamp};
+
+/// The reason that new transactions, branches and calls are rejected.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CoordinatorOutage {
+    /// The grace period that has elapsed.
+    pub grace: Duration,
+    /// The last observed connection status.
+    pub last_status: String,
+}
+
+impl fmt::Display for CoordinatorOutage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { grace, last_status } = self;
+        write!(
+            f,
+            "no leader has been reachable for more than {grace:?} ({last_status}); check `synod status`"
+        )
+    }
+}
+
+impl core::error::Error for CoordinatorOutage {}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Availability {
+    /// No leader has attached the session yet. Holds the time of the first step.
+    Starting(Option<Timestamp>),
+    Attached,
+    Reconnecting {
+        since: Timestamp,
+    },
+    Outage,
+}
+
+impl Session {
+    /// Returns the outage, if there is one. The driver must then reject new transactions, branches and calls.
+    #[must_use]
+    pub fn outage(&self) -> Option<CoordinatorOutage> {
+        (self.availability == Availability::Outage).then(|| CoordinatorOutage {
+            grace: self.config.outage_grace,
+            last_status: self.last_status.clone(),
+        })
+    }
+
+    /// Returns whether the session has a leader, or lost it within the grace period.
+    #[must_use]
+    pub const fn is_ready(&self) -> bool {
+        !self.is_closing
+            && matches!(
+                self.availability,
+                Availability::Attached | Availability::Reconnecting { .. }
+            )
+    }
+
+    /// Called after every step. It needs no timer of its own, because the connection timer keeps firing while
+    /// there is no leader; an outage thus begins at most one attach timeout late.
+    pub(super) fn update_availability(&mut self, now: Now, effects: &mut Vec<SessionEffect>) {
+        let before = self.availability;
+        self.availability = match before {
+            _ if self.connection.serving().is_some() => Availability::Attached,
+            Availability::Starting(None) => Availability::Starting(Some(now.monotonic)),
+            Availability::Attached => Availability::Reconnecting { since: now.monotonic },
+            Availability::Starting(Some(since)) | Availability::Reconnecting { since }
+                if now.monotonic >= since.plus_duration(self.config.outage_grace) =>
+            {
+                Availability::Outage
+            }
+            unchanged => unchanged,
+        };
+        if before != Availability::Outage {
+            effects.extend(
+                self.outage()
+                    .map(SessionNotice::Outage)
+                    .map(SessionEffect::Notice),
+            );
+        }
+    }
+}

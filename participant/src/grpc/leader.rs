@@ -1,0 +1,199 @@
+//! A client for the coordinator's RPCs outside a session, such as the administrative ones.
+
+use std::collections::BTreeMap;
+use std::error::Error as _;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use synod_proto::v1;
+use synod_proto::v1::coordinator_client::CoordinatorClient;
+use synod_proto::wire::LEADER_METADATA_KEY;
+use tokio::time::{Instant, sleep, timeout_at};
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use crate::error::text::{error_message, impl_debug_as_display};
+use crate::session::endpoint;
+
+impl_debug_as_display!(LeaderError);
+
+/// Delay before a replica is asked again, and before a call is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// Idle time before a ping is sent. With the timeout below, it detects a leader that is paused during a call
+/// early enough to retry at its successor.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
+/// See [`KEEP_ALIVE_INTERVAL`].
+const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// A client that sends RPCs of `coordinator.proto` and `locks.proto` to the current leader. It is meant for
+/// tools; transactions and locks use a [`Participant`](crate::Participant).
+///
+/// All replicas are asked concurrently who leads, so one that does not respond causes no delay.
+#[derive(Clone, Debug)]
+pub struct LeaderClient {
+    addresses: Vec<String>,
+    timeout: Duration,
+}
+
+/// A connection to the replica that was the leader when [`LeaderClient::find`] returned.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct LeaderConnection {
+    /// The leader's address.
+    pub address: String,
+    /// The channel for a generated client.
+    pub channel: Channel,
+    /// The status in which the replica reported that it leads.
+    pub status: v1::StatusResponse,
+}
+
+/// Error returned by a [`LeaderClient`].
+#[derive(thiserror::Error)]
+pub enum LeaderError {
+    /// No leader responded in time. The message has the last result of each replica. A call that was sent may
+    /// have taken effect.
+    #[error("no leader found: {0}")]
+    Unavailable(String),
+    /// Every address belongs to a gRPC server that is not a replica. Fix the addresses.
+    #[error("{address}: this gRPC server is not a coordinator replica")]
+    NotAReplica {
+        /// One of the addresses.
+        address: String,
+    },
+    /// The leader returned an error.
+    #[error("{address}: {}", error_message(&**status))]
+    Rejected {
+        /// The leader's address.
+        address: String,
+        /// The leader's response.
+        status: Box<Status>,
+    },
+}
+
+impl LeaderClient {
+    /// Creates a client without connecting. Each address is `host:port` or `http://host:port`; one live replica
+    /// is enough. `timeout` limits each [`find`](Self::find) and [`call`](Self::call).
+    #[must_use]
+    pub fn new(addresses: impl IntoIterator<Item = impl Into<String>>, timeout: Duration) -> Self {
+        let addresses = addresses.into_iter().map(Into::into).collect();
+        Self { addresses, timeout }
+    }
+
+    /// Connects to the leader, waiting for an election if necessary.
+    ///
+    /// # Errors
+    /// Returns [`LeaderError::Unavailable`] or [`LeaderError::NotAReplica`].
+    pub async fn find(&self) -> Result<LeaderConnection, LeaderError> {
+        self.find_until(Instant::now() + self.timeout).await
+    }
+
+    /// Runs `call` on a channel to the leader. It is run again after a redirect, a leader change or a broken
+    /// connection, so it must be idempotent, as all of the coordinator's RPCs are.
+    ///
+    /// # Errors
+    /// Returns any [`LeaderError`].
+    pub async fn call<T>(&self, call: impl AsyncFn(Channel) -> Result<T, Status>) -> Result<T, LeaderError> {
+        let deadline = Instant::now() + self.timeout;
+        let mut redirect: Option<String> = None;
+        loop {
+            let (address, channel) = match redirect.take() {
+                // Followed without asking for the status: the target of a leader transfer is still a follower.
+                Some(address) => (address.clone(), channel(&address)),
+                None => {
+                    let leader = self.find_until(deadline).await?;
+                    (leader.address, Ok(leader.channel))
+                }
+            };
+            let status = match timeout_at(deadline, async { call(channel?).await }).await {
+                Ok(Ok(response)) => return Ok(response),
+                Ok(Err(status)) => status,
+                Err(_) => Status::unavailable("the request timed out and its result is unknown; retry it"),
+            };
+            let hint = status.metadata().get(LEADER_METADATA_KEY);
+            redirect = hint.and_then(|hint| hint.to_str().ok()).map(str::to_owned);
+            // Only a transport error has a source.
+            if redirect.is_none() && status.code() != Code::Unavailable && status.source().is_none() {
+                let status = Box::new(status);
+                return Err(LeaderError::Rejected { address, status });
+            }
+            // During an election, two replicas may redirect to each other.
+            sleep(RETRY_DELAY).await;
+            if Instant::now() + RETRY_DELAY >= deadline {
+                let reason = error_message(&status);
+                return Err(LeaderError::Unavailable(format!("{address}: {reason}")));
+            }
+        }
+    }
+
+    async fn find_until(&self, deadline: Instant) -> Result<LeaderConnection, LeaderError> {
+        let silent = |address: &String| (address.clone(), "no response".to_owned());
+        let mut reasons: BTreeMap<_, _> = self.addresses.iter().map(silent).collect();
+        let first = |address: &String| probe(address.clone(), Duration::ZERO);
+        let mut probes: FuturesUnordered<_> = reasons.keys().map(first).collect();
+        while let Ok(Some((address, result))) = timeout_at(deadline, probes.next()).await {
+            let reason = match result {
+                Ok((channel, status)) if status.role == "leader" => {
+                    return Ok(LeaderConnection {
+                        address,
+                        channel,
+                        status,
+                    });
+                }
+                Ok((_, status)) => {
+                    if let Some(leader) = leader_address(&status).filter(|one| !reasons.contains_key(*one)) {
+                        reasons.extend([silent(leader)]);
+                        probes.push(first(leader));
+                    }
+                    match &*status.read_only {
+                        "" => "not the leader".to_owned(),
+                        reason => reason.to_owned(),
+                    }
+                }
+                Err(status) if status.code() == Code::Unimplemented => {
+                    if probes.is_empty() {
+                        return Err(LeaderError::NotAReplica { address });
+                    }
+                    reasons.insert(address, "not a coordinator replica".to_owned());
+                    continue;
+                }
+                Err(status) => error_message(&status),
+            };
+            probes.push(probe(address.clone(), RETRY_DELAY));
+            reasons.insert(address, reason);
+        }
+        let line = |(address, reason)| format!("{address}: {reason}");
+        let reasons: Vec<_> = reasons.iter().map(line).collect();
+        Err(LeaderError::Unavailable(reasons.join("; ")))
+    }
+}
+
+/// Requests a replica's status after `delay`.
+async fn probe(address: String, delay: Duration) -> (String, Result<(Channel, v1::StatusResponse), Status>) {
+    sleep(delay).await;
+    let result = async {
+        let channel = channel(&address)?;
+        let mut client = CoordinatorClient::new(channel.clone());
+        Ok((channel, client.status(v1::StatusRequest {}).await?.into_inner()))
+    };
+    let result = result.await;
+    (address, result)
+}
+
+/// Returns a channel that connects when it is first used.
+fn channel(address: &str) -> Result<Channel, Status> {
+    Ok(endpoint(address)
+        .map_err(Status::unavailable)?
+        .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
+        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+        .connect_lazy())
+}
+
+/// Returns the address of the leader that a replica follows.
+fn leader_address(status: &v1::StatusResponse) -> Option<&String> {
+    let peers = status.peers.iter().map(|one| (one.replica, &one.address));
+    let members = status.members.iter().map(|one| (one.replica, &one.address));
+    let mut known = members.chain(peers).filter(|(_, address)| !address.is_empty());
+    known.find_map(|(replica, address)| (replica == status.leader).then_some(address))
+}

@@ -1,0 +1,125 @@
+//! How a PostgreSQL connection publishes its identity, deadline and fencing tokens, and the statements that
+//! terminate it. See `sql/termination.rs`.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::sync::Arc;
+
+use sqlx::PgConnection;
+use synod_proto::ids::FencingToken;
+
+use super::PostgresInner;
+use super::messages::DIALECT;
+use crate::stores::sql::{QueryResult, SqlConnection as _, termination_delay_ms};
+
+/// A connection's id, computed from its row in `pg_stat_activity`. The low 32 bits are the process id. The high
+/// bits come from the start time, because the operating system reuses process ids.
+const CONNECTION_ID: &str =
+    "((extract(epoch FROM backend_start) * 1000000)::bigint % 2147483648 << 32 | pid)";
+
+/// Returns the query for the id of the current connection.
+pub(super) fn connection_id_sql() -> String {
+    format!("SELECT {CONNECTION_ID} FROM pg_stat_activity WHERE pid = pg_backend_pid()")
+}
+
+/// Returns the statement that terminates the connection with the given id, if it still exists.
+pub(super) fn kill_sql(id: u64) -> String {
+    format!(
+        "SELECT pg_terminate_backend(pid)::int::bigint FROM pg_stat_activity WHERE {CONNECTION_ID} = {id}"
+    )
+}
+
+/// Returns an expression that is 1 if the connection with the given id exists and is not waiting for its client.
+pub(super) fn is_running_sql(id: u64) -> String {
+    format!(
+        "(SELECT count(*) FROM pg_stat_activity WHERE pid = {} AND wait_event IS DISTINCT FROM 'ClientRead')",
+        id & u64::from(u32::MAX)
+    )
+}
+
+/// Returns the statement that terminates this role's connections to this database that match `condition`, and
+/// returns their process ids. It spares a transaction that has already committed or prepared locally and waits
+/// for a standby.
+fn terminate_sql(condition: &str) -> String {
+    format!(
+        "SELECT pid::bigint FROM pg_stat_activity WHERE CASE WHEN datname = current_database() \
+         AND usename = session_user AND wait_event IS DISTINCT FROM 'SyncRep' AND {condition} \
+         THEN pg_terminate_backend(pid) END"
+    )
+}
+
+/// The settings that limit the duration of a transaction.
+pub(super) struct DeadlineSettings {
+    /// The timeouts that this server version has, with their configured values in milliseconds. 0 is unlimited.
+    timeouts: BTreeMap<String, u64>,
+    /// The configured `application_name`, without characters that need escaping.
+    application_name: String,
+}
+
+impl DeadlineSettings {
+    pub(super) async fn read(connection: &mut PgConnection) -> Result<Self, sqlx::Error> {
+        let query = "SELECT name, setting FROM pg_settings WHERE name IN ('application_name', \
+                     'idle_in_transaction_session_timeout', 'tcp_user_timeout', 'transaction_timeout')";
+        let (mut timeouts, mut application_name) = (BTreeMap::new(), String::new());
+        for row in connection.run_script(query.to_owned()).await?.rows {
+            let [name, setting] = &row[..] else { continue };
+            match name.text() {
+                "application_name" => application_name = setting.text().replace(['\'', '\\'], "?"),
+                name => drop(timeouts.insert(name.to_owned(), setting.text().parse().unwrap_or_default())),
+            }
+        }
+        Ok(Self {
+            timeouts,
+            application_name,
+        })
+    }
+
+    /// Returns the SQL that sets the server's timeouts and publishes the deadline until the transaction ends or
+    /// is prepared. It contains no query, which would take the transaction's snapshot.
+    pub(super) fn sql(&self, left_ms: u64) -> String {
+        let delay_ms = termination_delay_ms(left_ms);
+        let name = format!("synod:{delay_ms}ms {}", self.application_name);
+        // The server truncates longer names, and sends a notice.
+        let mut text = format!("SET LOCAL application_name = '{:.63}'", name.trim_end());
+        for (timeout, configured_ms) in &self.timeouts {
+            if *configured_ms == 0 {
+                let _ = write!(text, "; SET LOCAL {timeout} = {delay_ms}");
+            } else if *configured_ms > delay_ms {
+                // A running `transaction_timeout` ignores a new value unless it is stopped first.
+                let _ = write!(
+                    text,
+                    "; SET LOCAL {timeout} = 0; SET LOCAL {timeout} = {delay_ms}"
+                );
+            }
+        }
+        text
+    }
+}
+
+/// Terminates the transactions that have outlived their deadline. Only the server's clock is used.
+pub(super) async fn terminate_overdue(inner: Arc<PostgresInner>) -> Result<QueryResult, sqlx::Error> {
+    let is_overdue = "xact_start + substring(application_name FROM '^synod:([0-9]{1,10})ms')::bigint \
+                      * interval '1 ms' < statement_timestamp()";
+    inner.sql_store.run_check(terminate_sql(is_overdue)).await
+}
+
+/// Records a fencing token, and publishes it first in two advisory locks, which hold 32 bits each. Parameters:
+/// the lock's name and the token.
+pub(super) const RECORD_TOKEN: &str = "WITH published AS MATERIALIZED (SELECT name, token, \
+     pg_try_advisory_xact_lock_shared(hashtext(encode(name, 'hex')), (token >> 32)::int), \
+     pg_try_advisory_xact_lock_shared(~ hashtext(encode(name, 'hex')), token::bit(32)::int) \
+     FROM (VALUES (?::bytea, ?::bigint)) AS given (name, token)) \
+     INSERT INTO synod_fence AS known (name, token) SELECT name, token FROM published \
+     ON CONFLICT (name) DO UPDATE SET token = greatest(known.token, excluded.token) RETURNING token";
+
+/// Returns the statement that terminates each transaction with an older token that blocks one with `token`. The
+/// locks of a prepared branch have no process id.
+pub(super) fn terminate_older_sql(name: &str, token: FencingToken) -> String {
+    let is_blocker = "pid IN (WITH fence AS (SELECT hashtext(encode(?, 'hex')) AS hash, ? AS own), \
+         holders AS (SELECT pid, max(objid::bigint) FILTER (WHERE classid = hash::oid) << 32 \
+         | max(objid::bigint) FILTER (WHERE classid = (~ hash)::oid) AS token FROM pg_locks, fence \
+         WHERE locktype = 'advisory' AND objsubid = 2 GROUP BY pid) \
+         SELECT older.pid FROM fence, holders AS older, holders AS waiter WHERE older.token < own \
+         AND waiter.token = own AND older.pid = ANY (pg_blocking_pids(waiter.pid)))";
+    terminate_sql(&DIALECT.fill(is_blocker, &[name.as_bytes().into(), token.0.into()]))
+}

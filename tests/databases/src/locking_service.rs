@@ -1,0 +1,92 @@
+//! A service that locks a row and keeps its transaction busy, so that a test can pause it at any time. Usage:
+//! `locking_service DATABASE branch|inbox DEADLINE_SECONDS`. With a deadline of 0 it locks nothing, and is only
+//! another instance of the service.
+
+use std::time::Duration;
+
+use sqlx::Executor;
+use synod::inbox::Inbox;
+use synod::outbox::{Consumer, Message, Outbox};
+use synod::stores::mariadb::MariaDbResource;
+use synod::stores::postgres::PostgresResource;
+use synod::{BoxError, Participant, TransactionOptions};
+use tokio::net::TcpListener;
+use tokio_stream::wrappers::TcpListenerStream;
+
+/// Runs the service on a resource manager. A macro, because sqlx's connection types share no suitable trait.
+macro_rules! serve {
+    ($store:expr, $mode:expr, $deadline:expr) => {{
+        let (store, deadline) = ($store, $deadline);
+        // Each statement restarts the server's idle timeout.
+        macro_rules! hold_lock {
+            ($tx:ident) => {{
+                $tx.execute("UPDATE items SET count = count - 1 WHERE name = 'bolt'")
+                    .await?;
+                println!("ready");
+                loop {
+                    $tx.execute("SELECT 1").await?;
+                    tokio::time::sleep(Duration::from_millis(200)).await;
+                }
+            }};
+        }
+        if $mode == "inbox" {
+            let inbox = Inbox::builder(&store).handler_timeout(deadline);
+            let inbox = inbox.handle("sales", async |_, mut tx| hold_lock!(tx)).build()?;
+            if deadline.is_zero() {
+                return idle().await;
+            }
+            let listener = TcpListener::bind("127.0.0.1:0").await?;
+            let consumer = Consumer::new("shop", format!("http://{}", listener.local_addr()?));
+            let outbox = Outbox::builder(&store)
+                .consumer(consumer.topic("sales"))
+                .open()
+                .await?;
+            let mut tx = store.pool().begin().await?;
+            outbox
+                .publish(&mut tx, Message::new("sales", "bolt", "1"))
+                .await?;
+            tx.commit().await?;
+            tokio::spawn(outbox.relay().run());
+            let server = tonic::transport::Server::builder().add_service(inbox.server());
+            Ok(server
+                .serve_with_incoming(TcpListenerStream::new(listener))
+                .await?)
+        } else {
+            let coordinator = std::env::var("COORDINATOR")?;
+            let participant = Participant::builder()
+                .coordinators([coordinator])
+                .connect()
+                .await?;
+            let database = participant.attach(store).await?;
+            if deadline.is_zero() {
+                return idle().await;
+            }
+            let txn = participant.begin_with(TransactionOptions::default().deadline(deadline));
+            let mut tx = txn.begin(&database).await?;
+            hold_lock!(tx)
+        }
+    }};
+}
+
+async fn idle() -> Result<(), BoxError> {
+    println!("ready");
+    std::future::pending().await
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), BoxError> {
+    tracing_subscriber::fmt()
+        .with_ansi(false)
+        .with_writer(std::io::stderr)
+        .init();
+    let arguments: Vec<_> = std::env::args().skip(1).collect();
+    let [database, mode, seconds] = &arguments[..] else {
+        return Err("usage: locking_service DATABASE branch|inbox DEADLINE_SECONDS".into());
+    };
+    let deadline = Duration::from_secs(seconds.parse()?);
+    if database.starts_with("postgres:") {
+        serve!(PostgresResource::open(database).await?, mode, deadline)
+    } else {
+        serve!(MariaDbResource::open(database).await?, mode, deadline)
+    }
+}

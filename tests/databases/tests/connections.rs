@@ -1,0 +1,317 @@
+//! Tests of the library's own database connections: silence, switchover, credentials and connection limits. This
+//! file is a submodule of both `postgres` and `mariadb`, so each test runs against both databases.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures::future::join_all;
+use sqlx::Connection as _;
+use synod::resource::{
+    BranchContext, FinishResult, PrepareResult, ResourceError, ResourceManager, RetryAdvice,
+};
+use synod_conformance::PrivateServer;
+use tokio::time::{sleep, timeout};
+
+use super::administration as admin;
+use super::dialect::{Connection, Options, Store};
+use super::{SELL, SERVER, connect, run};
+use crate::gateway::Gateway;
+use crate::{CLUSTER_ID, COUNT, branch};
+
+/// Deadline and lock timeout, so long that neither can be what ends a wait.
+const LONG_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Below every statement timeout of the library.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(25);
+
+const STOCK: i64 = 1000;
+
+/// A database with the item `bolt`, and a role of the same name without administrative privileges.
+struct Database {
+    name: String,
+    /// Connects as the role.
+    url: String,
+    admin: Connection,
+}
+
+impl Database {
+    async fn new(server: &PrivateServer) -> Self {
+        let name = format!("connections_{}", COUNT.fetch_add(1, Ordering::Relaxed));
+        Self::named(server, name).await
+    }
+
+    /// All these databases have the same resource id, like a primary and its standby.
+    async fn named(server: &PrivateServer, name: String) -> Self {
+        let url = server.create_database(&name).unwrap();
+        Store::open(&url).await.unwrap();
+        let mut admin = connect(&url).await;
+        // Branch names contain only the first bytes of the id, so the number comes first.
+        let id = format!("{:_<16}", name.rsplit_once('_').unwrap().1);
+        let setup = format!(
+            "CREATE TABLE items (name VARCHAR(40) PRIMARY KEY, count BIGINT); \
+             INSERT INTO items VALUES ('bolt', {STOCK}); UPDATE synod_resource SET id = '{id}'; {}",
+            admin::create_role(&name)
+        );
+        run(&mut admin, &setup).await.unwrap();
+        open(&url).await;
+        let (scheme, address) = (url.split_once("://").unwrap().0, url.rsplit_once('@').unwrap().1);
+        let url = format!("{scheme}://{name}:first@{address}");
+        Self { name, url, admin }
+    }
+
+    async fn sold(&mut self) -> i64 {
+        let count = sqlx::query_scalar::<_, i64>("SELECT count FROM items WHERE name = 'bolt'");
+        STOCK - count.fetch_one(&mut self.admin).await.unwrap()
+    }
+}
+
+async fn open(url: &str) -> Store {
+    let options = Options::default().lock_timeout(LONG_TIMEOUT);
+    let store = options.acquire_timeout(RECOVERY_TIMEOUT).open(url).await.unwrap();
+    store.identity(Some(CLUSTER_ID)).await.unwrap();
+    store
+}
+
+async fn begin_sale(
+    store: &Store,
+) -> Result<(BranchContext, <Store as ResourceManager>::Transaction), ResourceError> {
+    let context = branch(LONG_TIMEOUT);
+    let mut tx = store.begin(&context).await?;
+    run(&mut tx, SELL).await?;
+    Ok((context, tx))
+}
+
+async fn prepare_sale(store: &Store) -> Result<(BranchContext, u64), ResourceError> {
+    let (context, tx) = begin_sale(store).await?;
+    match store.prepare(&context, tx).await? {
+        PrepareResult::Durable { proof } => Ok((context, proof)),
+        vote => panic!("{vote:?}"),
+    }
+}
+
+async fn sell(store: &Store) -> Result<FinishResult, ResourceError> {
+    let (context, proof) = prepare_sale(store).await?;
+    store.commit(&context.branch, proof).await
+}
+
+/// Retries an operation until it succeeds. Every failure must be retryable.
+async fn recover<T>(mut operation: impl AsyncFnMut() -> Result<T, ResourceError>) -> T {
+    let mut last_error = None;
+    let retrying = async {
+        loop {
+            match operation().await {
+                Ok(value) => return value,
+                Err(error) => {
+                    assert_ne!(error.retry_advice(), RetryAdvice::Permanent, "{error}");
+                    last_error = Some(error);
+                }
+            }
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    let result = timeout(RECOVERY_TIMEOUT, retrying).await;
+    result.unwrap_or_else(|_| panic!("no success in time; last error: {last_error:?}"))
+}
+
+/// Waits until new branches are rejected with the given message.
+async fn expect_rejection(store: &Store, message: &str) {
+    recover(async || match store.begin(&branch(LONG_TIMEOUT)).await {
+        Err(error) if error.to_string().contains(message) => Ok(()),
+        other => Err(ResourceError::Unavailable(format!("{other:?}").into())),
+    })
+    .await;
+}
+
+async fn behind_gateway() -> (Database, Gateway, Store) {
+    let database = Database::new(&SERVER).await;
+    let gateway = Gateway::to(&database.url).await;
+    let store = open(&gateway.url).await;
+    (database, gateway, store)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn d12_outcomes_are_applied_after_connections_go_silent() {
+    let (mut database, gateway, store) = behind_gateway().await;
+    let (context, proof) = prepare_sale(&store).await.unwrap();
+    gateway.silence();
+    let since = std::time::Instant::now();
+    recover(async || store.commit(&context.branch, proof).await).await;
+    println!("committed after {:?}", since.elapsed());
+
+    let (context, _) = prepare_sale(&store).await.unwrap();
+    gateway.silence();
+    recover(async || store.abort(&context.branch).await).await;
+    assert_eq!(store.in_doubt().await.unwrap(), []);
+    assert_eq!(database.sold().await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn d12_silent_idle_connections_are_replaced() {
+    let (mut database, gateway, store) = behind_gateway().await;
+    sell(&store).await.unwrap();
+    gateway.silence();
+    timeout(RECOVERY_TIMEOUT, sell(&store)).await.unwrap().unwrap();
+    gateway.silence();
+    assert_eq!(recover(async || store.in_doubt().await).await, []);
+    assert_eq!(database.sold().await, 2);
+}
+
+/// The server still holds the branch's row lock for the silent connection, so the library must end that.
+#[tokio::test(flavor = "multi_thread")]
+async fn d12_prepare_and_rollback_on_a_silent_connection_release_the_locks() {
+    let (mut database, gateway, store) = behind_gateway().await;
+    let (context, tx) = begin_sale(&store).await.unwrap();
+    gateway.silence();
+    let vote = timeout(RECOVERY_TIMEOUT, store.prepare(&context, tx)).await;
+    vote.unwrap().expect_err("the connection is silent");
+
+    let (_, tx) = recover(async || begin_sale(&store).await).await;
+    gateway.silence();
+    drop(tx);
+    let unblocked = timeout(RECOVERY_TIMEOUT, run(&mut database.admin, SELL)).await;
+    unblocked.unwrap().unwrap();
+    assert_eq!(database.sold().await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn d12_slow_statement_is_not_cut_off() {
+    let mut database = Database::new(&SERVER).await;
+    let store = open(&database.url).await;
+    run(&mut database.admin, admin::SLOW_PREPARE).await.unwrap();
+    assert_eq!(sell(&store).await.unwrap(), FinishResult::Applied);
+    assert_eq!(database.sold().await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn d13_service_follows_a_switchover_with_a_restart() {
+    switch_over(async |server, old| admin::restart_as_standby(server, &mut old.admin).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn d13_service_follows_a_switchover_that_closes_no_connection() {
+    switch_over(async |_, old| admin::make_read_only(&mut old.admin).await).await;
+}
+
+async fn switch_over(demote: impl AsyncFnOnce(&PrivateServer, &mut Database)) {
+    let server = admin::start_server();
+    let mut old = Database::new(&server).await;
+    let mut new = Database::named(&SERVER, old.name.clone()).await;
+    let gateway = Gateway::to(&old.url).await;
+    let store = open(&gateway.url).await;
+    sell(&store).await.unwrap();
+    let context = branch(LONG_TIMEOUT);
+    let mut tx = store.begin(&context).await.unwrap();
+    run(&mut tx, "INSERT INTO items VALUES ('nut', 1)").await.unwrap();
+    store.prepare(&context, tx).await.unwrap();
+
+    demote(&server, &mut old).await;
+    for _ in 0..10 {
+        let error = sell(&store).await.expect_err("the server is demoted");
+        assert_ne!(error.retry_advice(), RetryAdvice::Permanent, "{error}");
+        // Also lets the rollback return its connection to the pool before the name moves.
+        sleep(Duration::from_millis(200)).await;
+    }
+    gateway.move_to(&new.url);
+    recover(async || sell(&store).await).await;
+    assert_eq!(new.sold().await, 1);
+    // On MariaDB, this branch had kept its connection to the old primary.
+    recover(async || store.abort(&context.branch).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn d13_server_that_restarts_with_unsafe_settings_is_rejected_until_repaired() {
+    let server = admin::start_server();
+    let store = open(&Database::new(&server).await.url).await;
+    server.start_with(&[admin::UNSAFE_SETTING]).unwrap();
+    expect_rejection(&store, admin::UNSAFE_SETTING.0).await;
+    server.start().unwrap();
+    recover(async || sell(&store).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn d13_other_database_under_the_same_name_is_rejected() {
+    for (column, message) in [("id", "resource id"), ("cluster_id", "cluster id")] {
+        let mut database = Database::new(&SERVER).await;
+        let store = open(&database.url).await;
+        let replace = format!("UPDATE synod_resource SET {column} = 'another database'");
+        run(&mut database.admin, &replace).await.unwrap();
+        expect_rejection(&store, message).await;
+        recover(async || match store.in_doubt().await {
+            Ok(_) => Err(ResourceError::Unavailable("its branches are still listed".into())),
+            Err(_) => Ok(()),
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn changed_password_reaches_the_connections_for_outcomes() {
+    let server = admin::start_server();
+    let mut database = Database::new(&server).await;
+    let pool = admin::Pool::connect_lazy(&database.url).unwrap();
+    let store = Options::default().open_pool(&pool).await.unwrap();
+    store.identity(Some(CLUSTER_ID)).await.unwrap();
+    let (context, proof) = prepare_sale(&store).await.unwrap();
+
+    pool.set_connect_options((*pool.connect_options()).clone().password("second"));
+    admin::change_password(&mut database.admin, &database.name).await;
+    let old_login = Connection::connect(&database.url).await;
+    old_login.expect_err("the password has changed");
+    recover(async || store.commit(&context.branch, proof).await).await;
+    assert_eq!(database.sold().await, 1);
+}
+
+/// More requests than the role has connections wait for one row, which only an outcome releases.
+#[tokio::test(flavor = "multi_thread")]
+async fn d14_all_transactions_commit_under_a_connection_limit() {
+    let mut database = Database::new(&SERVER).await;
+    let limit = admin::limit_connections(&database.name);
+    run(&mut database.admin, &limit).await.unwrap();
+    let stores = [open(&database.url).await, open(&database.url).await];
+    let clients = stores.iter().cycle().take(24).map(async |store| {
+        for _ in 0..3 {
+            assert_eq!(sell(store).await.unwrap(), FinishResult::Applied);
+        }
+    });
+    timeout(2 * RECOVERY_TIMEOUT, join_all(clients)).await.unwrap();
+    assert_eq!(database.sold().await, 72);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn d14_outcome_is_applied_while_branches_and_other_clients_hold_all_connections() {
+    let mut database = Database::new(&SERVER).await;
+    let (context, proof) = prepare_sale(&open(&database.url).await).await.unwrap();
+    let limit = admin::limit_connections(&database.name);
+    run(&mut database.admin, &limit).await.unwrap();
+    let store = open(&database.url).await;
+    let mut branches = Vec::new();
+    for _ in 0..4 {
+        branches.push(store.begin(&branch(LONG_TIMEOUT)).await.unwrap());
+    }
+    let mut others = Vec::new();
+    while let Ok(other) = Connection::connect(&database.url).await {
+        others.push(other);
+    }
+    recover(async || store.commit(&context.branch, proof).await).await;
+    assert_eq!(database.sold().await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn settings_from_after_connect_apply_to_every_branch_and_to_the_pool() {
+    let database = Database::new(&SERVER).await;
+    let options = Options::default().after_connect(|connection| Box::pin(run(connection, admin::SET_TENANT)));
+    let store = options.open(&database.url).await.unwrap();
+    store.identity(Some(CLUSTER_ID)).await.unwrap();
+    let tenant = || sqlx::query_scalar::<_, i64>(admin::GET_TENANT);
+    for _ in 0..2 {
+        let (context, mut tx) = begin_sale(&store).await.unwrap();
+        assert_eq!(tenant().fetch_one(&mut *tx).await.unwrap(), 7);
+        store.prepare(&context, tx).await.unwrap();
+        store.abort(&context.branch).await.unwrap();
+    }
+    assert_eq!(tenant().fetch_one(store.pool()).await.unwrap(), 7);
+
+    let failing = Options::default().after_connect(|connection| Box::pin(run(connection, "SELECT missing")));
+    let error = failing.open(&database.url).await.expect_err("the callback fails");
+    assert!(error.to_string().contains("missing"), "{error}");
+}

@@ -1,0 +1,124 @@
+//! How `synod` finds the leader, and results that must be neither silent nor misleading.
+
+use std::process::Output;
+
+use synod_processes::cluster::{Cluster, REPLICAS};
+use synod_processes::eventually;
+use synod_processes::process::{command, run};
+
+const AUDIT: [&str; 4] = ["--author", "ann", "--reason", "a test"];
+
+async fn synod(arguments: &[&str]) -> Output {
+    let mut synod = command("synod");
+    synod.args(arguments);
+    run(synod).await
+}
+
+#[track_caller]
+fn assert_exits(output: &Output, code: i32, message: &str) {
+    let text = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(code), "{text}");
+    assert!(text.contains(message), "expected `{message}` in: {text}");
+}
+
+/// A command that waited for the follower would use up its timeout.
+#[tokio::test]
+async fn paused_follower_first_in_endpoints_is_skipped() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::start("paused", directory.path()).await;
+    let follower = cluster.leader().await % 3 + 1;
+    cluster.pause(follower);
+    let others = REPLICAS.into_iter().filter(|id| *id != follower);
+    let addresses: Vec<_> = [follower]
+        .into_iter()
+        .chain(others)
+        .map(|id| cluster.address(id))
+        .collect();
+    let addresses = addresses.join(",");
+    let flags = ["--endpoints", &addresses];
+    let (backup, follower) = (directory.path().join("backup"), follower.to_string());
+    for (subcommand, rest) in [
+        (&["txn", "list"][..], &[][..]),
+        (&["lock", "job"], &["--", "true"]),
+        (&["backup", "--to", backup.to_str().unwrap()], &[]),
+        (&["member", "remove", &follower], &AUDIT),
+    ] {
+        assert_exits(&synod(&[subcommand, &flags, rest].concat()).await, 0, "");
+    }
+}
+
+/// The followers still name the paused leader when the command starts.
+#[tokio::test]
+async fn paused_leader_is_replaced_during_a_command() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::start("paused", directory.path()).await;
+    let leader = cluster.leader().await;
+    cluster.pause(leader);
+    let addresses = format!("{},{}", cluster.address(leader), cluster.address(leader % 3 + 1));
+    let list = ["txn", "list", "--endpoints", &addresses];
+    assert_exits(&synod(&list).await, 0, "");
+}
+
+#[tokio::test]
+async fn connection_flags_come_from_the_environment() {
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = Cluster::start("environment", directory.path()).await;
+    let follower = cluster.address(cluster.leader().await % 3 + 1);
+    let with = async |name: &str, value: &str, arguments: &[&str]| {
+        let mut synod = command("synod");
+        synod.env(name, value).args(arguments);
+        run(synod).await
+    };
+    for arguments in [
+        &["member", "list"][..],
+        &["lock", "list"],
+        &["lock", "job", "--", "true"],
+    ] {
+        assert_exits(&with("SYNOD_ENDPOINTS", &follower, arguments).await, 0, "");
+    }
+    let flag_wins = ["txn", "list", "--endpoints", &follower];
+    assert_exits(&with("SYNOD_ENDPOINTS", "127.0.0.1:1", &flag_wins).await, 0, "");
+    assert_exits(
+        &with("SYNOD_TIMEOUT_MS", "soon", &flag_wins).await,
+        2,
+        "--timeout-ms",
+    );
+    let outbox = with("SYNOD_SERVICE", &follower, &["outbox", "dead"]).await;
+    assert_exits(&outbox, 1, "is a coordinator replica");
+}
+
+#[tokio::test]
+async fn status_at_a_follower_explains_its_exit_code() {
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = Cluster::start("status", directory.path()).await;
+    let follower = cluster.address(cluster.leader().await % 3 + 1);
+    let status = synod(&["status", "--endpoints", &follower]).await;
+    assert_exits(&status, 1, "no replica that responded is the leader");
+}
+
+#[tokio::test]
+async fn empty_author_is_a_usage_error() {
+    let confirm = synod(&["clock", "confirm", "--author", "", "--reason", "checked"]).await;
+    assert_exits(&confirm, 2, "--author");
+}
+
+#[tokio::test]
+async fn malformed_peer_is_a_usage_error() {
+    for peer in ["1", "one=a:1", "0=a:1", "1=a"] {
+        assert_exits(&synod(&["start", "--peer", peer]).await, 2, "--peer");
+    }
+}
+
+#[tokio::test]
+async fn new_replica_logs_how_to_add_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::start("growing", directory.path()).await;
+    cluster.leader().await;
+    cluster.expand(&[4]).await;
+    let log = eventually("the new replica logs advice", async || {
+        Some(cluster.log_output(4)).filter(|log| log.contains("synod member"))
+    })
+    .await;
+    assert!(log.contains("synod member add 4"), "{log}");
+    assert!(!log.contains("ERROR") && !log.contains("readmit"), "{log}");
+}
