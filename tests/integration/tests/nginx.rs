@@ -124,14 +124,17 @@ async fn crash_during(method: Method, path: &str, failpoint: Failpoint) -> Crash
 
 // ---- the size of the votes ----
 
-/// Each PostgreSQL branch adds 55 to 59 bytes to the response's headers, so the maximum of 64 just fits in 4 KiB.
+/// Each branch adds about 80 bytes to the response's headers, so the maximum of 64 does not fit in the default 4 KiB.
 #[tokio::test(flavor = "multi_thread")]
 async fn up_to_64_branches_commit_and_more_abort() {
     let fixture = Fixture::start(None).await;
-    let _nginx = fixture.start_nginx("").await;
-    for count in [16, 17, 64] {
+    let nginx = fixture.start_nginx("").await;
+    for count in [16, 17, 32] {
         assert_eq!(fixture.commit_branches(count, 0).await, Ok(()), "{count}");
     }
+    drop(nginx);
+    let _nginx = fixture.start_nginx(LARGER_BUFFER).await;
+    assert_eq!(fixture.commit_branches(64, 0).await, Ok(()));
     for count in [65, 100] {
         let error = fixture.commit_branches(count, 0).await.unwrap_err();
         let expected = format!("the transaction has {count} branches; the maximum is 64");
