@@ -35,6 +35,11 @@ install_compiler() {
     echo 'int main(void) { return 0; }' | cc -x c -include stdio.h -o /dev/null - 2>/dev/null || install_packages gcc libc6-dev
 }
 
+# The feature `kafka` builds librdkafka, whose configure script also requires a C++ compiler.
+install_librdkafka_tools() {
+    { command -v make && command -v g++; } >/dev/null || install_packages make g++
+}
+
 install_servers() {
     if ! compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null; then
         install_packages postgresql-common
@@ -53,6 +58,35 @@ install_servers() {
 
 # The members of `./tests/run --integration`. Each function puts its server in PATH, or fails.
 
+# Kafka is not packaged for Debian or conda-forge. Its jars come from Maven Central, and KAFKA_LIBS names their directory.
+install_kafka() {
+    local version=4.4.0 directory
+    directory=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/kafka-$version")
+    export KAFKA_LIBS=$directory/libs
+    install_librdkafka_tools
+    command -v java >/dev/null || install_packages default-jre-headless
+    if [ ! -d "$KAFKA_LIBS" ]; then
+        command -v mvn >/dev/null || install_packages maven
+        mkdir -p "$directory"
+        cat >"$directory/pom.xml" <<EOF
+<project>
+  <modelVersion>4.0.0</modelVersion>
+  <groupId>synod</groupId><artifactId>kafka</artifactId><version>1</version>
+  <dependencies>
+    <dependency><groupId>org.apache.kafka</groupId><artifactId>kafka_2.13</artifactId><version>$version</version></dependency>
+    <dependency><groupId>org.apache.kafka</groupId><artifactId>kafka-tools</artifactId><version>$version</version></dependency>
+    <dependency><groupId>org.slf4j</groupId><artifactId>slf4j-simple</artifactId><version>1.7.36</version></dependency>
+  </dependencies>
+</project>
+EOF
+        # The directory is renamed last, so that an interrupted download is repeated.
+        mvn --batch-mode --quiet --file "$directory/pom.xml" dependency:copy-dependencies -DoutputDirectory=partial ||
+            die "cannot download Kafka $version from Maven Central"
+        mv "$directory/partial" "$KAFKA_LIBS"
+    fi
+    java -cp "$KAFKA_LIBS/*" kafka.Kafka --version 2>/dev/null || die "cannot run Kafka $version; it needs Java 17 or later in PATH"
+}
+
 install_nginx() {
     local unpacked
     unpacked=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/nginx")
@@ -60,6 +94,30 @@ install_nginx() {
     # The base system and PostgreSQL depend on all the libraries that it needs.
     command -v nginx >/dev/null || unpack_package nginx "$unpacked"
     nginx -v || die "cannot run nginx; install it, and put it in PATH"
+}
+
+install_pgbouncer() {
+    local unpacked
+    unpacked=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/pgbouncer")
+    PATH=$PATH:/usr/sbin:$unpacked/usr/sbin
+    command -v pgbouncer >/dev/null || unpack_package pgbouncer "$unpacked"
+    # The names of the libraries' own packages differ between releases.
+    pgbouncer --version >/dev/null 2>&1 || install_packages libevent-dev libc-ares-dev
+    pgbouncer --version || die "cannot run pgbouncer; install it, and put it in PATH"
+}
+
+# Debian and Ubuntu do not all package RabbitMQ 4.
+install_rabbitmq() {
+    local version=4.2.5 prefix
+    prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/rabbitmq-$version")
+    if [ ! -e "$prefix/installed" ]; then
+        command -v micromamba >/dev/null || die "micromamba not found; it is needed to install RabbitMQ from conda-forge"
+        rm -rf "$prefix"
+        micromamba create --yes --quiet --prefix "$prefix" --channel conda-forge "rabbitmq-server=$version"
+        touch "$prefix/installed"
+    fi
+    PATH=$prefix/lib/rabbitmq/sbin:$prefix/lib/erlang/bin:$PATH:$prefix/bin
+    command -v rabbitmq-server >/dev/null || die "no rabbitmq-server in $prefix; delete the directory to install it again"
 }
 
 # A minimal Rust toolchain lacks both.

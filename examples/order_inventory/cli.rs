@@ -2,8 +2,10 @@
 //! subcommands.
 
 use std::ffi::OsString;
+use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
+use std::str::FromStr;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use serde::Serialize;
@@ -23,6 +25,7 @@ Examples (with cargo: cargo run -p synod-examples --bin order_inventory -- FLAGS
   order_inventory --keep /tmp/shop                     keep databases and log files
   order_inventory --json | jq .kills                   print the summary as JSON
   order_inventory --with-databases                     use PostgreSQL and MariaDB (cargo run --features databases ...)
+  order_inventory --kafka localhost:9092               send the messages through Kafka (cargo run --features kafka ...)
 
 Exit codes:
   0    every order was placed or rejected, and the databases are consistent
@@ -97,6 +100,9 @@ pub(crate) struct RunOptions {
         hide_env_values = true
     )]
     pub(crate) inventory_db: Option<String>,
+    /// Send the messages through a new topic of the Kafka cluster at this address
+    #[arg(long, value_name = "HOST:PORT")]
+    pub(crate) kafka: Option<String>,
 }
 
 impl RunOptions {
@@ -107,6 +113,12 @@ impl RunOptions {
             return Err(
                 "this binary was built without database drivers; run\n  cargo run -p synod-examples --features databases \
                  --bin order_inventory -- --with-databases",
+            );
+        }
+        if self.kafka.is_some() && cfg!(not(feature = "kafka")) {
+            return Err(
+                "this binary was built without the Kafka client; run\n  cargo run -p synod-examples --features kafka \
+                 --bin order_inventory -- --kafka HOST:PORT",
             );
         }
         let is_server = |victim: &KillTarget| matches!(victim, KillTarget::Postgres | KillTarget::Mariadb);
@@ -200,6 +212,32 @@ pub(crate) struct ServiceArgs {
     /// Listen address; a killed service restarts on the same port
     #[arg(long, default_value_t = SocketAddr::from((Ipv4Addr::LOCALHOST, 0)))]
     pub(crate) listen: SocketAddr,
+    /// The Kafka topic that carries the messages, as `HOST:PORT/TOPIC`
+    #[arg(long)]
+    pub(crate) kafka: Option<KafkaTopic>,
+}
+
+/// A topic of a Kafka cluster.
+#[derive(Clone, Debug)]
+pub(crate) struct KafkaTopic {
+    pub(crate) address: String,
+    pub(crate) name: String,
+}
+
+impl FromStr for KafkaTopic {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (address, name) = text.rsplit_once('/').ok_or("expected HOST:PORT/TOPIC")?;
+        let (address, name) = (address.to_owned(), name.to_owned());
+        Ok(Self { address, name })
+    }
+}
+
+impl fmt::Display for KafkaTopic {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.address, self.name)
+    }
 }
 
 /// Arguments of a service that participates in global transactions.

@@ -8,9 +8,11 @@ use std::time::{Duration, Instant};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::audit::AuditTotals;
+use crate::backlog::OutboxMonitor;
 use crate::cli::RunOptions;
 use crate::databases::Databases;
 use crate::input::{self, ShopInput};
+use crate::kafka;
 use crate::kills::{self, KillError, KillRecord, KillSchedule};
 use crate::measure::{latency, longest_gap, millis, per_second};
 use crate::report::{KillSummary, RunSummary};
@@ -44,6 +46,8 @@ enum DriverError {
     Workload(#[from] WorkloadError),
     #[error("{0}")]
     Databases(synod::BoxError),
+    #[error("cannot create a topic in Kafka at {0}: {1}")]
+    Kafka(String, synod::BoxError),
     #[error("cannot read the services' databases: {0}")]
     Read(#[from] synod::resource::ResourceError),
     #[error("interrupted")]
@@ -76,7 +80,9 @@ pub(crate) fn main(run: &RunOptions) -> ExitCode {
         Err(error) => {
             synod_examples::progress!("error: {error}");
             ExitCode::from(match error {
-                DriverError::Directory(_) | DriverError::Databases(_) => EXIT_BAD_INPUT,
+                DriverError::Directory(_) | DriverError::Databases(_) | DriverError::Kafka(..) => {
+                    EXIT_BAD_INPUT
+                }
                 DriverError::Interrupted => EXIT_INTERRUPTED,
                 _ => EXIT_FAILED,
             })
@@ -146,9 +152,18 @@ async fn run_and_verify(
         input.stock.len()
     );
     let databases = Databases::open(run).await.map_err(DriverError::Databases)?;
+    let kafka = match &run.kafka {
+        Some(address) => {
+            let created = kafka::create_topic(address).await;
+            let topic = created.map_err(|error| DriverError::Kafka(address.clone(), error))?;
+            synod_examples::progress!("created the Kafka topic {}", topic.name);
+            Some(topic)
+        }
+        None => None,
+    };
     let mut cluster = Cluster::start(data, log_dir).await?;
     cluster.processes().for_each(print_process);
-    let mut services = Services::start(data, log_dir, &cluster.coordinators(), databases).await?;
+    let mut services = Services::start(data, log_dir, &cluster.coordinators(), databases, kafka).await?;
     services.processes().into_iter().for_each(print_process);
     let observations = match run_workload(run, input, &mut cluster, &mut services).await {
         Ok(observations) => observations,
@@ -182,17 +197,22 @@ async fn run_workload(
     let (orders, inventory) = (services.orders.address, services.inventory.address);
     let shop = OrderInitiator::open(&cluster.coordinators(), orders, inventory).await?;
     shop.fill(&input.stock).await?;
+    let outbox = OutboxMonitor::open(services)
+        .await
+        .map_err(DriverError::Databases)?;
     let victims = run.kill_targets();
     let schedule = KillSchedule::new(input.orders.len(), victims.len());
     let place = async { Ok(shop.place_all(&input.orders, run.in_flight, &schedule).await?) };
-    let kill = async { Ok::<_, DriverError>(kills::run(&schedule, victims, cluster, services).await?) };
+    let kill =
+        async { Ok::<_, DriverError>(kills::run(&schedule, victims, cluster, services, &outbox).await?) };
     let (workload, kills) = tokio::try_join!(place, kill)?;
     let placed_at = Instant::now();
-    let settle = async { (shop.await_delivery(&workload).await, shop.await_messages().await) };
-    let (delivered, undelivered_messages) = tokio::select! {
+    let settle = async { (shop.await_delivery(&workload).await, outbox.await_drained().await) };
+    let (delivered, mut undelivered_messages) = tokio::select! {
         settled = settle => settled,
         error = services.unexpected_exit() => return Err(error.into()),
     };
+    undelivered_messages.extend(services.await_consumed().await);
     let settled = placed_at.elapsed();
     let mut caught_up = Ok(());
     for failover in kills.iter().filter_map(|killed| killed.failover) {

@@ -1,26 +1,14 @@
 //! Fault injection: kills and restarts the selected processes one at a time while orders are being placed.
 
-use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
+use crate::backlog::OutboxMonitor;
 use crate::cli::KillTarget;
 use crate::services::Services;
-use synod_examples::cluster::{Cluster, ClusterError, endpoint};
+use synod_examples::cluster::{Cluster, ClusterError};
 use synod_examples::process::ProcessError;
-use synod_proto::v1::outbox_admin_client::OutboxAdminClient;
-use synod_proto::v1::{OutboxEntry, OutboxListRequest};
-
-/// Maximum time to wait for an unacknowledged message before killing the relay. There may be none if the last
-/// orders were rejected.
-const MESSAGE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Outbox polling interval. It is short because messages are acknowledged within milliseconds.
-const MESSAGE_INTERVAL: Duration = Duration::from_millis(1);
-
-/// Maximum number of messages to list. The outbox deletes a message once both consumers have acknowledged it.
-const MAX_MESSAGES: u32 = 1000;
 
 /// Synchronizes kills with the workload, so that orders are in flight whenever a process is down.
 #[derive(Debug)]
@@ -98,7 +86,7 @@ pub(crate) struct KillRecord {
     /// Number of orders completed at the time of the kill.
     pub(crate) after_orders: usize,
     /// For the relay, the number of messages not yet acknowledged by both consumers.
-    pub(crate) unacknowledged_messages: Option<usize>,
+    pub(crate) unacknowledged_messages: Option<u64>,
     /// Time from the kill until the process was listening again.
     pub(crate) downtime: Duration,
     pub(crate) failover: Option<Failover>,
@@ -129,6 +117,7 @@ pub(crate) async fn run(
     victims: &[KillTarget],
     cluster: &mut Cluster,
     services: &mut Services,
+    outbox: &OutboxMonitor,
 ) -> Result<Vec<KillRecord>, KillError> {
     let mut kills = Vec::new();
     let mut before = 0;
@@ -137,7 +126,7 @@ pub(crate) async fn run(
             () = schedule.wait_until_due(index, before) => {}
             error = services.unexpected_exit() => return Err(error.into()),
         }
-        kills.push(kill(schedule, victim, cluster, services).await?);
+        kills.push(kill(schedule, victim, cluster, services, outbox).await?);
         before = *schedule.completed_count.borrow();
     }
     tokio::select! {
@@ -151,6 +140,7 @@ async fn kill(
     victim: KillTarget,
     cluster: &mut Cluster,
     services: &mut Services,
+    outbox: &OutboxMonitor,
 ) -> Result<KillRecord, KillError> {
     // Called right after the signal. Releases the orders that wait for this kill.
     let on_killed = |process: &str, what: &str| {
@@ -179,8 +169,9 @@ async fn kill(
             failover = None;
         }
         KillTarget::Relay => {
+            // Kill the relay while it has work pending.
             let unconfirmed = tokio::select! {
-                count = await_unacknowledged(services.orders.address) => count,
+                count = outbox.await_unacknowledged() => count,
                 error = services.unexpected_exit() => return Err(error.into()),
             };
             (process, killed_at) = (services.orders.name.clone(), Instant::now());
@@ -222,29 +213,6 @@ async fn kill(
         downtime,
         failover,
     })
-}
-
-/// Waits until the outbox holds unacknowledged messages, so that the relay is killed with work pending.
-/// Returns their number, or 0 on timeout.
-async fn await_unacknowledged(orders: SocketAddr) -> usize {
-    let mut outbox = OutboxAdminClient::new(endpoint(orders).connect_lazy());
-    let request = OutboxListRequest {
-        max_count: MAX_MESSAGES,
-        ..OutboxListRequest::default()
-    };
-    let is_unconfirmed = |entry: &&OutboxEntry| entry.states.iter().any(|state| state.state == "pending");
-    let found = async {
-        loop {
-            if let Ok(listed) = outbox.list(request.clone()).await {
-                let count = listed.get_ref().entries.iter().filter(is_unconfirmed).count();
-                if count > 0 {
-                    return count;
-                }
-            }
-            tokio::time::sleep(MESSAGE_INTERVAL).await;
-        }
-    };
-    tokio::time::timeout(MESSAGE_TIMEOUT, found).await.unwrap_or(0)
 }
 
 #[cfg(test)]

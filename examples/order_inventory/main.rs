@@ -30,11 +30,17 @@
 //! cargo run -p synod-examples --features databases --bin order_inventory -- --with-databases
 //! ```
 //!
+//! With `--kafka`, the messages pass through a new topic of your Kafka cluster, which the example leaves in place:
+//!
+//! ```text
+//! cargo run -p synod-examples --features kafka --bin order_inventory -- --kafka localhost:9092
+//! ```
+//!
 //! [`services::orders`] and [`services::inventory`] are the participants; `databases/orders.rs` and
 //! `databases/inventory.rs` are their SQL versions. [`services::notifications`] and [`services::billing`] are
 //! the consumers, and [`workload`] is the initiator. The rest is scaffolding: [`input`] reads the CSV files,
-//! [`synod_examples`] and [`kills`] start and kill processes, [`audit`] checks the databases, [`measure`] and
-//! [`report`] compute and print the results, and [`driver`] ties them together.
+//! [`synod_examples`] and [`kills`] start and kill processes, [`backlog`] monitors the outbox, [`audit`] checks
+//! the databases, [`measure`] and [`report`] compute and print the results, and [`driver`] ties them together.
 //!
 //! # Files left by `--keep DIR`
 //!
@@ -79,6 +85,7 @@ use clap::Parser as _;
 use synod_examples::replica;
 
 mod audit;
+mod backlog;
 mod cli;
 #[cfg(feature = "databases")]
 mod databases;
@@ -87,6 +94,11 @@ mod databases;
 mod databases;
 mod driver;
 mod input;
+#[cfg(feature = "kafka")]
+mod kafka;
+#[cfg(not(feature = "kafka"))]
+#[path = "kafka/absent.rs"]
+mod kafka;
 mod kills;
 mod measure;
 mod report;

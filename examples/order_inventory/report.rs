@@ -38,7 +38,7 @@ pub(crate) struct KillSummary {
     pub(crate) victim: KillTarget,
     pub(crate) process: String,
     pub(crate) after_orders: usize,
-    pub(crate) unacknowledged_messages: Option<usize>,
+    pub(crate) unacknowledged_messages: Option<u64>,
     pub(crate) commit_stall_ms: Option<f64>,
     pub(crate) downtime_ms: f64,
     pub(crate) new_leader: Option<u8>,

@@ -17,8 +17,6 @@ use crate::services::shop::inventory::{FillRequest, ReserveRequest, StockItem};
 use crate::services::shop::orders::PlaceRequest;
 use crate::services::shop::orders::orders_client::OrdersClient;
 use synod_examples::cluster::endpoint;
-use synod_proto::v1::outbox_admin_client::OutboxAdminClient;
-use synod_proto::v1::{ConsumerStatus, OutboxStatusRequest};
 
 /// Maximum number of attempts per order. Attempts fail only on lock conflicts and outages, and this many
 /// outlast an election or a service restart.
@@ -30,9 +28,6 @@ const MAX_BACKOFF: Duration = Duration::from_millis(250);
 
 /// Maximum time to wait for all deliveries after the last commit.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Interval between outbox status requests.
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Number of deliveries awaited concurrently.
 const DELIVERY_CONCURRENCY: usize = 256;
@@ -194,64 +189,10 @@ impl OrderInitiator {
             .await
     }
 
-    /// Waits until both consumers have acknowledged every message in the outbox. Returns a description of the
-    /// undelivered messages on timeout, or as soon as there is a dead letter, which would never be delivered.
-    pub(crate) async fn await_messages(&self) -> Vec<String> {
-        let mut outbox = OutboxAdminClient::new(self.orders.clone());
-        let deadline = Instant::now() + DELIVERY_TIMEOUT;
-        loop {
-            let missing = match outbox.status(OutboxStatusRequest {}).await {
-                Ok(status) => {
-                    let status = status.into_inner();
-                    if status.scheduled_count == 0
-                        && status
-                            .consumers
-                            .iter()
-                            .all(|consumer| missing(consumer).is_none())
-                    {
-                        return Vec::new();
-                    }
-                    let is_dead = status.consumers.iter().any(|consumer| consumer.dead_count > 0);
-                    let missing: Vec<_> = status.consumers.iter().filter_map(missing).collect();
-                    if is_dead {
-                        return missing;
-                    }
-                    missing
-                }
-                Err(status) => vec![format!("cannot query the outbox of the orders service: {status}")],
-            };
-            if Instant::now() >= deadline {
-                return missing;
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    }
-
     /// Closes the session with the coordinator.
     pub(crate) async fn close(self) {
         self.participant.shutdown().await;
     }
-}
-
-/// Describes the messages that a consumer has not acknowledged, if any.
-fn missing(consumer: &ConsumerStatus) -> Option<String> {
-    let ConsumerStatus {
-        consumer,
-        undelivered_count,
-        dead_count,
-        last_error,
-        ..
-    } = consumer;
-    if *dead_count > 0 {
-        return Some(format!("{consumer} has {dead_count} dead letter(s)"));
-    }
-    let detail = if last_error.is_empty() {
-        String::new()
-    } else {
-        format!(": {last_error}")
-    };
-    (*undelivered_count > 0)
-        .then(|| format!("{consumer} has not acknowledged {undelivered_count} message(s){detail}"))
 }
 
 impl WorkloadResults {

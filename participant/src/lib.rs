@@ -13,8 +13,9 @@
 //! |---|---|
 //! | `axum` | the module `axum`: a layer and an extractor for HTTP servers |
 //! | `reqwest` | `TransactionHandle::send`, for HTTP clients |
-//! | `grpc` | the module `grpc`, for tonic clients and servers, and the gRPC services of the outbox and inbox |
+//! | `grpc` | the module `grpc`, for tonic clients and servers, and the delivery of messages to an inbox over gRPC |
 //! | `postgres`, `mysql` | `stores::postgres` and `stores::mariadb` |
+//! | `kafka` | the module `kafka`: an outbox sink and an inbox source for Apache Kafka |
 //! | `anyhow` | [`Retryable`] for `anyhow::Error` |
 //! | `testing` | the module `testing`: an in-process coordinator |
 //!
@@ -67,10 +68,11 @@
 //!
 //! # Messages
 //! Use a message for a change that must happen eventually but not necessarily at the same time as the
-//! transaction. The transactional [`outbox`] writes the message together with the business data and resends
-//! it until it is acknowledged. The [`inbox`] applies it exactly once, in order per key. A message can be
-//! [delayed](outbox::Message::delay). If its consumer fails repeatedly, it becomes a [dead
-//! letter](outbox::DeadLetter) and waits for an operator. Messaging does not need a coordinator.
+//! transaction. The transactional [`outbox`] writes the message together with the business data, and sends it
+//! to Kafka, RabbitMQ, another service or any [`Sink`](outbox::Sink) until it is acknowledged. The [`inbox`]
+//! applies it exactly once, in order per key. A message can be [delayed](outbox::Message::delay). If it is
+//! rejected repeatedly, it becomes a [dead letter](recipes#dead-letters) and waits for an operator. Messaging
+//! does not need a coordinator.
 //!
 //! # Locks
 //! [`locks`] provides distributed locks, leader election and a small key-value store for shared
@@ -104,7 +106,7 @@
 //!   and while its handler or initiator calls other services. See
 //!   [Connection limits](recipes#connection-limits).
 //! - Streaming calls cannot be transactional, and a transaction has at most 64 branches.
-//! - Messages can only be delivered to an [`inbox`]; there is no broker integration.
+//! - A broker cannot be a branch of a transaction. Publish to it through the [`outbox`].
 //!
 //! # Terminology
 //! A *branch* ([`BranchId`]) is one service's part of a global transaction, which is identified by a *gtid*
@@ -127,6 +129,7 @@
 
 // Helpers and errors.
 mod admin;
+mod clock;
 mod error;
 mod panic;
 mod random;
@@ -147,9 +150,17 @@ mod transaction;
 // Propagation of transactions across calls, independent of the transport.
 pub mod call;
 
-// Messaging. The inbox uses the outbox's key encoding.
+// Messaging. The inbox is a sink, and parks messages in the outbox's tables.
 pub mod inbox;
 pub mod outbox;
+
+// Message brokers.
+#[cfg(any(feature = "kafka", feature = "rabbitmq"))]
+mod cloudevents;
+#[cfg(feature = "kafka")]
+pub mod kafka;
+#[cfg(feature = "rabbitmq")]
+pub mod rabbitmq;
 
 // Transport adapters.
 #[cfg(feature = "axum")]
@@ -174,7 +185,7 @@ pub use error::{AbortError, AttachError, BoxError, ConnectError, DeliveryError, 
 pub use session::{Participant, ParticipantBuilder};
 pub use synod_proto::database::{Database, DatabaseName};
 pub use synod_proto::ids::{
-    BranchId, CallId, ClusterId, ExecutionId, Gtid, MessageId, Position, ResourceId, Sequence, UnixMillis,
+    BranchId, CallId, ClusterId, ExecutionId, Gtid, MessageId, ResourceId, Sequence, UnixMillis,
 };
 pub use synod_proto::session::{AbortCause, AbortKind, BranchStatus, DeliveryStatus, TransactionStatus};
 pub use transaction::{

@@ -1,6 +1,17 @@
-//! Extracts the message of a caught panic.
+//! Catches panics and extracts their messages.
 
+use std::panic::AssertUnwindSafe;
+
+use futures::FutureExt as _;
 use synod_proto::text::truncate_text;
+
+/// Awaits a future, and returns the message of its panic as an error.
+pub(crate) async fn catch<T>(future: impl Future<Output = T>) -> Result<T, String> {
+    AssertUnwindSafe(future)
+        .catch_unwind()
+        .await
+        .map_err(payload_message)
+}
 
 pub(crate) fn panic_message(error: tokio::task::JoinError) -> String {
     let panic = error.try_into_panic();

@@ -19,10 +19,10 @@
 //! # Startup and shutdown
 //! Open the store, connect the participant, attach the store, and then start the outbox, the relay, the inbox and
 //! the server. Attaching recovers the in-doubt branches of earlier processes, and opening the outbox recovers
-//! their unacknowledged messages. Shut down in reverse order, but close the inbox as soon as the server begins
-//! to shut down: the server waits for its streams, and a relay keeps its stream open.
+//! their unacknowledged messages. Shut down in reverse order.
 //! ```no_run
 //! use std::time::Duration;
+//! use synod::grpc::InboxSink;
 //! use synod::inbox::Inbox;
 //! use synod::outbox::{Consumer, Outbox};
 //! use synod::stores::redb::RedbResource;
@@ -36,27 +36,25 @@
 //!     .connect_lazy()?;
 //! let orders = participant.attach(store.clone()).await?;
 //! let outbox = Outbox::builder(&store)
-//!     .consumer(Consumer::new("billing", "http://10.0.1.1:9100").topic("orders.placed"))
+//!     .consumer(Consumer::new("billing", InboxSink::new("http://10.0.1.1:9100", "billing")?).topic("orders.placed"))
 //!     .open()
 //!     .await?;
 //! let relay = tokio::spawn(outbox.relay().run());
-//! let inbox = Inbox::builder(&store)
-//!     .name("orders")
+//! let inbox = Inbox::builder(&store, "orders")
 //!     .handle("orders.cancel", async |delivery, mut tx| Ok(tx.put("orders", &delivery.key, "cancelled").await?))
-//!     .build()?;
+//!     .open()
+//!     .await?;
 //!
 //! tonic::transport::Server::builder()
-//!     // Detects a sender whose machine has failed, which would otherwise count as connected.
+//!     // Detects a caller whose machine has failed.
 //!     .http2_keepalive_interval(Some(Duration::from_secs(5)))
 //!     .http2_keepalive_timeout(Some(Duration::from_secs(3)))
 //!     .layer(participant.grpc_layer())
 //!     .add_service(inbox.server())
-//!     .add_service(outbox.admin_server()) // for `synod outbox`; unauthenticated
-//!     .add_service(inbox.admin_server()) // for `synod inbox`; unauthenticated
+//!     .add_service(store.admin_server()) // for `synod outbox` and `synod inbox`; unauthenticated
 //!     // .add_service(OrdersServer::new(OrdersService { orders, outbox }))
 //!     .serve_with_shutdown("0.0.0.0:9001".parse()?, async {
 //!         let _ = tokio::signal::ctrl_c().await;
-//!         inbox.close();
 //!     })
 //!     .await?;
 //! relay.abort();
@@ -170,10 +168,9 @@
 //! use synod::stores::redb::RedbResource;
 //!
 //! /// Builds the payment service's inbox. `outbox` belongs to the same store.
-//! fn payments(store: &RedbResource, outbox: Outbox<RedbResource>) -> Result<Inbox, InboxError> {
+//! async fn payments(store: &RedbResource, outbox: Outbox<RedbResource>) -> Result<Inbox, InboxError> {
 //!     let first_outbox = outbox.clone();
-//!     Inbox::builder(store)
-//!         .name("payments")
+//!     Inbox::builder(store, "payments")
 //!         .handle("orders.reserved", move |order, mut tx| {
 //!             let outbox = first_outbox.clone();
 //!             async move {
@@ -196,27 +193,28 @@
 //!                 Ok(())
 //!             }
 //!         })
-//!         .build()
+//!         .open()
+//!         .await
 //! }
 //! ```
-//! A service can consume its own messages: `payments.overdue` is sent to its own address.
+//! A service can consume its own messages: for `payments.overdue`, its inbox is the sink.
 //!
 //! # Idempotent consumers
-//! An [inbox](crate::inbox) records each message in the handler's local transaction. It detects duplicates
-//! however late they arrive, so whatever the handler writes with `tx` is applied exactly once:
+//! An [inbox](crate::inbox) records each message in the handler's local transaction. It never applies a
+//! duplicate, so whatever the handler writes with `tx` is applied exactly once:
 //! ```no_run
 //! use synod::inbox::{Inbox, InboxError};
 //! use synod::stores::redb::RedbResource;
 //!
-//! fn billing(store: &RedbResource) -> Result<Inbox, InboxError> {
-//!     Inbox::builder(store)
-//!         .name("billing")
+//! async fn billing(store: &RedbResource) -> Result<Inbox, InboxError> {
+//!     Inbox::builder(store, "billing")
 //!         .handle("orders.placed", async |delivery, mut tx| {
 //!             let owed = tx.get_u64_for_update("accounts", &delivery.key).await?.unwrap_or(0);
 //!             tx.put_u64("accounts", &delivery.key, owed + 450).await?;
 //!             Ok(())
 //!         })
-//!         .build()
+//!         .open()
+//!         .await
 //! }
 //! ```
 //! Other side effects may be repeated, because the process can crash before the handler commits. Pass
@@ -232,20 +230,19 @@
 //! use synod::{BoxError, Participant, Resource, RetryOptions};
 //!
 //! /// `shipments` is the inbox's own store, attached to the participant. `stock` is another database.
-//! fn shipping(
+//! async fn shipping(
 //!     store: &RedbResource,
 //!     participant: Participant,
 //!     shipments: Resource<RedbResource>,
 //!     stock: Resource<RedbResource>,
 //! ) -> Result<Inbox, InboxError> {
-//!     Inbox::builder(store)
-//!         .name("shipping")
+//!     Inbox::builder(store, "shipping")
 //!         .handle("orders.paid", move |delivery, _tx| {
 //!             let (participant, shipments, stock) = (participant.clone(), shipments.clone(), stock.clone());
 //!             async move {
 //!                 synod::retry(&participant, RetryOptions::default(), async |txn| {
 //!                     let mut tx = txn.begin(&shipments).await?;
-//!                     let inserted = tx.insert("shipments", delivery.id.0, delivery.key.clone()).await?;
+//!                     let inserted = tx.insert("shipments", &delivery.id, delivery.key.clone()).await?;
 //!                     tx.end();
 //!                     if inserted == InsertResult::Inserted {
 //!                         let mut tx = txn.begin(&stock).await?;
@@ -259,15 +256,15 @@
 //!                 Ok(())
 //!             }
 //!         })
-//!         .build()
+//!         .open()
+//!         .await
 //! }
 //! # #[tokio::main]
 //! # async fn main() -> Result<(), BoxError> {
 //! #     tokio::time::timeout(std::time::Duration::from_secs(60), ship()).await?
 //! # }
 //! # async fn ship() -> Result<(), BoxError> {
-//! #     use synod::outbox::{Consumer, Message, Outbox};
-//! #     use tonic::transport::server::{Server, TcpIncoming};
+//! #     use synod::outbox::{Admin, Consumer, Message, Outbox};
 //! #     let coordinator = synod::testing::Coordinator::start().await?;
 //! #     let (participant, directory) = (coordinator.participant().await?, tempfile::tempdir()?);
 //! #     let open = |name: &str| RedbResource::open(directory.path().join(name));
@@ -277,12 +274,8 @@
 //! #     let mut tx = warehouse.begin_local()?;
 //! #     tx.put_u64("stock", "bolt", 10).await?;
 //! #     tx.commit().await?;
-//! #     let inbox = shipping(&shop, participant.clone(), shipments, stock)?;
-//! #     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
-//! #     let address = format!("http://{}", listener.local_addr()?);
-//! #     let server = Server::builder().add_service(inbox.server());
-//! #     let server = tokio::spawn(server.serve_with_incoming(TcpIncoming::from(listener)));
-//! #     let shipping = Consumer::new("shipping", address).topic("orders.paid");
+//! #     let inbox = shipping(&shop, participant.clone(), shipments, stock).await?;
+//! #     let shipping = Consumer::new("shipping", inbox).topic("orders.paid");
 //! #     let outbox = Outbox::builder(&orders).consumer(shipping).open().await?;
 //! #     let relay = tokio::spawn(outbox.relay().run());
 //! #     let mut tx = orders.begin_local()?;
@@ -291,12 +284,12 @@
 //! #     }
 //! #     tx.commit().await?;
 //! #     let bolts = || warehouse.snapshot()?.get("stock", "bolt");
-//! #     while outbox.status().await?.stored_count > 0 || bolts()?.as_deref() != Some(&6u64.to_be_bytes()[..]) {
+//! #     while Admin::outbox(&orders).status().await?[0].pending_count > 0
+//! #         || bolts()?.as_deref() != Some(&6u64.to_be_bytes()[..]) {
 //! #         tokio::time::sleep(std::time::Duration::from_millis(10)).await;
 //! #     }
 //! #     assert_eq!(shop.snapshot()?.scan("shipments", "")?.len(), 2);
 //! #     relay.abort();
-//! #     server.abort();
 //! #     participant.shutdown().await;
 //! #     Ok(())
 //! # }
@@ -307,59 +300,27 @@
 //! consumer has a higher [`max_attempts`](crate::outbox::Consumer::max_attempts).
 //!
 //! # Dead letters
-//! A message whose handler fails, panics or times out is redelivered, with a backoff that doubles from 100 ms to
-//! one minute. An attempt during which the consumer's process exits counts as failed too. After 20 attempts,
-//! which take 5 to 11 minutes, the message becomes a dead letter and waits for an operator.
+//! A message that is rejected, because its handler fails, panics or times out, is retried with a backoff that
+//! doubles from 100 ms to one minute. After 20 attempts, which take 5 to 11 minutes, it becomes a dead letter and
+//! waits for an operator. While its destination is unavailable, a message stays pending indefinitely.
 //!
-//! Attempts are not counted while the consumer is unreachable, overloaded or has no handler for the topic, or if
-//! its database reports a transient error: a lock held by an in-doubt branch, a conflict, or a closed store.
-//! Return the store's error with `?`, because it is recognized by its type. Such messages stay pending
-//! indefinitely, and `synod outbox list` shows their attempts and the reason. To drop a topic's messages, add a
-//! handler that does nothing.
+//! The commands below take `--database URL`, or `--service HOST:PORT` for redb. Those that change something also
+//! take `--author NAME --reason TEXT`, for the audit log. For a message from a broker, use `synod inbox` on the
+//! consumer's database instead.
+//! 1. Inspect it. `synod outbox list --state dead` lists the id, consumer, key and last error, and
+//!    `synod outbox show ID` prints the message.
+//! 2. If the consumer was at fault, fix it and run `synod outbox requeue ID`. The key's later messages follow.
+//! 3. If the message is wrong, run `synod outbox discard ID`, which unblocks its key.
 //!
-//! Other keys are still delivered, within these limits:
-//! - While 16,384 keys of one topic are waiting, no further keys of that topic are sent, and
-//!   [`status`](crate::outbox::OutboxHandle::status) reports this as the consumer's last error.
-//! - If 64 handlers hang on one topic of one sender, that sender's other messages on the topic wait.
-//! - Other topics wait if hanging handlers take all 256 slots (64 in each of four topics of one sender, or 128 in
-//!   each of two topics with several senders), or if two topics fill a relay's stream.
+//! A service can do the same with [`Admin`](crate::outbox::Admin).
 //!
-//! To handle a dead letter:
-//! 1. Inspect it. `synod outbox dead --service HOST:PORT` lists the id, consumer, key and last error, and
-//!    `synod outbox show ID --service HOST:PORT` prints the message.
-//! 2. If the consumer was at fault, fix it and run
-//!    `synod outbox requeue ID --service HOST:PORT --author NAME --reason TEXT`. The attempt count is reset, and
-//!    the key's later messages follow.
-//! 3. If the message is wrong, run `synod outbox discard ID …`. It is never sent again, and its key is unblocked.
-//!    The author and the reason are recorded.
-//!
-//! The service can do the same through the API:
-//! ```no_run
-//! use synod::Position;
-//! use synod::outbox::{Outbox, OutboxError};
-//! use synod::stores::redb::RedbResource;
-//!
-//! async fn requeue_all(outbox: &Outbox<RedbResource>, author: &str) -> Result<u64, OutboxError> {
-//!     let mut after = Position(0);
-//!     loop {
-//!         let page = outbox.dead_letters(Some("billing"), after, 100).await?;
-//!         let Some(last) = page.last() else { break };
-//!         after = last.position;
-//!         for letter in &page {
-//!             tracing::info!(id = %letter.message.id, reason = letter.reason, "a dead letter");
-//!         }
-//!     }
-//!     // Equivalent to `synod outbox requeue --all --consumer billing`. `None` selects all topics.
-//!     outbox.requeue_all("billing", None, author, "billing was fixed").await
-//! }
-//! ```
 //! By default a dead letter blocks the later messages of its key, to preserve their order. If progress matters
 //! more, skip it. Once requeued, it is delivered after them:
 //! ```no_run
-//! use synod::outbox::{Consumer, DeadLetterPolicy};
+//! use synod::outbox::{Consumer, DeadLetterPolicy, Sink};
 //!
-//! fn statistics() -> Consumer {
-//!     Consumer::new("statistics", "http://10.0.1.7:9100")
+//! fn statistics(sink: impl Sink) -> Consumer {
+//!     Consumer::new("statistics", sink)
 //!         .topic("orders.placed")
 //!         .max_attempts(5)
 //!         .on_dead_letter(DeadLetterPolicy::Skip)
@@ -367,26 +328,16 @@
 //! ```
 //!
 //! # Changing consumers
-//! *Changing topics.* Edit the consumer's topics where the outbox is opened. A message goes to the consumers that
-//! subscribe to its topic when it becomes visible, so keep a removed topic's handler until none of its messages
-//! is left. `synod outbox unsubscribe CONSUMER --topic NAME --service HOST:PORT` reports how many are left, and
-//! drops them with `--yes --author NAME --reason TEXT`.
+//! *Adding a consumer or a topic.* Add it where the outbox is opened. It receives the messages that are published
+//! after the first such process has started, also by processes of the previous version.
 //!
-//! *Retiring a consumer.* Remove it where the outbox is opened, and then run `synod outbox unsubscribe CONSUMER`
-//! without `--topic`, or call [`unsubscribe`](crate::outbox::OutboxHandle::unsubscribe). Until then, all messages
-//! of its topics are kept for it.
-//!
-//! *Restoring a consumer's database from a backup.* The relay stops sending and reports the restore in
-//! `last_error`, because it cannot resend the messages that were already acknowledged.
-//! 1. If a later state of the database is available, restore that instead. Nothing else is needed.
-//! 2. Otherwise compare the sender's tables with the consumer's, and apply the lost changes manually.
-//! 3. Run `synod outbox readmit CONSUMER --service HOST:PORT --author NAME --reason TEXT`. The consumer then
-//!    receives the messages that it has not acknowledged.
+//! *Retiring one.* Remove it from every process, and then run `synod outbox unsubscribe CONSUMER [--topic NAME]`.
+//! Until then, its messages are kept, and are not sent. The command reports how many are left, and drops them with
+//! `--yes`.
 //!
 //! # Cancelling delayed messages
-//! `synod outbox scheduled --service HOST:PORT` lists the messages that are not due yet, and
-//! `synod outbox cancel ID --service HOST:PORT --author NAME --reason TEXT` cancels one. A message that is due may
-//! already have been delivered; publish a compensating message instead.
+//! `synod outbox list --state scheduled` lists the messages that are not due yet, and `synod outbox cancel ID`
+//! cancels one. A message that is due may already have been delivered; publish a compensating message instead.
 //!
 //! # Monitoring
 //! | signal | likely cause if it grows | action |
@@ -395,8 +346,7 @@
 //! | `synod txn list --in-doubt` | unacknowledged commits, and branches that wait for an outcome | start the service that owns the database |
 //! | `hazard_count` in `synod status` | a database lost a branch, or it was finished outside Synod | compare the databases manually, then run `synod txn resolve GTID --settle …` |
 //! | [`RedbResource::lock_counts`](crate::stores::redb::RedbResource::lock_counts): waiters | hot rows, or in-doubt branches | shorten the transactions; check the ages above |
-//! | [`status`](crate::outbox::OutboxHandle::status) or `synod outbox status`: `last_error`, `dead_count`, `stored_count` | a consumer is not receiving messages | read the error; see [Dead letters](#dead-letters) |
-//! | [`Inbox::counts`](crate::inbox::Inbox::counts) | messages arrive faster than they are handled | speed up the handlers, or use more keys |
+//! | [`Admin::status`](crate::outbox::Admin::status), `synod outbox status` or `synod inbox status`: pending messages and their age, dead letters | a consumer is slow, unreachable or failing | read the error; see [Dead letters](#dead-letters) |
 //!
 //! # Testing
 //! With the feature `testing`, `synod::testing::Coordinator` runs a coordinator inside the test. Tests that start

@@ -1,8 +1,8 @@
 //! Tests of errors as new users see them: returned from `main`, which prints their `Debug` output.
 
-use crate::outbox_support::memory;
+use synod::grpc::InboxSink;
 use synod::inbox::InboxError;
-use synod::outbox::{Consumer, Outbox, OutboxError, PublishError};
+use synod::outbox::{OutboxError, PublishError};
 use synod::resource::ResourceError;
 use synod::{AttachError, BoxError, CallId, ConnectError, Error, Gtid, Participant, UnixMillis};
 
@@ -16,13 +16,7 @@ async fn https_addresses_are_rejected() {
         "{rejected}"
     );
 
-    let store = memory();
-    let consumer = Consumer::new("mail", "https://mail.example:9100").topic("orders");
-    let rejected = Outbox::builder(&store)
-        .consumer(consumer)
-        .open()
-        .await
-        .expect_err("TLS is unsupported");
+    let rejected = InboxSink::new("https://mail.example:9100", "mail").expect_err("TLS is unsupported");
     assert!(
         matches!(rejected, OutboxError::Invalid { .. }) && rejected.to_string().contains("TLS"),
         "{rejected}"
@@ -76,16 +70,16 @@ fn errors_returned_from_main_are_readable() {
             "`none` is not a gtid (UUID version 7)",
         ),
         (
-            OutboxError::AlreadyOpen.into(),
-            "the store's outbox is open already: clone its handle",
-        ),
-        (
-            InboxError::Resource(ResourceError::Closed).into(),
+            OutboxError::Resource(ResourceError::Closed).into(),
             "the store is closed",
         ),
         (
+            InboxError::Invalid("invalid inbox name".into()).into(),
+            "invalid inbox name",
+        ),
+        (
             PublishError::Resource(ResourceError::Closed).into(),
-            "the message could not be written: the store is closed",
+            "cannot write the message: the store is closed",
         ),
     ];
     for (error, expected) in errors {

@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use crate::outbox_support::row_count;
 use crate::redb_support;
 use crate::redb_support::{
-    CLUSTER_ID, bound, branch, context, formatted, load, on_disk, prepare_put, row, until_waiting,
+    CLUSTER_ID, bound, branch, context, formatted, load, on_disk, prepare_put, row, row_count, until_waiting,
 };
 use synod::resource::{
     BranchState, FinishResult, PrepareResult, ResourceError, ResourceManager, RetryAdvice,

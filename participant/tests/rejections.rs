@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::nested::forwarding;
-use crate::outbox_support::log_capture::LogCapture;
 use crate::support::coordinator::TestCoordinator;
+use crate::support::log_capture::LogCapture;
 use crate::support::shop::{Handler, ShopClient, handler, item};
 use crate::support::{
     TestService, adding, call, code_and_message, eventually, rollback_only, serve_bare, transactional,

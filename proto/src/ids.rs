@@ -266,7 +266,7 @@ uuid_id!(
     "an instance id (UUID)"
 );
 uuid_id!(
-    /// Identifies an outbox message. Generated randomly at publication and unchanged across redeliveries.
+    /// Identifies an outbox message. Generated at publication and unchanged across redeliveries.
     MessageId,
     "a message id (UUID)"
 );
@@ -350,18 +350,8 @@ number_id!(
     SessionId(u64)
 );
 number_id!(
-    /// A message's position in its outbox, starting at 1. It is assigned in the local transaction that makes
-    /// the message visible, so positions follow commit order.
-    Position(u64)
-);
-number_id!(
-    /// A message's sequence number within its key. Increases in publication order, possibly with gaps.
+    /// The number of a row in an outbox, starting at 1. Within a key it increases in commit order.
     Sequence(u64)
-);
-number_id!(
-    /// Identifies one send of a message. Increases over all sends of an outbox, even across restarts, so that
-    /// a late response to an earlier send is detected.
-    SendId(u64)
 );
 number_id!(
     /// Identifies a lock claim. Chosen by the holder and unique within its lease.

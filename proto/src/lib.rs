@@ -1,7 +1,7 @@
 //! Types and wire formats shared by the Synod coordinator and its participants.
 //!
 //! [`ids`] defines identifiers and [`database`] database names. [`session`] is the protocol between a
-//! participant and the coordinator, [`message`] the protocol between relays and inboxes, and [`locks`] covers
+//! participant and the coordinator, [`message`] what a relay and a sink exchange, and [`locks`] covers
 //! leases, locks and values. [`command`] encodes the commands of the replicated log, and [`version`] defines
 //! the protocol version. [`time`] and [`random`] supply time and randomness to the sans-I/O cores. The `grpc`
 //! feature adds the generated code ([`v1`]), its conversion to domain types ([`wire`]), and clocks and

@@ -71,8 +71,11 @@ pub const MAX_PROVE_GTIDS: usize = 4096;
 /// every field at its limit.
 pub const MAX_COMMAND_BYTES: usize = 96 << 10;
 
-/// Maximum length of a topic or consumer name, in bytes.
-pub const MAX_TOPIC_BYTES: usize = 128;
+/// Maximum length of a topic or consumer name, in bytes. Same as Kafka's limit for topics.
+pub const MAX_TOPIC_BYTES: usize = 249;
+
+/// Maximum length of a message's source or id, in bytes. Both are part of the inbox's primary key.
+pub const MAX_MESSAGE_ID_BYTES: usize = 255;
 
 /// Maximum length of a message key, in bytes. Keys are kept in memory while their messages are in flight.
 pub const MAX_MESSAGE_KEY_BYTES: usize = 512;
@@ -85,26 +88,17 @@ pub const MAX_HEADERS: usize = 64;
 /// Maximum total size of a message's header names and values, in bytes.
 pub const MAX_HEADER_BYTES: usize = 8 << 10;
 
-/// Maximum number of deliveries or responses in one frame between relay and inbox.
-pub const MAX_DELIVERIES_PER_FRAME: usize = 128;
-/// Size at which a frame of deliveries is full, in bytes. The last delivery added may take it over this size.
-pub const TARGET_FRAME_BYTES: usize = 256 << 10;
+/// Maximum time of a message, in milliseconds since the Unix epoch: the end of the year 9999, where SQL
+/// timestamps and RFC 3339 end.
+pub const MAX_MESSAGE_TIME_MS: u64 = 253_402_300_799_999;
 
-/// Maximum number of undelivered messages below an outbox's watermark: dead letters, messages awaiting a
-/// retry, and those queued behind them. At the limit, the watermark stops advancing until some are settled.
-pub const MAX_UNSETTLED: usize = 4096;
+/// Maximum number of messages in one request to an inbox. A relay reads no more at once.
+pub const MAX_DELIVERIES_PER_REQUEST: usize = 1024;
 
 const _: () = assert!(
-    TARGET_FRAME_BYTES
-        + MAX_MESSAGE_BODY_BYTES
-        + MAX_HEADER_BYTES
-        + MAX_HEADERS * 16
-        + MAX_DELIVERIES_PER_FRAME * (MAX_TOPIC_BYTES + MAX_MESSAGE_KEY_BYTES + 128)
-        < MAX_MESSAGE_BYTES,
-    "a full frame of deliveries must fit in a gRPC message"
+    MAX_DELIVERIES_PER_REQUEST * (MAX_TEXT_BYTES + 32) < MAX_MESSAGE_BYTES,
+    "the results of a request must fit in a gRPC message"
 );
-const _: () = assert!(MAX_DELIVERIES_PER_FRAME * (MAX_TEXT_BYTES + 64) < MAX_MESSAGE_BYTES);
-const _: () = assert!(MAX_UNSETTLED * 10 < MAX_MESSAGE_BYTES);
 
 const _: () = assert!(
     DEFAULT_WATERMARK_LAG_MS >= 2 * MAX_DEADLINE_MS,

@@ -1,135 +1,123 @@
-//! The protocol between an outbox relay and a consumer's inbox (steps 6 and 7 of a transaction).
-//!
-//! The relay opens a stream with [`RelayHello`], and the inbox responds with [`InboxWelcome`] or rejects the
-//! stream. The relay then sends deliveries, and the inbox returns one response for each.
+//! What an outbox relay passes to a sink, and what the sink reports (steps 6 and 7 of a transaction).
 
 use alloc::collections::BTreeMap;
-use alloc::string::String;
-use alloc::vec::Vec;
+use alloc::string::{String, ToString};
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use core::fmt;
 
-use crate::ids::{ClusterId, MessageId, Position, ResourceId, SendId, Sequence, UnixMillis};
+use crate::ids::UnixMillis;
 use crate::text::truncate_text;
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RelayHello {
-    /// Resource id of the outbox's database.
-    pub source: ResourceId,
-    /// Cluster id of the coordinator to which that database is bound, if any.
-    pub cluster_id: Option<ClusterId>,
-    /// The outbox's name for this consumer.
-    pub consumer: String,
-}
+/// Starts the [`Delivery::source`] of every message from an outbox.
+pub const SOURCE_PREFIX: &str = "urn:synod:";
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct InboxWelcome {
-    pub resource: ResourceId,
-    /// The highest watermark that the inbox has persisted for this source. An outbox with a lower one has
-    /// lost data.
-    pub watermark: Position,
-    /// The highest position applied in this database, or the one just below the watermark; 0 if none. If it
-    /// is lower than a position that the database once acknowledged, the database has lost messages.
-    pub highest_applied: Position,
-}
-
-/// One delivery of a message to a consumer.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MessageDelivery {
-    /// The message id, unchanged across redeliveries.
-    pub id: MessageId,
-    pub position: Position,
-    /// Identifies this send.
-    pub send_id: SendId,
-    /// Attempt number, starting at 1, as far as the sender has recorded.
-    pub attempt: u32,
-    /// The last message of this key that the consumer acknowledged, if the sender knows it.
-    pub previous: Option<Position>,
+/// A message in flight to a sink or a handler. `source` and `id` together identify it, as in CloudEvents.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Delivery {
+    /// The producer. For an outbox, `urn:synod:` followed by the resource id of its database.
+    pub source: String,
+    /// Unique within the source, and the same in every redelivery. Use it as an idempotency key.
+    pub id: String,
+    /// Selects the consumers and the handler.
     pub topic: String,
-    /// Ordering key: messages with the same key are delivered in order.
+    /// Messages with the same topic and key are delivered in order. An empty key means no order.
     pub key: Bytes,
-    /// Sequence number within the key.
-    pub sequence: Sequence,
-    /// Headers as published.
+    /// The headers as published.
     pub headers: BTreeMap<String, String>,
+    /// The body as published.
     pub body: Bytes,
-    /// Publication time, by the clock of the outbox's database.
-    pub published_at: UnixMillis,
+    /// The later of the publication time and the due time, by the clock of the producer's database. It never
+    /// changes, because the inbox prunes by it. `None` only for a message from another producer.
+    pub time: Option<UnixMillis>,
+    /// The number of this attempt, starting at 1. Attempts that ended in a crash may be missing.
+    pub attempt: u32,
+    /// An operator has accepted that the message may be applied twice (`requeue --force`).
+    pub is_forced: bool,
 }
 
-/// The prefix of an outbox that is settled for one consumer.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OutboxWatermark {
-    /// Every message below this position, except those in `unsettled`, is settled and will never be sent
-    /// again.
-    pub up_to: Position,
-    /// Positions below the watermark that may still be sent, in ascending order.
-    pub unsettled: Vec<Position>,
-}
-
-impl OutboxWatermark {
-    /// Returns whether this position is settled, so that a delivery of it must not be applied.
+impl Delivery {
+    /// Returns the total size of the variable-length fields, in bytes.
     #[must_use]
-    pub fn is_settled(&self, position: Position) -> bool {
-        position < self.up_to && self.unsettled.binary_search(&position).is_err()
+    pub fn byte_count(&self) -> usize {
+        let names = self.source.len() + self.id.len() + self.topic.len();
+        names + self.key.len() + header_bytes(&self.headers) + self.body.len()
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum DeliveryResult {
-    /// This delivery durably applied the effect and wrote the inbox row.
-    Applied,
-    /// The message was already applied, or is below the watermark.
-    Duplicate,
-    /// The handler failed and nothing was applied. Retry later.
-    Failed { text: String },
-    /// The key's previous message was never applied here, so this one was not applied either.
-    Gap { missing: Position },
-    /// Rejected because a later send for this key has been seen.
-    Stale,
-    /// The inbox is full or its database is closed. Retry later; the message itself is not at fault.
-    Busy { text: String },
+/// Returns the total size of the header names and values, in bytes.
+#[must_use]
+pub fn header_bytes(headers: &BTreeMap<String, String>) -> usize {
+    headers.iter().map(|(name, value)| name.len() + value.len()).sum()
 }
 
-impl DeliveryResult {
-    /// Creates [`Failed`](Self::Failed), truncating the message to the limit.
+/// The reason why a sink stopped before the end of a run. It concerns the first undelivered message, which may have
+/// taken effect nevertheless. The messages after it must not have been sent.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SendError {
+    /// Length of the prefix of the run that was delivered.
+    pub delivered_count: usize,
+    /// Determines whether the attempt counts towards a dead letter.
+    pub kind: SendErrorKind,
+    /// Stored with the message and shown to operators. At most [`MAX_TEXT_BYTES`](crate::limits::MAX_TEXT_BYTES).
+    pub reason: String,
+}
+
+/// The effect of a [`SendError`] on its message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SendErrorKind {
+    /// The destination cannot take the message now. It is retried after a backoff, without limit.
+    Unavailable,
+    /// The connection broke while the message was in flight, possibly because the message crashed the destination.
+    /// The relay isolates the cause by sending fewer messages at a time.
+    Interrupted,
+    /// The destination rejected the message. It is retried after a backoff, and becomes a dead letter when it has
+    /// used all its attempts.
+    Rejected,
+    /// No retry can succeed. The message becomes a dead letter immediately.
+    Permanent,
+}
+
+impl SendError {
+    /// Creates an error for the first message of a run.
     #[must_use]
-    pub fn failed(text: impl Into<String>) -> Self {
-        Self::Failed {
-            text: truncate_text(text.into()),
+    pub fn new(kind: SendErrorKind, reason: impl fmt::Display) -> Self {
+        Self {
+            delivered_count: 0,
+            kind,
+            reason: truncate_text(reason.to_string()),
         }
     }
 
+    /// Creates a [`SendErrorKind::Unavailable`] error.
     #[must_use]
-    pub fn busy(text: impl Into<String>) -> Self {
-        Self::Busy {
-            text: truncate_text(text.into()),
-        }
+    pub fn unavailable(reason: impl fmt::Display) -> Self {
+        Self::new(SendErrorKind::Unavailable, reason)
+    }
+
+    /// Creates a [`SendErrorKind::Rejected`] error.
+    #[must_use]
+    pub fn rejected(reason: impl fmt::Display) -> Self {
+        Self::new(SendErrorKind::Rejected, reason)
+    }
+
+    /// Creates a [`SendErrorKind::Permanent`] error.
+    #[must_use]
+    pub fn permanent(reason: impl fmt::Display) -> Self {
+        Self::new(SendErrorKind::Permanent, reason)
+    }
+
+    /// Records that `count` further messages were delivered before the one that failed.
+    #[must_use]
+    pub fn after(mut self, count: usize) -> Self {
+        self.delivered_count += count;
+        self
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DeliveryResponse {
-    pub position: Position,
-    pub send_id: SendId,
-    pub result: DeliveryResult,
+impl fmt::Display for SendError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.reason)
+    }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RelayFrame {
-    /// Must be sent exactly once, as the first frame.
-    Hello(RelayHello),
-    Deliver(Vec<MessageDelivery>),
-    /// Tells the inbox which deduplication rows it may delete.
-    Watermark(OutboxWatermark),
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum InboxFrame {
-    /// Must be sent exactly once, as the first frame.
-    Welcome(InboxWelcome),
-    /// Responses to deliveries, in any order.
-    Responses(Vec<DeliveryResponse>),
-    /// The consumer has persisted this watermark.
-    WatermarkAcked(Position),
-}
+impl core::error::Error for SendError {}

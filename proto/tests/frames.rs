@@ -1,28 +1,22 @@
-//! Golden tests for relay and inbox frames and for shared-branch messages. Services are upgraded one at a
+//! Golden tests for the delivery protocol and for shared-branch messages. Services are upgraded one at a
 //! time, so an older one must read what a newer one sends (J9).
 
 use crate::fixture;
 use bytes::Bytes;
 use prost::Message as _;
 use std::collections::BTreeMap;
-use synod_proto::ids::{
-    CallId, ClusterId, ExecutionId, Gtid, InstanceId, MessageId, Position, RequestId, ResourceId, SendId,
-    Sequence, SharedBranchToken, UnixMillis,
-};
-use synod_proto::message::{
-    DeliveryResponse, DeliveryResult, InboxFrame, InboxWelcome, MessageDelivery, OutboxWatermark, RelayFrame,
-    RelayHello,
-};
+use synod_proto::ids::{CallId, ExecutionId, Gtid, InstanceId, RequestId, ResourceId, SharedBranchToken};
+use synod_proto::message::{Delivery, SendError, SendErrorKind};
 use synod_proto::routing::RoutingHints;
 use synod_proto::session::{BranchVote, Outcome, SessionRequest, SessionResponse, SharedBranch, Vote};
 use synod_proto::v1;
-use synod_proto::wire::MalformedMessage;
+use synod_proto::wire::{DeliverRequest, DeliverResponse, MalformedMessage, RunResult};
 
 /// A message from any of the streams.
 #[derive(Clone, Debug, PartialEq)]
 enum GoldenFrame {
-    Relay(RelayFrame),
-    Inbox(InboxFrame),
+    Relay(DeliverRequest),
+    Inbox(DeliverResponse),
     Request(SessionRequest),
     Response(SessionResponse),
 }
@@ -30,8 +24,8 @@ enum GoldenFrame {
 impl GoldenFrame {
     fn encode(self) -> Bytes {
         match self {
-            Self::Relay(frame) => v1::RelayFrame::from(frame).encode_to_vec(),
-            Self::Inbox(frame) => v1::InboxFrame::from(frame).encode_to_vec(),
+            Self::Relay(frame) => v1::DeliverRequest::from(frame).encode_to_vec(),
+            Self::Inbox(frame) => v1::DeliverResponse::from(frame).encode_to_vec(),
             Self::Request(request) => v1::SessionRequest::from(request).encode_to_vec(),
             Self::Response(response) => v1::SessionResponse::from(response).encode_to_vec(),
         }
@@ -41,8 +35,8 @@ impl GoldenFrame {
     fn decode(name: &str, bytes: Bytes) -> Result<Self, MalformedMessage> {
         const READABLE: &str = "the fixture is valid protobuf";
         Ok(match name.split(':').next() {
-            Some("relay") => Self::Relay(v1::RelayFrame::decode(bytes).expect(READABLE).try_into()?),
-            Some("inbox") => Self::Inbox(v1::InboxFrame::decode(bytes).expect(READABLE).try_into()?),
+            Some("relay") => Self::Relay(v1::DeliverRequest::decode(bytes).expect(READABLE).try_into()?),
+            Some("inbox") => Self::Inbox(v1::DeliverResponse::decode(bytes).expect(READABLE).try_into()?),
             Some("request") => Self::Request(v1::SessionRequest::decode(bytes).expect(READABLE).try_into()?),
             Some("response") => {
                 Self::Response(v1::SessionResponse::decode(bytes).expect(READABLE).try_into()?)
@@ -64,85 +58,49 @@ const RESOURCE: ResourceId = ResourceId([0x22; 16]);
 
 /// Returns the expected values of the relay and inbox fixtures.
 fn messages() -> Vec<(&'static str, GoldenFrame)> {
-    let first = MessageDelivery {
-        id: MessageId([0x33; 16]),
-        position: Position(5),
-        send_id: SendId(1 << 40),
-        attempt: 2,
-        previous: Some(Position(4)),
+    let minimal = |id: &str| Delivery {
+        source: "s".into(),
+        id: id.into(),
         topic: "orders".into(),
+        ..Delivery::default()
+    };
+    let keyed = |id| Delivery {
         key: Bytes::from_static(b"a"),
-        sequence: Sequence(3),
+        ..minimal(id)
+    };
+    let full = Delivery {
         headers: [("n".to_owned(), "v".to_owned())].into(),
         body: Bytes::from_static(b"hi"),
-        published_at: gtid().began_at(),
+        time: Some(gtid().began_at()),
+        attempt: 2,
+        is_forced: true,
+        ..keyed("1")
     };
-    let least = MessageDelivery {
-        id: MessageId([0x34; 16]),
-        position: Position(6),
-        send_id: SendId(0),
-        attempt: 0,
-        previous: None,
-        topic: "t".into(),
-        key: Bytes::new(),
-        sequence: Sequence(0),
-        headers: BTreeMap::new(),
-        body: Bytes::new(),
-        published_at: UnixMillis(0),
-    };
-    let hello = |cluster_id, consumer: &str| {
-        GoldenFrame::Relay(RelayFrame::Hello(RelayHello {
-            source: ResourceId([0x11; 16]),
-            cluster_id,
-            consumer: consumer.into(),
-        }))
+    let request = |runs| {
+        GoldenFrame::Relay(DeliverRequest {
+            inbox: "billing".into(),
+            topic: "orders".into(),
+            runs,
+        })
     };
     let results = [
-        DeliveryResult::Applied,
-        DeliveryResult::Duplicate,
-        DeliveryResult::Failed { text: "no".into() },
-        DeliveryResult::Gap { missing: Position(4) },
-        DeliveryResult::Stale,
-        DeliveryResult::Busy { text: "full".into() },
+        Ok(()),
+        Err(SendError::unavailable("full")),
+        Err(SendError::new(SendErrorKind::Interrupted, "")),
+        Err(SendError::rejected("no").after(7)),
+        Err(SendError::permanent("")),
     ];
+    let results = results.into_iter().enumerate();
     let results = results
-        .into_iter()
-        .zip(1..)
-        .map(|(result, number)| DeliveryResponse {
-            position: Position(number),
-            send_id: SendId(number + 10),
-            result,
-        });
+        .map(|(index, result)| RunResult { index, result })
+        .collect();
     vec![
-        ("relay: hello", hello(Some(ClusterId([0x22; 16])), "billing")),
-        ("relay: hello without cluster id", hello(None, "c")),
+        ("relay: readiness check", request(Vec::new())),
         (
-            "relay: deliveries",
-            GoldenFrame::Relay(RelayFrame::Deliver(vec![first, least])),
+            "relay: runs",
+            request(vec![vec![full, keyed("2")], vec![minimal("3")]]),
         ),
-        (
-            "relay: watermark",
-            GoldenFrame::Relay(RelayFrame::Watermark(OutboxWatermark {
-                up_to: Position(1000),
-                unsettled: vec![Position(5), Position(7), Position(300)],
-            })),
-        ),
-        (
-            "inbox: welcome",
-            GoldenFrame::Inbox(InboxFrame::Welcome(InboxWelcome {
-                resource: ResourceId([0x44; 16]),
-                watermark: Position(99),
-                highest_applied: Position(103),
-            })),
-        ),
-        (
-            "inbox: answers",
-            GoldenFrame::Inbox(InboxFrame::Responses(results.collect())),
-        ),
-        (
-            "inbox: watermark reached",
-            GoldenFrame::Inbox(InboxFrame::WatermarkAcked(Position(1000))),
-        ),
+        ("inbox: results", GoldenFrame::Inbox(DeliverResponse { results })),
     ]
 }
 
@@ -246,24 +204,8 @@ fn unknown_fields_are_skipped_and_unknown_frames_rejected() {
             "{name}"
         );
     }
-    for name in ["relay:", "inbox:", "request:", "response:"] {
+    for name in ["relay:", "request:", "response:"] {
         let unknown = GoldenFrame::decode(name, Bytes::from_static(&[0xc0, 0x3e, 0x01]));
         assert!(unknown.is_err(), "{name}");
     }
-}
-
-/// Every frame type needs a fixture. Adding a type makes this match fail to compile, as a reminder.
-#[test]
-fn every_relay_and_inbox_frame_has_a_fixture() {
-    let tag = |frame: &GoldenFrame| match frame {
-        GoldenFrame::Relay(RelayFrame::Hello(_)) => 0,
-        GoldenFrame::Relay(RelayFrame::Deliver(_)) => 1,
-        GoldenFrame::Relay(RelayFrame::Watermark(_)) => 2,
-        GoldenFrame::Inbox(InboxFrame::Welcome(_)) => 3,
-        GoldenFrame::Inbox(InboxFrame::Responses(_)) => 4,
-        GoldenFrame::Inbox(InboxFrame::WatermarkAcked(_)) => 5,
-        GoldenFrame::Request(_) | GoldenFrame::Response(_) => 6,
-    };
-    let tags: std::collections::BTreeSet<u8> = frames().values().map(tag).collect();
-    assert!(tags.into_iter().eq(0..=6));
 }

@@ -1,279 +1,169 @@
-//! Malformed relay and inbox frames and in-doubt lists are rejected with the field's name, before any
+//! Malformed deliveries, delivery results and in-doubt lists are rejected with the field's name, before any
 //! processing (A20).
 
-use crate::malformed::{gtid, id, length, limit, malformed, missing, unknown};
+use crate::malformed::{gtid, id, limit, malformed, missing, unknown};
 use bytes::Bytes;
-use synod_proto::ids::Position;
 use synod_proto::limits::{
-    MAX_BRANCHES, MAX_DELIVERIES_PER_FRAME, MAX_HEADER_BYTES, MAX_HEADERS, MAX_MESSAGE_BODY_BYTES,
-    MAX_MESSAGE_KEY_BYTES, MAX_PAGE_SIZE, MAX_TEXT_BYTES, MAX_TOPIC_BYTES, MAX_UNSETTLED,
+    MAX_BRANCHES, MAX_DELIVERIES_PER_REQUEST, MAX_HEADER_BYTES, MAX_HEADERS, MAX_MESSAGE_BODY_BYTES,
+    MAX_MESSAGE_ID_BYTES, MAX_MESSAGE_KEY_BYTES, MAX_MESSAGE_TIME_MS, MAX_PAGE_SIZE, MAX_TEXT_BYTES,
+    MAX_TOPIC_BYTES,
 };
-use synod_proto::message::{DeliveryResponse, DeliveryResult, InboxFrame, OutboxWatermark, RelayFrame};
+use synod_proto::message::SendError;
 use synod_proto::session::InDoubtPage;
 use synod_proto::v1;
-use synod_proto::v1::delivery_response::Result as WireResult;
 use synod_proto::v1::in_doubt_transaction::State;
-use synod_proto::v1::inbox_frame::Frame as FromInbox;
-use synod_proto::v1::relay_frame::Frame as FromRelay;
-use synod_proto::wire::{MalformedMessage, MalformedReason};
+use synod_proto::wire::{DeliverRequest, DeliverResponse, MalformedMessage, MalformedReason, RunResult};
 
-fn from_relay(frame: FromRelay) -> MalformedMessage {
-    RelayFrame::try_from(v1::RelayFrame { frame: Some(frame) }).expect_err("rejected")
-}
-
-fn from_inbox(frame: FromInbox) -> MalformedMessage {
-    InboxFrame::try_from(v1::InboxFrame { frame: Some(frame) }).expect_err("rejected")
-}
-
-#[test]
-fn empty_frame_is_rejected() {
-    let empty = RelayFrame::try_from(v1::RelayFrame::default());
-    assert_eq!(empty, Err(missing("RelayFrame.frame")));
-    let empty = InboxFrame::try_from(v1::InboxFrame::default());
-    assert_eq!(empty, Err(missing("InboxFrame.frame")));
-}
-
-/// T11: the handshake must carry complete ids for sender and receiver.
-#[test]
-fn handshake_requires_valid_ids() {
-    let hello = v1::RelayHello {
-        source: id(),
-        cluster_id: None,
-        consumer: "billing".into(),
-    };
-    let rejected = |hello| from_relay(FromRelay::Hello(hello));
-    let without_source = v1::RelayHello {
-        source: Bytes::new(),
-        ..hello.clone()
-    };
-    assert_eq!(rejected(without_source), missing("RelayHello.source"));
-    let half = v1::RelayHello {
-        source: Bytes::from_static(&[1; 3]),
-        ..hello.clone()
-    };
-    assert_eq!(rejected(half), length("RelayHello.source", 3));
-    // Absent means unbound; present but empty is a bug.
-    let empty = v1::RelayHello {
-        cluster_id: Some(Bytes::new()),
-        ..hello.clone()
-    };
-    assert_eq!(rejected(empty), missing("RelayHello.cluster_id"));
-    let unnamed = v1::RelayHello {
-        consumer: String::new(),
-        ..hello.clone()
-    };
-    assert_eq!(rejected(unnamed), missing("RelayHello.consumer"));
-    let long = v1::RelayHello {
-        consumer: "c".repeat(MAX_TOPIC_BYTES + 1),
-        ..hello
-    };
-    assert_eq!(
-        rejected(long),
-        limit("RelayHello.consumer", "bytes", MAX_TOPIC_BYTES)
-    );
-
-    let welcome = |resource| {
-        let watermark = 1;
-        let highest_applied = 0;
-        from_inbox(FromInbox::Welcome(v1::InboxWelcome {
-            resource,
-            watermark,
-            highest_applied,
-        }))
-    };
-    assert_eq!(welcome(Bytes::new()), missing("InboxWelcome.resource"));
-    assert_eq!(
-        welcome(Bytes::from_static(&[1; 3])),
-        length("InboxWelcome.resource", 3)
-    );
-}
-
-fn delivery() -> v1::MessageDelivery {
-    v1::MessageDelivery {
-        id: id(),
-        position: 1,
-        topic: "orders".into(),
+/// Returns the error for a valid request of one message after `change`.
+fn rejected_request(change: impl FnOnce(&mut v1::DeliverRequest)) -> MalformedMessage {
+    let message = v1::MessageDelivery {
+        source: "s".into(),
+        id: "1".into(),
         ..v1::MessageDelivery::default()
+    };
+    let mut request = v1::DeliverRequest {
+        inbox: "billing".into(),
+        topic: "orders".into(),
+        runs: vec![v1::MessageRun {
+            key: Bytes::new(),
+            messages: vec![message],
+        }],
+    };
+    change(&mut request);
+    DeliverRequest::try_from(request).expect_err("rejected")
+}
+
+fn message(request: &mut v1::DeliverRequest) -> &mut v1::MessageDelivery {
+    &mut request.runs[0].messages[0]
+}
+
+#[test]
+fn names_and_ids_are_required_and_limited() {
+    type Select = fn(&mut v1::DeliverRequest) -> &mut String;
+    let fields: [(_, Select, _); 4] = [
+        (
+            "DeliverRequest.inbox",
+            |request| &mut request.inbox,
+            MAX_TOPIC_BYTES,
+        ),
+        (
+            "DeliverRequest.topic",
+            |request| &mut request.topic,
+            MAX_TOPIC_BYTES,
+        ),
+        (
+            "MessageDelivery.source",
+            |request| &mut message(request).source,
+            MAX_MESSAGE_ID_BYTES,
+        ),
+        (
+            "MessageDelivery.id",
+            |request| &mut message(request).id,
+            MAX_MESSAGE_ID_BYTES,
+        ),
+    ];
+    for (field, select, max_bytes) in fields {
+        let rejected = |value: &str| rejected_request(|request| *select(request) = value.to_owned());
+        assert_eq!(rejected(""), missing(field));
+        assert_eq!(rejected("a\0"), malformed(field, MalformedReason::InvalidName));
+        assert_eq!(
+            rejected(&"x".repeat(max_bytes + 1)),
+            limit(field, "bytes", max_bytes)
+        );
     }
 }
 
 #[test]
 fn delivery_fields_are_limited() {
-    let rejected = |delivery| {
-        let deliveries = vec![delivery];
-        from_relay(FromRelay::Batch(v1::DeliveryBatch { deliveries }))
-    };
-    let header = |count: usize, bytes: usize| {
+    assert_eq!(
+        rejected_request(|request| request.runs[0].key = vec![0; MAX_MESSAGE_KEY_BYTES + 1].into()),
+        limit("MessageRun.key", "bytes", MAX_MESSAGE_KEY_BYTES)
+    );
+    assert_eq!(
+        rejected_request(|request| message(request).body = vec![0; MAX_MESSAGE_BODY_BYTES + 1].into()),
+        limit("MessageDelivery.body", "bytes", MAX_MESSAGE_BODY_BYTES)
+    );
+    let with_headers = |count: usize, bytes: usize| {
         let header = |n: usize| (format!("{n:02}"), "v".repeat(bytes));
-        (0..count).map(header).collect()
+        rejected_request(|request| message(request).headers = (0..count).map(header).collect())
     };
-    let key = vec![0; MAX_MESSAGE_KEY_BYTES + 1].into();
-    let body = vec![0; MAX_MESSAGE_BODY_BYTES + 1].into();
+    assert_eq!(
+        with_headers(MAX_HEADERS + 1, 0),
+        limit("MessageDelivery.headers", "headers", MAX_HEADERS)
+    );
     // A two-byte name and a value that is one byte too long.
-    let long = MAX_HEADER_BYTES - 1;
-    for (delivery, expected) in [
-        (
-            v1::MessageDelivery {
-                id: Bytes::new(),
-                ..delivery()
-            },
-            missing("MessageDelivery.id"),
-        ),
-        (
-            v1::MessageDelivery {
-                id: Bytes::from_static(&[1; 3]),
-                ..delivery()
-            },
-            length("MessageDelivery.id", 3),
-        ),
-        (
-            v1::MessageDelivery {
-                position: 0,
-                ..delivery()
-            },
-            unknown("MessageDelivery.position", 0),
-        ),
-        (
-            v1::MessageDelivery {
-                previous: Some(0),
-                ..delivery()
-            },
-            unknown("MessageDelivery.previous", 0),
-        ),
-        (
-            v1::MessageDelivery {
-                topic: String::new(),
-                ..delivery()
-            },
-            missing("MessageDelivery.topic"),
-        ),
-        (
-            v1::MessageDelivery {
-                topic: "t".repeat(MAX_TOPIC_BYTES + 1),
-                ..delivery()
-            },
-            limit("MessageDelivery.topic", "bytes", MAX_TOPIC_BYTES),
-        ),
-        (
-            v1::MessageDelivery { key, ..delivery() },
-            limit("MessageDelivery.key", "bytes", MAX_MESSAGE_KEY_BYTES),
-        ),
-        (
-            v1::MessageDelivery { body, ..delivery() },
-            limit("MessageDelivery.body", "bytes", MAX_MESSAGE_BODY_BYTES),
-        ),
-        (
-            v1::MessageDelivery {
-                headers: header(MAX_HEADERS + 1, 0),
-                ..delivery()
-            },
-            limit("MessageDelivery.headers", "headers", MAX_HEADERS),
-        ),
-        (
-            v1::MessageDelivery {
-                headers: header(1, long),
-                ..delivery()
-            },
-            limit("MessageDelivery.headers", "bytes", MAX_HEADER_BYTES),
-        ),
-    ] {
-        assert_eq!(rejected(delivery), expected);
-    }
-    let deliveries = vec![delivery(); MAX_DELIVERIES_PER_FRAME + 1];
     assert_eq!(
-        from_relay(FromRelay::Batch(v1::DeliveryBatch { deliveries })),
-        limit("DeliveryBatch.deliveries", "deliveries", MAX_DELIVERIES_PER_FRAME)
+        with_headers(1, MAX_HEADER_BYTES - 1),
+        limit("MessageDelivery.headers", "bytes", MAX_HEADER_BYTES)
+    );
+    let late = MAX_MESSAGE_TIME_MS + 1;
+    assert_eq!(
+        rejected_request(|request| message(request).time_unix_ms = Some(late)),
+        unknown("MessageDelivery.time_unix_ms", late.cast_signed())
     );
 }
 
-/// T13: a watermark is a position and a bounded list, which may arrive unsorted.
 #[test]
-fn watermark_is_a_position_and_a_bounded_list() {
-    let watermark = |up_to, unsettled| FromRelay::Watermark(v1::OutboxWatermark { up_to, unsettled });
+fn runs_are_not_empty_and_limited_together() {
     assert_eq!(
-        from_relay(watermark(0, Vec::new())),
-        unknown("OutboxWatermark.up_to", 0)
+        rejected_request(|request| request.runs[0].messages.clear()),
+        missing("MessageRun.messages")
     );
-    assert_eq!(
-        from_relay(watermark(9, vec![1; MAX_UNSETTLED + 1])),
-        limit("OutboxWatermark.unsettled", "positions", MAX_UNSETTLED)
-    );
-    let frame = Some(watermark(9, vec![7, 2, 5]));
-    let expected = RelayFrame::Watermark(OutboxWatermark {
-        up_to: Position(9),
-        unsettled: [2, 5, 7].map(Position).into(),
+    let too_many = rejected_request(|request| {
+        request.runs.push(request.runs[0].clone());
+        request.runs[1].messages = vec![message(request).clone(); MAX_DELIVERIES_PER_REQUEST];
     });
-    assert_eq!(RelayFrame::try_from(v1::RelayFrame { frame }), Ok(expected));
-}
-
-fn response(response: Option<WireResult>) -> v1::DeliveryResponse {
-    v1::DeliveryResponse {
-        position: 1,
-        send_id: 1,
-        result: response,
-    }
+    assert_eq!(
+        too_many,
+        limit("DeliverRequest.runs", "messages", MAX_DELIVERIES_PER_REQUEST)
+    );
 }
 
 #[test]
-fn delivery_response_requires_position_and_result() {
-    let rejected = |responses| from_inbox(FromInbox::Responses(v1::DeliveryResponses { responses }));
-    assert_eq!(rejected(vec![response(None)]), missing("DeliveryResponse.result"));
-    let applied = response(Some(WireResult::Applied(v1::EmptyResult {})));
-    let nowhere = v1::DeliveryResponse {
-        position: 0,
-        ..applied.clone()
+fn results_are_validated_and_bounded() {
+    let rejected =
+        |results| DeliverResponse::try_from(v1::DeliverResponse { results }).expect_err("rejected");
+    let failed = |kind, reason| {
+        let error = Some(v1::RunError {
+            delivered_count: 0,
+            kind,
+            reason,
+        });
+        vec![v1::RunResult { index: 0, error }]
     };
-    let zero = MalformedReason::Unknown { value: 0 };
+    for kind in [0, 9] {
+        assert_eq!(
+            rejected(failed(kind, String::new())),
+            unknown("RunError.kind", kind.into())
+        );
+    }
     assert_eq!(
-        rejected(vec![nowhere]),
-        malformed("DeliveryResponse.position", zero)
-    );
-    let gap = response(Some(WireResult::Gap(0)));
-    assert_eq!(rejected(vec![gap]), malformed("DeliveryResponse.gap", zero));
-    let long = || "x".repeat(MAX_TEXT_BYTES + 1);
-    assert_eq!(
-        rejected(vec![response(Some(WireResult::Failed(long())))]),
-        limit("DeliveryResponse.failed", "bytes", MAX_TEXT_BYTES)
+        rejected(failed(1, "x".repeat(MAX_TEXT_BYTES + 1))),
+        limit("RunError.reason", "bytes", MAX_TEXT_BYTES)
     );
     assert_eq!(
-        rejected(vec![response(Some(WireResult::Busy(long())))]),
-        limit("DeliveryResponse.busy", "bytes", MAX_TEXT_BYTES)
-    );
-    assert_eq!(
-        rejected(vec![applied; MAX_DELIVERIES_PER_FRAME + 1]),
-        limit(
-            "DeliveryResponses.responses",
-            "responses",
-            MAX_DELIVERIES_PER_FRAME
-        )
+        rejected(vec![v1::RunResult::default(); MAX_DELIVERIES_PER_REQUEST + 1]),
+        limit("DeliverResponse.results", "results", MAX_DELIVERIES_PER_REQUEST)
     );
 }
 
-/// A handler's error is truncated rather than rejected, so that a long error chain cannot break the stream.
+/// A handler's error is truncated rather than rejected, so that a long error chain cannot invalidate a response.
 #[test]
 fn long_reason_is_truncated_at_a_char_boundary() {
     // 511 bytes, then two-byte characters.
-    let text = format!("{}{}", "x".repeat(511), "ä".repeat(1000));
-    for (sent, received) in [
-        (
-            DeliveryResult::Failed { text: text.clone() },
-            DeliveryResult::failed(text.clone()),
-        ),
-        (
-            DeliveryResult::Busy { text: text.clone() },
-            DeliveryResult::busy(text),
-        ),
-    ] {
-        let frame = |response| {
-            InboxFrame::Responses(vec![DeliveryResponse {
-                position: Position(1),
-                send_id: synod_proto::ids::SendId(1),
-                result: response,
-            }])
-        };
-        let wire = v1::InboxFrame::from(frame(sent));
-        assert_eq!(InboxFrame::try_from(wire), Ok(frame(received)));
-    }
+    let reason = format!("{}{}", "x".repeat(511), "ä".repeat(1000));
+    let truncated = SendError::rejected(&reason);
+    let response = |error| DeliverResponse {
+        results: vec![RunResult {
+            index: 0,
+            result: Err(error),
+        }],
+    };
+    let wire = v1::DeliverResponse::from(response(SendError {
+        reason,
+        ..truncated.clone()
+    }));
+    assert_eq!(DeliverResponse::try_from(wire), Ok(response(truncated)));
 }
 
 // ---- in-doubt lists ----

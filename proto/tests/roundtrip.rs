@@ -2,8 +2,8 @@
 //! decoder panic (A20).
 
 use crate::strategies::{
-    command, decide, decision, in_doubt_page, inbox_frame, rejection, relay_frame, request, request_id,
-    response, status, summaries,
+    command, decide, decision, deliver_request, deliver_response, in_doubt_page, rejection, request,
+    request_id, response, status, summaries,
 };
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -11,14 +11,13 @@ use prost::Message;
 use synod_proto::command::{Command, Decide, Proposal, RequiredLock};
 use synod_proto::ids::{ClusterId, Gtid, ReplicaId, RequestId};
 use synod_proto::locks::LockServiceRequest;
-use synod_proto::message::{InboxFrame, RelayFrame};
 use synod_proto::session::{
     AbortKind, Decision, InDoubtPage, Rejection, SessionRequest, SessionResponse, TransactionStatus,
     TransactionSummary,
 };
 use synod_proto::text::truncate_text;
 use synod_proto::v1;
-use synod_proto::wire::{self, MalformedMessage};
+use synod_proto::wire::{self, DeliverRequest, DeliverResponse, MalformedMessage};
 
 /// Encodes and decodes a protobuf message.
 fn over_the_wire<W: Message + Default>(wire: &W) -> W {
@@ -112,9 +111,13 @@ proptest! {
     }
 
     #[test]
-    fn messages(relay in relay_frame(), inbox in inbox_frame()) {
-        prop_assert_eq!(round_trip::<v1::RelayFrame, _>(relay.clone()), Ok(relay));
-        prop_assert_eq!(round_trip::<v1::InboxFrame, _>(inbox.clone()), Ok(inbox));
+    fn messages(relay in deliver_request(), inbox in deliver_response()) {
+        let max_bytes: usize = relay.runs.iter().flatten().map(wire::max_encoded_bytes).sum();
+        let runs = v1::DeliverRequest::from(relay.clone()).runs;
+        let unnamed = v1::DeliverRequest { runs, ..v1::DeliverRequest::default() };
+        prop_assert!(unnamed.encoded_len() <= max_bytes);
+        prop_assert_eq!(round_trip::<v1::DeliverRequest, _>(relay.clone()), Ok(relay));
+        prop_assert_eq!(round_trip::<v1::DeliverResponse, _>(inbox.clone()), Ok(inbox));
     }
 
     /// A rejection carries the leader's address if it is known. The address affects nothing else.
@@ -198,8 +201,8 @@ proptest! {
     fn arbitrary_messages_are_rejected_or_stable(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         is_rejected_or_stable::<v1::SessionRequest, SessionRequest>(&bytes)?;
         is_rejected_or_stable::<v1::SessionResponse, SessionResponse>(&bytes)?;
-        is_rejected_or_stable::<v1::RelayFrame, RelayFrame>(&bytes)?;
-        is_rejected_or_stable::<v1::InboxFrame, InboxFrame>(&bytes)?;
+        is_rejected_or_stable::<v1::DeliverRequest, DeliverRequest>(&bytes)?;
+        is_rejected_or_stable::<v1::DeliverResponse, DeliverResponse>(&bytes)?;
         let _ = v1::CommitRequest::decode(&bytes[..]).map(Decide::try_from);
         let _ = v1::AbortRequest::decode(&bytes[..]).map(Decide::try_from);
         let _ = v1::OutcomeRequest::decode(&bytes[..]).map(Gtid::try_from);
@@ -222,8 +225,8 @@ proptest! {
         decision in decision(),
         status in status(),
         page in in_doubt_page(),
-        relay in relay_frame(),
-        inbox in inbox_frame(),
+        relay in deliver_request(),
+        inbox in deliver_response(),
         cut in any::<prop::sample::Index>(),
         at in any::<prop::sample::Index>(),
         flip in 1..=u8::MAX,
@@ -236,10 +239,10 @@ proptest! {
         is_rejected_or_stable::<v1::Decision, Decision>(&corrupt(decisions, cut, at, flip))?;
         let pages = v1::ListInDoubtResponse::from(page).encode_to_vec();
         is_rejected_or_stable::<v1::ListInDoubtResponse, InDoubtPage>(&corrupt(pages, cut, at, flip))?;
-        let relays = v1::RelayFrame::from(relay).encode_to_vec();
-        is_rejected_or_stable::<v1::RelayFrame, RelayFrame>(&corrupt(relays, cut, at, flip))?;
-        let inboxes = v1::InboxFrame::from(inbox).encode_to_vec();
-        is_rejected_or_stable::<v1::InboxFrame, InboxFrame>(&corrupt(inboxes, cut, at, flip))?;
+        let relays = v1::DeliverRequest::from(relay).encode_to_vec();
+        is_rejected_or_stable::<v1::DeliverRequest, DeliverRequest>(&corrupt(relays, cut, at, flip))?;
+        let inboxes = v1::DeliverResponse::from(inbox).encode_to_vec();
+        is_rejected_or_stable::<v1::DeliverResponse, DeliverResponse>(&corrupt(inboxes, cut, at, flip))?;
         let statuses = v1::TransactionStatus::from(status).encode_to_vec();
         is_rejected_or_stable::<v1::TransactionStatus, TransactionStatus>(&corrupt(statuses, cut, at, flip))?;
     }

@@ -163,8 +163,16 @@ bugs! {
     StoreReturnsBeforeSync: "C1", "the resource manager reports prepared or committed before its write is synced", Seeds(20);
     ProofNotWritten: "T8", "a commit writes no commit marker", Seeds(20);
     SharedCallsNotCounted: "T4", "a shared branch is prepared although its call count differs from the commit request's", Seeds(400);
-    SentTakenAsDelivered: "H6", "a message counts as delivered although its stream broke before the acknowledgement", Seeds(20);
-    DuplicateRunsAgain: "H7", "the inbox processes a duplicate message again", Seeds(20);
-    DeadLetterOvertaken: "H9", "a dead letter does not block later messages with its key when it must", Seeds(300);
+    SentTakenAsDelivered: "H6", "a run counts as delivered although its connection broke before the response", Seeds(40);
+    PrefixMiscounted: "H6", "the message that failed counts as part of its run's delivered prefix", Seeds(40);
+    DuplicateRunsAgain: "H7", "the inbox applies a message that has a deduplication row", Seeds(20);
+    DuplicateInOneBatch: "H5", "the inbox applies both copies of a message that arrive in one batch", Seeds(100);
+    HorizonNotChecked: "H8", "the inbox applies a message from before its horizon", Seeds(60);
+    PrunedAtHorizon: "H8", "a deduplication row is pruned although the committed horizon does not exceed its time", Seeds(100);
+    DeadLetterOvertaken: "H9", "a dead letter does not block later messages with its key when it must", Seeds(100);
+    SharedFailureReported: "H9", "a handler's failure is charged to every run in its shared transaction", Seeds(60);
+    RunContinuesAfterFailure: "H10", "the rest of a run is sent after one of its messages has failed", Seeds(60);
+    RetryOvertaken: "H10", "a message that waits for a retry does not block later messages with its key", Seeds(40);
+    DeletedBySequenceAlone: "H18", "a relay deletes whichever row has the sequence number of a delivered message", Seeds(100);
     LateWorkPrepared: "C3", "work is prepared after its branch was rolled back", Scenario("late-work-in-a-store");
 }

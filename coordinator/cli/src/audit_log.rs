@@ -3,18 +3,8 @@
 use super::client::{self, ClientArgs};
 use super::exit::{CliError, ExitKind};
 use super::output::{Listing, age, now_unix_ms, table};
-use super::service::ServiceEndpointArgs;
 use serde_json::{Value, json};
 use synod_proto::v1;
-
-#[derive(Debug, clap::Args)]
-pub(super) struct ServiceAuditArgs {
-    /// Show at most N rows.
-    #[arg(long, value_name = "N", default_value_t = 100)]
-    pub(super) count: usize,
-    #[command(flatten)]
-    pub(super) service: ServiceEndpointArgs,
-}
 
 #[derive(Debug, clap::Args)]
 pub(super) struct AuditArgs {

@@ -25,11 +25,10 @@ mod dev;
 mod dump;
 mod errors;
 mod exit;
-mod inbox;
 mod locks;
 mod logging;
 mod member;
-mod outbox;
+mod messages;
 mod output;
 mod restore;
 mod service;
@@ -109,10 +108,10 @@ enum CliSubcommand {
     Dump(dump::DumpArgs),
     /// Inspect a service's outbox and manage its dead letters.
     #[command(subcommand)]
-    Outbox(outbox::OutboxSubcommand),
-    /// List the outboxes that deliver to a service, or forget a decommissioned one.
+    Outbox(messages::OutboxSubcommand),
+    /// Inspect and manage the messages from a broker that a service's inboxes have parked.
     #[command(subcommand)]
-    Inbox(inbox::InboxSubcommand),
+    Inbox(messages::MessageSubcommand),
     /// Generate a shell completion script.
     Completions(completions::CompletionsArgs),
 }
@@ -163,8 +162,8 @@ fn run(subcommand: CliSubcommand, log: Option<&str>) -> Result<ExitCode, CliErro
         CliSubcommand::Member(subcommand) => member::run(subcommand),
         CliSubcommand::Audit(args) => audit_log::run(&args),
         CliSubcommand::Dump(args) => dump::run(&args),
-        CliSubcommand::Outbox(subcommand) => outbox::run(subcommand),
-        CliSubcommand::Inbox(subcommand) => inbox::run(subcommand),
+        CliSubcommand::Outbox(subcommand) => messages::outbox(subcommand),
+        CliSubcommand::Inbox(subcommand) => messages::inbox(subcommand),
         CliSubcommand::Completions(args) => completions::run(&args),
     };
     exit.map(Into::into)

@@ -156,19 +156,23 @@ pub(super) fn join(names: impl Iterator<Item = String>) -> String {
     names.collect::<Vec<_>>().join(", ")
 }
 
-/// Formats the age of a timestamp in its two largest units. A timestamp in the future (clock skew) has an age
-/// of 0 s.
+/// Formats the age of a timestamp. A timestamp in the future (clock skew) has an age of 0 s.
 pub(super) fn age(now_unix_ms: u64, then_unix_ms: u64) -> String {
-    let seconds = now_unix_ms.saturating_sub(then_unix_ms) / 1000;
+    format!("{} ago", duration(now_unix_ms.saturating_sub(then_unix_ms)))
+}
+
+/// Formats a duration in its two largest units.
+pub(super) fn duration(duration_ms: u64) -> String {
+    let seconds = duration_ms / 1000;
     let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
     if days > 0 {
-        format!("{days}d {}h ago", hours % 24)
+        format!("{days}d {}h", hours % 24)
     } else if hours > 0 {
-        format!("{hours}h {}m ago", minutes % 60)
+        format!("{hours}h {}m", minutes % 60)
     } else if minutes > 0 {
-        format!("{minutes}m {}s ago", seconds % 60)
+        format!("{minutes}m {}s", seconds % 60)
     } else {
-        format!("{seconds}s ago")
+        format!("{seconds}s")
     }
 }
 

@@ -459,11 +459,18 @@ async fn unreachable_outbox_is_explained() {
     let (daemon, addresses) = dev(data.path()).await;
     let replica = addresses.split(',').next().expect("one");
     let expected_message = format!("{replica} is a coordinator replica, which has no outbox");
-    assert_fails(&["outbox", "dead", "--service", replica], 1, &expected_message).await;
+    assert_fails(&["outbox", "status", "--service", replica], 1, &expected_message).await;
     assert_eq!(daemon.terminate().await, Some(0));
-    let requeue = ["outbox", "requeue", "1", "--service", replica];
-    let audit_flags = ["--author", "a", "--reason", "r"];
-    assert_fails(&[&requeue[..], &audit_flags].concat(), 2, "is not a message id").await;
+    assert_fails(&["outbox", "status"], 2, "specify `--database URL`").await;
+    let both = [
+        "inbox",
+        "status",
+        "--service",
+        replica,
+        "--database",
+        "postgres://h/d",
+    ];
+    assert_fails(&both, 2, "cannot be used with").await;
 }
 
 /// If `--endpoints` points to a service, the error gives its address and says that it is not a replica.
@@ -492,6 +499,12 @@ async fn service_address_is_not_mistaken_for_a_replica() {
         let expected_message = format!("{service}: this gRPC server is not a coordinator replica");
         assert!(text.contains(&expected_message), "{subcommand:?}: {text}");
     }
+    assert_fails(
+        &["outbox", "list", "--service", &service],
+        1,
+        "has no admin service",
+    )
+    .await;
 }
 
 /// An unreachable replica and a rejected request have different exit codes.
@@ -535,7 +548,7 @@ async fn every_address_flag_is_validated() {
         &["txn", "list", "--endpoints"],
         &["bench", "--endpoints"],
         &["outbox", "list", "--service"],
-        &["inbox", "senders", "--service"],
+        &["inbox", "status", "--service"],
     ] {
         for (address, expected_message) in [("https://127.0.0.1:7401", "TLS"), ("9202", "HOST:PORT")] {
             assert_fails(&[subcommand, &[address]].concat(), 2, expected_message).await;

@@ -3,6 +3,7 @@
 use std::io;
 
 use synod::BoxError;
+use synod::outbox::Admin;
 use synod::resource::ResourceError;
 
 use crate::audit::DatabaseContents;
@@ -26,6 +27,10 @@ impl Databases {
     }
 
     pub(crate) async fn restart(&self, _victim: KillTarget) -> io::Result<()> {
+        match *self {}
+    }
+
+    pub(crate) async fn outbox_admin(&self) -> Result<Admin, ResourceError> {
         match *self {}
     }
 

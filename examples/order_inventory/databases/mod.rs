@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use sqlx::{Connection as _, MySqlConnection, PgConnection};
 use synod::BoxError;
+use synod::outbox::Admin;
 use synod::resource::{ResourceError, ResourceManager as _};
 use synod::stores::mariadb::MariaDbResource;
 use synod::stores::postgres::PostgresResource;
@@ -89,6 +90,11 @@ impl Databases {
             KillTarget::Mariadb => mariadb.clone(),
             _ => postgres.clone(),
         }
+    }
+
+    /// Connects to the outbox tables of the orders database.
+    pub(crate) async fn outbox_admin(&self) -> Result<Admin, ResourceError> {
+        Ok(Admin::outbox(&PostgresResource::open(&self.orders_url).await?))
     }
 
     pub(crate) async fn read(&self, contents: &mut DatabaseContents) -> Result<(), ResourceError> {

@@ -5,7 +5,7 @@ use std::error::Error;
 use prost::Message as _;
 use sqlx::PgConnection;
 use synod::grpc::status;
-use synod::outbox::{Consumer, Message, Outbox};
+use synod::outbox::{Message, Outbox};
 use synod::stores::postgres::PostgresResource;
 use synod::{IncomingCall, Participant, Resource};
 use tokio::net::TcpListener;
@@ -15,7 +15,7 @@ use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status};
 
 use crate::cli::OrdersArgs;
-use crate::services::orders::PLACED;
+use crate::services::orders::{PLACED, with_consumers};
 use crate::services::shop::orders::orders_server::{Orders, OrdersServer};
 use crate::services::shop::orders::{Order, OrderPlaced, PlaceRequest, PlaceResponse};
 use synod_examples::process;
@@ -103,18 +103,13 @@ pub(crate) async fn run(args: OrdersArgs, shutdown: CancellationToken) -> Result
     sqlx::raw_sql(TABLES).execute(store.pool()).await?;
     // Attaching also recovers the branches that a previous run left in doubt.
     let database = participant.attach(store.clone()).await?;
+    let outbox = with_consumers(Outbox::builder(&store), &args)?.open().await?;
     // The relay resends messages for which a previous run received no acknowledgement.
-    let outbox = Outbox::builder(&store)
-        .consumer(Consumer::new("notifications", args.notifications).topic(PLACED))
-        .consumer(Consumer::new("billing", args.billing).topic(PLACED))
-        .open()
-        .await?;
     let relay = tokio::spawn(outbox.relay().run());
     let listener = TcpListener::from_std(process::bind(args.participant.service.listen)?)?;
     process::announce(listener.local_addr()?)?;
     Server::builder()
         .layer(participant.grpc_layer())
-        .add_service(outbox.admin_server())
         .add_service(OrdersServer::new(OrdersService { database, outbox }))
         .serve_with_incoming_shutdown(
             TcpIncoming::from(listener).with_nodelay(Some(true)),

@@ -25,8 +25,7 @@ pub(crate) const PRICE_CENTS: u64 = 450;
 /// Runs the service until `shutdown`.
 pub(crate) async fn run(args: ServiceArgs, shutdown: CancellationToken) -> Result<(), Box<dyn Error>> {
     let database = RedbResource::open(&args.database)?;
-    let inbox = Inbox::builder(&database)
-        .name("billing")
+    let inbox = Inbox::builder(&database, "billing")
         .handle(PLACED, async |delivery, mut tx| {
             let placed = OrderPlaced::decode(delivery.body)?;
             let order = placed.order.ok_or("missing field `order`")?;
@@ -46,6 +45,7 @@ pub(crate) async fn run(args: ServiceArgs, shutdown: CancellationToken) -> Resul
             tx.put(ACCOUNTS, &customer, account.encode_to_vec()).await?;
             Ok(())
         })
-        .build()?;
-    super::serve_inbox(&inbox, args.listen, shutdown).await
+        .open()
+        .await?;
+    super::serve_inbox(&inbox, &args, shutdown).await
 }

@@ -18,8 +18,9 @@ use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 
 use crate::audit::DatabaseContents;
-use crate::cli::DATABASE;
+use crate::cli::{DATABASE, KafkaTopic, ServiceArgs};
 use crate::databases::Databases;
+use crate::kafka;
 use synod_examples::process::{self, Process, ProcessError};
 
 pub(crate) mod billing;
@@ -45,7 +46,7 @@ pub(crate) mod shop {
 }
 
 /// HTTP/2 keep-alive interval. A consumer detects that a sender's host is down within the interval plus the
-/// timeout. Without keep-alives, the sender would appear connected until the consumer restarts.
+/// timeout. Without keep-alives, its connection would stay open until the consumer restarts.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// See [`KEEP_ALIVE_INTERVAL`].
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -63,21 +64,22 @@ pub(crate) fn main<A>(
 /// Serves a consumer's inbox until `shutdown`.
 async fn serve_inbox(
     inbox: &Inbox,
-    listen: SocketAddr,
+    args: &ServiceArgs,
     shutdown: CancellationToken,
 ) -> Result<(), Box<dyn Error>> {
-    let listener = TcpListener::from_std(process::bind(listen)?)?;
+    if let Some(topic) = &args.kafka {
+        kafka::spawn_source(topic, inbox).await?;
+    }
+    let listener = TcpListener::from_std(process::bind(args.listen)?)?;
     process::announce(listener.local_addr()?)?;
     Server::builder()
         .http2_keepalive_interval(Some(KEEP_ALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEP_ALIVE_TIMEOUT))
         .add_service(inbox.server())
-        .add_service(inbox.admin_server())
-        .serve_with_incoming_shutdown(TcpIncoming::from(listener).with_nodelay(Some(true)), async {
-            shutdown.cancelled().await;
-            // Graceful shutdown waits for open streams, and the orders service does not close its stream.
-            inbox.close();
-        })
+        .serve_with_incoming_shutdown(
+            TcpIncoming::from(listener).with_nodelay(Some(true)),
+            shutdown.cancelled_owned(),
+        )
         .await?;
     Ok(())
 }
@@ -123,6 +125,7 @@ struct ServiceLauncher {
     coordinators: String,
     /// SQL databases of orders and inventory, if they do not use redb files.
     databases: Option<Databases>,
+    kafka: Option<KafkaTopic>,
 }
 
 impl ServiceLauncher {
@@ -141,6 +144,9 @@ impl ServiceLauncher {
         let mut args: Vec<OsString> = vec![role.into()];
         if let Some(address) = address {
             args.extend(["--listen".into(), address.to_string().into()]);
+        }
+        if let Some(topic) = &self.kafka {
+            args.extend(["--kafka".into(), topic.to_string().into()]);
         }
         args.extend(extra_args.iter().map(OsString::from));
         Process::start_with(service, args, &[(DATABASE, database)], &self.log_dir).await
@@ -181,12 +187,14 @@ impl Services {
         log_dir: &Path,
         coordinators: &[String],
         databases: Option<Databases>,
+        kafka: Option<KafkaTopic>,
     ) -> Result<Self, ProcessError> {
         let launcher = ServiceLauncher {
             data: data.to_owned(),
             log_dir: log_dir.to_owned(),
             coordinators: coordinators.join(","),
             databases,
+            kafka,
         };
         let (inventory, notifications, billing) = tokio::try_join!(
             launcher.inventory(None),
@@ -211,6 +219,18 @@ impl Services {
 
     pub(crate) fn databases(&self) -> Option<&Databases> {
         self.launcher.databases.as_ref()
+    }
+
+    /// Waits until the consumers have read all that is in Kafka, if it is used. Returns the problems on timeout.
+    pub(crate) async fn await_consumed(&self) -> Vec<String> {
+        let mut problems = Vec::new();
+        if let Some(topic) = &self.launcher.kafka {
+            for service in [NOTIFICATIONS, BILLING] {
+                let consumed = kafka::await_consumed(topic, service).await;
+                problems.extend(consumed.err().map(|error| error.to_string()));
+            }
+        }
+        problems
     }
 
     /// Restarts inventory after a kill, with the same port and database.

@@ -22,8 +22,7 @@ const CUSTOMERS: &str = "customers";
 /// Runs the service until `shutdown`.
 pub(crate) async fn run(args: ServiceArgs, shutdown: CancellationToken) -> Result<(), Box<dyn Error>> {
     let database = RedbResource::open(&args.database)?;
-    let inbox = Inbox::builder(&database)
-        .name("notifications")
+    let inbox = Inbox::builder(&database, "notifications")
         // The inbox's deduplication row and the writes through `tx` share one local transaction, so a
         // redelivered message is applied exactly once.
         .handle(PLACED, async |delivery, mut tx| {
@@ -38,6 +37,7 @@ pub(crate) async fn run(args: ServiceArgs, shutdown: CancellationToken) -> Resul
             tx.put(NOTIFICATIONS, key, notification.encode_to_vec()).await?;
             Ok(())
         })
-        .build()?;
-    super::serve_inbox(&inbox, args.listen, shutdown).await
+        .open()
+        .await?;
+    super::serve_inbox(&inbox, &args, shutdown).await
 }

@@ -4,7 +4,9 @@
 use std::error::Error;
 
 use prost::Message as _;
-use synod::outbox::{Consumer, Message, Outbox};
+use synod::grpc::InboxSink;
+use synod::outbox::store::OutboxStore;
+use synod::outbox::{Consumer, Message, Outbox, OutboxBuilder, OutboxError};
 use synod::stores::redb::{InsertResult, RedbResource};
 use synod::{IncomingCall, Participant, Resource};
 use tokio::net::TcpListener;
@@ -66,6 +68,21 @@ impl Orders for OrdersService {
     }
 }
 
+/// Sends the messages to each consumer's inbox, or to Kafka.
+pub(crate) fn with_consumers<S: OutboxStore>(
+    outbox: OutboxBuilder<S>,
+    args: &OrdersArgs,
+) -> Result<OutboxBuilder<S>, OutboxError> {
+    if let Some(topic) = &args.participant.service.kafka {
+        return Ok(outbox.consumer(crate::kafka::consumer(topic)?.topic(PLACED)));
+    }
+    let notifications = InboxSink::new(&args.notifications, "notifications")?;
+    let billing = InboxSink::new(&args.billing, "billing")?;
+    Ok(outbox
+        .consumer(Consumer::new("notifications", notifications).topic(PLACED))
+        .consumer(Consumer::new("billing", billing).topic(PLACED)))
+}
+
 /// Runs the service and its outbox relay until `shutdown`.
 pub(crate) async fn run(args: OrdersArgs, shutdown: CancellationToken) -> Result<(), Box<dyn Error>> {
     let participant = Participant::builder()
@@ -74,19 +91,15 @@ pub(crate) async fn run(args: OrdersArgs, shutdown: CancellationToken) -> Result
     // Attaching also recovers the branches that a previous run left in doubt.
     let store = RedbResource::open(&args.participant.service.database)?;
     let database = participant.attach(store.clone()).await?;
+    let outbox = with_consumers(Outbox::builder(&store), &args)?.open().await?;
     // The relay resends messages for which a previous run received no acknowledgement.
-    let outbox = Outbox::builder(&store)
-        .consumer(Consumer::new("notifications", args.notifications).topic(PLACED))
-        .consumer(Consumer::new("billing", args.billing).topic(PLACED))
-        .open()
-        .await?;
     let relay = tokio::spawn(outbox.relay().run());
     let listener = TcpListener::from_std(process::bind(args.participant.service.listen)?)?;
     process::announce(listener.local_addr()?)?;
     Server::builder()
         .layer(participant.grpc_layer())
         // Admin API for inspecting the backlog and dead letters.
-        .add_service(outbox.admin_server())
+        .add_service(store.admin_server())
         .add_service(OrdersServer::new(OrdersService { database, outbox }))
         .serve_with_incoming_shutdown(
             TcpIncoming::from(listener).with_nodelay(Some(true)),

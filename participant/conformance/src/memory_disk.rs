@@ -79,6 +79,15 @@ impl MemoryDisk {
         }
     }
 
+    /// Returns an independent, healthy disk with the contents that would survive a power loss now.
+    #[must_use]
+    pub fn copy(&self) -> Self {
+        let (copy, durable) = (Self::default(), self.state().durable.clone());
+        copy.state().current.clone_from(&durable);
+        copy.state().durable = durable;
+        copy
+    }
+
     /// Makes the disk acknowledge syncs without performing them, to verify that a test detects lost writes.
     pub fn ignore_syncs(&self) {
         self.state().ignores_syncs = true;

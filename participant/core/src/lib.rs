@@ -11,8 +11,8 @@
 //! | [`shared_branch`] | 2 work, 3 prepare | branches shared by several calls and prepared at commit |
 //! | [`session`] | 4 outcome, 5 delivery | the coordinator session: requests, inquiries, acknowledgements |
 //! | [`store`] | 3 prepare, 5 delivery | the results that a resource manager returns |
-//! | [`relay`] | 6 relay | schedules outbox messages for a consumer |
-//! | [`inbox`] | 7 inbox | schedules and deduplicates incoming deliveries |
+//! | [`relay`] | 6 relay | decides which outbox messages are read, sent and retried |
+//! | [`inbox`] | 7 inbox | groups deliveries into transactions, and checks them against the horizon |
 //!
 //! The core is deterministic: every step receives [`Now`], `next_timeout` returns when to step again, and
 //! randomness comes from a seed given at construction. The same seed and inputs produce the same outputs.

@@ -3,6 +3,7 @@
 mod resource;
 #[cfg(any(feature = "postgres", feature = "mysql"))]
 pub(crate) mod sql;
+#[cfg(feature = "grpc")]
 pub(crate) mod status;
 pub(crate) mod text;
 
@@ -59,7 +60,7 @@ pub enum AttachError {
         /// Cluster id stored in the database.
         found: ClusterId,
     },
-    /// The resource manager returned an error.
+    /// The resource manager returned an error, for example because the server is not configured for two-phase commit.
     #[error("the resource manager failed: {0}")]
     Resource(#[from] ResourceError),
     /// The coordinator has no capacity for the database, or this participant was shut down. The participant

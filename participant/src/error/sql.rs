@@ -49,6 +49,23 @@ pub(crate) fn retry_advice(error: &sqlx::Error) -> Option<RetryAdvice> {
     })
 }
 
+/// Returns whether an inbox handler that gets this error would probably get it in every attempt, although its retry
+/// advice says otherwise: it exceeded a limit on time or memory, or wrote after it had ended its transaction.
+pub(crate) fn is_fault_of_handler(error: &sqlx::Error) -> bool {
+    let Some(error) = error.as_database_error() else {
+        return false;
+    };
+    // `max_statement_time`, and MySQL's `max_execution_time`.
+    #[cfg(feature = "mysql")]
+    if let Some(error) = error.try_downcast_ref::<sqlx::mysql::MySqlDatabaseError>() {
+        return [1969, 3024].contains(&error.number());
+    }
+    // `statement_timeout`, `idle_in_transaction_session_timeout`, `transaction_timeout`, out of memory or locks, and a
+    // write outside the inbox's transaction, which does not begin on a read-only server.
+    let codes = ["57014", "25P03", "25P04", "53200", "25006"];
+    error.code().is_some_and(|code| codes.contains(&&*code))
+}
+
 /// If the server returned an error, the statement had no effect. After any other error, its effect is
 /// unknown.
 impl From<sqlx::Error> for ResourceError {

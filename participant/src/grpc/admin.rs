@@ -1,48 +1,252 @@
-//! Helpers shared by the admin services of the outbox and the inbox.
+//! The gRPC form of [`Admin`].
 
-use synod_proto::limits::{DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE, MAX_TOPIC_BYTES};
+use std::sync::Arc;
+
+use synod_proto::ids::Sequence;
+use synod_proto::limits::{DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE};
 use synod_proto::v1;
-use tonic::Status;
+use synod_proto::v1::message_admin_server::MessageAdmin;
+use tonic::{Code, Request, Response, Status};
 
-/// Rejects a consumer or topic name that exceeds the length limit.
-#[allow(clippy::result_large_err, reason = "`Status` is tonic's error type")]
-pub(super) fn check_name(what: &str, name: &str) -> Result<(), Status> {
-    if name.len() > MAX_TOPIC_BYTES {
-        return Err(Status::invalid_argument(format!(
-            "a {what} name must be at most {MAX_TOPIC_BYTES} bytes long, but this one has {}",
-            name.len()
-        )));
+use crate::error::status::resource_status;
+use crate::error::text::error_message;
+use crate::outbox::store::{
+    MessageFilter, MessageState, OutboxStore, OutboxTables, QueueStatus, Side, StoredMessage,
+};
+use crate::outbox::{Admin, AdminError};
+
+/// The service behind `synod outbox` and `synod inbox`. Only a service with a redb store needs to serve it: see
+/// [`RedbResource::admin_server`](crate::stores::redb::RedbResource::admin_server). For a SQL database, `synod` runs it
+/// in its own process.
+#[derive(Clone)]
+pub struct AdminService {
+    tables: Arc<dyn OutboxTables>,
+}
+
+impl AdminService {
+    /// Creates the service for a store's outbox and inboxes.
+    #[must_use]
+    pub fn new(store: &impl OutboxStore) -> Self {
+        Self {
+            tables: store.outbox_tables(),
+        }
     }
-    Ok(())
-}
 
-/// Returns the page size for a request. `max_count` is the client's limit, or 0 for the default.
-pub(super) fn page_size(max_count: u32) -> usize {
-    let count = if max_count == 0 {
-        DEFAULT_PAGE_SIZE
-    } else {
-        max_count
-    };
-    count.min(MAX_PAGE_SIZE) as usize
-}
+    fn admin(&self, is_inbox: bool) -> Admin {
+        let side = if is_inbox { Side::Inbox } else { Side::Outbox };
+        Admin::new(self.tables.clone(), side)
+    }
 
-/// Builds a page of audit records for a request whose limit was `max_count`.
-pub(super) fn records(records: Vec<(u64, String)>, max_count: usize) -> v1::ListAuditRecordsResponse {
-    let last = records.last().map(|(number, _)| *number);
-    v1::ListAuditRecordsResponse {
-        next_before: last.filter(|_| records.len() == max_count),
-        records: records.into_iter().map(parse_audit_record).collect(),
+    fn select(&self, selector: Option<v1::MessageSelector>) -> (Admin, MessageFilter) {
+        let selector = selector.unwrap_or_default();
+        let mut admin = self.admin(selector.is_inbox);
+        if let Some(sequence) = selector.sequence {
+            admin = admin.with_sequence(Sequence(sequence));
+        }
+        let filter = MessageFilter {
+            consumer: selector.consumer,
+            topic: selector.topic,
+            id: selector.id,
+            ..MessageFilter::default()
+        };
+        (admin, filter)
     }
 }
 
-/// Parses a stored audit record, which starts with its timestamp.
-fn parse_audit_record((number, text): (u64, String)) -> v1::AuditRecord {
-    let timed = text.split_once(" ms: ");
-    let timed = timed.and_then(|(at, rest)| Some((at.parse().ok()?, rest.to_owned())));
-    let (recorded_at_unix_ms, text) = timed.unwrap_or((0, text));
-    v1::AuditRecord {
-        number,
-        recorded_at_unix_ms,
-        text,
+impl std::fmt::Debug for AdminService {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("AdminService").finish_non_exhaustive()
+    }
+}
+
+#[tonic::async_trait]
+impl MessageAdmin for AdminService {
+    async fn list_queues(
+        &self,
+        request: Request<v1::ListQueuesRequest>,
+    ) -> Result<Response<v1::ListQueuesResponse>, Status> {
+        let queues = self.admin(request.get_ref().is_inbox).status().await?;
+        let queues = queues.into_iter().map(encode_queue).collect();
+        Ok(Response::new(v1::ListQueuesResponse { queues }))
+    }
+
+    async fn list_messages(
+        &self,
+        request: Request<v1::ListMessagesRequest>,
+    ) -> Result<Response<v1::ListMessagesResponse>, Status> {
+        let request = request.into_inner();
+        let (admin, mut filter) = self.select(request.selector);
+        filter.state = request.state.as_deref().map(parse_state).transpose()?;
+        filter.after = Sequence(request.after);
+        filter.max_count = page_size(request.max_count);
+        let messages = admin.list(&filter).await?;
+        Ok(Response::new(v1::ListMessagesResponse {
+            next_after: messages.get(filter.max_count - 1).map(|last| last.sequence.0),
+            messages: messages.into_iter().map(encode_message).collect(),
+        }))
+    }
+
+    async fn get_content(
+        &self,
+        request: Request<v1::MessageSelector>,
+    ) -> Result<Response<v1::MessageContent>, Status> {
+        let (admin, filter) = self.select(Some(request.into_inner()));
+        let id = required("id", filter.id)?;
+        let content = admin.content(&id).await?;
+        let content = content.ok_or_else(|| AdminError::unknown_message(&id))?;
+        Ok(Response::new(v1::MessageContent {
+            headers: content.headers.into_iter().collect(),
+            body: content.body,
+        }))
+    }
+
+    async fn requeue(
+        &self,
+        request: Request<v1::ChangeMessagesRequest>,
+    ) -> Result<Response<v1::ChangeMessagesResponse>, Status> {
+        let request = request.into_inner();
+        let (admin, filter) = self.select(request.selector);
+        let requeued = admin.requeue(&filter, request.force, &request.author, &request.reason);
+        Ok(counted(requeued.await?))
+    }
+
+    async fn discard(
+        &self,
+        request: Request<v1::ChangeMessagesRequest>,
+    ) -> Result<Response<v1::ChangeMessagesResponse>, Status> {
+        let request = request.into_inner();
+        let (admin, filter) = self.select(request.selector);
+        let id = required("id", filter.id)?;
+        let discarded = admin.discard(&id, filter.consumer.as_deref(), &request.author, &request.reason);
+        Ok(counted(discarded.await?))
+    }
+
+    async fn cancel(
+        &self,
+        request: Request<v1::ChangeMessagesRequest>,
+    ) -> Result<Response<v1::ChangeMessagesResponse>, Status> {
+        let request = request.into_inner();
+        let (admin, filter) = self.select(request.selector);
+        let id = required("id", filter.id)?;
+        Ok(counted(
+            admin.cancel(&id, &request.author, &request.reason).await?,
+        ))
+    }
+
+    async fn unsubscribe(
+        &self,
+        request: Request<v1::ChangeMessagesRequest>,
+    ) -> Result<Response<v1::ChangeMessagesResponse>, Status> {
+        let request = request.into_inner();
+        let (admin, filter) = self.select(request.selector);
+        let consumer = required("consumer", filter.consumer)?;
+        let deleted = admin.unsubscribe(
+            &consumer,
+            filter.topic.as_deref(),
+            &request.author,
+            &request.reason,
+        );
+        Ok(counted(deleted.await?))
+    }
+
+    async fn count_undelivered(
+        &self,
+        request: Request<v1::MessageSelector>,
+    ) -> Result<Response<v1::ChangeMessagesResponse>, Status> {
+        let (admin, filter) = self.select(Some(request.into_inner()));
+        let consumer = required("consumer", filter.consumer)?;
+        Ok(counted(
+            admin
+                .undelivered_count(&consumer, filter.topic.as_deref())
+                .await?,
+        ))
+    }
+
+    async fn list_audit_records(
+        &self,
+        request: Request<v1::ListAuditRecordsRequest>,
+    ) -> Result<Response<v1::ListAuditRecordsResponse>, Status> {
+        let request = request.into_inner();
+        let max_count = page_size(request.max_count);
+        let records = self.admin(false).audit_log(request.before, max_count).await?;
+        let next_before = records.get(max_count - 1).map(|last| last.number);
+        let records = records.into_iter().map(|record| v1::AuditRecord {
+            number: record.number,
+            recorded_at_unix_ms: record.recorded_at.0,
+            text: record.text,
+        });
+        Ok(Response::new(v1::ListAuditRecordsResponse {
+            records: records.collect(),
+            next_before,
+        }))
+    }
+}
+
+impl From<AdminError> for Status {
+    fn from(error: AdminError) -> Self {
+        let code = match error {
+            AdminError::Invalid(_) => Code::InvalidArgument,
+            AdminError::NotFound(_) => Code::NotFound,
+            AdminError::Rejected(_) => Code::FailedPrecondition,
+            AdminError::Resource(error) => return resource_status(error),
+        };
+        Self::new(code, error_message(&error))
+    }
+}
+
+fn required(field: &str, value: Option<String>) -> Result<String, AdminError> {
+    value.ok_or_else(|| AdminError::Invalid(format!("`MessageSelector.{field}` is required")))
+}
+
+fn parse_state(name: &str) -> Result<MessageState, AdminError> {
+    let mut states = [MessageState::Scheduled, MessageState::Pending, MessageState::Dead].into_iter();
+    let state = states.find(|state| state.name() == name);
+    state.ok_or_else(|| AdminError::Invalid("the state must be `scheduled`, `pending` or `dead`".into()))
+}
+
+/// Returns the page size for a client's limit. A listed message has about 2 KiB at most, so a full page stays below the
+/// 4 MiB that gRPC clients accept by default.
+fn page_size(max_count: u32) -> usize {
+    match max_count {
+        0 => DEFAULT_PAGE_SIZE as usize,
+        count => count.min(MAX_PAGE_SIZE) as usize,
+    }
+}
+
+fn counted(count: u64) -> Response<v1::ChangeMessagesResponse> {
+    Response::new(v1::ChangeMessagesResponse { count })
+}
+
+fn encode_queue(status: QueueStatus) -> v1::QueueStatus {
+    let age_ms = status.oldest_pending_age.map(|age| age.as_millis());
+    v1::QueueStatus {
+        consumer: status.queue.consumer,
+        topic: status.queue.topic,
+        is_subscribed: status.is_subscribed,
+        relay: status.relay,
+        pending_count: status.pending_count,
+        scheduled_count: status.scheduled_count,
+        dead_count: status.dead_count,
+        oldest_pending_age_ms: age_ms.map(|age_ms| u64::try_from(age_ms).unwrap_or(u64::MAX)),
+        relay_error: status.relay_error,
+        first_failure: status
+            .first_failure
+            .map(|(id, reason)| v1::MessageFailure { id, reason }),
+    }
+}
+
+fn encode_message(message: StoredMessage) -> v1::StoredMessage {
+    v1::StoredMessage {
+        sequence: message.sequence.0,
+        consumer: message.queue.consumer,
+        topic: message.queue.topic,
+        source: message.source,
+        id: message.id,
+        key: message.key,
+        time_unix_ms: message.time.map(|time| time.0),
+        body_bytes: message.body_bytes,
+        state: message.state.name().to_owned(),
+        attempt_count: message.attempt_count,
+        reason: message.reason,
     }
 }

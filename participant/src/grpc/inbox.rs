@@ -1,103 +1,63 @@
-//! The gRPC services of an inbox: one for relays, and one for operators.
+//! The gRPC service through which an inbox receives messages from an [`InboxSink`](super::InboxSink).
 
-use synod_proto::ids::ResourceId;
-use synod_proto::limits::MAX_MESSAGE_BYTES;
+use futures::StreamExt;
+use futures::stream::{BoxStream, FuturesUnordered};
+use synod_proto::limits::{MAX_DELIVERIES_PER_REQUEST, MAX_MESSAGE_BYTES};
 use synod_proto::v1;
-use synod_proto::v1::inbox_admin_server::InboxAdminServer;
-use synod_proto::v1::messages_server::MessagesServer;
+use synod_proto::v1::inbox_server::InboxServer;
+use synod_proto::wire::{DeliverRequest, DeliverResponse, RunResult};
 use tonic::{Request, Response, Status};
 
-use super::admin::{check_name, page_size, records};
-use crate::inbox::server::InboxService;
-use crate::inbox::{Inbox, SenderStatus};
+use crate::inbox::Inbox;
+use crate::outbox::Sink;
 
-/// The admin service of one inbox: lists and forgets senders, and lists the audit log. It has no authentication,
-/// so expose it only to operators.
+/// The implementation of the gRPC service `synod.v1.Inbox`. See [`Inbox::server`].
 #[derive(Clone, Debug)]
-pub struct InboxAdmin {
+pub struct InboxService {
     inbox: Inbox,
 }
 
 impl Inbox {
-    /// Returns the gRPC service that relays deliver to. Add it to the consumer's server.
+    /// Returns the gRPC service that an [`InboxSink`](super::InboxSink) delivers to. Add it to the consumer's server.
+    /// A graceful shutdown of that server waits until the messages that it has received have their results.
     #[must_use]
-    pub fn server(&self) -> MessagesServer<InboxService> {
-        let shared = self.shared.clone();
-        MessagesServer::new(InboxService { shared })
-            .max_decoding_message_size(MAX_MESSAGE_BYTES)
-            .max_encoding_message_size(MAX_MESSAGE_BYTES)
+    pub fn server(&self) -> InboxServer<InboxService> {
+        InboxServer::new(InboxService { inbox: self.clone() }).max_decoding_message_size(MAX_MESSAGE_BYTES)
     }
-
-    /// The operator's service, to be added to the service's server; beside that of the
-    /// [outbox](crate::outbox::OutboxHandle::admin_server), if it has one.
-    #[must_use]
-    pub fn admin_server(&self) -> InboxAdminServer<InboxAdmin> {
-        InboxAdminServer::new(InboxAdmin { inbox: self.clone() })
-    }
-}
-
-fn sender_to_proto(status: SenderStatus) -> v1::InboxSender {
-    v1::InboxSender {
-        source: status.source.0.to_vec().into(),
-        consumer: status.consumer,
-        watermark: status.watermark.0,
-        row_count: status.row_count,
-        highest_applied: status.highest_applied.0,
-        is_connected: status.is_connected,
-    }
-}
-
-#[allow(clippy::result_large_err, reason = "gRPC's own error type")]
-fn source(field: &str, bytes: &[u8]) -> Result<ResourceId, Status> {
-    let source = bytes.try_into().map(ResourceId);
-    source.map_err(|_| Status::invalid_argument(format!("`{field}` is not a resource id of 16 bytes")))
 }
 
 #[tonic::async_trait]
-impl v1::inbox_admin_server::InboxAdmin for InboxAdmin {
-    async fn list_senders(
-        &self,
-        request: Request<v1::InboxSendersRequest>,
-    ) -> Result<Response<v1::InboxSendersResponse>, Status> {
-        let request = request.into_inner();
-        check_name("consumer", &request.after_consumer)?;
-        let after = request
-            .after_source
-            .map(|after| source("InboxSendersRequest.after_source", &after))
-            .transpose()?;
-        let after = after.map(|after| (after, request.after_consumer.as_str()));
-        let senders = self.inbox.senders(after, page_size(request.max_count)).await?;
-        Ok(Response::new(v1::InboxSendersResponse {
-            senders: senders.into_iter().map(sender_to_proto).collect(),
-        }))
-    }
+impl v1::inbox_server::Inbox for InboxService {
+    type DeliverStream = BoxStream<'static, Result<v1::DeliverResponse, Status>>;
 
-    async fn forget(
+    async fn deliver(
         &self,
-        request: Request<v1::InboxForgetRequest>,
-    ) -> Result<Response<v1::InboxForgetResponse>, Status> {
-        let request = request.into_inner();
-        check_name("consumer", &request.consumer)?;
-        let source = source("InboxForgetRequest.source", &request.source)?;
-        let forgotten = self
-            .inbox
-            .forget(source, &request.consumer, &request.author, &request.reason);
-        let count = forgotten.await?;
-        Ok(Response::new(v1::InboxForgetResponse { count }))
-    }
-
-    async fn list_audit_records(
-        &self,
-        request: Request<v1::ListAuditRecordsRequest>,
-    ) -> Result<Response<v1::ListAuditRecordsResponse>, Status> {
-        let request = request.into_inner();
-        let max_count = page_size(request.max_count);
-        let found = self
-            .inbox
-            .shared
-            .tables
-            .audit_log(request.before, max_count)
-            .await?;
-        Ok(Response::new(records(found, max_count)))
+        request: Request<v1::DeliverRequest>,
+    ) -> Result<Response<Self::DeliverStream>, Status> {
+        let DeliverRequest { inbox, topic, runs } = DeliverRequest::try_from(request.into_inner())
+            .map_err(|malformed| Status::invalid_argument(malformed.to_string()))?;
+        let name = self.inbox.name();
+        if inbox != name {
+            return Err(Status::failed_precondition(format!(
+                "this is the inbox `{name}`, but the messages are for `{inbox}`; check the consumer's address"
+            )));
+        }
+        if !self.inbox.has_handler(&topic) {
+            return Err(Status::failed_precondition(format!(
+                "the inbox `{name}` has no handler for the topic `{topic}`; add one"
+            )));
+        }
+        // One poll submits all runs, so that they can share transactions.
+        let results = runs.into_iter().enumerate().map(|(index, run)| {
+            let inbox = self.inbox.clone();
+            async move {
+                let result = Sink::send(&inbox, run).await;
+                RunResult { index, result }
+            }
+        });
+        let responses = FuturesUnordered::from_iter(results)
+            .ready_chunks(MAX_DELIVERIES_PER_REQUEST)
+            .map(|results| Ok(DeliverResponse { results }.into()));
+        Ok(Response::new(responses.boxed()))
     }
 }

@@ -26,9 +26,9 @@
 //! }
 //! ```
 //!
-//! The feature also enables the gRPC services for messaging: [`Inbox::server`](crate::inbox::Inbox::server),
-//! and the admin services of the [inbox](InboxAdmin) and the [outbox](OutboxAdmin). Tools call the
-//! coordinator's own RPCs through a [`LeaderClient`].
+//! With this feature, an outbox delivers through an [`InboxSink`] to another process's
+//! [`Inbox::server`](crate::inbox::Inbox::server). Tools call the coordinator's own RPCs through a
+//! [`LeaderClient`].
 //!
 //! # Status codes
 //! `?` converts this library's errors to a `Status`, and [`status()`] converts other errors.
@@ -46,15 +46,15 @@ mod admin;
 mod client;
 mod header_limits;
 mod inbox;
+mod inbox_sink;
 mod leader;
-mod outbox;
 mod server;
 mod status;
 
-pub use crate::inbox::server::InboxService;
+pub use admin::AdminService;
 pub use client::{BoundChannel, ResponseBody, call_id};
-pub use inbox::InboxAdmin;
+pub use inbox::InboxService;
+pub use inbox_sink::InboxSink;
 pub use leader::{LeaderClient, LeaderConnection, LeaderError};
-pub use outbox::OutboxAdmin;
 pub use server::{TransactionBody, TransactionLayer, TransactionService};
 pub use status::status;

@@ -9,8 +9,7 @@ use tonic::{Code, Status};
 use crate::error::status::{resource_code, resource_status};
 use crate::error::text::error_message;
 use crate::error::{BoxError, ResourceError, caused_by};
-use crate::inbox::InboxError;
-use crate::outbox::{OutboxError, PublishError};
+use crate::outbox::PublishError;
 use crate::transaction::{Error, MayHaveCommitted, Retryable};
 
 /// Metadata key under which the caller's channel stores the call id, for `discard`. It is never sent.
@@ -60,20 +59,6 @@ impl From<ResourceError> for Status {
     }
 }
 
-impl From<OutboxError> for Status {
-    fn from(error: OutboxError) -> Self {
-        let code = match error {
-            OutboxError::AlreadyOpen | OutboxError::RelayedElsewhere => Code::FailedPrecondition,
-            OutboxError::Invalid(_) => Code::InvalidArgument,
-            OutboxError::UnknownConsumer { .. }
-            | OutboxError::NotDead { .. }
-            | OutboxError::NotScheduled { .. } => Code::NotFound,
-            OutboxError::Resource(error) => return error.into(),
-        };
-        Self::new(code, error_message(&error))
-    }
-}
-
 impl From<PublishError> for Status {
     fn from(error: PublishError) -> Self {
         let code = match error {
@@ -84,19 +69,6 @@ impl From<PublishError> for Status {
         let mut status = Self::new(code, error_message(&error));
         status.set_source(Arc::new(error));
         status
-    }
-}
-
-impl From<InboxError> for Status {
-    fn from(error: InboxError) -> Self {
-        let code = match error {
-            InboxError::Invalid(_) => Code::InvalidArgument,
-            InboxError::UnknownSender { .. } => Code::NotFound,
-            InboxError::AlreadyOpen | InboxError::Connected { .. } => Code::FailedPrecondition,
-            InboxError::Busy { .. } => Code::Unavailable,
-            InboxError::Resource(error) => return error.into(),
-        };
-        Self::new(code, error_message(&error))
     }
 }
 

@@ -1,122 +1,303 @@
-//! The inbox: a consumer of messages, each of which takes effect once (step 7 of a transaction).
+//! The inbox, or idempotent consumer: applies each message exactly once (step 7 of a transaction).
 //!
-//! A delivery's effect and the row that says that it happened are one local transaction of the consumer's database:
-//! either both are there or neither, so a repeated delivery is recognised, however late it comes.
+//! A handler's writes and a deduplication row for its message commit in one local transaction, so a redelivery is
+//! detected whoever crashes.
 //!
 //! ```no_run
-//! use std::time::Duration;
 //! use synod::inbox::Inbox;
 //! use synod::stores::redb::RedbResource;
 //!
 //! # async fn run() -> Result<(), synod::BoxError> {
 //! let billing = RedbResource::open("billing.redb")?;
-//! let inbox = Inbox::builder(&billing)
-//!     .name("billing")
-//!     .handle("orders.placed", async |delivery, mut tx| {
-//!         let customer = String::from_utf8_lossy(&delivery.key).into_owned();
-//!         let count = tx.get_u64_for_update("invoices", &customer).await?.unwrap_or(0);
-//!         tx.put_u64("invoices", &customer, count + 1).await?;
+//! let inbox = Inbox::builder(&billing, "billing")
+//!     .handle("orders.placed", async |message, mut tx| {
+//!         let count = tx.get_u64_for_update("invoices", &message.key).await?.unwrap_or(0);
+//!         tx.put_u64("invoices", &message.key, count + 1).await?;
 //!         Ok(())
 //!     })
-//!     .build()?;
-//! tonic::transport::Server::builder()
-//!     // Notices a sender whose machine is gone. Else that sender counts as connected until this process ends.
-//!     .http2_keepalive_interval(Some(Duration::from_secs(5)))
-//!     .http2_keepalive_timeout(Some(Duration::from_secs(3)))
-//!     .add_service(inbox.server())
-//!     .serve_with_shutdown("127.0.0.1:9100".parse()?, async {
-//!         let _ = tokio::signal::ctrl_c().await;
-//!         inbox.close(); // Else the server would wait until the senders end.
-//!     })
+//!     .open()
 //!     .await?;
 //! # Ok(())
 //! # }
 //! ```
+//! | messages from | connect the inbox with | feature |
+//! |---|---|---|
+//! | Kafka | `synod::kafka::KafkaSource` | `kafka` |
+//! | RabbitMQ | `synod::rabbitmq::RabbitMqSource` | `rabbitmq` |
+//! | another broker | [`Inbox::intake`] | |
+//! | another service's outbox | `Inbox::server`, a tonic service | `grpc` |
+//! | an outbox in this process | [`Consumer::new`](crate::outbox::Consumer::new), since an inbox is a [`Sink`] | |
 //!
-//! # What is guaranteed
-//! - **Once**: a message's effect in this database takes place once, whatever is repeated and whoever crashes. What a
-//!   handler does elsewhere (a mail, a call) may be repeated: give it the message's id.
-//! - **Messages of several keys may share one local transaction** where a topic's handler has proven quick. If one of
-//!   them fails, the others are handled again, each in its own. `SET LOCAL` of one handler holds for those after it.
-//! - **In order** per topic and key: one after the other, in the order in which they were published.
-//! - **An error, a panic or a timeout of a handler is a retry**: everything it wrote is rolled back, and the message
-//!   comes again, until its sender makes it a dead letter. A handler that blocks its thread cannot be stopped at the
-//!   end of its time. Until it has ended, it counts among those that run, and the runtime does not shut down. Its key
-//!   waits, and so do up to 15 others whose messages shared its local transaction. Make blocking calls in
-//!   `tokio::task::spawn_blocking`.
-//! - **Some failures do not count as attempts**, and the sender is told why the message waits: the topic has no
-//!   handler, the inbox is full, or the store could not serve the handler. (A branch in doubt holds a lock, there was a
-//!   conflict, or the store is closed or out of reach.) Return the store's
-//!   [`ResourceError`](crate::resource::ResourceError) with `?`, not as text: by its
-//!   [retry advice](crate::resource::ResourceError::retry_advice) the inbox recognises such a failure.
-//! - **Shares**: 256 handlers run at once, 128 of one topic, and 64 of one topic of one sender, so that one topic that
-//!   hangs does not hold up the others. 8192 messages of 64 MiB together wait; more are sent again later.
-//! - A handler may publish to an outbox of the same store, with the same `tx`: then the new message goes out exactly if
-//!   the handler's work is committed.
+//! # Guarantees
+//! - **Exactly once** per inbox name, source and id, for effects in this database, including messages that the handler
+//!   publishes. Effects elsewhere may be repeated; pass them the message's id.
+//! - **No dependence on timing.** Deduplication rows are pruned after the [retention](InboxBuilder::retention), by the
+//!   time in the message. A message older than the pruned rows is neither applied nor dropped: it becomes a dead letter,
+//!   and an operator decides.
+//! - **Order** per topic and key, also across several processes.
+//! - **Retries.** If a handler fails, panics or times out, its writes are rolled back and the message is retried until
+//!   it becomes a dead letter. That happens in the sender's outbox. A message from a broker is parked in this database
+//!   instead, where [`Admin::inbox`](crate::outbox::Admin::inbox) and `synod inbox` manage it.
+//! - **Transient errors cost no attempt**: a lock timeout, a deadlock, an unavailable database, a missing handler.
+//!   Return database errors with `?`, not as text, so that they are recognized. A handler can also choose by returning
+//!   a [`SendError`].
 //!
-//! Rows that say that a message took effect are deleted when the sender's watermark has passed them, never by age. A
-//! sender that was retired sends no more watermarks. So an operator must make the inbox [forget](Inbox::forget) it: by
-//! this library, or by `synod inbox`, if the service serves the inbox's [`admin_server`](Inbox::admin_server).
+//! # Writing handlers
+//! Up to 256 messages of a topic share a transaction while the handler is fast. If one fails, or they take over 1 s
+//! together, the handlers run again in smaller transactions. Row locks and `SET LOCAL` last until the shared commit. Up
+//! to 16 transactions per topic run concurrently.
+//!
+//! A handler that blocks its thread cannot be cancelled, and holds its transaction's locks. Use
+//! `tokio::task::spawn_blocking`.
 
-mod apply;
-mod error;
-mod senders;
 #[cfg_attr(
-    not(feature = "grpc"),
-    allow(dead_code, unreachable_pub, reason = "only the gRPC adapter serves it")
+    not(feature = "simulation"),
+    allow(unreachable_pub, reason = "`simulation` exports it")
 )]
-pub(crate) mod server;
-#[cfg(feature = "simulation")]
-#[doc(hidden)]
-pub mod simulation;
+mod apply;
+mod intake;
 #[doc(hidden)]
 pub mod store;
+mod worker;
 
-use std::collections::{BTreeMap, BTreeSet};
+/// The inbox's transaction without its tasks and timers, for the simulator. Not part of the public API.
+#[cfg(feature = "simulation")]
+#[doc(hidden)]
+pub mod simulation {
+    pub use crate::inbox::apply::{apply, classify_handler_error};
+}
+
+use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
-use synod_proto::ids::{MessageId, ResourceId, Sequence, UnixMillis};
+use synod_participant_core::relay::RelayOptions;
+use tokio::sync::oneshot;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::error::BoxError;
+use crate::error::text::impl_debug_as_display;
+use crate::outbox::store::OutboxTables;
+use crate::outbox::{DeadLetterPolicy, SendError, Sink, check_name};
 use crate::resource::Connection;
-use server::ApplyFn;
-use store::InboxStore;
+use apply::Handler;
+use store::{InboxStore, Retention};
+use worker::{RunSender, TopicWorker};
 
-pub use error::InboxError;
-pub use senders::SenderStatus;
+pub use intake::Intake;
+pub use synod_participant_core::inbox::DEFECT_HEADER;
+pub use synod_proto::message::Delivery;
 
-/// How long a handler may run by default. Shorter than the default of a relay's answer timeout.
-const HANDLER_TIMEOUT_DEFAULT: Duration = Duration::from_secs(20);
+/// Shorter than a consumer's default timeout.
+const DEFAULT_HANDLER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A message as its handler gets it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Delivery {
-    /// The message's id, the same at every redelivery: other services can recognise a repetition by it.
-    pub id: MessageId,
-    /// The database that it was published in.
-    pub source: ResourceId,
-    /// Counts the deliveries, from 1, as far as the sender remembers.
-    pub attempt: u32,
-    /// The message's topic.
-    pub topic: String,
-    /// The message's key: messages of one topic and key come in order.
-    pub key: Bytes,
-    /// Its number within its key: rising in the order of publishing, not without gaps.
-    pub sequence: Sequence,
-    /// Metadata, as it was published.
-    pub headers: BTreeMap<String, String>,
-    /// The content.
-    pub body: Bytes,
-    /// When it was published, by the clock of the database that it was published in.
-    pub published_at: UnixMillis,
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+const DEFAULT_RETENTION: Duration = DAY.saturating_mul(30);
+
+/// Longer durations are shortened to this, which keeps times within the range of SQL timestamps.
+const MAX_DURATION: Duration = DAY.saturating_mul(365 * 50);
+
+/// A consumer's inbox. See the [module documentation](self) for its guarantees. Cheap to clone.
+#[derive(Clone)]
+pub struct Inbox {
+    inner: Arc<InboxInner>,
 }
 
-/// The local transaction of one delivery, which dereferences to the store's own transaction. It is committed when the
-/// handler has returned and dropped it. It is owned rather than borrowed because the handler runs in a spawned task.
+struct InboxInner {
+    name: String,
+    topics: BTreeMap<String, RunSender>,
+    /// Holds the parked messages.
+    tables: Arc<dyn OutboxTables>,
+    /// Applies to parked messages.
+    retries: RelayOptions,
+    _pruning: AbortOnDropHandle<()>,
+}
+
+impl std::fmt::Debug for Inbox {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Inbox")
+            .field("name", &self.inner.name)
+            .field("topics", &self.inner.topics.keys())
+            .finish_non_exhaustive()
+    }
+}
+
+impl Inbox {
+    /// Starts configuring an inbox. Messages are deduplicated per `name`, so all processes of a consumer must use the
+    /// same one, and it must never change. A database can hold several inboxes.
+    pub fn builder<S: InboxStore>(store: &S, name: impl Into<String>) -> InboxBuilder<S> {
+        InboxBuilder {
+            store: store.clone(),
+            name: name.into(),
+            handlers: BTreeMap::new(),
+            handler_timeout: DEFAULT_HANDLER_TIMEOUT,
+            retention: Retention {
+                timed: DEFAULT_RETENTION,
+                untimed: None,
+            },
+            retries: RelayOptions::default(),
+        }
+    }
+
+    /// Returns the inbox's name.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.inner.name
+    }
+
+    /// Returns whether the inbox has a handler for the topic.
+    #[must_use]
+    pub fn has_handler(&self, topic: &str) -> bool {
+        self.inner.topics.contains_key(topic)
+    }
+}
+
+impl Sink for Inbox {
+    async fn send(&self, run: Vec<Delivery>) -> Result<(), SendError> {
+        let Some(Delivery { topic, .. }) = run.first() else {
+            return Ok(());
+        };
+        let Some(worker) = self.inner.topics.get(topic) else {
+            let name = self.name();
+            return Err(SendError::unavailable(format!(
+                "the inbox `{name}` has no handler for the topic `{topic}`"
+            )));
+        };
+        let (reply, result) = oneshot::channel();
+        // If the worker is gone, `reply` is dropped.
+        let _ = worker.send((reply, run));
+        result
+            .await
+            .unwrap_or_else(|_| Err(SendError::unavailable("the inbox is shutting down")))
+    }
+
+    fn max_concurrent_runs(&self) -> usize {
+        synod_participant_core::relay::MAX_READ_COUNT
+    }
+}
+
+/// Configures an [`Inbox`].
+#[must_use = "call `open` to create the inbox"]
+pub struct InboxBuilder<S: InboxStore> {
+    store: S,
+    name: String,
+    handlers: BTreeMap<String, Handler<S>>,
+    handler_timeout: Duration,
+    retention: Retention,
+    retries: RelayOptions,
+}
+
+impl<S: InboxStore> std::fmt::Debug for InboxBuilder<S> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("InboxBuilder")
+            .field("name", &self.name)
+            .field("topics", &self.handlers.keys())
+            .finish_non_exhaustive()
+    }
+}
+
+impl<S: InboxStore> InboxBuilder<S> {
+    /// Sets the handler of a topic. It receives the message and the local transaction for its effect.
+    pub fn handle<F, Fut>(mut self, topic: impl Into<String>, handler: F) -> Self
+    where
+        F: Fn(Delivery, InboxTransaction<S>) -> Fut + Send + Sync + 'static,
+        Fut: Future<Output = Result<(), BoxError>> + Send + 'static,
+    {
+        let handler: Handler<S> = Arc::new(move |delivery, tx| Box::pin(handler(delivery, tx)));
+        self.handlers.insert(topic.into(), handler);
+        self
+    }
+
+    /// Sets how long a handler may run before it is cancelled and counts as failed. Defaults to 20 s. In PostgreSQL and
+    /// MariaDB, its transaction is terminated a few seconds later even if the process is paused.
+    pub fn handler_timeout(mut self, timeout: Duration) -> Self {
+        self.handler_timeout = timeout.min(MAX_DURATION);
+        self
+    }
+
+    /// Sets how long deduplication rows are kept after their message's [time](Delivery::time). Defaults to 30 days. A
+    /// message that arrives later than that may become a dead letter, but is never applied twice.
+    pub fn retention(mut self, retention: Duration) -> Self {
+        self.retention.timed = retention.min(MAX_DURATION);
+        self
+    }
+
+    /// Sets how long the rows of messages without a time are kept after they were applied. By default they are kept
+    /// forever. **This limits the guarantee**: a duplicate that arrives later is applied again.
+    pub fn untimed_retention(mut self, retention: Duration) -> Self {
+        self.retention.untimed = Some(retention.min(MAX_DURATION));
+        self
+    }
+
+    /// Like [`Consumer::max_attempts`](crate::outbox::Consumer::max_attempts), for messages from a broker.
+    pub fn max_attempts(mut self, count: u32) -> Self {
+        self.retries.max_attempts = count;
+        self
+    }
+
+    /// Like [`Consumer::on_dead_letter`](crate::outbox::Consumer::on_dead_letter), for messages from a broker.
+    pub fn on_dead_letter(mut self, policy: DeadLetterPolicy) -> Self {
+        self.retries.policy = policy;
+        self
+    }
+
+    /// Like [`Consumer::backoff`](crate::outbox::Consumer::backoff), for messages from a broker.
+    pub fn backoff(mut self, initial: Duration, max: Duration) -> Self {
+        (self.retries.initial_backoff, self.retries.max_backoff) = (initial.min(MAX_DURATION), max);
+        self
+    }
+
+    /// Creates the inbox and starts its background tasks, which end when its last clone is dropped.
+    ///
+    /// # Errors
+    /// Fails if the inbox's name or a topic is invalid.
+    #[allow(clippy::unused_async, reason = "ensures that it is called in a runtime")]
+    pub async fn open(self) -> Result<Inbox, InboxError> {
+        check_name("inbox", &self.name).map_err(InboxError::Invalid)?;
+        for topic in self.handlers.keys() {
+            check_name("topic", topic).map_err(InboxError::Invalid)?;
+        }
+        self.store.enforce_deadlines();
+        let topics = self.handlers.into_iter().map(|(topic, handler)| {
+            let worker = TopicWorker {
+                store: self.store.clone(),
+                inbox: self.name.clone(),
+                handler,
+                handler_timeout: self.handler_timeout,
+            };
+            (topic, worker.spawn())
+        });
+        let pruning = worker::prune(self.store.clone(), self.name.clone(), self.retention);
+        let inner = InboxInner {
+            topics: topics.collect(),
+            name: self.name,
+            tables: self.store.outbox_tables(),
+            retries: self.retries,
+            _pruning: AbortOnDropHandle::new(tokio::spawn(pruning)),
+        };
+        Ok(Inbox {
+            inner: Arc::new(inner),
+        })
+    }
+}
+
+impl_debug_as_display!(InboxError);
+
+/// The reason why an [`Inbox`] or its source could not be created.
+#[derive(thiserror::Error)]
+#[non_exhaustive]
+pub enum InboxError {
+    /// The configuration is invalid.
+    #[error("{0}")]
+    Invalid(String),
+    /// The database returned an error.
+    #[error(transparent)]
+    Resource(#[from] crate::resource::ResourceError),
+}
+
+/// A handler's local transaction, which dereferences to the store's connection. The inbox commits it after the handler
+/// has returned and dropped it. It is owned, because the handler runs in its own task.
 pub struct InboxTransaction<S: InboxStore> {
     tx: Option<S::Local>,
     slot: TransactionSlot<S>,
@@ -158,113 +339,5 @@ impl<S: InboxStore> DerefMut for InboxTransaction<S> {
 impl<S: InboxStore> Drop for InboxTransaction<S> {
     fn drop(&mut self) {
         *self.slot.lock().unwrap_or_else(PoisonError::into_inner) = self.tx.take();
-    }
-}
-
-/// A consumer's inbox. The [module](self) says what it guarantees. Cheap to clone; all clones, and all servers made of
-/// them, are one inbox.
-#[derive(Clone)]
-pub struct Inbox {
-    pub(crate) shared: Arc<server::SharedInboxState>,
-}
-
-impl std::fmt::Debug for Inbox {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Inbox")
-            .field("topics", &self.shared.handlers.keys())
-            .finish_non_exhaustive()
-    }
-}
-
-/// Configures an [`Inbox`].
-#[must_use = "the inbox exists when `build` has returned"]
-pub struct InboxBuilder<S> {
-    store: S,
-    names: BTreeSet<String>,
-    handlers: BTreeMap<String, ApplyFn>,
-    handler_timeout: Duration,
-}
-
-impl<S> std::fmt::Debug for InboxBuilder<S> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("InboxBuilder")
-            .field("topics", &self.handlers.keys())
-            .finish_non_exhaustive()
-    }
-}
-
-impl<S: InboxStore> InboxBuilder<S> {
-    /// The name under which outboxes know this consumer ([`Consumer::new`](crate::outbox::Consumer::new)): messages for
-    /// another consumer, which arrive if an address is wrong, are rejected. May be called again, for several names.
-    /// Without a name the inbox takes all messages, from each outbox under the first name that it uses.
-    pub fn name(mut self, name: impl Into<String>) -> Self {
-        self.names.insert(name.into());
-        self
-    }
-
-    /// Names the handler of a topic; a second one replaces the first. It gets the delivery and the local transaction
-    /// for its effect, and runs again from the beginning if it fails.
-    pub fn handle<F, Fut>(mut self, topic: impl Into<String>, handler: F) -> Self
-    where
-        F: Fn(Delivery, InboxTransaction<S>) -> Fut + Send + Sync + 'static,
-        Fut: Future<Output = Result<(), BoxError>> + Send + 'static,
-    {
-        self.handlers
-            .insert(topic.into(), apply::with_handler(&self.store, handler));
-        self
-    }
-
-    /// How long a handler may run before it counts as failed, and is cancelled at its next await point; 20 s by
-    /// default. Should be shorter than the sender's [response timeout](crate::outbox::Consumer::response_timeout).
-    /// In PostgreSQL and MariaDB, the handler's transaction is terminated a few seconds later even if its process is
-    /// paused.
-    pub fn handler_timeout(mut self, timeout: Duration) -> Self {
-        self.handler_timeout = timeout;
-        self
-    }
-
-    /// The inbox.
-    ///
-    /// # Errors
-    /// [`InboxError::AlreadyOpen`]: a second one beside it would not keep the order of keys.
-    pub fn build(self) -> Result<Inbox, InboxError> {
-        self.store.enforce_deadlines();
-        Ok(Inbox {
-            shared: Arc::new(server::SharedInboxState::new(
-                self.store.inbox().ok_or(InboxError::AlreadyOpen)?,
-                self.names,
-                self.handlers,
-                self.handler_timeout,
-            )),
-        })
-    }
-}
-
-impl Inbox {
-    /// Starts the configuration of an inbox in this store. One store has one inbox at a time.
-    pub fn builder<S: InboxStore>(store: &S) -> InboxBuilder<S> {
-        InboxBuilder {
-            store: store.clone(),
-            names: BTreeSet::new(),
-            handlers: BTreeMap::new(),
-            handler_timeout: HANDLER_TIMEOUT_DEFAULT,
-        }
-    }
-
-    /// Takes no more messages, for good, and ends the streams from relays: each when its running handlers have ended,
-    /// which takes at most their [timeout](InboxBuilder::handler_timeout). Messages whose handlers had not begun are
-    /// sent again, to the service's next process.
-    ///
-    /// A server that shuts down in good order waits for its streams, and these do not end by themselves: call this when
-    /// the server is told to end, as the [module's](self) example does. A sender whose machine is gone is noticed by
-    /// the server's `http2_keepalive_interval` alone.
-    pub fn close(&self) {
-        self.shared.close();
-    }
-
-    /// How many deliveries run now, and how many wait for their turn: for metrics.
-    #[must_use]
-    pub fn counts(&self) -> (usize, usize) {
-        self.shared.counts()
     }
 }

@@ -1,4 +1,4 @@
-//! A message before it is published, and what can be wrong with it.
+//! A message before it is published, and its validation.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,43 +8,41 @@ use synod_proto::ids::UnixMillis;
 use synod_proto::limits::{
     MAX_HEADER_BYTES, MAX_HEADERS, MAX_MESSAGE_BODY_BYTES, MAX_MESSAGE_KEY_BYTES, MAX_TOPIC_BYTES,
 };
+use synod_proto::message::header_bytes;
 
-use super::store::header_bytes;
 use crate::error::text::impl_debug_as_display;
 use crate::resource::ResourceError;
 
-/// A message to be published: a topic, which decides who gets it; a key, by which it is ordered; and a body.
+/// The end of the year 9998. SQL timestamps and RFC 3339 end a year later.
+const MAX_DUE_TIME: UnixMillis = UnixMillis(253_370_764_799_999);
+
+/// Keeps the due time below [`MAX_DUE_TIME`] without reading a clock.
+const MAX_DELAY: Duration = Duration::from_secs(1000 * 365 * 24 * 60 * 60);
+
+/// The limit of AMQP 0-9-1, in bytes.
+const MAX_HEADER_NAME_BYTES: usize = 255;
+
+/// A message to be published. Its topic selects the consumers, and its key determines its order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
     pub(crate) topic: String,
+    /// Empty if the message has no key.
     pub(crate) key: Bytes,
     pub(crate) body: Bytes,
     pub(crate) headers: BTreeMap<String, String>,
-    pub(crate) time: DeliveryTime,
+    pub(crate) due: Option<DueTime>,
 }
 
-/// When a message goes out.
+/// When a scheduled message is due, by the database's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum DeliveryTime {
-    Now,
+pub(crate) enum DueTime {
     After(Duration),
     At(UnixMillis),
 }
 
-impl DeliveryTime {
-    /// Milliseconds, and whether they count from now and not from 1970. 0 since 1970 for a message without a time.
-    pub(crate) fn parts(self) -> (u64, bool) {
-        match self {
-            Self::Now => (0, false),
-            Self::After(delay) => (u64::try_from(delay.as_millis()).unwrap_or(u64::MAX), true),
-            Self::At(at) => (at.0, false),
-        }
-    }
-}
-
 impl Message {
-    /// A message that goes out as soon as it is visible. Messages of one topic and key are delivered in the order in
-    /// which they were published; others are independent of each other.
+    /// Creates a message. Messages with the same topic and key are delivered in the order of their transactions'
+    /// commits. An empty key is the same as [no key](Self::without_key).
     #[must_use]
     pub fn new(topic: impl Into<String>, key: impl AsRef<[u8]>, body: impl Into<Bytes>) -> Self {
         Self {
@@ -52,37 +50,42 @@ impl Message {
             key: Bytes::copy_from_slice(key.as_ref()),
             body: body.into(),
             headers: BTreeMap::new(),
-            time: DeliveryTime::Now,
+            due: None,
         }
     }
 
-    /// Adds a header, or replaces the one of this name.
+    /// Creates a message that has no order. Publishing it takes no lock.
+    #[must_use]
+    pub fn without_key(topic: impl Into<String>, body: impl Into<Bytes>) -> Self {
+        Self::new(topic, [], body)
+    }
+
+    /// Sets a header, such as `content-type`. These names are reserved for brokers and for Synod, in any letter case:
+    /// `id`, `cc`, `bcc`, and those that start with `ce_`, `ce-` or `synod-`.
     #[must_use]
     pub fn header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.headers.insert(name.into(), value.into());
         self
     }
 
-    /// Holds the message back for this long after it was published, by the database's clock. It takes its place in its
-    /// key's order when its time has come; the key's other messages do not wait for it. Those with the same delay keep
-    /// the order in which they were published, unless the clock is set back between them.
+    /// Schedules the message for this long after its publication. See [`deliver_at`](Self::deliver_at).
     #[must_use]
     pub fn delay(mut self, delay: Duration) -> Self {
-        self.time = DeliveryTime::After(delay);
+        self.due = Some(DueTime::After(delay));
         self
     }
 
-    /// Holds the message back until this instant, in UTC by the database's clock; otherwise like
-    /// [`delay`](Self::delay). A key's messages of the same instant keep the order of publishing, whatever the clock
-    /// does.
+    /// Schedules the message for this time, by the database's clock. It joins its key's order when it is due, so other
+    /// messages of the key do not wait for it. Scheduled messages of one key are delivered in order of due time, and
+    /// then of publication.
     #[must_use]
     pub fn deliver_at(mut self, at: UnixMillis) -> Self {
-        self.time = DeliveryTime::At(at);
+        self.due = Some(DueTime::At(at));
         self
     }
 
     pub(super) fn check(&self) -> Result<(), PublishError> {
-        check_name("topic", &self.topic)?;
+        check_name("topic", &self.topic).map_err(PublishError::Invalid)?;
         for (what, bytes, max_bytes) in [
             ("the message's key", self.key.len(), MAX_MESSAGE_KEY_BYTES),
             ("the message's body", self.body.len(), MAX_MESSAGE_BODY_BYTES),
@@ -100,58 +103,81 @@ impl Message {
                 });
             }
         }
+        let invalid = |text| Err(PublishError::Invalid(text));
         if self.headers.len() > MAX_HEADERS {
-            let text = format!("a message has at most {MAX_HEADERS} headers");
-            return Err(PublishError::Invalid(text));
+            return invalid(format!("a message can have at most {MAX_HEADERS} headers"));
         }
-        Ok(())
+        for name in self.headers.keys() {
+            if name.is_empty() || name.len() > MAX_HEADER_NAME_BYTES || name.contains('\0') {
+                return invalid(format!(
+                    "invalid header name {name:?}; it must be 1 to {MAX_HEADER_NAME_BYTES} bytes long, without NUL"
+                ));
+            }
+            if is_reserved_header(name) {
+                return invalid(format!("the header `{name}` is reserved; use another name"));
+            }
+        }
+        match self.due {
+            Some(DueTime::After(delay)) if delay > MAX_DELAY => {
+                invalid("the delay exceeds 1,000 years".into())
+            }
+            Some(DueTime::At(at)) if at > MAX_DUE_TIME => invalid(format!(
+                "the due time {} is after the year 9998; it must be in milliseconds since the Unix epoch",
+                at.0
+            )),
+            _ => Ok(()),
+        }
     }
 }
 
-pub(super) fn check_name(what: &'static str, name: &str) -> Result<(), PublishError> {
-    if name.is_empty() || name.len() > MAX_TOPIC_BYTES {
-        let text = format!(
-            "the name of a {what} has 1 to {MAX_TOPIC_BYTES} bytes, and `{name}` has {}",
-            name.len()
-        );
-        return Err(PublishError::Invalid(text));
-    }
-    // PostgreSQL has no such character in a text.
-    if name.contains('\0') {
-        let text = format!("the name of a {what} must not contain a zero character, and {name:?} does");
-        return Err(PublishError::Invalid(text));
+/// The CloudEvents attributes and `id` carry the message's identity. RabbitMQ routes by `CC` and `BCC`, and closes the
+/// channel if they are strings.
+fn is_reserved_header(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    ["id", "cc", "bcc"].contains(&&*name)
+        || ["ce_", "ce-", "synod-"]
+            .iter()
+            .any(|prefix| name.starts_with(prefix))
+}
+
+/// Validates the name of a topic, a consumer or an inbox.
+pub(crate) fn check_name(what: &str, name: &str) -> Result<(), String> {
+    // PostgreSQL cannot store NUL in text.
+    if name.is_empty() || name.len() > MAX_TOPIC_BYTES || name.contains('\0') {
+        return Err(format!(
+            "invalid {what} name {name:?}; it must be 1 to {MAX_TOPIC_BYTES} bytes long, without NUL"
+        ));
     }
     Ok(())
 }
 
 impl_debug_as_display!(PublishError);
 
-/// A message that was not published. Unless it says otherwise the local transaction is as it was: roll it back, or go
-/// on without the message.
+/// The reason why a message was not published. Except after [`Resource`](Self::Resource), the local transaction can
+/// continue without the message.
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum PublishError {
-    /// No consumer is subscribed to this topic, so the message would be lost. Add a consumer where the outbox is
-    /// opened, or correct the topic's name.
-    #[error("no consumer takes the topic `{topic}`: add one where the outbox is opened")]
+    /// No consumer subscribes to the topic, so the message would be lost.
+    #[error("no consumer subscribes to the topic `{topic}`; add one where the outbox is opened")]
     NoRoute {
         /// The topic.
         topic: String,
     },
-    /// Above a documented limit: store the content elsewhere, and send a reference to it.
-    #[error("{what}: {bytes} bytes, and at most {max_bytes} are allowed")]
+    /// A part of the message exceeds its limit. Store the content elsewhere, and send a reference to it.
+    #[error("{what}: {bytes} bytes, but the limit is {max_bytes}")]
     TooLarge {
-        /// What is too large.
+        /// The part that is too large.
         what: &'static str,
         /// Its size.
         bytes: usize,
         /// The limit.
         max_bytes: usize,
     },
-    /// The call breaks a rule: a bug to fix.
+    /// The message or the call is invalid, which is a bug in the caller.
     #[error("{0}")]
     Invalid(String),
-    /// The store rejected it, and the local transaction is rolled back. See [`ResourceError::retry_advice`].
-    #[error("the message could not be written: {0}")]
+    /// The database returned an error. Roll the local transaction back, and see [`ResourceError::retry_advice`].
+    #[error("cannot write the message: {0}")]
     Resource(#[from] ResourceError),
 }

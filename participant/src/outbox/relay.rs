@@ -1,224 +1,168 @@
-//! The relay: keeps one stream open to each consumer, and moves messages and answers (step 6 of a transaction).
+//! Decides which queues this process relays, and starts a worker for each.
+//!
+//! A lease per queue keeps other processes from sending the same messages. It only saves work: two workers on one queue
+//! cause duplicates, but neither loss nor reordering.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use synod_participant_core::relay::RelayStream;
-use synod_proto::limits::{MAX_DELIVERIES_PER_FRAME, MAX_MESSAGE_BYTES};
-use synod_proto::message::{InboxFrame, RelayFrame, RelayHello};
-use synod_proto::random::Random;
-use synod_proto::v1;
-use synod_proto::v1::messages_client::MessagesClient;
-use tokio::sync::mpsc;
-use tokio::task::JoinSet;
-use tokio::time::Instant;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Status, Streaming};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
 
-use super::OutboxHandle;
-use super::queue::OutgoingFrames;
-use super::supervisor::supervise;
-use super::worker::{ConsumerWorker, StreamCommand, StreamReceivers};
-use crate::error::BoxError;
-use crate::error::text::error_message;
+use super::Consumer;
+use super::store::{OutboxTables, Queue};
+use super::worker::QueueWorker;
 use crate::random::random_u64;
+use crate::resource::ResourceError;
 
-/// The waits between two attempts to reach a consumer: doubled from the first to the last, jittered.
-const RECONNECT_INITIAL: Duration = Duration::from_millis(50);
-/// See [`RECONNECT_INITIAL`].
-const MAX_RECONNECT: Duration = Duration::from_secs(5);
+/// Time after which another process takes over from a relay that was killed, paused or cut off.
+const LEASE_TTL: Duration = Duration::from_secs(4);
+const LEASE_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a consumer may take for its welcome.
-const WELCOME_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval at which idle queues are checked for messages from other processes, and for due ones.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The frames that may wait for the transport.
-const MAX_FRAMES: usize = 4;
-
-/// Sends an outbox's messages to its consumers. Several relays of one outbox share the work.
+/// Sends an outbox's messages to its consumers. Cheap to clone.
+#[derive(Clone)]
 pub struct Relay {
-    handle: OutboxHandle,
+    tables: Arc<dyn OutboxTables>,
+    workers: Arc<BTreeMap<Queue, Arc<QueueWorker>>>,
 }
 
 impl std::fmt::Debug for Relay {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Relay")
+        f.debug_struct("Relay")
+            .field("queues", &self.workers.keys())
+            .finish_non_exhaustive()
     }
 }
 
 impl Relay {
-    pub(super) fn new(handle: OutboxHandle) -> Self {
-        Self { handle }
+    /// Stores the consumers' subscriptions.
+    pub(crate) async fn subscribe(
+        tables: Arc<dyn OutboxTables>,
+        consumers: &[Consumer],
+    ) -> Result<Self, ResourceError> {
+        let mut workers = BTreeMap::new();
+        for consumer in consumers {
+            for queue in consumer.queues() {
+                let worker = QueueWorker::new(tables.clone(), queue.clone(), consumer);
+                workers.insert(queue, Arc::new(worker));
+            }
+        }
+        let relay = Self {
+            tables,
+            workers: Arc::new(workers),
+        };
+        relay.tables.subscribe(&relay.queues()).await?;
+        Ok(relay)
     }
 
-    /// Serves every consumer until this future is dropped. Broken streams are opened again, after growing waits.
-    /// Dropping the future loses nothing, since a message counts as delivered only when the consumer has answered.
+    /// Relays until the future is dropped, which loses nothing. Errors are logged and retried, and those
+    /// that stop a queue are recorded for `synod outbox status`.
+    ///
+    /// Run it in every process. One of the processes that configure a consumer and topic relays those messages, and
+    /// another takes over within about 5 s if it fails.
     pub async fn run(self) -> Infallible {
-        let mut consumers = JoinSet::new();
-        for worker in self.handle.inner.workers.values() {
-            let (served, supervised) = (worker.clone(), worker.clone());
-            let serve = move || {
-                let worker = served.clone();
-                async move { match serve(worker).await {} }
-            };
-            consumers.spawn(supervise(serve, move |panic| supervised.on_relay_panicked(panic)));
+        if self.workers.is_empty() {
+            return std::future::pending().await;
         }
-        // The tasks end when this future is dropped.
-        std::future::pending().await
-    }
-}
-
-/// Serves one consumer forever.
-async fn serve(worker: Arc<ConsumerWorker>) -> Infallible {
-    let mut wait = RECONNECT_INITIAL;
-    loop {
-        worker.initialized().await;
-        let begun = Instant::now();
-        let mut has_responded = false;
-        if let Err(error) = stream(&worker, &mut has_responded).await {
-            worker.set_last_error(format_error(&worker.consumer.address, &error));
-        }
-        // A welcome alone does not reset the wait: the next message may break the stream each time.
-        if has_responded || begun.elapsed() > MAX_RECONNECT {
-            wait = RECONNECT_INITIAL;
-        }
-        tokio::time::sleep(Random::new(random_u64()).jittered(wait)).await;
-        wait = (wait * 2).min(MAX_RECONNECT);
-    }
-}
-
-/// Formats the error as a message for the operator.
-fn format_error(address: &str, error: &BoxError) -> String {
-    let text = error_message(error.as_ref());
-    match error.downcast_ref::<Status>() {
-        Some(status) if status.code() == Code::Unimplemented => {
-            format!(
-                "{address}: the server there has no inbox: check the address, or add the inbox to the \
-                 server"
-            )
-        }
-        None if !error.is::<tonic::transport::Error>() => text,
-        _ => format!("{address}: {text}"),
-    }
-}
-
-/// An open stream. Tells the core when it has ended, in whatever way.
-struct RelayStreamGuard<'a> {
-    worker: &'a ConsumerWorker,
-    stream: RelayStream,
-}
-
-impl Drop for RelayStreamGuard<'_> {
-    fn drop(&mut self) {
-        self.worker.close_stream(self.stream);
-    }
-}
-
-/// One stream, from its opening to its end.
-async fn stream(worker: &Arc<ConsumerWorker>, has_responded: &mut bool) -> Result<(), BoxError> {
-    let began = worker.begin_stream();
-    let progress = worker.queue.progress().await?;
-    let endpoint = worker.consumer.endpoint()?;
-    let channel = worker.consumer.connector.connect(&endpoint).await?;
-    let mut client = MessagesClient::new(channel)
-        .max_decoding_message_size(MAX_MESSAGE_BYTES)
-        .max_encoding_message_size(MAX_MESSAGE_BYTES);
-    let (frames, outgoing) = mpsc::channel(MAX_FRAMES);
-    let hello = RelayFrame::Hello(RelayHello {
-        source: worker.identity.resource,
-        cluster_id: worker.identity.cluster_id,
-        consumer: worker.consumer.name.clone(),
-    });
-    frames.send(hello.into()).await?;
-    let opening = async {
-        let mut incoming = client.deliver(ReceiverStream::new(outgoing)).await?.into_inner();
-        match next(&mut incoming).await? {
-            Some(InboxFrame::Welcome(welcome)) => Ok::<_, BoxError>((incoming, welcome)),
-            _ => Err("the consumer's first frame is no welcome: is this the address of an inbox?".into()),
-        }
-    };
-    let (incoming, welcome) = tokio::time::timeout(WELCOME_TIMEOUT, opening)
-        .await
-        .map_err(|_| "the consumer did not answer in time")??;
-    worker.queue.check(progress, &welcome).await?;
-    let StreamReceivers {
-        stream,
-        commands,
-        end,
-    } = worker.open_stream(began, &welcome)?;
-    let open = RelayStreamGuard { worker, stream };
-    tokio::select! {
-        sent = send(open.worker, commands, frames) => sent,
-        received = receive(open.worker, stream, incoming, has_responded) => received,
-        Ok(reason) = end => Err(reason.into()),
-    }
-}
-
-async fn next(incoming: &mut Streaming<v1::InboxFrame>) -> Result<Option<InboxFrame>, BoxError> {
-    Ok(match incoming.message().await? {
-        None => None,
-        Some(frame) => Some(InboxFrame::try_from(frame)?),
-    })
-}
-
-async fn receive(
-    worker: &ConsumerWorker,
-    stream: RelayStream,
-    mut incoming: Streaming<v1::InboxFrame>,
-    has_responded: &mut bool,
-) -> Result<(), BoxError> {
-    loop {
-        let frame = next(&mut incoming).await?;
-        *has_responded |= matches!(frame, Some(InboxFrame::Responses(_)));
-        match frame {
-            None => return Err("the consumer has ended the stream".into()),
-            Some(InboxFrame::Responses(responses)) => worker.on_responses(stream, responses),
-            Some(InboxFrame::WatermarkAcked(watermark)) => worker.on_watermark_reached(stream, watermark),
-            Some(InboxFrame::Welcome(_)) => return Err("the consumer has sent a second welcome".into()),
+        let holder = LeaseHolder {
+            tables: self.tables.clone(),
+            name: format!("pid {} ({:016x})", std::process::id(), random_u64()),
+        };
+        let is_leading = watch::Sender::new(false);
+        tokio::select! {
+            never = self.maintain_leases(&holder.name, &is_leading) => never,
+            never = self.poll_queues(&holder.name, is_leading.subscribe()) => never,
         }
     }
-}
 
-/// Sends messages in batches: all that were ordered while the last frame was on its way.
-async fn send(
-    worker: &ConsumerWorker,
-    mut commands: mpsc::UnboundedReceiver<StreamCommand>,
-    frames: mpsc::Sender<v1::RelayFrame>,
-) -> Result<(), BoxError> {
-    let mut batch = Vec::new();
-    while let Some(command) = commands.recv().await {
-        let mut other = None;
-        match command {
-            StreamCommand::Send(first) => {
-                batch.push(first);
-                while batch.len() < MAX_DELIVERIES_PER_FRAME && other.is_none() {
-                    match commands.try_recv() {
-                        Ok(StreamCommand::Send(send)) => batch.push(send),
-                        Ok(command) => other = Some(command),
-                        Err(_) => break,
+    /// Wakes the workers of a topic.
+    pub(crate) fn on_published(&self, topic: &str) {
+        for (_, worker) in self.workers.iter().filter(|(queue, _)| queue.topic == topic) {
+            worker.published.notify_one();
+        }
+    }
+
+    fn queues(&self) -> Vec<Queue> {
+        self.workers.keys().cloned().collect()
+    }
+
+    async fn maintain_leases(&self, name: &str, is_leading: &watch::Sender<bool>) -> Infallible {
+        let queues = self.queues();
+        let mut tasks = BTreeMap::<Queue, AbortOnDropHandle<Infallible>>::new();
+        let mut is_failing = false;
+        loop {
+            match self.claim(name, &queues).await {
+                Ok(held) => {
+                    is_failing = false;
+                    // A worker ends only if it panics, and is then restarted.
+                    tasks.retain(|queue, task| held.contains(queue) && !task.is_finished());
+                    for (queue, worker) in self.workers.iter().filter(|(queue, _)| held.contains(queue)) {
+                        let start = || AbortOnDropHandle::new(tokio::spawn(worker.clone().run()));
+                        tasks.entry(queue.clone()).or_insert_with(start);
+                    }
+                }
+                // The workers continue, because an expired lease is harmless.
+                Err(error) => {
+                    if !std::mem::replace(&mut is_failing, true) {
+                        tracing::warn!(%error, "cannot acquire or renew the outbox relay's leases; retrying");
                     }
                 }
             }
-            command => other = Some(command),
-        }
-        if !batch.is_empty() {
-            let sends = std::mem::take(&mut batch);
-            // No lock of the store is held while the frames wait for the transport.
-            let OutgoingFrames {
-                frames: ready,
-                dropped,
-            } = worker.queue.frames(sends).await?;
-            worker.on_dropped(&dropped);
-            for frame in ready {
-                frames.send(RelayFrame::Deliver(frame).into()).await?;
-            }
-        }
-        match other {
-            Some(StreamCommand::Watermark(watermark)) => {
-                frames.send(RelayFrame::Watermark(watermark).into()).await?;
-            }
-            Some(StreamCommand::Send(_)) | None => {}
+            is_leading.send_replace(!tasks.is_empty());
+            sleep(LEASE_RENEWAL_INTERVAL).await;
         }
     }
-    Ok(())
+
+    async fn claim(&self, name: &str, queues: &[Queue]) -> Result<BTreeSet<Queue>, ResourceError> {
+        let held = self.tables.claim(name, queues, LEASE_TTL).await?;
+        if held.len() < queues.len() {
+            // Usually another relay has the others, but a restore or a failover can also remove a subscription.
+            self.tables.subscribe(queues).await?;
+        }
+        Ok(held)
+    }
+
+    async fn poll_queues(&self, name: &str, mut is_leading: watch::Receiver<bool>) -> Infallible {
+        let mut is_failing = false;
+        loop {
+            // The sender outlives this future.
+            let _ = is_leading.wait_for(|is_leading| *is_leading).await;
+            let started_at = Instant::now();
+            let polled = self.tables.poll(name).await;
+            match &polled {
+                Ok(ready) => ready
+                    .iter()
+                    .filter_map(|queue| self.workers.get(queue))
+                    .for_each(|worker| {
+                        worker.ready.notify_one();
+                    }),
+                Err(error) if !is_failing => tracing::warn!(%error, "cannot poll the outbox; retrying"),
+                Err(_) => {}
+            }
+            is_failing = polled.is_err();
+            // A poll is slow while an old transaction keeps deleted rows in the table.
+            sleep(POLL_INTERVAL.max(started_at.elapsed().min(LEASE_RENEWAL_INTERVAL))).await;
+        }
+    }
+}
+
+/// Gives up a relay's leases when dropped, so that another process need not wait for them to expire.
+struct LeaseHolder {
+    tables: Arc<dyn OutboxTables>,
+    name: String,
+}
+
+impl Drop for LeaseHolder {
+    fn drop(&mut self) {
+        let (tables, name) = (self.tables.clone(), std::mem::take(&mut self.name));
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            runtime.spawn(async move { timeout(LEASE_TTL, tables.resign(&name)).await });
+        }
+    }
 }

@@ -1,48 +1,53 @@
-//! What an outbox needs of its database: to keep rows. The outbox decides which consumer gets which message when, in
-//! the same way for all databases.
+//! The storage contract of the outbox.
 //!
-//! Each consumer has a queue of its own. A message that becomes visible is put into the queue of every consumer that
-//! takes its topic, at the same position in all. When a consumer has got it, it is deleted from that queue. A message
-//! without a position lies in the queue [`PENDING_QUEUE`], ordered by its number of arrival: for a moment, or until its
-//! scheduled time.
+//! A *queue* holds the undelivered messages of one consumer and topic, one row each. A row is inserted by its publisher
+//! and deleted once it is delivered. An inbox parks messages from a broker in queues of the same table.
 //!
 //! # Contract
-//! 1. A message is written in its publisher's transaction, and locks its topic and key for other publishers until that
-//!    transaction has ended: also while a branch is in doubt.
-//! 2. Positions rise: a message gets its position after it became visible, above all that were given before, however
-//!    long ago it was written. Messages of one topic and key get positions and numbers of arrival in the order in which
-//!    their publishers held the lock.
-//! 3. A scheduled message gets its position when its time has come, and before any other of its topic and key that was
-//!    published later for the same time, or for a later one.
-//! 4. Each call is one local transaction, or reads one committed state. A call that failed may have been done and is
-//!    repeated: that MUST do no harm.
-//! 5. Times are by the database's clock.
+//! 1. A row gets its sequence number while its publisher holds the lock on its topic and key, which lasts until the
+//!    transaction ends, even if it is in doubt. Within a key, sequence order is therefore commit order. Across keys it
+//!    is not, so no reader may remember a position in a queue.
+//! 2. A failover or a restore can reuse sequence numbers, so every write identifies its rows by [`RowId`].
+//! 3. Every method is idempotent, because a call that fails may have taken effect and is repeated.
+//! 4. No method waits for an open or in-doubt publisher, or holds a lock while it waits for its own process, which may
+//!    be paused.
+//! 5. Times are taken from the database's clock.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
-use serde::{Deserialize, Serialize};
-use synod_proto::ids::{MessageId, Position, ResourceId, Sequence, UnixMillis};
+use bytes::Bytes;
+use synod_proto::ids::{MessageId, ResourceId, Sequence, UnixMillis};
+use synod_proto::message::SOURCE_PREFIX;
 
-use super::{Message, MessageContent, PublishError};
-pub use crate::resource::Connection;
-use crate::resource::{ResourceError, ResourceManager};
+pub use synod_participant_core::relay::{Failure, QueuedMessage, ReadRequest, RowId, Settlement};
 
-/// Where messages wait that have no position yet. No consumer has this name.
-pub const PENDING_QUEUE: &str = "";
+use super::{DeadLetterPolicy, Delivery, Message, PublishError};
+use crate::resource::{Connection, ResourceError, ResourceManager};
 
-/// A database that can hold an outbox.
+/// Starts the consumer name of an inbox's queues. A publisher never writes to them.
+pub const INBOX_PREFIX: &str = "inbox:";
+
+/// Size of the bodies at which a read stops early, in bytes.
+pub const MAX_READ_BYTES: usize = 8 << 20;
+
+/// Returns the [`Delivery::source`] of the messages published in a database.
+#[must_use]
+pub fn source_of(resource: ResourceId) -> String {
+    format!("{SOURCE_PREFIX}{resource}")
+}
+
+/// A database that can hold an outbox. Implemented by the built-in stores.
 pub trait OutboxStore: ResourceManager + Clone {
-    /// Opens the outbox's tables, until [`close`](OutboxTables::close); `None` if this process has them open already.
-    fn outbox(&self) -> Option<Arc<dyn OutboxTables>>;
+    /// Returns the outbox's tables.
+    fn outbox_tables(&self) -> Arc<dyn OutboxTables>;
 
-    /// Writes a message in the user's transaction.
+    /// Locks the message's key, unless it is empty, and inserts a row for each consumer that subscribes to its topic.
+    /// The row's id is the text form of `id`.
     ///
     /// # Errors
-    /// [`PublishError::Resource`]: the transaction is rolled back. [`PublishError::Invalid`]: the transaction is
-    /// of another database.
+    /// [`PublishError::NoRoute`] if there is no such consumer.
     fn publish(
         &self,
         tx: &mut Connection<Self>,
@@ -51,254 +56,219 @@ pub trait OutboxStore: ResourceManager + Clone {
     ) -> impl Future<Output = Result<(), PublishError>> + Send;
 }
 
-/// What becomes of a consumer's topics.
-#[derive(Clone, Debug)]
-pub enum SubscriptionChange {
-    /// It takes these, and keeps all others.
-    Add(BTreeSet<String>),
-    /// It takes these, and no others.
-    Set(BTreeSet<String>),
-    /// It is forgotten.
-    End,
+/// The name of a queue.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Queue {
+    /// The consumer's name, or [`INBOX_PREFIX`] followed by an inbox's name.
+    pub consumer: String,
+    /// The topic.
+    pub topic: String,
 }
 
-/// The tables of one outbox. See the [module](self).
+/// The tables of the outbox. See the [module documentation](self) for the contract.
 #[tonic::async_trait]
 pub trait OutboxTables: Send + Sync {
-    /// The consumers, by name.
-    async fn consumers(&self) -> Result<ConsumerRows, ResourceError>;
+    /// Adds the subscriptions that do not exist yet. Writes nothing if all exist.
+    async fn subscribe(&self, queues: &[Queue]) -> Result<(), ResourceError>;
 
-    /// Changes these consumers, and no others. A new consumer's watermark begins at the next position.
-    async fn subscribe(&self, consumers: BTreeMap<String, SubscriptionChange>) -> Result<(), ResourceError>;
-
-    /// A number that is higher than every one returned before.
-    async fn next_run(&self) -> Result<u64, ResourceError>;
-
-    /// A part of a queue, in the order of its positions.
-    async fn find(&self, queue: &str, find: &QueueFilter) -> Result<QueuePage, ResourceError>;
-
-    /// How many messages a queue has, and how many of them are dead letters.
-    async fn count(&self, queue: &str) -> Result<(u64, u64), ResourceError>;
-
-    /// Reads these messages with their content. Some may have left the queue.
-    async fn read(
+    /// Acquires or renews the lease on each of these subscriptions, unless another relay holds an unexpired one.
+    /// Returns the queues whose lease `relay` now holds. `relay` is ASCII text of at most 64 bytes.
+    async fn claim(
         &self,
-        queue: &str,
-        positions: &[Position],
-    ) -> Result<BTreeMap<Position, (QueuedMessage, MessageContent)>, ResourceError>;
+        relay: &str,
+        queues: &[Queue],
+        ttl: Duration,
+    ) -> Result<BTreeSet<Queue>, ResourceError>;
 
-    /// Changes a queue.
-    async fn change(&self, change: QueueChange) -> Result<(), ResourceError>;
+    /// Gives up all leases of `relay`.
+    async fn resign(&self, relay: &str) -> Result<(), ResourceError>;
 
-    /// Gives positions to what has become visible, and to scheduled messages whose time has come: to a part of them, if
-    /// they are many or large. A message whose topic no consumer takes is dropped, with a record.
-    async fn assign_positions(&self) -> Result<PositionAssignment, ResourceError>;
+    /// Records why the queue's relay makes no progress. An empty text clears the error.
+    async fn report(&self, queue: &Queue, error: &str) -> Result<(), ResourceError>;
 
-    /// Returns when messages may have become visible since [`assign_positions`](Self::assign_positions) was called.
-    async fn published(&self);
+    /// Releases scheduled messages that are due in the queues leased to `relay`, and returns those of these queues that
+    /// have a row that is not scheduled, dead or waiting for a retry.
+    ///
+    /// A released message gets a new sequence number, in order of due time and then of the old number. If many are due,
+    /// a call may release only the first thousand or so of each queue.
+    async fn poll(&self, relay: &str) -> Result<BTreeSet<Queue>, ResourceError>;
 
-    /// Scheduled messages in the order of their times, then of their arrival, after such a pair.
-    async fn scheduled(
+    /// See [`ReadRequest`]. The result may end early, with the row that reaches [`MAX_READ_BYTES`].
+    async fn read(&self, queue: &Queue, request: &ReadRequest) -> Result<Vec<QueuedMessage>, ResourceError>;
+
+    /// Writes a relay's results durably, but not necessarily atomically.
+    async fn settle(&self, queue: &Queue, settlement: &Settlement) -> Result<(), ResourceError>;
+
+    /// Appends messages from a broker to an inbox's queue, durably and in order, even if it has no subscription. Skips
+    /// a message that the queue already holds with the same source, id and key.
+    async fn park(
         &self,
-        after: Option<(UnixMillis, Sequence)>,
-        max_count: usize,
-    ) -> Result<Vec<MessageHead>, ResourceError>;
+        queue: &Queue,
+        messages: &[(Delivery, Option<Failure>)],
+    ) -> Result<(), ResourceError>;
 
-    /// Returns this database's audit log, newest first. If `before` is given, returns only records with a lower number.
-    /// Each text begins with its time, as `1700000000000 ms: `. The last 10,000 are kept.
+    /// Returns those of the keys that have a row in the queue. With [`DeadLetterPolicy::Skip`], dead letters are ignored.
+    async fn parked_keys(
+        &self,
+        queue: &Queue,
+        keys: &[Bytes],
+        policy: DeadLetterPolicy,
+    ) -> Result<BTreeSet<Bytes>, ResourceError>;
+
+    /// Returns every queue that has a subscription or a row, sorted.
+    async fn status(&self) -> Result<Vec<QueueStatus>, ResourceError>;
+
+    /// Returns the first matching rows in sequence order.
+    async fn list(&self, side: Side, filter: &MessageFilter) -> Result<Vec<StoredMessage>, ResourceError>;
+
+    /// Returns a message with its headers and body, if the row still exists.
+    async fn content(&self, row: &RowId) -> Result<Option<Delivery>, ResourceError>;
+
+    /// Applies an operator's change and appends its audit record, in one transaction. Returns the number of rows that
+    /// it changed.
+    async fn change(&self, change: &AdminChange, audit_record: &str) -> Result<u64, ResourceError>;
+
+    /// Returns the database's audit log, newest first, starting below the number `before`. The last 10,000 records are
+    /// retained.
     async fn audit_log(
         &self,
         before: Option<u64>,
         max_count: usize,
-    ) -> Result<Vec<(u64, String)>, ResourceError>;
-
-    /// Whether other processes may have the outbox open as well.
-    fn is_shared(&self) -> bool {
-        false
-    }
-
-    /// Whether this process relays the messages from now on. Only one process does; all may publish.
-    async fn try_relay(&self) -> Result<bool, ResourceError> {
-        Ok(true)
-    }
-
-    /// Ends the turn of the process that relays, which may hang.
-    async fn end_relay(&self) -> Result<(), ResourceError> {
-        Ok(())
-    }
-
-    /// Returns when another process may relay the messages.
-    async fn relay_lost(&self) {
-        std::future::pending::<()>().await;
-    }
-
-    /// The outbox is not open any more.
-    fn close(&self);
+    ) -> Result<Vec<AuditRecord>, ResourceError>;
 }
 
-/// See [`OutboxTables::consumers`].
+/// Selects the queues of the outbox, or those whose consumer starts with [`INBOX_PREFIX`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Side {
+    /// Published messages.
+    Outbox,
+    /// Messages that an inbox has parked.
+    Inbox,
+}
+
+/// The state of a stored message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MessageState {
+    /// Published with a due time, and not released yet.
+    Scheduled,
+    /// Ready, in flight, waiting for a retry, or waiting behind an earlier message of its key.
+    Pending,
+    /// A dead letter, which waits for an operator.
+    Dead,
+}
+
+/// Selects stored messages. A field that is `None` matches all.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ConsumerRows {
-    pub rows: BTreeMap<String, ConsumerRow>,
-    /// The position that the next visible message gets.
-    pub next_position: Position,
-}
-
-/// A consumer, as the outbox knows it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ConsumerRow {
-    /// The topics that it is subscribed to.
-    pub topics: BTreeSet<String>,
-    pub cursor: ConsumerCursor,
-}
-
-/// How far a consumer has got.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ConsumerCursor {
-    /// The watermark: below it the consumer's inbox need only remember messages that are still in the queue.
-    pub watermark: Position,
-    /// The last watermark that the consumer's inbox has confirmed.
-    pub confirmed: Position,
-    /// The highest position that the consumer's database has acknowledged.
-    pub acknowledged: Position,
-    /// Its database, once it was met.
-    pub resource: Option<ResourceId>,
-}
-
-/// Which messages of a queue are wanted.
-#[derive(Clone, Debug, Default)]
-pub struct QueueFilter {
-    pub after: Position,
-    pub max_count: usize,
+pub struct MessageFilter {
+    /// The consumer's name.
+    pub consumer: Option<String>,
+    /// The topic.
     pub topic: Option<String>,
-    /// Only together with a topic.
-    pub key: Option<Bytes>,
-    pub id: Option<MessageId>,
-    /// Dead letters alone.
-    pub is_dead: bool,
+    /// The message id.
+    pub id: Option<String>,
+    /// The state.
+    pub state: Option<MessageState>,
+    /// Pagination cursor: only greater sequence numbers match.
+    pub after: Sequence,
+    /// Page size.
+    pub max_count: usize,
 }
 
-/// See [`OutboxTables::find`].
-#[derive(Clone, Debug, Default)]
-pub struct QueuePage {
-    pub rows: Vec<QueuedMessage>,
-    /// Every message up to here was looked at, whether or not it is among the rows. A page may end early.
-    pub up_to: Position,
-    /// There was nothing after `up_to`.
-    pub is_end: bool,
+impl Default for MessageFilter {
+    fn default() -> Self {
+        Self {
+            consumer: None,
+            topic: None,
+            id: None,
+            state: None,
+            after: Sequence(0),
+            max_count: 100,
+        }
+    }
 }
 
-/// A message in a queue.
+/// A message that one consumer has not received yet, without its headers and body.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct QueuedMessage {
-    pub position: Position,
-    pub message: MessageHead,
-    pub attempts: DeliveryAttempts,
-    /// When the last attempt was noted.
-    pub attempted_at: UnixMillis,
-}
-
-/// A stored message without its headers and body.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct MessageHead {
-    /// The message.
-    pub id: MessageId,
-    /// When it becomes visible, by the database's clock; 0 unless it is scheduled.
-    pub deliver_at: UnixMillis,
-    /// The number of its arrival: messages of one key and one time are ordered by it.
+pub struct StoredMessage {
+    /// The row's number, unique among all queues of the database.
     pub sequence: Sequence,
-    /// Its topic.
-    pub topic: String,
-    /// Its key.
+    /// Its consumer and topic.
+    pub queue: Queue,
+    /// See [`Delivery::source`].
+    pub source: String,
+    /// See [`Delivery::id`].
+    pub id: String,
+    /// See [`Delivery::key`].
     pub key: Bytes,
-    /// When it was published, by the database's clock.
-    pub published_at: UnixMillis,
-    /// The size of its body.
-    pub body_bytes: usize,
-}
-
-/// The attempts to deliver a message to a consumer that has not got it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DeliveryAttempts {
-    /// It is a dead letter: no attempt follows unless an operator requeues it.
-    pub is_dead: bool,
-    /// How many attempts have failed or got no answer.
-    pub failed_count: u32,
-    /// Why the last attempt failed, or why the consumer rejected the message: for example it has no handler for the
-    /// topic. Empty before the first answer.
+    /// See [`Delivery::time`].
+    pub time: Option<UnixMillis>,
+    /// Size of the body.
+    pub body_bytes: u64,
+    /// Its state.
+    pub state: MessageState,
+    /// Number of recorded attempts.
+    pub attempt_count: u32,
+    /// Why the last attempt failed; empty before the first failure.
     pub reason: String,
 }
 
-/// One change of a queue.
-#[derive(Clone, Debug, Default)]
-pub struct QueueChange {
-    pub queue: String,
-    /// These are deleted.
-    pub settled: Vec<Position>,
-    /// Written for messages that are still in the queue.
-    pub attempts: Vec<(Position, DeliveryAttempts)>,
-    /// How far the consumer has got, unless it was removed.
-    pub cursor: Option<ConsumerCursor>,
-    /// What an operator did.
-    pub audit_record: Option<String>,
+/// The state of one queue.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct QueueStatus {
+    /// Its consumer and topic.
+    pub queue: Queue,
+    /// Whether the subscription exists. A transaction that was open while it was removed can leave rows without one.
+    pub is_subscribed: bool,
+    /// The relay that holds an unexpired lease on the queue.
+    pub relay: Option<String>,
+    /// Number of [pending](MessageState::Pending) messages.
+    pub pending_count: u64,
+    /// Number of [scheduled](MessageState::Scheduled) messages.
+    pub scheduled_count: u64,
+    /// Number of dead letters.
+    pub dead_count: u64,
+    /// Age of the oldest pending message, by its [time](Delivery::time).
+    pub oldest_pending_age: Option<Duration>,
+    /// Why the relay cannot reach the sink or use the tables; empty if it can.
+    pub relay_error: String,
+    /// The first pending message that has failed, and the reason.
+    pub first_failure: Option<(String, String)>,
 }
 
-/// See [`OutboxTables::assign_positions`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PositionAssignment {
-    /// Messages may have got positions since the last call.
-    pub has_new: bool,
-    /// When the next scheduled message is due.
-    pub next_due: Option<Duration>,
+/// An operator's change.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AdminChange {
+    /// Makes those of the rows that are dead letters pending, with no attempts and no reason.
+    Requeue {
+        /// The rows.
+        rows: Vec<RowId>,
+        /// Their new [`Delivery::is_forced`].
+        force: bool,
+    },
+    /// Deletes those of the rows that are in the given state.
+    Delete {
+        /// The rows.
+        rows: Vec<RowId>,
+        /// Their expected state.
+        state: MessageState,
+    },
+    /// Deletes the subscription, but not the queue's rows.
+    Unsubscribe(Queue),
 }
 
-impl QueueChange {
-    pub(super) fn is_empty(&self) -> bool {
-        self.settled.is_empty()
-            && self.attempts.is_empty()
-            && self.cursor.is_none()
-            && self.audit_record.is_none()
-    }
+/// An entry of a database's audit log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AuditRecord {
+    /// Increases with each record.
+    pub number: u64,
+    /// When it was written, by the database's clock.
+    pub recorded_at: UnixMillis,
+    /// The author, the action and the reason.
+    pub text: String,
 }
 
-impl QueueFilter {
-    /// Whether this message of the queue is among those that are wanted.
-    pub(crate) fn matches(&self, row: &QueuedMessage) -> bool {
-        self.topic
-            .as_ref()
-            .is_none_or(|topic| *topic == row.message.topic)
-            && self.key.as_ref().is_none_or(|key| *key == row.message.key)
-            && self.id.is_none_or(|id| id == row.message.id)
-            && (!self.is_dead || row.attempts.is_dead)
-    }
-}
-
-/// The record of a message that was dropped when it became visible, because its topic has no subscriber any more.
-pub(crate) fn dropped_audit_record(id: MessageId, topic: &str) -> String {
-    format!("message {id} became visible and was dropped: no consumer takes the topic {topic} any more")
-}
-
-pub(crate) fn header_bytes(headers: &BTreeMap<String, String>) -> usize {
-    headers.iter().map(|(name, value)| name.len() + value.len()).sum()
-}
-
-/// Encodes a topic and a key, each prefixed with its length. Messages with the same ordering key are delivered in order.
-pub(crate) fn ordering_key(topic: &str, key: &[u8]) -> Bytes {
-    let mut out = BytesMut::with_capacity(topic.len() + key.len() + 4);
-    put_short(&mut out, topic.as_bytes());
-    put_short(&mut out, key);
-    out.freeze()
-}
-
-/// Splits an ordering key into its topic and key.
-pub(crate) fn split_ordering_key(name: &Bytes) -> (Bytes, Bytes) {
-    let count = usize::from(name.clone().get_u16());
-    (name.slice(2..2 + count), name.slice(4 + count..))
-}
-
-/// Writes a part of a key, with its length before it.
-pub(crate) fn put_short(out: &mut BytesMut, bytes: &[u8]) {
-    out.put_u16(u16::try_from(bytes.len()).expect("names and keys are limited far below 64 KiB"));
-    out.put_slice(bytes);
+/// Encodes the name of the lock on a topic and key.
+pub(crate) fn lock_name(topic: &str, key: &[u8]) -> Vec<u8> {
+    // A topic contains no NUL.
+    [topic.as_bytes(), &[0], key].concat()
 }

@@ -22,6 +22,7 @@ mod stream;
 pub(crate) use handle::{SessionHandle, SessionOptions, WorkGuard};
 pub use participant::{Participant, ParticipantBuilder};
 pub(crate) use shared_branch::{BranchTaskHandle, SharedBranchRegistry, branch_of};
+#[cfg(feature = "grpc")]
 pub(crate) use stream::endpoint;
 
 #[cfg(test)]

@@ -141,6 +141,10 @@ pub fn row(store: &RedbResource, table: &str, key: &str) -> Option<String> {
     value.map(|value| String::from_utf8(value.into()).unwrap())
 }
 
+pub fn row_count(store: &RedbResource, table: &str) -> usize {
+    store.snapshot().unwrap().scan(table, "").unwrap().len()
+}
+
 /// Waits until `count` transactions are waiting for a lock.
 pub async fn until_waiting(store: &RedbResource, count: usize) {
     while store.lock_counts().1 != count {

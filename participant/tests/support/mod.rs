@@ -5,6 +5,7 @@
 
 pub mod coordinator;
 pub mod duplicating;
+pub mod log_capture;
 pub mod shop;
 pub mod store;
 

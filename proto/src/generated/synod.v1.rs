@@ -768,8 +768,7 @@ pub struct InquiringBranch {
     #[prost(string, tag = "4")]
     pub resource_name: ::prost::alloc::string::String,
 }
-/// Requests a page of an audit log: the coordinator's, or a service's (`OutboxAdmin.ListAuditRecords`,
-/// `InboxAdmin.ListAuditRecords`).
+/// Requests a page of an audit log: the coordinator's, or a service's (`MessageAdmin.ListAuditRecords`).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListAuditRecordsRequest {
     /// Pagination cursor: list only records with a lower number. Absent to start with the latest.
@@ -1369,7 +1368,7 @@ pub mod coordinator_client {
                 .insert(GrpcMethod::new("synod.v1.Coordinator", "ListInDoubt"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lists the coordinator's audit log of operator actions. `OutboxAdmin.ListAuditRecords` does the same for
+        /// Lists the coordinator's audit log of operator actions. `MessageAdmin.ListAuditRecords` does the same for
         /// an outbox.
         pub async fn list_audit_records(
             &mut self,
@@ -1575,7 +1574,7 @@ pub mod coordinator_server {
             tonic::Response<super::ListInDoubtResponse>,
             tonic::Status,
         >;
-        /// Lists the coordinator's audit log of operator actions. `OutboxAdmin.ListAuditRecords` does the same for
+        /// Lists the coordinator's audit log of operator actions. `MessageAdmin.ListAuditRecords` does the same for
         /// an outbox.
         async fn list_audit_records(
             &self,
@@ -3768,273 +3767,122 @@ pub mod locks_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListQueuesRequest {
+    /// Selects the parked messages of the inboxes instead of the outbox.
+    #[prost(bool, tag = "1")]
+    pub is_inbox: bool,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct RelayFrame {
-    #[prost(oneof = "relay_frame::Frame", tags = "1, 2, 3")]
-    pub frame: ::core::option::Option<relay_frame::Frame>,
+pub struct ListQueuesResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub queues: ::prost::alloc::vec::Vec<QueueStatus>,
 }
-/// Nested message and enum types in `RelayFrame`.
-pub mod relay_frame {
-    #[derive(Clone, PartialEq, ::prost::Oneof)]
-    pub enum Frame {
-        #[prost(message, tag = "1")]
-        Hello(super::RelayHello),
-        #[prost(message, tag = "2")]
-        Batch(super::DeliveryBatch),
-        #[prost(message, tag = "3")]
-        Watermark(super::OutboxWatermark),
-    }
-}
+/// A queue holds the undelivered messages of one consumer and topic.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RelayHello {
-    /// Resource id of the outbox's database.
-    #[prost(bytes = "bytes", tag = "1")]
-    pub source: ::prost::bytes::Bytes,
-    /// Absent if the database has never been bound to a coordinator.
-    #[prost(bytes = "bytes", optional, tag = "2")]
-    pub cluster_id: ::core::option::Option<::prost::bytes::Bytes>,
-    #[prost(string, tag = "3")]
+pub struct QueueStatus {
+    /// The name of the consumer, or of the inbox.
+    #[prost(string, tag = "1")]
     pub consumer: ::prost::alloc::string::String,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct DeliveryBatch {
-    #[prost(message, repeated, tag = "1")]
-    pub deliveries: ::prost::alloc::vec::Vec<MessageDelivery>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct MessageDelivery {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub id: ::prost::bytes::Bytes,
-    #[prost(uint64, tag = "2")]
-    pub position: u64,
-    #[prost(uint64, tag = "3")]
-    pub send_id: u64,
-    #[prost(uint32, tag = "4")]
-    pub attempt: u32,
-    #[prost(uint64, optional, tag = "5")]
-    pub previous: ::core::option::Option<u64>,
-    #[prost(string, tag = "6")]
+    #[prost(string, tag = "2")]
     pub topic: ::prost::alloc::string::String,
-    #[prost(bytes = "bytes", tag = "7")]
-    pub key: ::prost::bytes::Bytes,
-    #[prost(uint64, tag = "8")]
-    pub sequence: u64,
-    #[prost(map = "string, string", tag = "9")]
-    pub headers: ::std::collections::HashMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
-    #[prost(bytes = "bytes", tag = "10")]
-    pub body: ::prost::bytes::Bytes,
-    #[prost(uint64, tag = "11")]
-    pub published_at_unix_ms: u64,
-}
-/// All positions below `up_to` are settled, except those in `unsettled` (ascending).
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct OutboxWatermark {
-    #[prost(uint64, tag = "1")]
-    pub up_to: u64,
-    #[prost(uint64, repeated, tag = "2")]
-    pub unsettled: ::prost::alloc::vec::Vec<u64>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct InboxFrame {
-    #[prost(oneof = "inbox_frame::Frame", tags = "1, 2, 3")]
-    pub frame: ::core::option::Option<inbox_frame::Frame>,
-}
-/// Nested message and enum types in `InboxFrame`.
-pub mod inbox_frame {
-    #[derive(Clone, PartialEq, ::prost::Oneof)]
-    pub enum Frame {
-        #[prost(message, tag = "1")]
-        Welcome(super::InboxWelcome),
-        #[prost(message, tag = "2")]
-        Responses(super::DeliveryResponses),
-        #[prost(uint64, tag = "3")]
-        WatermarkAcked(u64),
-    }
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct InboxWelcome {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub resource: ::prost::bytes::Bytes,
-    #[prost(uint64, tag = "2")]
-    pub watermark: u64,
-    /// The highest position applied in this database, as far as it has recorded.
-    #[prost(uint64, tag = "3")]
-    pub highest_applied: u64,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct DeliveryResponses {
-    #[prost(message, repeated, tag = "1")]
-    pub responses: ::prost::alloc::vec::Vec<DeliveryResponse>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DeliveryResponse {
-    #[prost(uint64, tag = "1")]
-    pub position: u64,
-    #[prost(uint64, tag = "2")]
-    pub send_id: u64,
-    #[prost(oneof = "delivery_response::Result", tags = "3, 4, 5, 6, 7, 8")]
-    pub result: ::core::option::Option<delivery_response::Result>,
-}
-/// Nested message and enum types in `DeliveryResponse`.
-pub mod delivery_response {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Result {
-        #[prost(message, tag = "3")]
-        Applied(super::EmptyResult),
-        #[prost(message, tag = "4")]
-        Duplicate(super::EmptyResult),
-        #[prost(string, tag = "5")]
-        Failed(::prost::alloc::string::String),
-        #[prost(uint64, tag = "6")]
-        Gap(u64),
-        #[prost(message, tag = "7")]
-        Stale(super::EmptyResult),
-        #[prost(string, tag = "8")]
-        Busy(::prost::alloc::string::String),
-    }
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct EmptyResult {}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct OutboxStatusRequest {}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct OutboxStatusResponse {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub source: ::prost::bytes::Bytes,
-    /// The position that the next visible message will get.
-    #[prost(uint64, tag = "2")]
-    pub next_position: u64,
-    /// Number of visible messages that are still stored. `scheduled_count` counts those that are not visible
-    /// yet.
-    #[prost(uint64, tag = "3")]
-    pub stored_count: u64,
-    #[prost(uint64, tag = "4")]
+    #[prost(bool, tag = "3")]
+    pub is_subscribed: bool,
+    /// The relay that holds an unexpired lease on the queue.
+    #[prost(string, optional, tag = "4")]
+    pub relay: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(uint64, tag = "5")]
+    pub pending_count: u64,
+    #[prost(uint64, tag = "6")]
     pub scheduled_count: u64,
-    #[prost(message, repeated, tag = "5")]
-    pub consumers: ::prost::alloc::vec::Vec<ConsumerStatus>,
-    /// Display name of the database; empty if it has none.
-    #[prost(string, tag = "6")]
-    pub source_name: ::prost::alloc::string::String,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ConsumerStatus {
-    #[prost(string, tag = "1")]
-    pub consumer: ::prost::alloc::string::String,
-    #[prost(string, tag = "2")]
-    pub endpoint: ::prost::alloc::string::String,
-    #[prost(string, repeated, tag = "3")]
-    pub topics: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Every message below this position was delivered or is blocked: it is a dead letter, is waiting for a
-    /// retry, or is queued behind such a message of its key.
-    #[prost(uint64, tag = "4")]
-    pub watermark: u64,
-    /// Number of undelivered messages. `dead_count` counts the dead letters among them.
-    #[prost(uint64, tag = "5")]
-    pub undelivered_count: u64,
-    #[prost(uint64, tag = "6")]
+    #[prost(uint64, tag = "7")]
     pub dead_count: u64,
-    /// The reason that delivery to the consumer, or of further keys of a topic, has stalled; or a message that
-    /// it keeps rejecting, and why. Empty while a relay is connected and delivering normally.
-    #[prost(string, tag = "7")]
-    pub last_error: ::prost::alloc::string::String,
+    #[prost(uint64, optional, tag = "8")]
+    pub oldest_pending_age_ms: ::core::option::Option<u64>,
+    /// Why the relay cannot reach the sink or use the tables; empty if it can.
+    #[prost(string, tag = "9")]
+    pub relay_error: ::prost::alloc::string::String,
+    /// The first pending message that has failed.
+    #[prost(message, optional, tag = "10")]
+    pub first_failure: ::core::option::Option<MessageFailure>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct OutboxListRequest {
-    /// Report the state for this consumer only; empty for all consumers.
+pub struct MessageFailure {
     #[prost(string, tag = "1")]
-    pub consumer: ::prost::alloc::string::String,
-    /// Pagination cursor: list only positions greater than this.
-    #[prost(uint64, tag = "2")]
-    pub after: u64,
-    /// Page size, at most 1000; 0 means the default of 100.
-    #[prost(uint32, tag = "3")]
-    pub max_count: u32,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct OutboxListResponse {
-    #[prost(message, repeated, tag = "1")]
-    pub entries: ::prost::alloc::vec::Vec<OutboxEntry>,
-    /// Cursor for the next page; absent on the last page.
-    #[prost(uint64, optional, tag = "2")]
-    pub next_after: ::core::option::Option<u64>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct OutboxEntry {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub id: ::prost::bytes::Bytes,
-    #[prost(uint64, tag = "2")]
-    pub position: u64,
-    #[prost(string, tag = "3")]
-    pub topic: ::prost::alloc::string::String,
-    #[prost(bytes = "bytes", tag = "4")]
-    pub key: ::prost::bytes::Bytes,
-    #[prost(uint64, tag = "5")]
-    pub sequence: u64,
-    #[prost(uint64, tag = "6")]
-    pub published_at_unix_ms: u64,
-    #[prost(uint32, tag = "7")]
-    pub body_bytes: u32,
-    /// One entry for each selected consumer to which the message has not been delivered.
-    #[prost(message, repeated, tag = "8")]
-    pub states: ::prost::alloc::vec::Vec<EntryState>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct EntryState {
-    #[prost(string, tag = "1")]
-    pub consumer: ::prost::alloc::string::String,
-    /// "pending" or "dead".
+    pub id: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
-    pub state: ::prost::alloc::string::String,
-    #[prost(uint32, tag = "3")]
-    pub attempt_count: u32,
-    /// The error of the last attempt; empty before the first.
-    #[prost(string, tag = "4")]
     pub reason: ::prost::alloc::string::String,
 }
+/// Selects stored messages. An absent field matches all.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListDeadLettersRequest {
-    /// Empty for all consumers.
-    #[prost(string, tag = "1")]
-    pub consumer: ::prost::alloc::string::String,
-    /// Page size, at most 1000; 0 means the default of 100.
-    #[prost(uint32, tag = "2")]
-    pub max_count: u32,
-    /// Pagination cursor: list only positions greater than this.
+pub struct MessageSelector {
+    /// Selects the parked messages of the inboxes instead of the outbox.
+    #[prost(bool, tag = "1")]
+    pub is_inbox: bool,
+    #[prost(string, optional, tag = "2")]
+    pub consumer: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(string, optional, tag = "3")]
+    pub topic: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(string, optional, tag = "4")]
+    pub id: ::core::option::Option<::prost::alloc::string::String>,
+    /// Distinguishes messages from other producers that have the same id.
+    #[prost(uint64, optional, tag = "5")]
+    pub sequence: ::core::option::Option<u64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListMessagesRequest {
+    #[prost(message, optional, tag = "1")]
+    pub selector: ::core::option::Option<MessageSelector>,
+    /// "scheduled", "pending" or "dead"; absent for all.
+    #[prost(string, optional, tag = "2")]
+    pub state: ::core::option::Option<::prost::alloc::string::String>,
+    /// Pagination cursor: list only greater sequence numbers.
     #[prost(uint64, tag = "3")]
     pub after: u64,
+    /// Page size, at most 1000; 0 means the default of 100.
+    #[prost(uint32, tag = "4")]
+    pub max_count: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ListDeadLettersResponse {
-    /// Sorted by position, then by consumer.
+pub struct ListMessagesResponse {
     #[prost(message, repeated, tag = "1")]
-    pub dead_letters: ::prost::alloc::vec::Vec<DeadLetterEntry>,
+    pub messages: ::prost::alloc::vec::Vec<StoredMessage>,
     /// Cursor for the next page; absent on the last page.
     #[prost(uint64, optional, tag = "2")]
     pub next_after: ::core::option::Option<u64>,
 }
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct DeadLetterEntry {
-    #[prost(string, tag = "1")]
-    pub consumer: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "2")]
-    pub entry: ::core::option::Option<OutboxEntry>,
-    #[prost(uint32, tag = "3")]
-    pub attempt_count: u32,
-    #[prost(string, tag = "4")]
-    pub reason: ::prost::alloc::string::String,
-    #[prost(uint64, tag = "5")]
-    pub dead_lettered_at_unix_ms: u64,
-}
+/// A message that one consumer has not received yet.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct OutboxContentRequest {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub id: ::prost::bytes::Bytes,
+pub struct StoredMessage {
+    /// Unique among all queues of the database.
+    #[prost(uint64, tag = "1")]
+    pub sequence: u64,
+    #[prost(string, tag = "2")]
+    pub consumer: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub topic: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub source: ::prost::alloc::string::String,
+    #[prost(string, tag = "5")]
+    pub id: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "6")]
+    pub key: ::prost::bytes::Bytes,
+    /// The later of the publication time and the due time. A message from another producer may have none.
+    #[prost(uint64, optional, tag = "7")]
+    pub time_unix_ms: ::core::option::Option<u64>,
+    #[prost(uint64, tag = "8")]
+    pub body_bytes: u64,
+    /// "scheduled", "pending" or "dead".
+    #[prost(string, tag = "9")]
+    pub state: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "10")]
+    pub attempt_count: u32,
+    /// Why the last attempt failed; empty before the first failure.
+    #[prost(string, tag = "11")]
+    pub reason: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct OutboxContentResponse {
+pub struct MessageContent {
     #[prost(map = "string, string", tag = "1")]
     pub headers: ::std::collections::HashMap<
         ::prost::alloc::string::String,
@@ -4044,198 +3892,26 @@ pub struct OutboxContentResponse {
     pub body: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DeadLetterRequest {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub id: ::prost::bytes::Bytes,
-    /// Empty for all consumers for which the message is a dead letter.
-    #[prost(string, tag = "2")]
-    pub consumer: ::prost::alloc::string::String,
-    #[prost(string, tag = "3")]
-    pub author: ::prost::alloc::string::String,
-    /// Recorded in the audit log; must not be empty.
-    #[prost(string, tag = "4")]
-    pub reason: ::prost::alloc::string::String,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DeadLetterResponse {
-    /// The affected consumers.
-    #[prost(string, repeated, tag = "1")]
-    pub consumers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct OutboxRequeueAllRequest {
-    #[prost(string, tag = "1")]
-    pub consumer: ::prost::alloc::string::String,
-    /// Empty for all topics.
-    #[prost(string, tag = "2")]
-    pub topic: ::prost::alloc::string::String,
-    #[prost(string, tag = "3")]
-    pub author: ::prost::alloc::string::String,
-    /// Recorded in the audit log; must not be empty.
-    #[prost(string, tag = "4")]
-    pub reason: ::prost::alloc::string::String,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct OutboxRequeueAllResponse {
-    /// Number of requeued dead letters.
-    #[prost(uint64, tag = "1")]
-    pub count: u64,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct OutboxScheduledRequest {
-    /// Pagination cursor: the `after_*` fields identify the last message of the previous page. Absent for the
-    /// first page.
-    #[prost(uint64, tag = "1")]
-    pub after_deliver_at_unix_ms: u64,
-    #[prost(bytes = "bytes", optional, tag = "2")]
-    pub after_id: ::core::option::Option<::prost::bytes::Bytes>,
-    /// Page size, at most 1000; 0 means the default of 100.
-    #[prost(uint32, tag = "3")]
-    pub max_count: u32,
-    #[prost(uint64, tag = "4")]
-    pub after_sequence: u64,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct OutboxScheduledResponse {
-    /// In the order in which they become visible. The last page is shorter than requested.
-    #[prost(message, repeated, tag = "1")]
-    pub entries: ::prost::alloc::vec::Vec<ScheduledEntry>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ScheduledEntry {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub id: ::prost::bytes::Bytes,
-    /// Time at which the message becomes visible, by the database's clock.
-    #[prost(uint64, tag = "2")]
-    pub deliver_at_unix_ms: u64,
-    #[prost(string, tag = "3")]
-    pub topic: ::prost::alloc::string::String,
-    #[prost(bytes = "bytes", tag = "4")]
-    pub key: ::prost::bytes::Bytes,
-    #[prost(uint64, tag = "5")]
-    pub published_at_unix_ms: u64,
-    #[prost(uint32, tag = "6")]
-    pub body_bytes: u32,
-    /// Sequence number within the key. Messages of one key with the same time become visible in this order.
-    #[prost(uint64, tag = "7")]
-    pub sequence: u64,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct OutboxCancelRequest {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub id: ::prost::bytes::Bytes,
+pub struct ChangeMessagesRequest {
+    #[prost(message, optional, tag = "1")]
+    pub selector: ::core::option::Option<MessageSelector>,
+    /// Both are recorded in the audit log, and must not be empty.
     #[prost(string, tag = "2")]
     pub author: ::prost::alloc::string::String,
-    /// Recorded in the audit log; must not be empty.
     #[prost(string, tag = "3")]
     pub reason: ::prost::alloc::string::String,
+    /// For Requeue: an inbox applies the message even if it cannot rule out a duplicate.
+    #[prost(bool, tag = "4")]
+    pub force: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct OutboxCancelResponse {}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct OutboxReadmitRequest {
-    #[prost(string, tag = "1")]
-    pub consumer: ::prost::alloc::string::String,
-    #[prost(string, tag = "2")]
-    pub author: ::prost::alloc::string::String,
-    /// Recorded in the audit log; must not be empty.
-    #[prost(string, tag = "3")]
-    pub reason: ::prost::alloc::string::String,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct OutboxReadmitResponse {}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct OutboxUnsubscribeRequest {
-    #[prost(string, tag = "1")]
-    pub consumer: ::prost::alloc::string::String,
-    /// Empty to remove the whole consumer.
-    #[prost(string, tag = "2")]
-    pub topic: ::prost::alloc::string::String,
-    #[prost(string, tag = "3")]
-    pub author: ::prost::alloc::string::String,
-    /// Recorded in the audit log; must not be empty.
-    #[prost(string, tag = "4")]
-    pub reason: ::prost::alloc::string::String,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct OutboxUnsubscribeResponse {
-    /// Number of dropped messages.
-    #[prost(uint64, tag = "1")]
-    pub count: u64,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct OutboxUndeliveredCountRequest {
-    #[prost(string, tag = "1")]
-    pub consumer: ::prost::alloc::string::String,
-    /// Empty for all topics.
-    #[prost(string, tag = "2")]
-    pub topic: ::prost::alloc::string::String,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct OutboxUndeliveredCountResponse {
-    #[prost(uint64, tag = "1")]
-    pub count: u64,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct InboxSendersRequest {
-    /// Pagination cursor: the `after_*` fields identify the last sender of the previous page. Absent for the
-    /// first page.
-    #[prost(bytes = "bytes", optional, tag = "1")]
-    pub after_source: ::core::option::Option<::prost::bytes::Bytes>,
-    #[prost(string, tag = "2")]
-    pub after_consumer: ::prost::alloc::string::String,
-    /// Page size, at most 1000; 0 means the default of 100.
-    #[prost(uint32, tag = "3")]
-    pub max_count: u32,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct InboxSendersResponse {
-    /// The last page is shorter than requested.
-    #[prost(message, repeated, tag = "1")]
-    pub senders: ::prost::alloc::vec::Vec<InboxSender>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct InboxSender {
-    /// Resource id of the outbox's database.
-    #[prost(bytes = "bytes", tag = "1")]
-    pub source: ::prost::bytes::Bytes,
-    /// The outbox's name for this consumer.
-    #[prost(string, tag = "2")]
-    pub consumer: ::prost::alloc::string::String,
-    /// The outbox has settled every message below this position, except those that it listed; 0 until it sends a
-    /// watermark.
-    #[prost(uint64, tag = "3")]
-    pub watermark: u64,
-    /// Number of deduplication rows kept for messages that the outbox has not settled yet.
-    #[prost(uint64, tag = "4")]
-    pub row_count: u64,
-    /// The highest position applied here; 0 if none.
-    #[prost(uint64, tag = "5")]
-    pub highest_applied: u64,
-    /// Whether the outbox has an open stream.
-    #[prost(bool, tag = "6")]
-    pub is_connected: bool,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct InboxForgetRequest {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub source: ::prost::bytes::Bytes,
-    #[prost(string, tag = "2")]
-    pub consumer: ::prost::alloc::string::String,
-    #[prost(string, tag = "3")]
-    pub author: ::prost::alloc::string::String,
-    /// Recorded in the audit log; must not be empty.
-    #[prost(string, tag = "4")]
-    pub reason: ::prost::alloc::string::String,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct InboxForgetResponse {
-    /// Number of deleted deduplication rows.
+pub struct ChangeMessagesResponse {
+    /// A message counts once for each consumer.
     #[prost(uint64, tag = "1")]
     pub count: u64,
 }
 /// Generated client implementations.
-pub mod messages_client {
+pub mod message_admin_client {
     #![allow(
         unused_variables,
         dead_code,
@@ -4245,11 +3921,16 @@ pub mod messages_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
+    /// Served by a service whose store is redb, because no other process can open the file. The tables of a SQL
+    /// database are accessed directly.
+    ///
+    /// An unknown consumer or message results in NOT_FOUND. A message in the wrong state, or an id that different
+    /// messages share, results in FAILED_PRECONDITION.
     #[derive(Debug, Clone)]
-    pub struct MessagesClient<T> {
+    pub struct MessageAdminClient<T> {
         inner: tonic::client::Grpc<T>,
     }
-    impl MessagesClient<tonic::transport::Channel> {
+    impl MessageAdminClient<tonic::transport::Channel> {
         /// Attempt to create a new client by connecting to a given endpoint.
         pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
         where
@@ -4260,7 +3941,7 @@ pub mod messages_client {
             Ok(Self::new(conn))
         }
     }
-    impl<T> MessagesClient<T>
+    impl<T> MessageAdminClient<T>
     where
         T: tonic::client::GrpcService<tonic::body::Body>,
         T::Error: Into<StdError>,
@@ -4278,7 +3959,7 @@ pub mod messages_client {
         pub fn with_interceptor<F>(
             inner: T,
             interceptor: F,
-        ) -> MessagesClient<InterceptedService<T, F>>
+        ) -> MessageAdminClient<InterceptedService<T, F>>
         where
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
@@ -4292,7 +3973,7 @@ pub mod messages_client {
                 http::Request<tonic::body::Body>,
             >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
-            MessagesClient::new(InterceptedService::new(inner, interceptor))
+            MessageAdminClient::new(InterceptedService::new(inner, interceptor))
         }
         /// Compress requests with the given encoding.
         ///
@@ -4325,15 +4006,12 @@ pub mod messages_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// One stream per relay and consumer. The relay's first frame is a hello and the inbox's first frame is a
-        /// welcome. An inbox that must not accept messages from this outbox (wrong cluster id or consumer name)
-        /// closes the stream with FAILED_PRECONDITION and an explanation. The relay closes it if the welcome shows
-        /// that either database has lost data.
-        pub async fn deliver(
+        /// Lists every queue that has a subscription or a message, sorted by consumer and topic.
+        pub async fn list_queues(
             &mut self,
-            request: impl tonic::IntoStreamingRequest<Message = super::RelayFrame>,
+            request: impl tonic::IntoRequest<super::ListQueuesRequest>,
         ) -> std::result::Result<
-            tonic::Response<tonic::codec::Streaming<super::InboxFrame>>,
+            tonic::Response<super::ListQueuesResponse>,
             tonic::Status,
         > {
             self.inner
@@ -4346,324 +4024,19 @@ pub mod messages_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/synod.v1.Messages/Deliver",
-            );
-            let mut req = request.into_streaming_request();
-            req.extensions_mut().insert(GrpcMethod::new("synod.v1.Messages", "Deliver"));
-            self.inner.streaming(req, path, codec).await
-        }
-    }
-}
-/// Generated server implementations.
-pub mod messages_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with MessagesServer.
-    #[async_trait]
-    pub trait Messages: std::marker::Send + std::marker::Sync + 'static {
-        /// Server streaming response type for the Deliver method.
-        type DeliverStream: tonic::codegen::tokio_stream::Stream<
-                Item = std::result::Result<super::InboxFrame, tonic::Status>,
-            >
-            + std::marker::Send
-            + 'static;
-        /// One stream per relay and consumer. The relay's first frame is a hello and the inbox's first frame is a
-        /// welcome. An inbox that must not accept messages from this outbox (wrong cluster id or consumer name)
-        /// closes the stream with FAILED_PRECONDITION and an explanation. The relay closes it if the welcome shows
-        /// that either database has lost data.
-        async fn deliver(
-            &self,
-            request: tonic::Request<tonic::Streaming<super::RelayFrame>>,
-        ) -> std::result::Result<tonic::Response<Self::DeliverStream>, tonic::Status>;
-    }
-    #[derive(Debug)]
-    pub struct MessagesServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> MessagesServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for MessagesServer<T>
-    where
-        T: Messages,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
-                "/synod.v1.Messages/Deliver" => {
-                    #[allow(non_camel_case_types)]
-                    struct DeliverSvc<T: Messages>(pub Arc<T>);
-                    impl<T: Messages> tonic::server::StreamingService<super::RelayFrame>
-                    for DeliverSvc<T> {
-                        type Response = super::InboxFrame;
-                        type ResponseStream = T::DeliverStream;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::ResponseStream>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<tonic::Streaming<super::RelayFrame>>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Messages>::deliver(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = DeliverSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
-            }
-        }
-    }
-    impl<T> Clone for MessagesServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "synod.v1.Messages";
-    impl<T> tonic::server::NamedService for MessagesServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
-    }
-}
-/// Generated client implementations.
-pub mod outbox_admin_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    /// Outbox administration, served by the service that owns the outbox.
-    #[derive(Debug, Clone)]
-    pub struct OutboxAdminClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl OutboxAdminClient<tonic::transport::Channel> {
-        /// Attempt to create a new client by connecting to a given endpoint.
-        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
-        where
-            D: TryInto<tonic::transport::Endpoint>,
-            D::Error: Into<StdError>,
-        {
-            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
-            Ok(Self::new(conn))
-        }
-    }
-    impl<T> OutboxAdminClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> OutboxAdminClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            OutboxAdminClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
-        pub async fn status(
-            &mut self,
-            request: impl tonic::IntoRequest<super::OutboxStatusRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::OutboxStatusResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/synod.v1.OutboxAdmin/Status",
+                "/synod.v1.MessageAdmin/ListQueues",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("synod.v1.OutboxAdmin", "Status"));
+                .insert(GrpcMethod::new("synod.v1.MessageAdmin", "ListQueues"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lists messages by position, with pagination.
-        pub async fn list(
+        /// Lists messages in sequence order, with pagination.
+        pub async fn list_messages(
             &mut self,
-            request: impl tonic::IntoRequest<super::OutboxListRequest>,
+            request: impl tonic::IntoRequest<super::ListMessagesRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::OutboxListResponse>,
+            tonic::Response<super::ListMessagesResponse>,
             tonic::Status,
         > {
             self.inner
@@ -4676,46 +4049,18 @@ pub mod outbox_admin_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/synod.v1.OutboxAdmin/List",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("synod.v1.OutboxAdmin", "List"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Lists the dead letters of all consumers, with pagination.
-        pub async fn list_dead_letters(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListDeadLettersRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListDeadLettersResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/synod.v1.OutboxAdmin/ListDeadLetters",
+                "/synod.v1.MessageAdmin/ListMessages",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("synod.v1.OutboxAdmin", "ListDeadLetters"));
+                .insert(GrpcMethod::new("synod.v1.MessageAdmin", "ListMessages"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns the headers and body of a dead, pending or scheduled message. Returns NOT_FOUND if it is not
-        /// stored.
+        /// Returns the headers and body of the message with the given id.
         pub async fn get_content(
             &mut self,
-            request: impl tonic::IntoRequest<super::OutboxContentRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::OutboxContentResponse>,
-            tonic::Status,
-        > {
+            request: impl tonic::IntoRequest<super::MessageSelector>,
+        ) -> std::result::Result<tonic::Response<super::MessageContent>, tonic::Status> {
             self.inner
                 .ready()
                 .await
@@ -4726,20 +4071,19 @@ pub mod outbox_admin_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/synod.v1.OutboxAdmin/GetContent",
+                "/synod.v1.MessageAdmin/GetContent",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("synod.v1.OutboxAdmin", "GetContent"));
+                .insert(GrpcMethod::new("synod.v1.MessageAdmin", "GetContent"));
             self.inner.unary(req, path, codec).await
         }
-        /// Requeues a dead letter and resets its attempt count. Returns NOT_FOUND if the message is not a dead
-        /// letter.
+        /// Makes the selected dead letters pending, and resets their attempt counts.
         pub async fn requeue(
             &mut self,
-            request: impl tonic::IntoRequest<super::DeadLetterRequest>,
+            request: impl tonic::IntoRequest<super::ChangeMessagesRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::DeadLetterResponse>,
+            tonic::Response<super::ChangeMessagesResponse>,
             tonic::Status,
         > {
             self.inner
@@ -4752,19 +4096,19 @@ pub mod outbox_admin_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/synod.v1.OutboxAdmin/Requeue",
+                "/synod.v1.MessageAdmin/Requeue",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("synod.v1.OutboxAdmin", "Requeue"));
+                .insert(GrpcMethod::new("synod.v1.MessageAdmin", "Requeue"));
             self.inner.unary(req, path, codec).await
         }
-        /// Discards a dead letter permanently, which unblocks its key.
+        /// Deletes the dead letter with the given id. If a consumer is given, the message may also be pending.
         pub async fn discard(
             &mut self,
-            request: impl tonic::IntoRequest<super::DeadLetterRequest>,
+            request: impl tonic::IntoRequest<super::ChangeMessagesRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::DeadLetterResponse>,
+            tonic::Response<super::ChangeMessagesResponse>,
             tonic::Status,
         > {
             self.inner
@@ -4777,69 +4121,19 @@ pub mod outbox_admin_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/synod.v1.OutboxAdmin/Discard",
+                "/synod.v1.MessageAdmin/Discard",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("synod.v1.OutboxAdmin", "Discard"));
+                .insert(GrpcMethod::new("synod.v1.MessageAdmin", "Discard"));
             self.inner.unary(req, path, codec).await
         }
-        /// Requeues all dead letters of one consumer, optionally limited to one topic.
-        pub async fn requeue_all(
-            &mut self,
-            request: impl tonic::IntoRequest<super::OutboxRequeueAllRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::OutboxRequeueAllResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/synod.v1.OutboxAdmin/RequeueAll",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("synod.v1.OutboxAdmin", "RequeueAll"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Lists scheduled messages, with pagination.
-        pub async fn list_scheduled(
-            &mut self,
-            request: impl tonic::IntoRequest<super::OutboxScheduledRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::OutboxScheduledResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/synod.v1.OutboxAdmin/ListScheduled",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("synod.v1.OutboxAdmin", "ListScheduled"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Cancels a scheduled message. Returns NOT_FOUND if it is not scheduled or is already visible.
+        /// Deletes the scheduled message with the given id, for all its consumers.
         pub async fn cancel(
             &mut self,
-            request: impl tonic::IntoRequest<super::OutboxCancelRequest>,
+            request: impl tonic::IntoRequest<super::ChangeMessagesRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::OutboxCancelResponse>,
+            tonic::Response<super::ChangeMessagesResponse>,
             tonic::Status,
         > {
             self.inner
@@ -4852,47 +4146,20 @@ pub mod outbox_admin_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/synod.v1.OutboxAdmin/Cancel",
+                "/synod.v1.MessageAdmin/Cancel",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("synod.v1.OutboxAdmin", "Cancel"));
+                .insert(GrpcMethod::new("synod.v1.MessageAdmin", "Cancel"));
             self.inner.unary(req, path, codec).await
         }
-        /// Accepts the next database that responds for a consumer. Use it after the consumer's database was replaced
-        /// or restored.
-        pub async fn readmit(
-            &mut self,
-            request: impl tonic::IntoRequest<super::OutboxReadmitRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::OutboxReadmitResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/synod.v1.OutboxAdmin/Readmit",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("synod.v1.OutboxAdmin", "Readmit"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Removes a consumer that the application no longer configures and drops its undelivered messages, or drops
-        /// only the messages of a topic that was removed from the consumer. Returns INVALID_ARGUMENT if it is still
-        /// configured, and NOT_FOUND if the consumer does not exist.
+        /// Deletes the subscriptions and messages of the given consumer, or only those of one topic. Returns
+        /// FAILED_PRECONDITION while a relay holds the lease on one of these queues.
         pub async fn unsubscribe(
             &mut self,
-            request: impl tonic::IntoRequest<super::OutboxUnsubscribeRequest>,
+            request: impl tonic::IntoRequest<super::ChangeMessagesRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::OutboxUnsubscribeResponse>,
+            tonic::Response<super::ChangeMessagesResponse>,
             tonic::Status,
         > {
             self.inner
@@ -4905,19 +4172,19 @@ pub mod outbox_admin_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/synod.v1.OutboxAdmin/Unsubscribe",
+                "/synod.v1.MessageAdmin/Unsubscribe",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("synod.v1.OutboxAdmin", "Unsubscribe"));
+                .insert(GrpcMethod::new("synod.v1.MessageAdmin", "Unsubscribe"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns the number of messages that Unsubscribe would drop.
+        /// Returns the number of messages that Unsubscribe would delete, or its error.
         pub async fn count_undelivered(
             &mut self,
-            request: impl tonic::IntoRequest<super::OutboxUndeliveredCountRequest>,
+            request: impl tonic::IntoRequest<super::MessageSelector>,
         ) -> std::result::Result<
-            tonic::Response<super::OutboxUndeliveredCountResponse>,
+            tonic::Response<super::ChangeMessagesResponse>,
             tonic::Status,
         > {
             self.inner
@@ -4930,15 +4197,14 @@ pub mod outbox_admin_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/synod.v1.OutboxAdmin/CountUndelivered",
+                "/synod.v1.MessageAdmin/CountUndelivered",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("synod.v1.OutboxAdmin", "CountUndelivered"));
+                .insert(GrpcMethod::new("synod.v1.MessageAdmin", "CountUndelivered"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lists the audit log of operator actions, newest first, with pagination. The last 10,000 records are
-        /// retained.
+        /// Lists the database's audit log, newest first, with pagination. The last 10,000 records are retained.
         pub async fn list_audit_records(
             &mut self,
             request: impl tonic::IntoRequest<super::ListAuditRecordsRequest>,
@@ -4956,17 +4222,17 @@ pub mod outbox_admin_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/synod.v1.OutboxAdmin/ListAuditRecords",
+                "/synod.v1.MessageAdmin/ListAuditRecords",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("synod.v1.OutboxAdmin", "ListAuditRecords"));
+                .insert(GrpcMethod::new("synod.v1.MessageAdmin", "ListAuditRecords"));
             self.inner.unary(req, path, codec).await
         }
     }
 }
 /// Generated server implementations.
-pub mod outbox_admin_server {
+pub mod message_admin_server {
     #![allow(
         unused_variables,
         dead_code,
@@ -4975,111 +4241,72 @@ pub mod outbox_admin_server {
         clippy::let_unit_value,
     )]
     use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with OutboxAdminServer.
+    /// Generated trait containing gRPC methods that should be implemented for use with MessageAdminServer.
     #[async_trait]
-    pub trait OutboxAdmin: std::marker::Send + std::marker::Sync + 'static {
-        async fn status(
+    pub trait MessageAdmin: std::marker::Send + std::marker::Sync + 'static {
+        /// Lists every queue that has a subscription or a message, sorted by consumer and topic.
+        async fn list_queues(
             &self,
-            request: tonic::Request<super::OutboxStatusRequest>,
+            request: tonic::Request<super::ListQueuesRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::OutboxStatusResponse>,
+            tonic::Response<super::ListQueuesResponse>,
             tonic::Status,
         >;
-        /// Lists messages by position, with pagination.
-        async fn list(
+        /// Lists messages in sequence order, with pagination.
+        async fn list_messages(
             &self,
-            request: tonic::Request<super::OutboxListRequest>,
+            request: tonic::Request<super::ListMessagesRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::OutboxListResponse>,
+            tonic::Response<super::ListMessagesResponse>,
             tonic::Status,
         >;
-        /// Lists the dead letters of all consumers, with pagination.
-        async fn list_dead_letters(
-            &self,
-            request: tonic::Request<super::ListDeadLettersRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListDeadLettersResponse>,
-            tonic::Status,
-        >;
-        /// Returns the headers and body of a dead, pending or scheduled message. Returns NOT_FOUND if it is not
-        /// stored.
+        /// Returns the headers and body of the message with the given id.
         async fn get_content(
             &self,
-            request: tonic::Request<super::OutboxContentRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::OutboxContentResponse>,
-            tonic::Status,
-        >;
-        /// Requeues a dead letter and resets its attempt count. Returns NOT_FOUND if the message is not a dead
-        /// letter.
+            request: tonic::Request<super::MessageSelector>,
+        ) -> std::result::Result<tonic::Response<super::MessageContent>, tonic::Status>;
+        /// Makes the selected dead letters pending, and resets their attempt counts.
         async fn requeue(
             &self,
-            request: tonic::Request<super::DeadLetterRequest>,
+            request: tonic::Request<super::ChangeMessagesRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::DeadLetterResponse>,
+            tonic::Response<super::ChangeMessagesResponse>,
             tonic::Status,
         >;
-        /// Discards a dead letter permanently, which unblocks its key.
+        /// Deletes the dead letter with the given id. If a consumer is given, the message may also be pending.
         async fn discard(
             &self,
-            request: tonic::Request<super::DeadLetterRequest>,
+            request: tonic::Request<super::ChangeMessagesRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::DeadLetterResponse>,
+            tonic::Response<super::ChangeMessagesResponse>,
             tonic::Status,
         >;
-        /// Requeues all dead letters of one consumer, optionally limited to one topic.
-        async fn requeue_all(
-            &self,
-            request: tonic::Request<super::OutboxRequeueAllRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::OutboxRequeueAllResponse>,
-            tonic::Status,
-        >;
-        /// Lists scheduled messages, with pagination.
-        async fn list_scheduled(
-            &self,
-            request: tonic::Request<super::OutboxScheduledRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::OutboxScheduledResponse>,
-            tonic::Status,
-        >;
-        /// Cancels a scheduled message. Returns NOT_FOUND if it is not scheduled or is already visible.
+        /// Deletes the scheduled message with the given id, for all its consumers.
         async fn cancel(
             &self,
-            request: tonic::Request<super::OutboxCancelRequest>,
+            request: tonic::Request<super::ChangeMessagesRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::OutboxCancelResponse>,
+            tonic::Response<super::ChangeMessagesResponse>,
             tonic::Status,
         >;
-        /// Accepts the next database that responds for a consumer. Use it after the consumer's database was replaced
-        /// or restored.
-        async fn readmit(
-            &self,
-            request: tonic::Request<super::OutboxReadmitRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::OutboxReadmitResponse>,
-            tonic::Status,
-        >;
-        /// Removes a consumer that the application no longer configures and drops its undelivered messages, or drops
-        /// only the messages of a topic that was removed from the consumer. Returns INVALID_ARGUMENT if it is still
-        /// configured, and NOT_FOUND if the consumer does not exist.
+        /// Deletes the subscriptions and messages of the given consumer, or only those of one topic. Returns
+        /// FAILED_PRECONDITION while a relay holds the lease on one of these queues.
         async fn unsubscribe(
             &self,
-            request: tonic::Request<super::OutboxUnsubscribeRequest>,
+            request: tonic::Request<super::ChangeMessagesRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::OutboxUnsubscribeResponse>,
+            tonic::Response<super::ChangeMessagesResponse>,
             tonic::Status,
         >;
-        /// Returns the number of messages that Unsubscribe would drop.
+        /// Returns the number of messages that Unsubscribe would delete, or its error.
         async fn count_undelivered(
             &self,
-            request: tonic::Request<super::OutboxUndeliveredCountRequest>,
+            request: tonic::Request<super::MessageSelector>,
         ) -> std::result::Result<
-            tonic::Response<super::OutboxUndeliveredCountResponse>,
+            tonic::Response<super::ChangeMessagesResponse>,
             tonic::Status,
         >;
-        /// Lists the audit log of operator actions, newest first, with pagination. The last 10,000 records are
-        /// retained.
+        /// Lists the database's audit log, newest first, with pagination. The last 10,000 records are retained.
         async fn list_audit_records(
             &self,
             request: tonic::Request<super::ListAuditRecordsRequest>,
@@ -5088,16 +4315,20 @@ pub mod outbox_admin_server {
             tonic::Status,
         >;
     }
-    /// Outbox administration, served by the service that owns the outbox.
+    /// Served by a service whose store is redb, because no other process can open the file. The tables of a SQL
+    /// database are accessed directly.
+    ///
+    /// An unknown consumer or message results in NOT_FOUND. A message in the wrong state, or an id that different
+    /// messages share, results in FAILED_PRECONDITION.
     #[derive(Debug)]
-    pub struct OutboxAdminServer<T> {
+    pub struct MessageAdminServer<T> {
         inner: Arc<T>,
         accept_compression_encodings: EnabledCompressionEncodings,
         send_compression_encodings: EnabledCompressionEncodings,
         max_decoding_message_size: Option<usize>,
         max_encoding_message_size: Option<usize>,
     }
-    impl<T> OutboxAdminServer<T> {
+    impl<T> MessageAdminServer<T> {
         pub fn new(inner: T) -> Self {
             Self::from_arc(Arc::new(inner))
         }
@@ -5148,9 +4379,9 @@ pub mod outbox_admin_server {
             self
         }
     }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for OutboxAdminServer<T>
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for MessageAdminServer<T>
     where
-        T: OutboxAdmin,
+        T: MessageAdmin,
         B: Body + std::marker::Send + 'static,
         B::Error: Into<StdError> + std::marker::Send + 'static,
     {
@@ -5165,25 +4396,25 @@ pub mod outbox_admin_server {
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
             match req.uri().path() {
-                "/synod.v1.OutboxAdmin/Status" => {
+                "/synod.v1.MessageAdmin/ListQueues" => {
                     #[allow(non_camel_case_types)]
-                    struct StatusSvc<T: OutboxAdmin>(pub Arc<T>);
+                    struct ListQueuesSvc<T: MessageAdmin>(pub Arc<T>);
                     impl<
-                        T: OutboxAdmin,
-                    > tonic::server::UnaryService<super::OutboxStatusRequest>
-                    for StatusSvc<T> {
-                        type Response = super::OutboxStatusResponse;
+                        T: MessageAdmin,
+                    > tonic::server::UnaryService<super::ListQueuesRequest>
+                    for ListQueuesSvc<T> {
+                        type Response = super::ListQueuesResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::OutboxStatusRequest>,
+                            request: tonic::Request<super::ListQueuesRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as OutboxAdmin>::status(&inner, request).await
+                                <T as MessageAdmin>::list_queues(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -5194,7 +4425,7 @@ pub mod outbox_admin_server {
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
                     let fut = async move {
-                        let method = StatusSvc(inner);
+                        let method = ListQueuesSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -5210,25 +4441,25 @@ pub mod outbox_admin_server {
                     };
                     Box::pin(fut)
                 }
-                "/synod.v1.OutboxAdmin/List" => {
+                "/synod.v1.MessageAdmin/ListMessages" => {
                     #[allow(non_camel_case_types)]
-                    struct ListSvc<T: OutboxAdmin>(pub Arc<T>);
+                    struct ListMessagesSvc<T: MessageAdmin>(pub Arc<T>);
                     impl<
-                        T: OutboxAdmin,
-                    > tonic::server::UnaryService<super::OutboxListRequest>
-                    for ListSvc<T> {
-                        type Response = super::OutboxListResponse;
+                        T: MessageAdmin,
+                    > tonic::server::UnaryService<super::ListMessagesRequest>
+                    for ListMessagesSvc<T> {
+                        type Response = super::ListMessagesResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::OutboxListRequest>,
+                            request: tonic::Request<super::ListMessagesRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as OutboxAdmin>::list(&inner, request).await
+                                <T as MessageAdmin>::list_messages(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -5239,7 +4470,7 @@ pub mod outbox_admin_server {
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
                     let fut = async move {
-                        let method = ListSvc(inner);
+                        let method = ListMessagesSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -5255,70 +4486,25 @@ pub mod outbox_admin_server {
                     };
                     Box::pin(fut)
                 }
-                "/synod.v1.OutboxAdmin/ListDeadLetters" => {
+                "/synod.v1.MessageAdmin/GetContent" => {
                     #[allow(non_camel_case_types)]
-                    struct ListDeadLettersSvc<T: OutboxAdmin>(pub Arc<T>);
+                    struct GetContentSvc<T: MessageAdmin>(pub Arc<T>);
                     impl<
-                        T: OutboxAdmin,
-                    > tonic::server::UnaryService<super::ListDeadLettersRequest>
-                    for ListDeadLettersSvc<T> {
-                        type Response = super::ListDeadLettersResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListDeadLettersRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as OutboxAdmin>::list_dead_letters(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListDeadLettersSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/synod.v1.OutboxAdmin/GetContent" => {
-                    #[allow(non_camel_case_types)]
-                    struct GetContentSvc<T: OutboxAdmin>(pub Arc<T>);
-                    impl<
-                        T: OutboxAdmin,
-                    > tonic::server::UnaryService<super::OutboxContentRequest>
+                        T: MessageAdmin,
+                    > tonic::server::UnaryService<super::MessageSelector>
                     for GetContentSvc<T> {
-                        type Response = super::OutboxContentResponse;
+                        type Response = super::MessageContent;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::OutboxContentRequest>,
+                            request: tonic::Request<super::MessageSelector>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as OutboxAdmin>::get_content(&inner, request).await
+                                <T as MessageAdmin>::get_content(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -5345,25 +4531,25 @@ pub mod outbox_admin_server {
                     };
                     Box::pin(fut)
                 }
-                "/synod.v1.OutboxAdmin/Requeue" => {
+                "/synod.v1.MessageAdmin/Requeue" => {
                     #[allow(non_camel_case_types)]
-                    struct RequeueSvc<T: OutboxAdmin>(pub Arc<T>);
+                    struct RequeueSvc<T: MessageAdmin>(pub Arc<T>);
                     impl<
-                        T: OutboxAdmin,
-                    > tonic::server::UnaryService<super::DeadLetterRequest>
+                        T: MessageAdmin,
+                    > tonic::server::UnaryService<super::ChangeMessagesRequest>
                     for RequeueSvc<T> {
-                        type Response = super::DeadLetterResponse;
+                        type Response = super::ChangeMessagesResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::DeadLetterRequest>,
+                            request: tonic::Request<super::ChangeMessagesRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as OutboxAdmin>::requeue(&inner, request).await
+                                <T as MessageAdmin>::requeue(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -5390,25 +4576,25 @@ pub mod outbox_admin_server {
                     };
                     Box::pin(fut)
                 }
-                "/synod.v1.OutboxAdmin/Discard" => {
+                "/synod.v1.MessageAdmin/Discard" => {
                     #[allow(non_camel_case_types)]
-                    struct DiscardSvc<T: OutboxAdmin>(pub Arc<T>);
+                    struct DiscardSvc<T: MessageAdmin>(pub Arc<T>);
                     impl<
-                        T: OutboxAdmin,
-                    > tonic::server::UnaryService<super::DeadLetterRequest>
+                        T: MessageAdmin,
+                    > tonic::server::UnaryService<super::ChangeMessagesRequest>
                     for DiscardSvc<T> {
-                        type Response = super::DeadLetterResponse;
+                        type Response = super::ChangeMessagesResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::DeadLetterRequest>,
+                            request: tonic::Request<super::ChangeMessagesRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as OutboxAdmin>::discard(&inner, request).await
+                                <T as MessageAdmin>::discard(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -5435,115 +4621,25 @@ pub mod outbox_admin_server {
                     };
                     Box::pin(fut)
                 }
-                "/synod.v1.OutboxAdmin/RequeueAll" => {
+                "/synod.v1.MessageAdmin/Cancel" => {
                     #[allow(non_camel_case_types)]
-                    struct RequeueAllSvc<T: OutboxAdmin>(pub Arc<T>);
+                    struct CancelSvc<T: MessageAdmin>(pub Arc<T>);
                     impl<
-                        T: OutboxAdmin,
-                    > tonic::server::UnaryService<super::OutboxRequeueAllRequest>
-                    for RequeueAllSvc<T> {
-                        type Response = super::OutboxRequeueAllResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::OutboxRequeueAllRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as OutboxAdmin>::requeue_all(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RequeueAllSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/synod.v1.OutboxAdmin/ListScheduled" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListScheduledSvc<T: OutboxAdmin>(pub Arc<T>);
-                    impl<
-                        T: OutboxAdmin,
-                    > tonic::server::UnaryService<super::OutboxScheduledRequest>
-                    for ListScheduledSvc<T> {
-                        type Response = super::OutboxScheduledResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::OutboxScheduledRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as OutboxAdmin>::list_scheduled(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListScheduledSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/synod.v1.OutboxAdmin/Cancel" => {
-                    #[allow(non_camel_case_types)]
-                    struct CancelSvc<T: OutboxAdmin>(pub Arc<T>);
-                    impl<
-                        T: OutboxAdmin,
-                    > tonic::server::UnaryService<super::OutboxCancelRequest>
+                        T: MessageAdmin,
+                    > tonic::server::UnaryService<super::ChangeMessagesRequest>
                     for CancelSvc<T> {
-                        type Response = super::OutboxCancelResponse;
+                        type Response = super::ChangeMessagesResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::OutboxCancelRequest>,
+                            request: tonic::Request<super::ChangeMessagesRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as OutboxAdmin>::cancel(&inner, request).await
+                                <T as MessageAdmin>::cancel(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -5570,70 +4666,25 @@ pub mod outbox_admin_server {
                     };
                     Box::pin(fut)
                 }
-                "/synod.v1.OutboxAdmin/Readmit" => {
+                "/synod.v1.MessageAdmin/Unsubscribe" => {
                     #[allow(non_camel_case_types)]
-                    struct ReadmitSvc<T: OutboxAdmin>(pub Arc<T>);
+                    struct UnsubscribeSvc<T: MessageAdmin>(pub Arc<T>);
                     impl<
-                        T: OutboxAdmin,
-                    > tonic::server::UnaryService<super::OutboxReadmitRequest>
-                    for ReadmitSvc<T> {
-                        type Response = super::OutboxReadmitResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::OutboxReadmitRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as OutboxAdmin>::readmit(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ReadmitSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/synod.v1.OutboxAdmin/Unsubscribe" => {
-                    #[allow(non_camel_case_types)]
-                    struct UnsubscribeSvc<T: OutboxAdmin>(pub Arc<T>);
-                    impl<
-                        T: OutboxAdmin,
-                    > tonic::server::UnaryService<super::OutboxUnsubscribeRequest>
+                        T: MessageAdmin,
+                    > tonic::server::UnaryService<super::ChangeMessagesRequest>
                     for UnsubscribeSvc<T> {
-                        type Response = super::OutboxUnsubscribeResponse;
+                        type Response = super::ChangeMessagesResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::OutboxUnsubscribeRequest>,
+                            request: tonic::Request<super::ChangeMessagesRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as OutboxAdmin>::unsubscribe(&inner, request).await
+                                <T as MessageAdmin>::unsubscribe(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -5660,25 +4711,26 @@ pub mod outbox_admin_server {
                     };
                     Box::pin(fut)
                 }
-                "/synod.v1.OutboxAdmin/CountUndelivered" => {
+                "/synod.v1.MessageAdmin/CountUndelivered" => {
                     #[allow(non_camel_case_types)]
-                    struct CountUndeliveredSvc<T: OutboxAdmin>(pub Arc<T>);
+                    struct CountUndeliveredSvc<T: MessageAdmin>(pub Arc<T>);
                     impl<
-                        T: OutboxAdmin,
-                    > tonic::server::UnaryService<super::OutboxUndeliveredCountRequest>
+                        T: MessageAdmin,
+                    > tonic::server::UnaryService<super::MessageSelector>
                     for CountUndeliveredSvc<T> {
-                        type Response = super::OutboxUndeliveredCountResponse;
+                        type Response = super::ChangeMessagesResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::OutboxUndeliveredCountRequest>,
+                            request: tonic::Request<super::MessageSelector>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as OutboxAdmin>::count_undelivered(&inner, request).await
+                                <T as MessageAdmin>::count_undelivered(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -5705,11 +4757,11 @@ pub mod outbox_admin_server {
                     };
                     Box::pin(fut)
                 }
-                "/synod.v1.OutboxAdmin/ListAuditRecords" => {
+                "/synod.v1.MessageAdmin/ListAuditRecords" => {
                     #[allow(non_camel_case_types)]
-                    struct ListAuditRecordsSvc<T: OutboxAdmin>(pub Arc<T>);
+                    struct ListAuditRecordsSvc<T: MessageAdmin>(pub Arc<T>);
                     impl<
-                        T: OutboxAdmin,
+                        T: MessageAdmin,
                     > tonic::server::UnaryService<super::ListAuditRecordsRequest>
                     for ListAuditRecordsSvc<T> {
                         type Response = super::ListAuditRecordsResponse;
@@ -5723,7 +4775,7 @@ pub mod outbox_admin_server {
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as OutboxAdmin>::list_audit_records(&inner, request)
+                                <T as MessageAdmin>::list_audit_records(&inner, request)
                                     .await
                             };
                             Box::pin(fut)
@@ -5773,7 +4825,7 @@ pub mod outbox_admin_server {
             }
         }
     }
-    impl<T> Clone for OutboxAdminServer<T> {
+    impl<T> Clone for MessageAdminServer<T> {
         fn clone(&self) -> Self {
             let inner = self.inner.clone();
             Self {
@@ -5786,13 +4838,125 @@ pub mod outbox_admin_server {
         }
     }
     /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "synod.v1.OutboxAdmin";
-    impl<T> tonic::server::NamedService for OutboxAdminServer<T> {
+    pub const SERVICE_NAME: &str = "synod.v1.MessageAdmin";
+    impl<T> tonic::server::NamedService for MessageAdminServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
+/// At most 1 MiB, with at most 1,024 messages in all.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DeliverRequest {
+    /// The name that the inbox must have: 1 to 249 bytes.
+    #[prost(string, tag = "1")]
+    pub inbox: ::prost::alloc::string::String,
+    /// 1 to 249 bytes.
+    #[prost(string, tag = "2")]
+    pub topic: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "3")]
+    pub runs: ::prost::alloc::vec::Vec<MessageRun>,
+}
+/// Consecutive messages of one key. The inbox applies them in order, and stops at the first failure.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MessageRun {
+    /// At most 512 bytes. Empty for a message without a key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// Never empty.
+    #[prost(message, repeated, tag = "2")]
+    pub messages: ::prost::alloc::vec::Vec<MessageDelivery>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MessageDelivery {
+    /// The inbox deduplicates by source and id. Each is 1 to 255 bytes long, without NUL.
+    #[prost(string, tag = "1")]
+    pub source: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub id: ::prost::alloc::string::String,
+    /// At most 64 headers and 8 KiB.
+    #[prost(map = "string, string", tag = "3")]
+    pub headers: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// At most 512 KiB.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub body: ::prost::bytes::Bytes,
+    /// The later of the publication time and the due time, the same in every redelivery. Before the year 10000.
+    #[prost(uint64, optional, tag = "5")]
+    pub time_unix_ms: ::core::option::Option<u64>,
+    /// Starts at 1.
+    #[prost(uint32, tag = "6")]
+    pub attempt: u32,
+    /// Apply the message even if it is older than the inbox's horizon, and may therefore be a duplicate.
+    #[prost(bool, tag = "7")]
+    pub is_forced: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DeliverResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub results: ::prost::alloc::vec::Vec<RunResult>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RunResult {
+    /// Index into `DeliverRequest.runs`.
+    #[prost(uint32, tag = "1")]
+    pub index: u32,
+    /// Absent if every message of the run was applied, now or earlier.
+    #[prost(message, optional, tag = "2")]
+    pub error: ::core::option::Option<RunError>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RunError {
+    /// Length of the prefix of the run that was applied. The error concerns the next message.
+    #[prost(uint32, tag = "1")]
+    pub delivered_count: u32,
+    #[prost(enumeration = "RunErrorKind", tag = "2")]
+    pub kind: i32,
+    /// At most 512 bytes.
+    #[prost(string, tag = "3")]
+    pub reason: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum RunErrorKind {
+    Unspecified = 0,
+    /// Retry without counting the attempt.
+    Unavailable = 1,
+    /// The message may have caused a crash. Retry with fewer messages at a time.
+    Interrupted = 2,
+    /// Retry, and count the attempt towards a dead letter.
+    Rejected = 3,
+    /// Make the message a dead letter.
+    Permanent = 4,
+}
+impl RunErrorKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "RUN_ERROR_KIND_UNSPECIFIED",
+            Self::Unavailable => "RUN_ERROR_KIND_UNAVAILABLE",
+            Self::Interrupted => "RUN_ERROR_KIND_INTERRUPTED",
+            Self::Rejected => "RUN_ERROR_KIND_REJECTED",
+            Self::Permanent => "RUN_ERROR_KIND_PERMANENT",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "RUN_ERROR_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "RUN_ERROR_KIND_UNAVAILABLE" => Some(Self::Unavailable),
+            "RUN_ERROR_KIND_INTERRUPTED" => Some(Self::Interrupted),
+            "RUN_ERROR_KIND_REJECTED" => Some(Self::Rejected),
+            "RUN_ERROR_KIND_PERMANENT" => Some(Self::Permanent),
+            _ => None,
+        }
+    }
+}
 /// Generated client implementations.
-pub mod inbox_admin_client {
+pub mod inbox_client {
     #![allow(
         unused_variables,
         dead_code,
@@ -5802,12 +4966,11 @@ pub mod inbox_admin_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Inbox administration, served by the service that owns the inbox.
     #[derive(Debug, Clone)]
-    pub struct InboxAdminClient<T> {
+    pub struct InboxClient<T> {
         inner: tonic::client::Grpc<T>,
     }
-    impl InboxAdminClient<tonic::transport::Channel> {
+    impl InboxClient<tonic::transport::Channel> {
         /// Attempt to create a new client by connecting to a given endpoint.
         pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
         where
@@ -5818,7 +4981,7 @@ pub mod inbox_admin_client {
             Ok(Self::new(conn))
         }
     }
-    impl<T> InboxAdminClient<T>
+    impl<T> InboxClient<T>
     where
         T: tonic::client::GrpcService<tonic::body::Body>,
         T::Error: Into<StdError>,
@@ -5836,7 +4999,7 @@ pub mod inbox_admin_client {
         pub fn with_interceptor<F>(
             inner: T,
             interceptor: F,
-        ) -> InboxAdminClient<InterceptedService<T, F>>
+        ) -> InboxClient<InterceptedService<T, F>>
         where
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
@@ -5850,7 +5013,7 @@ pub mod inbox_admin_client {
                 http::Request<tonic::body::Body>,
             >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
-            InboxAdminClient::new(InterceptedService::new(inner, interceptor))
+            InboxClient::new(InterceptedService::new(inner, interceptor))
         }
         /// Compress requests with the given encoding.
         ///
@@ -5883,12 +5046,16 @@ pub mod inbox_admin_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Lists the outboxes that have delivered to this inbox and have not been forgotten, with pagination.
-        pub async fn list_senders(
+        /// Applies runs of messages concurrently, and streams each run's result when it is known. The stream ends
+        /// after the last result. A request without runs only checks the inbox name and the topic.
+        ///
+        /// An inbox that has another name or no handler for the topic returns FAILED_PRECONDITION, and a request that
+        /// exceeds a limit results in INVALID_ARGUMENT. Nothing is applied in these cases.
+        pub async fn deliver(
             &mut self,
-            request: impl tonic::IntoRequest<super::InboxSendersRequest>,
+            request: impl tonic::IntoRequest<super::DeliverRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::InboxSendersResponse>,
+            tonic::Response<tonic::codec::Streaming<super::DeliverResponse>>,
             tonic::Status,
         > {
             self.inner
@@ -5900,71 +5067,15 @@ pub mod inbox_admin_client {
                     )
                 })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/synod.v1.InboxAdmin/ListSenders",
-            );
+            let path = http::uri::PathAndQuery::from_static("/synod.v1.Inbox/Deliver");
             let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("synod.v1.InboxAdmin", "ListSenders"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Deletes the deduplication state of a permanently retired outbox. If that outbox returns, its
-        /// unacknowledged messages are redelivered and applied again. Returns FAILED_PRECONDITION while it has an
-        /// open stream, and NOT_FOUND if it is unknown.
-        pub async fn forget(
-            &mut self,
-            request: impl tonic::IntoRequest<super::InboxForgetRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::InboxForgetResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/synod.v1.InboxAdmin/Forget",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("synod.v1.InboxAdmin", "Forget"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Lists this database's audit log, which covers both inbox and outbox; the same as
-        /// `OutboxAdmin.ListAuditRecords`.
-        pub async fn list_audit_records(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListAuditRecordsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListAuditRecordsResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/synod.v1.InboxAdmin/ListAuditRecords",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("synod.v1.InboxAdmin", "ListAuditRecords"));
-            self.inner.unary(req, path, codec).await
+            req.extensions_mut().insert(GrpcMethod::new("synod.v1.Inbox", "Deliver"));
+            self.inner.server_streaming(req, path, codec).await
         }
     }
 }
 /// Generated server implementations.
-pub mod inbox_admin_server {
+pub mod inbox_server {
     #![allow(
         unused_variables,
         dead_code,
@@ -5973,47 +5084,34 @@ pub mod inbox_admin_server {
         clippy::let_unit_value,
     )]
     use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with InboxAdminServer.
+    /// Generated trait containing gRPC methods that should be implemented for use with InboxServer.
     #[async_trait]
-    pub trait InboxAdmin: std::marker::Send + std::marker::Sync + 'static {
-        /// Lists the outboxes that have delivered to this inbox and have not been forgotten, with pagination.
-        async fn list_senders(
+    pub trait Inbox: std::marker::Send + std::marker::Sync + 'static {
+        /// Server streaming response type for the Deliver method.
+        type DeliverStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::DeliverResponse, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Applies runs of messages concurrently, and streams each run's result when it is known. The stream ends
+        /// after the last result. A request without runs only checks the inbox name and the topic.
+        ///
+        /// An inbox that has another name or no handler for the topic returns FAILED_PRECONDITION, and a request that
+        /// exceeds a limit results in INVALID_ARGUMENT. Nothing is applied in these cases.
+        async fn deliver(
             &self,
-            request: tonic::Request<super::InboxSendersRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::InboxSendersResponse>,
-            tonic::Status,
-        >;
-        /// Deletes the deduplication state of a permanently retired outbox. If that outbox returns, its
-        /// unacknowledged messages are redelivered and applied again. Returns FAILED_PRECONDITION while it has an
-        /// open stream, and NOT_FOUND if it is unknown.
-        async fn forget(
-            &self,
-            request: tonic::Request<super::InboxForgetRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::InboxForgetResponse>,
-            tonic::Status,
-        >;
-        /// Lists this database's audit log, which covers both inbox and outbox; the same as
-        /// `OutboxAdmin.ListAuditRecords`.
-        async fn list_audit_records(
-            &self,
-            request: tonic::Request<super::ListAuditRecordsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListAuditRecordsResponse>,
-            tonic::Status,
-        >;
+            request: tonic::Request<super::DeliverRequest>,
+        ) -> std::result::Result<tonic::Response<Self::DeliverStream>, tonic::Status>;
     }
-    /// Inbox administration, served by the service that owns the inbox.
     #[derive(Debug)]
-    pub struct InboxAdminServer<T> {
+    pub struct InboxServer<T> {
         inner: Arc<T>,
         accept_compression_encodings: EnabledCompressionEncodings,
         send_compression_encodings: EnabledCompressionEncodings,
         max_decoding_message_size: Option<usize>,
         max_encoding_message_size: Option<usize>,
     }
-    impl<T> InboxAdminServer<T> {
+    impl<T> InboxServer<T> {
         pub fn new(inner: T) -> Self {
             Self::from_arc(Arc::new(inner))
         }
@@ -6064,9 +5162,9 @@ pub mod inbox_admin_server {
             self
         }
     }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for InboxAdminServer<T>
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for InboxServer<T>
     where
-        T: InboxAdmin,
+        T: Inbox,
         B: Body + std::marker::Send + 'static,
         B::Error: Into<StdError> + std::marker::Send + 'static,
     {
@@ -6081,25 +5179,26 @@ pub mod inbox_admin_server {
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
             match req.uri().path() {
-                "/synod.v1.InboxAdmin/ListSenders" => {
+                "/synod.v1.Inbox/Deliver" => {
                     #[allow(non_camel_case_types)]
-                    struct ListSendersSvc<T: InboxAdmin>(pub Arc<T>);
+                    struct DeliverSvc<T: Inbox>(pub Arc<T>);
                     impl<
-                        T: InboxAdmin,
-                    > tonic::server::UnaryService<super::InboxSendersRequest>
-                    for ListSendersSvc<T> {
-                        type Response = super::InboxSendersResponse;
+                        T: Inbox,
+                    > tonic::server::ServerStreamingService<super::DeliverRequest>
+                    for DeliverSvc<T> {
+                        type Response = super::DeliverResponse;
+                        type ResponseStream = T::DeliverStream;
                         type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
+                            tonic::Response<Self::ResponseStream>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::InboxSendersRequest>,
+                            request: tonic::Request<super::DeliverRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as InboxAdmin>::list_senders(&inner, request).await
+                                <T as Inbox>::deliver(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -6110,7 +5209,7 @@ pub mod inbox_admin_server {
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
                     let fut = async move {
-                        let method = ListSendersSvc(inner);
+                        let method = DeliverSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -6121,97 +5220,7 @@ pub mod inbox_admin_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/synod.v1.InboxAdmin/Forget" => {
-                    #[allow(non_camel_case_types)]
-                    struct ForgetSvc<T: InboxAdmin>(pub Arc<T>);
-                    impl<
-                        T: InboxAdmin,
-                    > tonic::server::UnaryService<super::InboxForgetRequest>
-                    for ForgetSvc<T> {
-                        type Response = super::InboxForgetResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::InboxForgetRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as InboxAdmin>::forget(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ForgetSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/synod.v1.InboxAdmin/ListAuditRecords" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListAuditRecordsSvc<T: InboxAdmin>(pub Arc<T>);
-                    impl<
-                        T: InboxAdmin,
-                    > tonic::server::UnaryService<super::ListAuditRecordsRequest>
-                    for ListAuditRecordsSvc<T> {
-                        type Response = super::ListAuditRecordsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListAuditRecordsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as InboxAdmin>::list_audit_records(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListAuditRecordsSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.server_streaming(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -6238,7 +5247,7 @@ pub mod inbox_admin_server {
             }
         }
     }
-    impl<T> Clone for InboxAdminServer<T> {
+    impl<T> Clone for InboxServer<T> {
         fn clone(&self) -> Self {
             let inner = self.inner.clone();
             Self {
@@ -6251,8 +5260,8 @@ pub mod inbox_admin_server {
         }
     }
     /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "synod.v1.InboxAdmin";
-    impl<T> tonic::server::NamedService for InboxAdminServer<T> {
+    pub const SERVICE_NAME: &str = "synod.v1.Inbox";
+    impl<T> tonic::server::NamedService for InboxServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -1,231 +1,214 @@
-//! Conversions for relay and inbox frames.
+//! Conversions for the delivery protocol between a relay and an inbox.
 
-use super::{
-    MalformedMessage, MalformedReason, bytes_limited, limited, malformed, optional_cluster_id, present,
-    read_list, resource, text, unknown, uuid_bytes,
-};
-use crate::ids::{MessageId, Position, SendId, Sequence, UnixMillis};
+use super::{MalformedMessage, MalformedReason, bytes_limited, limited, malformed, read_list, text, unknown};
+use crate::ids::UnixMillis;
 use crate::limits::{
-    MAX_DELIVERIES_PER_FRAME, MAX_HEADER_BYTES, MAX_HEADERS, MAX_MESSAGE_BODY_BYTES, MAX_MESSAGE_KEY_BYTES,
-    MAX_TOPIC_BYTES, MAX_UNSETTLED,
+    MAX_DELIVERIES_PER_REQUEST, MAX_HEADER_BYTES, MAX_HEADERS, MAX_MESSAGE_BODY_BYTES, MAX_MESSAGE_ID_BYTES,
+    MAX_MESSAGE_KEY_BYTES, MAX_MESSAGE_TIME_MS, MAX_TOPIC_BYTES,
 };
-use crate::message::{
-    DeliveryResponse, DeliveryResult, InboxFrame, InboxWelcome, MessageDelivery, OutboxWatermark, RelayFrame,
-    RelayHello,
-};
+use crate::message::{Delivery, SendError, SendErrorKind, header_bytes};
 use crate::text::truncate_text;
 use crate::v1;
-use crate::v1::delivery_response::Result as WireResult;
-use crate::v1::inbox_frame::Frame as FromInbox;
-use crate::v1::relay_frame::Frame as FromRelay;
 
-const EMPTY_RESULT: v1::EmptyResult = v1::EmptyResult {};
+/// Runs of one topic, addressed to an inbox.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DeliverRequest {
+    /// The name that the inbox must have.
+    pub inbox: String,
+    /// The topic of every message.
+    pub topic: String,
+    /// Each run has at least one message, and all its messages have the same key.
+    pub runs: Vec<Vec<Delivery>>,
+}
 
-fn name(field: &'static str, value: String) -> Result<String, MalformedMessage> {
-    if value.is_empty() {
+/// The results of some runs of a [`DeliverRequest`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DeliverResponse {
+    pub results: Vec<RunResult>,
+}
+
+/// The result of one run.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RunResult {
+    /// Index into [`DeliverRequest::runs`]. The receiver must check its range, and that of the delivered count.
+    pub index: usize,
+    pub result: Result<(), SendError>,
+}
+
+/// Checks a message against the limits. A sender calls it so that one message cannot invalidate a whole request.
+///
+/// # Errors
+/// Names the first field that an inbox would reject.
+pub fn check_delivery(delivery: &Delivery) -> Result<(), MalformedMessage> {
+    const HEADERS: &str = "MessageDelivery.headers";
+    check_name("MessageDelivery.source", &delivery.source, MAX_MESSAGE_ID_BYTES)?;
+    check_name("MessageDelivery.id", &delivery.id, MAX_MESSAGE_ID_BYTES)?;
+    bytes_limited("MessageRun.key", delivery.key.len(), MAX_MESSAGE_KEY_BYTES)?;
+    limited(HEADERS, "headers", delivery.headers.len(), MAX_HEADERS)?;
+    bytes_limited(HEADERS, header_bytes(&delivery.headers), MAX_HEADER_BYTES)?;
+    bytes_limited(
+        "MessageDelivery.body",
+        delivery.body.len(),
+        MAX_MESSAGE_BODY_BYTES,
+    )?;
+    match delivery.time {
+        Some(UnixMillis(time)) if time > MAX_MESSAGE_TIME_MS => {
+            let time = i64::try_from(time).unwrap_or(i64::MAX);
+            Err(unknown("MessageDelivery.time_unix_ms", time))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns an upper bound on the bytes that a message adds to an encoded request.
+#[must_use]
+pub fn max_encoded_bytes(delivery: &Delivery) -> usize {
+    // Tags, lengths and numbers, including those of a run.
+    delivery.byte_count() + 64 + 16 * delivery.headers.len()
+}
+
+fn check_name(field: &'static str, name: &str, max_bytes: usize) -> Result<(), MalformedMessage> {
+    if name.is_empty() {
         return Err(malformed(field, MalformedReason::Missing));
     }
-    bytes_limited(field, value.len(), MAX_TOPIC_BYTES)?;
-    Ok(value)
-}
-
-/// Reads a position; positions start at 1.
-fn position(field: &'static str, value: u64) -> Result<Position, MalformedMessage> {
-    if value == 0 {
-        return Err(unknown(field, 0));
+    // PostgreSQL cannot store NUL in text.
+    if name.contains('\0') {
+        return Err(malformed(field, MalformedReason::InvalidName));
     }
-    Ok(Position(value))
+    bytes_limited(field, name.len(), max_bytes)
 }
 
-impl TryFrom<v1::RelayFrame> for RelayFrame {
+impl TryFrom<v1::DeliverRequest> for DeliverRequest {
     type Error = MalformedMessage;
 
-    fn try_from(wire: v1::RelayFrame) -> Result<Self, MalformedMessage> {
-        Ok(match present("RelayFrame.frame", wire.frame)? {
-            FromRelay::Hello(hello) => Self::Hello(RelayHello {
-                source: resource("RelayHello.source", &hello.source)?,
-                cluster_id: optional_cluster_id("RelayHello.cluster_id", hello.cluster_id.as_ref())?,
-                consumer: name("RelayHello.consumer", hello.consumer)?,
-            }),
-            FromRelay::Batch(batch) => {
-                const FIELD: &str = "DeliveryBatch.deliveries";
-                Self::Deliver(read_list(
-                    FIELD,
-                    "deliveries",
-                    batch.deliveries,
-                    MAX_DELIVERIES_PER_FRAME,
-                )?)
-            }
-            FromRelay::Watermark(watermark) => {
-                const FIELD: &str = "OutboxWatermark.unsettled";
-                limited(FIELD, "positions", watermark.unsettled.len(), MAX_UNSETTLED)?;
-                let mut unsettled: Vec<_> = watermark.unsettled.into_iter().map(Position).collect();
-                // The list is binary-searched, and the sender may not have sorted it.
-                unsettled.sort_unstable();
-                Self::Watermark(OutboxWatermark {
-                    up_to: position("OutboxWatermark.up_to", watermark.up_to)?,
-                    unsettled,
-                })
-            }
-        })
+    fn try_from(wire: v1::DeliverRequest) -> Result<Self, MalformedMessage> {
+        let v1::DeliverRequest { inbox, topic, runs } = wire;
+        check_name("DeliverRequest.inbox", &inbox, MAX_TOPIC_BYTES)?;
+        check_name("DeliverRequest.topic", &topic, MAX_TOPIC_BYTES)?;
+        let count = runs.iter().map(|run| run.messages.len()).sum();
+        limited(
+            "DeliverRequest.runs",
+            "messages",
+            count,
+            MAX_DELIVERIES_PER_REQUEST,
+        )?;
+        let runs = runs.into_iter().map(|run| read_run(&topic, run));
+        let runs = runs.collect::<Result<_, _>>()?;
+        Ok(Self { inbox, topic, runs })
     }
 }
 
-impl TryFrom<v1::MessageDelivery> for MessageDelivery {
-    type Error = MalformedMessage;
-
-    fn try_from(wire: v1::MessageDelivery) -> Result<Self, MalformedMessage> {
-        const HEADERS: &str = "MessageDelivery.headers";
-        bytes_limited("MessageDelivery.key", wire.key.len(), MAX_MESSAGE_KEY_BYTES)?;
-        bytes_limited("MessageDelivery.body", wire.body.len(), MAX_MESSAGE_BODY_BYTES)?;
-        limited(HEADERS, "headers", wire.headers.len(), MAX_HEADERS)?;
-        let header_bytes = wire
-            .headers
-            .iter()
-            .map(|(name, value)| name.len() + value.len())
-            .sum();
-        bytes_limited(HEADERS, header_bytes, MAX_HEADER_BYTES)?;
-        Ok(Self {
-            id: MessageId(uuid_bytes("MessageDelivery.id", &wire.id)?),
-            position: position("MessageDelivery.position", wire.position)?,
-            send_id: SendId(wire.send_id),
-            attempt: wire.attempt,
-            previous: match wire.previous {
-                None => None,
-                Some(previous) => Some(position("MessageDelivery.previous", previous)?),
-            },
-            topic: name("MessageDelivery.topic", wire.topic)?,
-            key: wire.key,
-            sequence: Sequence(wire.sequence),
+fn read_run(topic: &str, run: v1::MessageRun) -> Result<Vec<Delivery>, MalformedMessage> {
+    if run.messages.is_empty() {
+        return Err(malformed("MessageRun.messages", MalformedReason::Missing));
+    }
+    let read = |wire: v1::MessageDelivery| {
+        let delivery = Delivery {
+            source: wire.source,
+            id: wire.id,
+            topic: topic.to_owned(),
+            key: run.key.clone(),
             headers: wire.headers.into_iter().collect(),
             body: wire.body,
-            published_at: UnixMillis(wire.published_at_unix_ms),
-        })
-    }
-}
-
-impl From<RelayFrame> for v1::RelayFrame {
-    fn from(frame: RelayFrame) -> Self {
-        let frame = match frame {
-            RelayFrame::Hello(hello) => FromRelay::Hello(v1::RelayHello {
-                source: hello.source.into(),
-                cluster_id: hello.cluster_id.map(Into::into),
-                consumer: hello.consumer,
-            }),
-            RelayFrame::Deliver(deliveries) => FromRelay::Batch(v1::DeliveryBatch {
-                deliveries: deliveries.into_iter().map(Into::into).collect(),
-            }),
-            RelayFrame::Watermark(watermark) => FromRelay::Watermark(v1::OutboxWatermark {
-                up_to: watermark.up_to.0,
-                unsettled: watermark
-                    .unsettled
-                    .into_iter()
-                    .map(|position| position.0)
-                    .collect(),
-            }),
+            time: wire.time_unix_ms.map(UnixMillis),
+            attempt: wire.attempt,
+            is_forced: wire.is_forced,
         };
-        Self { frame: Some(frame) }
-    }
+        check_delivery(&delivery)?;
+        Ok(delivery)
+    };
+    run.messages.into_iter().map(read).collect()
 }
 
-impl From<MessageDelivery> for v1::MessageDelivery {
-    fn from(delivery: MessageDelivery) -> Self {
+impl From<DeliverRequest> for v1::DeliverRequest {
+    fn from(request: DeliverRequest) -> Self {
+        let write_run = |run: Vec<Delivery>| v1::MessageRun {
+            key: run.first().map(|first| first.key.clone()).unwrap_or_default(),
+            messages: run.into_iter().map(Into::into).collect(),
+        };
         Self {
-            id: delivery.id.into(),
-            position: delivery.position.0,
-            send_id: delivery.send_id.0,
-            attempt: delivery.attempt,
-            previous: delivery.previous.map(|position| position.0),
-            topic: delivery.topic,
-            key: delivery.key,
-            sequence: delivery.sequence.0,
-            headers: delivery.headers.into_iter().collect(),
-            body: delivery.body,
-            published_at_unix_ms: delivery.published_at.0,
+            inbox: request.inbox,
+            topic: request.topic,
+            runs: request.runs.into_iter().map(write_run).collect(),
         }
     }
 }
 
-impl TryFrom<v1::InboxFrame> for InboxFrame {
-    type Error = MalformedMessage;
-
-    fn try_from(wire: v1::InboxFrame) -> Result<Self, MalformedMessage> {
-        Ok(match present("InboxFrame.frame", wire.frame)? {
-            FromInbox::Welcome(welcome) => Self::Welcome(InboxWelcome {
-                resource: resource("InboxWelcome.resource", &welcome.resource)?,
-                watermark: Position(welcome.watermark),
-                highest_applied: Position(welcome.highest_applied),
-            }),
-            FromInbox::Responses(responses) => {
-                const FIELD: &str = "DeliveryResponses.responses";
-                Self::Responses(read_list(
-                    FIELD,
-                    "responses",
-                    responses.responses,
-                    MAX_DELIVERIES_PER_FRAME,
-                )?)
-            }
-            FromInbox::WatermarkAcked(up_to) => Self::WatermarkAcked(Position(up_to)),
-        })
+impl From<Delivery> for v1::MessageDelivery {
+    fn from(delivery: Delivery) -> Self {
+        Self {
+            source: delivery.source,
+            id: delivery.id,
+            headers: delivery.headers.into_iter().collect(),
+            body: delivery.body,
+            time_unix_ms: delivery.time.map(|time| time.0),
+            attempt: delivery.attempt,
+            is_forced: delivery.is_forced,
+        }
     }
 }
 
-impl TryFrom<v1::DeliveryResponse> for DeliveryResponse {
+impl TryFrom<v1::DeliverResponse> for DeliverResponse {
     type Error = MalformedMessage;
 
-    fn try_from(wire: v1::DeliveryResponse) -> Result<Self, MalformedMessage> {
-        Ok(Self {
-            position: position("DeliveryResponse.position", wire.position)?,
-            send_id: SendId(wire.send_id),
-            result: match present("DeliveryResponse.result", wire.result)? {
-                WireResult::Applied(_) => DeliveryResult::Applied,
-                WireResult::Duplicate(_) => DeliveryResult::Duplicate,
-                WireResult::Failed(failed) => DeliveryResult::Failed {
-                    text: text("DeliveryResponse.failed", failed)?,
-                },
-                WireResult::Gap(missing) => DeliveryResult::Gap {
-                    missing: position("DeliveryResponse.gap", missing)?,
-                },
-                WireResult::Stale(_) => DeliveryResult::Stale,
-                WireResult::Busy(busy) => DeliveryResult::Busy {
-                    text: text("DeliveryResponse.busy", busy)?,
-                },
-            },
-        })
+    fn try_from(wire: v1::DeliverResponse) -> Result<Self, MalformedMessage> {
+        const FIELD: &str = "DeliverResponse.results";
+        let results = read_list(FIELD, "results", wire.results, MAX_DELIVERIES_PER_REQUEST)?;
+        Ok(Self { results })
     }
 }
 
-impl From<InboxFrame> for v1::InboxFrame {
-    fn from(frame: InboxFrame) -> Self {
-        let frame = match frame {
-            InboxFrame::Welcome(welcome) => FromInbox::Welcome(v1::InboxWelcome {
-                resource: welcome.resource.into(),
-                watermark: welcome.watermark.0,
-                highest_applied: welcome.highest_applied.0,
-            }),
-            InboxFrame::Responses(responses) => FromInbox::Responses(v1::DeliveryResponses {
-                responses: responses.into_iter().map(Into::into).collect(),
-            }),
-            InboxFrame::WatermarkAcked(watermark) => FromInbox::WatermarkAcked(watermark.0),
+impl TryFrom<v1::RunResult> for RunResult {
+    type Error = MalformedMessage;
+
+    fn try_from(wire: v1::RunResult) -> Result<Self, MalformedMessage> {
+        let result = match wire.error {
+            None => Ok(()),
+            Some(error) => Err(read_error(error)?),
         };
-        Self { frame: Some(frame) }
+        let index = wire.index as usize;
+        Ok(Self { index, result })
     }
 }
 
-impl From<DeliveryResponse> for v1::DeliveryResponse {
-    fn from(response: DeliveryResponse) -> Self {
-        let result = match response.result {
-            DeliveryResult::Applied => WireResult::Applied(EMPTY_RESULT),
-            DeliveryResult::Duplicate => WireResult::Duplicate(EMPTY_RESULT),
-            DeliveryResult::Failed { text } => WireResult::Failed(truncate_text(text)),
-            DeliveryResult::Gap { missing } => WireResult::Gap(missing.0),
-            DeliveryResult::Stale => WireResult::Stale(EMPTY_RESULT),
-            DeliveryResult::Busy { text } => WireResult::Busy(truncate_text(text)),
+fn read_error(wire: v1::RunError) -> Result<SendError, MalformedMessage> {
+    let kind = match wire.kind() {
+        v1::RunErrorKind::Unspecified => return Err(unknown("RunError.kind", wire.kind)),
+        v1::RunErrorKind::Unavailable => SendErrorKind::Unavailable,
+        v1::RunErrorKind::Interrupted => SendErrorKind::Interrupted,
+        v1::RunErrorKind::Rejected => SendErrorKind::Rejected,
+        v1::RunErrorKind::Permanent => SendErrorKind::Permanent,
+    };
+    Ok(SendError {
+        delivered_count: wire.delivered_count as usize,
+        kind,
+        reason: text("RunError.reason", wire.reason)?,
+    })
+}
+
+impl From<DeliverResponse> for v1::DeliverResponse {
+    fn from(response: DeliverResponse) -> Self {
+        let write = |run: RunResult| v1::RunResult {
+            index: u32::try_from(run.index).unwrap_or(u32::MAX),
+            error: run.result.err().map(Into::into),
+        };
+        let results = response.results.into_iter().map(write).collect();
+        Self { results }
+    }
+}
+
+impl From<SendError> for v1::RunError {
+    fn from(error: SendError) -> Self {
+        let kind = match error.kind {
+            SendErrorKind::Unavailable => v1::RunErrorKind::Unavailable,
+            SendErrorKind::Interrupted => v1::RunErrorKind::Interrupted,
+            SendErrorKind::Rejected => v1::RunErrorKind::Rejected,
+            SendErrorKind::Permanent => v1::RunErrorKind::Permanent,
         };
         Self {
-            position: response.position.0,
-            send_id: response.send_id.0,
-            result: Some(result),
+            delivered_count: u32::try_from(error.delivered_count).unwrap_or(u32::MAX),
+            kind: kind.into(),
+            reason: truncate_text(error.reason),
         }
     }
 }

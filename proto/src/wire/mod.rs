@@ -11,8 +11,8 @@
 //! coordinator validates and logs unchanged; the address in a `NotLeader`, which the cores do not know
 //! ([`rejection`], [`leader_address`]); and `StatusResponse`, which has no domain type.
 //!
-//! Submodules: `session` converts the stream, `packed` its most frequent messages, `message` the relay and
-//! inbox frames, `unary` the unary RPCs, `status` the types common to those and the stream, and `locks` the
+//! Submodules: `session` converts the stream, `packed` its most frequent messages, `message` the delivery
+//! protocol, `unary` the unary RPCs, `status` the types common to those and the stream, and `locks` the
 //! lock service.
 
 mod in_doubt;
@@ -33,6 +33,7 @@ use crate::v1;
 use bytes::Bytes;
 use std::fmt;
 
+pub use message::{DeliverRequest, DeliverResponse, RunResult, check_delivery, max_encoded_bytes};
 pub use packed::{BranchPacker, responses, unpack_branches};
 pub use session::{request_id, response};
 pub use status::{leader_address, rejection};

@@ -10,22 +10,18 @@ use synod_proto::command::{
 use synod_proto::database::{Database, DatabaseName};
 use synod_proto::ids::{
     BranchId, CallId, ClaimId, ClusterId, ExecutionId, FencingToken, Gtid, Incarnation, InstanceId, LeaseId,
-    MessageId, Position, ReplicaId, RequestId, ResourceId, SendId, Sequence, SharedBranchToken, UnixMillis,
-    Version,
+    ReplicaId, RequestId, ResourceId, SharedBranchToken, UnixMillis, Version,
 };
 use synod_proto::limits::{
-    MAX_BRANCHES, MAX_CLAIM_NAMES, MAX_COMMAND_BYTES, MAX_DELIVERIES_PER_FRAME, MAX_GUARDS, MAX_HEADERS,
-    MAX_LEASE_TTL_MS, MAX_MESSAGE_KEY_BYTES, MAX_NAME_BYTES, MAX_RESOURCES, MAX_TEXT_BYTES, MAX_UNSETTLED,
-    MAX_VALUE_BYTES, MIN_LEASE_TTL_MS,
+    MAX_BRANCHES, MAX_CLAIM_NAMES, MAX_COMMAND_BYTES, MAX_GUARDS, MAX_HEADERS, MAX_LEASE_TTL_MS,
+    MAX_MESSAGE_KEY_BYTES, MAX_MESSAGE_TIME_MS, MAX_NAME_BYTES, MAX_RESOURCES, MAX_TEXT_BYTES,
+    MAX_TOPIC_BYTES, MAX_VALUE_BYTES, MIN_LEASE_TTL_MS,
 };
 use synod_proto::locks::{
     self, ForceRelease, LeaseGrant, ListKind, LockClaim, LockCommand, LockMode, LockName, LockServiceRequest,
     PutValue,
 };
-use synod_proto::message::{
-    self, DeliveryResponse, InboxFrame, InboxWelcome, MessageDelivery, OutboxWatermark, RelayFrame,
-    RelayHello,
-};
+use synod_proto::message::{Delivery, SendError, SendErrorKind};
 use synod_proto::routing::RoutingHints;
 use synod_proto::session::{
     AbortCause, AbortKind, BranchStatus, BranchVote, Decision, DeliveryStatus, InDoubtPage, InDoubtState,
@@ -34,6 +30,7 @@ use synod_proto::session::{
 };
 use synod_proto::text::AuditInfo;
 use synod_proto::version::ProtocolVersion;
+use synod_proto::wire::{DeliverRequest, DeliverResponse, RunResult};
 
 pub(crate) fn gtid() -> impl Strategy<Value = Gtid> {
     (any::<u64>(), any::<[u8; 10]>()).prop_map(|(millis, random)| Gtid::new(UnixMillis(millis), random))
@@ -609,107 +606,59 @@ pub(crate) fn response() -> impl Strategy<Value = SessionResponse> {
     ]
 }
 
-/// Generates a topic or consumer name.
+/// Generates a topic, an inbox name, or a message's source or id.
 fn name() -> impl Strategy<Value = String> {
-    prop_oneof!["\\PC{1,20}", Just("x".repeat(128))]
+    prop_oneof!["\\PC{1,20}", Just("x".repeat(MAX_TOPIC_BYTES))]
 }
 
-fn position() -> impl Strategy<Value = Position> {
-    (1..=u64::MAX).prop_map(Position)
-}
-
-fn watermark() -> impl Strategy<Value = OutboxWatermark> {
-    let unsettled = prop_oneof![
-        4 => prop::collection::btree_set(position(), 0..20),
-        1 => Just((1..=MAX_UNSETTLED as u64).map(Position).collect()),
-    ];
-    (position(), unsettled).prop_map(|(up_to, unsettled)| OutboxWatermark {
-        up_to,
-        unsettled: unsettled.into_iter().collect(),
-    })
-}
-
-fn delivery() -> impl Strategy<Value = MessageDelivery> {
-    let metadata = (
-        any::<[u8; 16]>(),
-        position(),
-        any::<u64>(),
-        any::<u32>(),
-        option::of(position()),
-    );
+/// Generates a message without a topic or key.
+fn delivery() -> impl Strategy<Value = Delivery> {
     let headers = prop_oneof![
         4 => btree_map(".{0,10}", ".{0,10}", 0..4),
         1 => Just((0..MAX_HEADERS).map(|n| (n.to_string(), String::new())).collect()),
     ];
-    let content = (
-        name(),
-        vec(any::<u8>(), 0..=MAX_MESSAGE_KEY_BYTES),
-        any::<u64>(),
-        headers,
-        vec(any::<u8>(), 0..200),
-        millis(),
-    );
-    (metadata, content).prop_map(|(metadata, content)| {
-        let (id, position, fence, attempt, previous) = metadata;
-        let (topic, key, sequence, headers, body, published_at) = content;
-        MessageDelivery {
-            id: MessageId(id),
-            position,
-            send_id: SendId(fence),
-            attempt,
-            previous,
-            topic,
-            key: key.into(),
-            sequence: Sequence(sequence),
+    let content = (name(), name(), headers, vec(any::<u8>(), 0..200));
+    let metadata = (option::of(0..=MAX_MESSAGE_TIME_MS), any::<u32>(), any::<bool>());
+    (content, metadata).prop_map(
+        |((source, id, headers, body), (time, attempt, is_forced))| Delivery {
+            source,
+            id,
             headers,
             body: body.into(),
-            published_at,
-        }
+            time: time.map(UnixMillis),
+            attempt,
+            is_forced,
+            ..Delivery::default()
+        },
+    )
+}
+
+pub(crate) fn deliver_request() -> impl Strategy<Value = DeliverRequest> {
+    let run = (vec(any::<u8>(), 0..=MAX_MESSAGE_KEY_BYTES), vec(delivery(), 1..3));
+    (name(), name(), vec(run, 0..3)).prop_map(|(inbox, topic, runs)| {
+        let address = |(key, mut run): (Vec<u8>, Vec<Delivery>)| {
+            for message in &mut run {
+                (message.topic, message.key) = (topic.clone(), key.clone().into());
+            }
+            run
+        };
+        let runs = runs.into_iter().map(address).collect();
+        DeliverRequest { inbox, topic, runs }
     })
 }
 
-pub(crate) fn relay_frame() -> impl Strategy<Value = RelayFrame> {
-    let hello = (resource(), option::of(cluster_id()), name()).prop_map(|(source, cluster_id, consumer)| {
-        RelayFrame::Hello(RelayHello {
-            source,
-            cluster_id,
-            consumer,
-        })
-    });
-    prop_oneof![
-        2 => hello,
-        4 => vec(delivery(), 0..4).prop_map(RelayFrame::Deliver),
-        1 => delivery().prop_map(|delivery| RelayFrame::Deliver(vec![delivery; MAX_DELIVERIES_PER_FRAME])),
-        3 => watermark().prop_map(RelayFrame::Watermark),
-    ]
-}
-
-fn delivery_response() -> impl Strategy<Value = DeliveryResponse> {
-    let result = prop_oneof![
-        Just(message::DeliveryResult::Applied),
-        Just(message::DeliveryResult::Duplicate),
-        text().prop_map(|text| message::DeliveryResult::Failed { text }),
-        position().prop_map(|missing| message::DeliveryResult::Gap { missing }),
-        Just(message::DeliveryResult::Stale),
-        text().prop_map(|text| message::DeliveryResult::Busy { text }),
+pub(crate) fn deliver_response() -> impl Strategy<Value = DeliverResponse> {
+    let kind = prop_oneof![
+        Just(SendErrorKind::Unavailable),
+        Just(SendErrorKind::Interrupted),
+        Just(SendErrorKind::Rejected),
+        Just(SendErrorKind::Permanent),
     ];
-    (position(), any::<u64>(), result).prop_map(|(position, fence, result)| DeliveryResponse {
-        position,
-        send_id: SendId(fence),
-        result,
-    })
-}
-
-pub(crate) fn inbox_frame() -> impl Strategy<Value = InboxFrame> {
-    prop_oneof![
-        (resource(), any::<u64>(), any::<u64>()).prop_map(|(resource, up_to, applied)| {
-            InboxFrame::Welcome(InboxWelcome {
-                resource,
-                watermark: Position(up_to),
-                highest_applied: Position(applied),
-            })
-        }),
-        vec(delivery_response(), 0..=MAX_DELIVERIES_PER_FRAME).prop_map(InboxFrame::Responses),
-        any::<u64>().prop_map(|up_to| InboxFrame::WatermarkAcked(Position(up_to))),
-    ]
+    let error =
+        (kind, text(), 0..2000_usize).prop_map(|(kind, text, count)| SendError::new(kind, text).after(count));
+    let result = (0..2000_usize, option::of(error)).prop_map(|(index, error)| RunResult {
+        index,
+        result: error.map_or(Ok(()), Err),
+    });
+    vec(result, 0..8).prop_map(|results| DeliverResponse { results })
 }

@@ -368,23 +368,25 @@ impl LoadProcess {
 
 /// Returns the user and system CPU time of a process.
 pub(crate) fn cpu_of(process: u32) -> Result<Duration, ComparisonError> {
-    Ok(parent_and_cpu(process)?.1)
+    Ok(parent_and_cpu(process)?.1[0])
 }
 
-/// Returns the user and system CPU time of a process and its running children.
+/// Returns the user and system CPU time of a process and its children, including those that have exited.
 pub(crate) fn cpu_with_children(process: u32) -> Result<Duration, ComparisonError> {
     let running = std::fs::read_dir("/proc")?.flatten();
     let running = running.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     // Skip processes that have just exited.
     let children = running.filter_map(|child| parent_and_cpu(child).ok());
     let children = children.filter(|(parent, _)| *parent == process);
-    Ok(cpu_of(process)? + children.map(|(_, cpu)| cpu).sum::<Duration>())
+    let family = children.chain([parent_and_cpu(process)?]);
+    Ok(family.flat_map(|(_, cpu)| cpu).sum())
 }
 
-fn parent_and_cpu(process: u32) -> Result<(u32, Duration), ComparisonError> {
+/// Returns a process's parent, its own CPU time, and that of the children that it has reaped.
+fn parent_and_cpu(process: u32) -> Result<(u32, [Duration; 2]), ComparisonError> {
     let stat = std::fs::read_to_string(format!("/proc/{process}/stat"))?;
     // The command name is in parentheses. Counting from the field after it, the parent pid is the 2nd and the
-    // CPU times are the 12th and 13th (proc_pid_stat(5)).
+    // CPU times are the 12th to 15th (proc_pid_stat(5)).
     let (_, fields) = stat
         .rsplit_once(')')
         .ok_or("stat has no command name in parentheses")?;
@@ -392,10 +394,12 @@ fn parent_and_cpu(process: u32) -> Result<(u32, Duration), ComparisonError> {
     let [_, parent, ..] = fields[..] else {
         return Err("stat has no parent pid".into());
     };
-    let times = fields.iter().skip(11).take(2).map(|time| time.parse::<u64>());
-    let ticks = times.sum::<Result<u64, _>>()?;
-    let cpu = Duration::from_millis(ticks * 1_000 / rustix::param::clock_ticks_per_second());
-    Ok((parent.parse()?, cpu))
+    let cpu = |first: usize| {
+        let times = fields.iter().skip(first).take(2).map(|time| time.parse::<u64>());
+        let ticks = times.sum::<Result<u64, _>>();
+        ticks.map(|ticks| Duration::from_millis(ticks * 1_000 / rustix::param::clock_ticks_per_second()))
+    };
+    Ok((parent.parse()?, [cpu(11)?, cpu(13)?]))
 }
 
 /// Returns three loopback addresses that were free at the time of the call.

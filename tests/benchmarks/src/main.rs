@@ -14,8 +14,10 @@ mod databases;
 mod etcd;
 mod initiator_kill;
 mod locks;
+mod outbox;
 mod postgres;
 mod results;
+mod shop;
 mod soak;
 // Other systems are measured with the same code as `synod bench`.
 #[path = "../../../coordinator/cli/src/stats.rs"]
@@ -47,6 +49,8 @@ enum ComparisonSubcommand {
         #[arg(long)]
         json: bool,
     },
+    /// Compare Synod's outbox with a plain, hand-written one
+    Outbox(outbox::OutboxArgs),
     /// Run a steady load on Synod for half an hour and report memory, disk usage and latency
     Soak(soak::SoakArgs),
     /// Generate etcd puts. This and the following subcommands are started by the comparison itself
@@ -185,6 +189,7 @@ fn main() -> Result<(), ComparisonError> {
     let stats = match ComparisonSubcommand::parse() {
         ComparisonSubcommand::Run(args) => return runtime.block_on(compare(&args)),
         ComparisonSubcommand::Soak(args) => return runtime.block_on(soak::soak(&args)),
+        ComparisonSubcommand::Outbox(args) => return outbox::compare(&args),
         // Use a multi-threaded runtime, as a service would.
         ComparisonSubcommand::Postgres { paths, quick, json } => {
             return Runtime::new()?.block_on(postgres::compare(&paths, quick, json));

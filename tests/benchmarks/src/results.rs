@@ -74,6 +74,11 @@ pub(crate) fn gap_ms(system: System, stats: &Value) -> Result<f64, ComparisonErr
     number(stats, "/max_gap_ms").or_else(|_| number(stats, "/gap_ms_max"))
 }
 
+/// Returns a percentile of sorted values.
+pub(crate) fn percentile(values: &[f64], percent: usize) -> f64 {
+    values[values.len() * percent / 100]
+}
+
 /// The median, minimum and maximum of a set of values.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Spread {

@@ -10,8 +10,6 @@ use synod::outbox::{Consumer, Message, Outbox};
 use synod::stores::mariadb::MariaDbResource;
 use synod::stores::postgres::PostgresResource;
 use synod::{BoxError, Participant, TransactionOptions};
-use tokio::net::TcpListener;
-use tokio_stream::wrappers::TcpListenerStream;
 
 /// Runs the service on a resource manager. A macro, because sqlx's connection types share no suitable trait.
 macro_rules! serve {
@@ -30,13 +28,13 @@ macro_rules! serve {
             }};
         }
         if $mode == "inbox" {
-            let inbox = Inbox::builder(&store).handler_timeout(deadline);
-            let inbox = inbox.handle("sales", async |_, mut tx| hold_lock!(tx)).build()?;
+            let inbox = Inbox::builder(&store, "shop").handler_timeout(deadline);
+            let inbox = inbox.handle("sales", async |_, mut tx| hold_lock!(tx));
+            let inbox = inbox.open().await?;
             if deadline.is_zero() {
                 return idle().await;
             }
-            let listener = TcpListener::bind("127.0.0.1:0").await?;
-            let consumer = Consumer::new("shop", format!("http://{}", listener.local_addr()?));
+            let consumer = Consumer::new("shop", inbox);
             let outbox = Outbox::builder(&store)
                 .consumer(consumer.topic("sales"))
                 .open()
@@ -46,11 +44,7 @@ macro_rules! serve {
                 .publish(&mut tx, Message::new("sales", "bolt", "1"))
                 .await?;
             tx.commit().await?;
-            tokio::spawn(outbox.relay().run());
-            let server = tonic::transport::Server::builder().add_service(inbox.server());
-            Ok(server
-                .serve_with_incoming(TcpListenerStream::new(listener))
-                .await?)
+            match outbox.relay().run().await {}
         } else {
             let coordinator = std::env::var("COORDINATOR")?;
             let participant = Participant::builder()

@@ -180,9 +180,11 @@ async fn is_connected(url: &str, id: i64) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn deadline_spares_prepared_branches_and_reused_connections() {
     let url = create_shop(&SERVER).await;
-    let _other_instance = Inbox::builder(&open(&url).await)
+    let _other_instance = Inbox::builder(&open(&url).await, "shop")
         .handle("sales", async |_, _| Ok(()))
-        .build();
+        .open()
+        .await
+        .unwrap();
     let (preparing, idle, reused) = (open(&url).await, open(&url).await, open(&url).await);
     let deadline = Duration::from_secs(4);
 

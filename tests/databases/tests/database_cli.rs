@@ -30,7 +30,7 @@ const TABLES: &str = "CREATE TABLE accounts (name VARCHAR(40) PRIMARY KEY, balan
     INSERT INTO accounts VALUES ('ada', 0), ('bob', 0)";
 
 /// Runs a script and returns the first column of its rows, which must be text.
-async fn sql(url: &str, script: &str) -> Vec<String> {
+pub(crate) async fn sql(url: &str, script: &str) -> Vec<String> {
     let script = sqlx::raw_sql(AssertSqlSafe(script.to_owned()));
     if url.starts_with("postgres:") {
         let mut connection = PgConnection::connect(url).await.unwrap();

@@ -8,6 +8,8 @@ mod database_cli;
 mod disconnects;
 mod gateway;
 mod mariadb;
+mod message_cli;
+mod message_tables;
 mod messages;
 mod postgres;
 mod proxy;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use sqlx::{AssertSqlSafe, Connection as _, MySqlConnection, PgConnection, Row as _};
 use synod::outbox::store::OutboxStore;
-use synod::outbox::{Consumer, Message, Outbox};
+use synod::outbox::{Admin, Consumer, Message, Outbox, sink_fn};
 use synod::resource::{Connection, ResourceManager};
 use synod::stores::mariadb::MariaDbResource;
 use synod::stores::postgres::PostgresResource;
@@ -43,11 +43,11 @@ async fn warnings(work: impl Future) -> String {
     text
 }
 
-/// Commits a branch that publishes a message, and waits until the relay has taken the message in. This writes to
-/// the tables that have a single row.
+/// Commits a branch that publishes a message, and waits until the relay has delivered it. This writes to the
+/// tables that have a single row.
 async fn commit_and_relay<S: OutboxStore>(store: &S) {
     store.identity(Some(CLUSTER_ID)).await.unwrap();
-    let consumer = Consumer::new("nobody", "http://127.0.0.1:9").topic("orders");
+    let consumer = Consumer::new("nobody", sink_fn(async |_| Ok(()))).topic("orders");
     let outbox = Outbox::builder(store).consumer(consumer).open().await.unwrap();
     let relay = tokio::spawn(outbox.relay().run());
     let context = branch(Duration::from_secs(60));
@@ -59,9 +59,9 @@ async fn commit_and_relay<S: OutboxStore>(store: &S) {
         .unwrap();
     store.prepare(&context, tx).await.unwrap();
     store.commit(&context.branch, 0).await.unwrap();
-    eventually("the relay has queued the message", async || {
-        let queued = outbox.list(None, synod::Position(0), 10).await.ok()?;
-        (queued.len() == 1).then_some(())
+    eventually("the relay has deleted the message", async || {
+        let queues = Admin::outbox(store).status().await.ok()?;
+        (queues[0].pending_count == 0).then_some(())
     })
     .await;
     relay.abort();
@@ -70,6 +70,13 @@ async fn commit_and_relay<S: OutboxStore>(store: &S) {
     let proven = store.committed(&[context.branch.gtid]).await.unwrap();
     assert_eq!(proven, [context.branch]);
     assert_eq!(store.record_restore_count(1).await.unwrap(), 1);
+}
+
+/// Returns the warnings that attaching the database logs. Opening it logs none, because an outbox is not affected.
+async fn attach_warnings<S: ResourceManager>(open: impl Future<Output = S>) -> String {
+    let mut store = None;
+    assert_eq!(warnings(async { store = Some(open.await) }).await, "");
+    warnings(async { store.unwrap().identity(Some(CLUSTER_ID)).await.unwrap() }).await
 }
 
 /// Lists the in-doubt branches twice, more than a minute apart, and returns the warnings.
@@ -199,7 +206,7 @@ async fn postgres_warns_about_unsafe_objects_and_foreign_branches() {
     let url = server.create_database("shop").unwrap();
     let mut admin = PgConnection::connect(&url).await.unwrap();
     let open = async || PostgresResource::open(&url).await.unwrap();
-    assert_eq!(warnings(open()).await, "");
+    assert_eq!(attach_warnings(open()).await, "");
     run!(
         &mut admin,
         "CREATE UNLOGGED TABLE cache (n INT); CREATE TABLE jobs (n INT); CREATE TABLE totals (n INT); \
@@ -211,7 +218,7 @@ async fn postgres_warns_about_unsafe_objects_and_foreign_branches() {
          CREATE FOREIGN DATA WRAPPER mysql_fdw; CREATE SERVER legacy FOREIGN DATA WRAPPER mysql_fdw; \
          CREATE FOREIGN TABLE remote (n INT) SERVER legacy"
     );
-    let text = warnings(open()).await;
+    let text = attach_warnings(open()).await;
     assert_eq!(text.lines().count(), 5, "{text}");
     assert_mentions(
         &text,
@@ -239,13 +246,13 @@ async fn mariadb_warns_about_unsafe_tables_and_foreign_branches() {
     let url = server.create_database("shop").unwrap();
     let mut admin = MySqlConnection::connect(&url).await.unwrap();
     let open = async || MariaDbResource::open(&url).await.unwrap();
-    assert_eq!(warnings(open()).await, "");
+    assert_eq!(attach_warnings(open()).await, "");
     run!(
         &mut admin,
         "CREATE TABLE articles (id INT PRIMARY KEY, body TEXT, FULLTEXT (body)); \
          CREATE TABLE events (id INT PRIMARY KEY) PARTITION BY HASH (id) PARTITIONS 2"
     );
-    let text = warnings(open()).await;
+    let text = attach_warnings(open()).await;
     assert_eq!(text.lines().count(), 2, "{text}");
     assert_mentions(&text, &["articles", "FULLTEXT", "events", "partition"]);
 

@@ -5,9 +5,10 @@ use std::ops::{Deref, DerefMut};
 use std::path::Path;
 
 use bytes::Bytes;
-use synod::stores::redb::RedbFile;
-use synod_proto::v1::outbox_admin_client::OutboxAdminClient;
-use synod_proto::v1::{OutboxStatusRequest, OutboxStatusResponse};
+use synod::outbox::{Admin, MessageFilter, MessageState};
+use synod::stores::redb::{RedbFile, RedbResource};
+use synod_proto::v1::message_admin_client::MessageAdminClient;
+use synod_proto::v1::{ListQueuesRequest, QueueStatus};
 use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
 
@@ -18,21 +19,24 @@ use super::process::command;
 use super::service::ServiceProcess;
 use super::{STEP_TIMEOUT, eventually};
 
-/// Name of the journal table.
-pub const JOURNAL: &str = "book";
+/// The journal table of a sender.
+pub const SENT: &str = "sent";
+
+/// The journal table of an inbox.
+pub const RECEIVED: &str = "received";
 
 pub const TOPIC: &str = "texts";
 
 /// Name of the header that carries the sender's name.
 pub const SENDER_HEADER: &str = "sender";
 
-/// Consumer name of the receiver.
+/// Inbox name and default consumer name of the receiver.
 pub const RECEIVER: &str = "receiver";
 
 /// Number of failed attempts after which a message is dead-lettered.
 pub const ATTEMPTS: u32 = 3;
 
-/// A text that kills the receiver's process, as the OOM killer would.
+/// A text that kills its handler's process, as the OOM killer would.
 pub const CRASH_TEXT: &str = "deadly";
 
 /// Prefix of texts whose delivery is delayed by an hour.
@@ -77,24 +81,20 @@ impl MessageService {
         Self::new(RECEIVER, directory, vec!["receive".into()])
     }
 
-    /// Creates a sender to the receiver `to`, without starting it. `relays` relays share its outbox.
+    /// Creates a sender to the receiver `to`, without starting it. `relays` relays compete for its outbox.
     pub fn sender(name: &'static str, directory: &Path, to: &Self, relays: u32) -> Self {
-        let (attempts, relays) = (ATTEMPTS.to_string(), relays.to_string());
-        let options = [
-            ("--name", name),
-            ("--to", &to.address()),
-            ("--attempts", &attempts),
-            ("--relays", &relays),
-        ];
-        let options = options.into_iter().flat_map(|(option, value)| [option, value]);
-        Self::new(
-            name,
-            directory,
-            std::iter::once("send")
-                .chain(options)
-                .map(str::to_owned)
-                .collect(),
-        )
+        let arguments = format!(
+            "send --name {name} --attempts {ATTEMPTS} --relays {relays} --to {}",
+            to.address()
+        );
+        Self::new(name, directory, arguments.split(' ').map(str::to_owned).collect())
+    }
+
+    /// Makes this sender deliver to an inbox in its own process, from its next start.
+    pub fn deliver_in_process(&mut self) {
+        let index = self.arguments.iter().position(|argument| argument == "--to");
+        let index = index.expect("a sender with a remote receiver");
+        self.arguments.drain(index..index + 2);
     }
 
     /// Starts or restarts the process and waits until it is ready.
@@ -127,22 +127,31 @@ impl MessageService {
         MessageSenderClient::new(self.channel())
     }
 
+    /// Returns a client of this service's admin API that connects lazily and reconnects after a restart.
+    pub fn admin_client(&self) -> MessageAdminClient<Channel> {
+        MessageAdminClient::new(self.channel())
+    }
+
     pub async fn send(&self, key: &str, text: &str) {
         let (key, text) = (key.to_owned(), text.to_owned());
         let sent = self.sender_client().send(SendRequest { key, text }).await;
         sent.unwrap_or_else(|status| panic!("{}: {status}", self.name()));
     }
 
-    /// Returns the status of the sender's outbox, or `None` if the sender does not respond.
-    pub async fn outbox(&self) -> Option<OutboxStatusResponse> {
-        let mut admin = OutboxAdminClient::new(self.channel());
-        Some(admin.status(OutboxStatusRequest {}).await.ok()?.into_inner())
+    /// Returns the queues of the sender's outbox, or `None` if the sender does not respond.
+    pub async fn outbox(&self) -> Option<Vec<QueueStatus>> {
+        let response = self
+            .admin_client()
+            .list_queues(ListQueuesRequest::default())
+            .await;
+        Some(response.ok()?.into_inner().queues)
     }
 
-    /// Waits until every message of this sender has been acknowledged.
+    /// Waits until every message of this sender has been acknowledged, except the scheduled ones.
     pub async fn wait_until_drained(&self) {
         eventually(&format!("{}'s outbox is empty", self.name()), async || {
-            (self.outbox().await?.stored_count == 0).then_some(())
+            let is_empty = |queue: &QueueStatus| queue.pending_count + queue.dead_count == 0;
+            self.outbox().await?.iter().all(is_empty).then_some(())
         })
         .await;
     }
@@ -172,15 +181,25 @@ impl MessageService {
             .unwrap_or_else(|status| panic!("{}: {status}", self.name()));
     }
 
-    /// Returns the number of rows in a table of the service's file. No process may have the file open.
-    pub fn row_count(&self, table: &str) -> usize {
-        rows(&self.database(), table).len()
+    /// Returns the key and state of the first messages in the outbox. No process may have the file open.
+    pub async fn stored_messages(&self) -> Vec<(Bytes, MessageState)> {
+        let store = RedbResource::open(self.database()).unwrap();
+        let messages = Admin::outbox(&store)
+            .list(&MessageFilter::default())
+            .await
+            .unwrap();
+        store.close().await.unwrap();
+        messages
+            .into_iter()
+            .map(|message| (message.key, message.state))
+            .collect()
     }
 
-    /// Returns the rows of the service's journal, by sender and key. No process may have the file open.
-    pub fn journal(&self) -> BTreeMap<String, String> {
+    /// Returns the rows of the journal [`SENT`] or [`RECEIVED`], by sender and key. No process may have the file
+    /// open.
+    pub fn journal(&self, table: &str) -> BTreeMap<String, String> {
         let text = |bytes: Bytes| String::from_utf8(bytes.into()).unwrap();
-        let rows = rows(&self.database(), JOURNAL).into_iter();
+        let rows = rows(&self.database(), table).into_iter();
         rows.map(|(journal_key, texts)| (text(journal_key), text(texts)))
             .collect()
     }

@@ -83,7 +83,7 @@ async fn connection_flags_come_from_the_environment() {
         2,
         "--timeout-ms",
     );
-    let outbox = with("SYNOD_SERVICE", &follower, &["outbox", "dead"]).await;
+    let outbox = with("SYNOD_SERVICE", &follower, &["outbox", "status"]).await;
     assert_exits(&outbox, 1, "is a coordinator replica");
 }
 

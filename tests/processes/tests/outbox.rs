@@ -1,5 +1,5 @@
 //! Messaging between real processes, each with its own redb file: a relay is killed after a consumer's
-//! acknowledgement, a message crashes its consumer, and many writers continue while a relay is killed
+//! acknowledgement, a message crashes its handler's process, and many writers continue while a relay is killed
 //! repeatedly.
 
 use std::collections::BTreeMap;
@@ -7,11 +7,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use synod::outbox::MessageState;
 use synod_processes::message_service::{
-    CRASH_TEXT, MessageService, RECEIVER, journal_key, start_message_services,
+    CRASH_TEXT, MessageService, RECEIVED, RECEIVER, SENT, journal_key, start_message_services,
 };
 use synod_processes::messaging::SendRequest;
 use synod_processes::{Failpoint, eventually};
+use synod_proto::v1::ListQueuesRequest;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -39,7 +41,10 @@ async fn redelivery_after_relay_crash_is_deduplicated() {
     receiver.wait_for_texts(&sender, "a", "1").await;
     sender.kill().await;
     // The sender has not recorded the delivery.
-    assert_eq!(sender.row_count("synod:outbox"), 1);
+    assert_eq!(
+        sender.stored_messages().await,
+        [("a".into(), MessageState::Pending)]
+    );
 
     sender.start().await;
     sender.send("a", "2").await;
@@ -49,8 +54,8 @@ async fn redelivery_after_relay_crash_is_deduplicated() {
     // The receiver can shut down while the sender is still connected.
     receiver.terminate().await;
     sender.terminate().await;
-    assert_eq!(receiver.journal(), sender.journal());
-    assert_eq!(sender.row_count("synod:outbox"), 0);
+    assert_eq!(receiver.journal(RECEIVED), sender.journal(SENT));
+    assert_eq!(sender.stored_messages().await, []);
 }
 
 /// Number of other keys whose messages are in flight together with the crashing message.
@@ -67,6 +72,66 @@ async fn h9_message_that_crashes_consumer_blocks_no_other_key() {
     let mut receiver = MessageService::receiver(directory.path());
     let mut sender = MessageService::sender("orders", directory.path(), &receiver, 1);
     sender.start().await;
+    let expected = send_around_crash_text(&sender).await;
+    for _ in 0..CRASH_COUNT {
+        receiver.start().await;
+        receiver.wait_for_exit().await;
+    }
+    sender.terminate().await;
+    assert_eq!(
+        receiver.journal(RECEIVED),
+        expected,
+        "each message is applied once, in order"
+    );
+    assert_eq!(
+        sender.stored_messages().await,
+        [("last".into(), MessageState::Pending)]
+    );
+}
+
+/// H9: a message crashes the process that runs both its handler and its relay, which therefore cannot record the
+/// failure afterwards. It becomes a dead letter nevertheless, and every other message is applied.
+#[tokio::test]
+async fn h9_message_that_crashes_its_own_relay_becomes_a_dead_letter() {
+    let directory = tempfile::tempdir().unwrap();
+    let absent = MessageService::receiver(directory.path());
+    let mut sender = MessageService::sender("orders", directory.path(), &absent, 1);
+    sender.start().await;
+    let expected = send_around_crash_text(&sender).await;
+    sender.terminate().await;
+    sender.deliver_in_process();
+    let mut crash_count = 0;
+    loop {
+        sender.start().await;
+        let mut admin = sender.admin_client();
+        let is_settled = eventually("a crash or a dead letter", async || {
+            let queues = admin.list_queues(ListQueuesRequest::default()).await.ok()?;
+            (queues.get_ref().queues[0].pending_count == 0).then_some(())
+        });
+        tokio::select! {
+            () = is_settled => break,
+            () = sender.wait_for_exit() => crash_count += 1,
+        }
+        assert!(crash_count < 50, "the message never becomes a dead letter");
+    }
+    sender.terminate().await;
+    assert!(
+        crash_count >= 20,
+        "{crash_count} restarts must not cause a dead letter"
+    );
+    assert_eq!(
+        sender.journal(RECEIVED),
+        expected,
+        "each message is applied once, in order"
+    );
+    assert_eq!(
+        sender.stored_messages().await,
+        [("last".into(), MessageState::Dead)]
+    );
+}
+
+/// Publishes the crashing message between two messages of each other key. Returns the journal of those keys.
+async fn send_around_crash_text(sender: &MessageService) -> BTreeMap<String, String> {
     let bystanders: Vec<String> = (0..BYSTANDER_COUNT).map(|key| format!("key-{key}")).collect();
     for key in &bystanders {
         sender.send(key, "1").await;
@@ -75,21 +140,8 @@ async fn h9_message_that_crashes_consumer_blocks_no_other_key() {
     for key in &bystanders {
         sender.send(key, "2").await;
     }
-    for _ in 0..CRASH_COUNT {
-        receiver.start().await;
-        receiver.wait_for_exit().await;
-    }
-    sender.terminate().await;
-    let expected: BTreeMap<String, String> = bystanders
-        .iter()
-        .map(|key| (journal_key("orders", key), "1 2".to_owned()))
-        .collect();
-    assert_eq!(
-        receiver.journal(),
-        expected,
-        "each message is applied once, in order"
-    );
-    assert_eq!(sender.row_count("synod:outbox"), 1);
+    let row = |key: &String| (journal_key(sender.name(), key), "1 2".to_owned());
+    bystanders.iter().map(row).collect()
 }
 
 #[derive(Debug, Default)]
@@ -148,11 +200,11 @@ async fn exactly_once_with_many_writers_and_repeated_relay_kills() {
     let killed = &mut senders[0];
     for _ in 0..KILL_COUNT {
         let sent = [0, 1].map(|sender| counts[sender].sent.load(Ordering::SeqCst));
-        let before = delivered(killed).await;
+        let before = delivered(killed, &counts[0]).await;
         eventually("both senders publish and the relay delivers", async || {
             let is_sent =
                 |sender: usize| counts[sender].sent.load(Ordering::SeqCst) >= sent[sender] + SENT_BETWEEN;
-            let is_delivered = delivered(killed).await >= before + SENT_BETWEEN as u64;
+            let is_delivered = delivered(killed, &counts[0]).await >= before + SENT_BETWEEN as u64;
             (is_sent(0) && is_sent(1) && is_delivered).then_some(())
         })
         .await;
@@ -174,15 +226,19 @@ async fn exactly_once_with_many_writers_and_repeated_relay_kills() {
 
     let mut sent: BTreeMap<String, String> = BTreeMap::new();
     for sender in &senders {
-        sent.extend(sender.journal());
+        sent.extend(sender.journal(SENT));
         assert_eq!(
-            sender.row_count("synod:outbox"),
-            0,
+            sender.stored_messages().await,
+            [],
             "no message was left undelivered"
         );
     }
     assert_eq!(sent.len(), 2 * KEY_COUNT);
-    assert_eq!(receiver.journal(), sent, "each message is applied once, in order");
+    assert_eq!(
+        receiver.journal(RECEIVED),
+        sent,
+        "each message is applied once, in order"
+    );
     for (line, text) in &acknowledged {
         assert!(
             sent[line].split(' ').any(|sent| sent == text),
@@ -192,10 +248,11 @@ async fn exactly_once_with_many_writers_and_repeated_relay_kills() {
     eprintln!("{} messages acknowledged, {KILL_COUNT} kills", acknowledged.len());
 }
 
-/// Returns the sender's watermark, which counts the settled messages.
-async fn delivered(sender: &MessageService) -> u64 {
+/// Returns the approximate number of messages that the sender has delivered.
+async fn delivered(sender: &MessageService, counts: &MessageCounts) -> u64 {
     eventually("the outbox responds", async || {
-        Some(sender.outbox().await?.consumers.first()?.watermark)
+        let sent_count = counts.sent.load(Ordering::SeqCst) as u64;
+        Some(sent_count.saturating_sub(sender.outbox().await?.first()?.pending_count))
     })
     .await
 }

@@ -13,6 +13,7 @@ const PACKAGES: [(&str, &[&str]); 3] = [
             "proto/synod/v1/call.proto",
             "proto/synod/v1/coordinator.proto",
             "proto/synod/v1/locks.proto",
+            "proto/synod/v1/message_admin.proto",
             "proto/synod/v1/messages.proto",
         ],
     ),

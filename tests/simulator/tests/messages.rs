@@ -10,7 +10,7 @@ fn spec(seed: u64) -> RunSpec {
 }
 
 /// Runs a simulation that must pass. Returns its trace hash and a lookup for the messaging coverage counters.
-fn counts(spec: &RunSpec) -> (u64, impl Fn(&str) -> u64) {
+fn counts(spec: &RunSpec) -> (u64, impl Fn(&str) -> u64 + use<>) {
     let (result, world) = run::simulate(spec);
     if let Err(violation) = result {
         panic!("seed {}: {violation}", spec.setup.seed);
@@ -26,7 +26,7 @@ fn counts(spec: &RunSpec) -> (u64, impl Fn(&str) -> u64) {
     (world.trace.hash(), count)
 }
 
-/// H6, H7: without faults every published message is applied, and almost none is sent twice.
+/// H6, H7: without faults every published message is applied, and no run is interrupted.
 #[test]
 fn all_messages_are_delivered_without_faults() {
     let mut spec = spec(3);
@@ -34,10 +34,31 @@ fn all_messages_are_delivered_without_faults() {
     spec.setup.client_network.loss_ppm = 0;
     spec.majority_heal_seed = None;
     let (_, count) = counts(&spec);
-    assert!(count("applied") > 20, "{}", count("applied"));
+    assert!(count("run delivered") > 20, "{}", count("run delivered"));
     assert!(count("message published in a branch") > 0);
     assert!(count("local transaction published") > 0);
-    assert_eq!(count("relay stream closed"), 0);
+    assert_eq!(count("run interrupted"), 0);
+}
+
+/// The checkers pass in runs that contain the faults which threaten exactly-once delivery. If a change to the simulator
+/// makes these seeds miss one, choose others from the statistics of `cargo sim --seed N`.
+#[test]
+fn h7_h8_h17_h18_messages_take_effect_once_under_faults() {
+    let runs = [1, 13, 63].map(|seed| counts(&spec(seed)).1);
+    for point in [
+        "dead letter forced",
+        "duplicate detected by the inbox",
+        "duplicate from before the horizon",
+        "message sent by two relays at once",
+        "run arrived late",
+        "sender restored from a backup",
+        "settlement named a reused sequence number",
+    ] {
+        assert!(
+            runs.iter().any(|count| count(point) > 0),
+            "never reached: {point}"
+        );
+    }
 }
 
 /// Runs with messaging are deterministic too.
@@ -45,6 +66,6 @@ fn all_messages_are_delivered_without_faults() {
 fn the_same_seed_gives_the_same_run() {
     let spec = spec(5);
     let (first, count) = counts(&spec);
-    assert!(count("applied") > 0);
+    assert!(count("run delivered") > 0);
     assert_eq!(first, counts(&spec).0);
 }

@@ -28,13 +28,22 @@ pub(super) enum Location<'a> {
     Redb(&'a Path),
 }
 
-pub(super) enum Store {
+pub(crate) enum Store {
     Postgres(PostgresResource),
     MariaDb(MariaDbResource),
     Redb(RedbResource),
 }
 
 impl LocationArgs {
+    pub(crate) fn new(database: String, schema: Option<String>) -> Self {
+        Self { database, schema }
+    }
+
+    /// See [`Location::open`].
+    pub(crate) async fn open(&self) -> Result<Store, CliError> {
+        Ok(self.parse()?.open().await?)
+    }
+
     pub(super) fn parse(&self) -> Result<Location<'_>, CliError> {
         let usage = |text| CliError::new(ExitKind::Usage, text);
         let database = self.database.as_str();

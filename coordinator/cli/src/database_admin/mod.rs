@@ -3,14 +3,14 @@
 mod location;
 mod recover;
 
-pub(super) use location::redact_urls;
+pub(super) use location::{LocationArgs, Store, redact_urls};
 
 use crate::client::block_on;
 use crate::databases::{DatabaseLabel, DatabaseNames};
 use crate::exit::{CliError, ExitKind};
 use crate::output;
 use crate::service::AuditInfoArgs;
-use location::{Location, LocationArgs, Store};
+use location::Location;
 use serde_json::json;
 use std::collections::BTreeMap;
 use synod::resource::{InDoubtBranch, Outcome, ResourceError, ResourceIdentity, ResourceManager};
@@ -101,7 +101,7 @@ async fn in_doubt(args: &InDoubtArgs) -> Result<ExitKind, CliError> {
 }
 
 async fn rebind(args: &RebindArgs) -> Result<ExitKind, CliError> {
-    match args.location.parse()?.open().await? {
+    match args.location.open().await? {
         Store::Postgres(store) => store.rebind(args.request(&store).await?).await?,
         Store::MariaDb(store) => store.rebind(args.request(&store).await?).await?,
         Store::Redb(store) => store.rebind(args.request(&store).await?).await?,

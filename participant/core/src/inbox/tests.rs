@@ -1,421 +1,225 @@
-//! Unit tests of the inbox.
+//! The inbox's rules. The simulator tests it with real transactions.
 
 use super::*;
+use SendErrorKind::{Permanent, Rejected, Unavailable};
+use alloc::string::{String, ToString};
 use alloc::vec;
-use alloc::vec::Vec;
 
-const A: InboxStream = InboxStream(1);
-const B: InboxStream = InboxStream(2);
-
-fn origin() -> Origin {
-    Origin {
-        source: ResourceId([1; 16]),
-        consumer: "billing".into(),
-    }
-}
-
-fn key(text: &'static str) -> Bytes {
-    Bytes::from_static(text.as_bytes())
-}
-
-fn deliver(
-    inbox: &mut InboxCore,
-    stream: InboxStream,
-    key: &Bytes,
-    send_id: SendId,
-) -> Result<DeliveryTicket, DeliveryRejection> {
-    let topic = Bytes::from_static(b"orders");
-    inbox.on_delivery(stream, &origin(), &topic, key, send_id, 10)
-}
-
-fn starts(inbox: &mut InboxCore) -> Vec<DeliveryTicket> {
-    groups(inbox).concat()
-}
-
-fn groups(inbox: &mut InboxCore) -> Vec<Vec<DeliveryTicket>> {
-    let groups = core::iter::from_fn(|| Some(inbox.poll_start()).filter(|group| !group.is_empty()));
-    groups.collect()
-}
-
-fn finish(inbox: &mut InboxCore, ticket: DeliveryTicket) {
-    inbox.on_finished(ticket, false);
-}
-
-fn message(number: u8) -> MessageId {
-    MessageId([number; 16])
-}
-
-fn watermark(up_to: u64, unsettled: &[u64]) -> OutboxWatermark {
-    OutboxWatermark {
-        up_to: Position(up_to),
-        unsettled: unsettled.iter().copied().map(Position).collect(),
-    }
-}
-
-/// H7, H8, G1: a delivery is compared with its row, then with the watermark, then with the message before it.
-#[test]
-fn delivery_is_classified_as_next_duplicate_gap_or_conflict() {
-    let at = Position(7);
-    let decide = |previous: Option<u64>, row, watermark: &OutboxWatermark, has_previous| {
-        super::decide(
-            message(1),
-            at,
-            previous.map(Position),
-            row,
-            watermark,
-            has_previous,
-        )
+/// Returns one message per letter, which is its id.
+fn run(ids: &str) -> Vec<Delivery> {
+    let message = |id: char| Delivery {
+        id: id.to_string(),
+        attempt: 1,
+        ..Delivery::default()
     };
-    let none = watermark(0, &[]);
-    assert_eq!(decide(None, None, &none, true), DeliveryDecision::Next);
-    assert_eq!(
-        decide(None, Some(message(1)), &none, true),
-        DeliveryDecision::Duplicate
-    );
-    assert_eq!(
-        decide(None, Some(message(2)), &none, true),
-        DeliveryDecision::Conflict { found: message(2) }
-    );
-    assert_eq!(
-        decide(None, None, &watermark(8, &[]), true),
-        DeliveryDecision::Duplicate
-    );
-    assert_eq!(
-        decide(None, None, &watermark(7, &[]), true),
-        DeliveryDecision::Next
-    );
-    assert_eq!(
-        decide(None, None, &watermark(9, &[7]), true),
-        DeliveryDecision::Next,
-        "requeued"
-    );
-    assert_eq!(
-        decide(Some(5), None, &none, false),
-        DeliveryDecision::Gap { missing: Position(5) }
-    );
-    assert_eq!(decide(Some(5), None, &none, true), DeliveryDecision::Next);
-    assert_eq!(
-        decide(Some(5), None, &watermark(6, &[]), false),
-        DeliveryDecision::Next,
-        "its row was deleted, as it should be"
-    );
+    ids.chars().map(message).collect()
 }
 
-/// H10: one delivery of a key runs at a time, on whatever streams they come. Other keys run beside it.
-#[test]
-fn h10_deliveries_of_one_key_run_serially() {
-    let mut inbox = InboxCore::new();
-    let first = deliver(&mut inbox, A, &key("k"), SendId(1)).unwrap();
-    let second = deliver(&mut inbox, B, &key("k"), SendId(2)).unwrap();
-    let other = deliver(&mut inbox, A, &key("l"), SendId(3)).unwrap();
-    assert_eq!(starts(&mut inbox), [first, other]);
-    finish(&mut inbox, first);
-    assert_eq!(starts(&mut inbox), [second]);
-    finish(&mut inbox, second);
-    finish(&mut inbox, other);
-    assert_eq!(inbox.counts(), (0, 0));
-    assert!(inbox.key_queues.is_empty() && inbox.tickets.is_empty() && inbox.flows.is_empty());
-    assert!(inbox.turns.is_empty());
+fn ids(batch: &Batch<&str>) -> String {
+    batch.deliveries().iter().map(|delivery| &*delivery.id).collect()
 }
 
-/// H9, H10: a handler that runs past its time keeps its key and its part of the share. No delivery waits for it.
-#[test]
-fn h9_overdue_handler_blocks_its_key() {
-    let mut inbox = InboxCore::new();
-    let hanging = deliver(&mut inbox, A, &key("k"), SendId(1)).unwrap();
-    let behind = deliver(&mut inbox, B, &key("k"), SendId(2)).unwrap();
-    assert_eq!(starts(&mut inbox), [hanging]);
-    assert_eq!(inbox.on_overdue(behind), [], "it does not run");
-    assert_eq!(inbox.on_overdue(hanging), [behind]);
-    assert_eq!(
-        deliver(&mut inbox, A, &key("k"), SendId(3)),
-        Err(DeliveryRejection::Overdue)
-    );
-    assert_eq!(
-        deliver(&mut inbox, A, &key("k"), SendId(2)),
-        Err(DeliveryRejection::Stale)
-    );
-    assert_eq!((inbox.counts(), inbox.waiting_bytes), ((1, 0), 0));
-    let other = deliver(&mut inbox, A, &key("l"), SendId(4)).unwrap();
-    assert_eq!(starts(&mut inbox), [other]);
-    finish(&mut inbox, other);
-    // Its stream may end meanwhile.
-    inbox.on_stream_closed(A);
-    finish(&mut inbox, hanging);
-    assert!(inbox.key_queues.is_empty() && inbox.tickets.is_empty() && inbox.flows.is_empty());
-    let next = deliver(&mut inbox, B, &key("k"), SendId(5)).unwrap();
-    assert_eq!(starts(&mut inbox), [next]);
+fn failure(index: Option<usize>, kind: SendErrorKind) -> Result<(), BatchError> {
+    let error = SendError::new(kind, "a reason");
+    Err(BatchError { index, error })
 }
 
-/// H5, H17: a late delivery from a relay that is gone is rejected once the next relay has sent one.
-#[test]
-fn h17_stale_send_is_rejected() {
-    let mut inbox = InboxCore::new();
-    deliver(&mut inbox, B, &key("k"), SendId(9)).unwrap();
-    assert_eq!(
-        deliver(&mut inbox, A, &key("k"), SendId(4)),
-        Err(DeliveryRejection::Stale)
-    );
-    assert_eq!(
-        deliver(&mut inbox, A, &key("k"), SendId(9)),
-        Err(DeliveryRejection::Stale)
-    );
-    deliver(&mut inbox, A, &key("other"), SendId(4)).unwrap();
-    // The same holds when the send ids of single keys are forgotten.
-    inbox.on_origin_idle(&origin());
-    assert_eq!(
-        deliver(&mut inbox, A, &key("third"), SendId(9)),
-        Err(DeliveryRejection::Stale)
-    );
-    deliver(&mut inbox, A, &key("third"), SendId(10)).unwrap();
+/// A run's handle is its ids.
+#[derive(Default)]
+struct Driver {
+    scheduler: Scheduler<&'static str>,
+    now: Timestamp,
 }
 
-/// The memory of send ids is bounded. A delivery that may be older than a forgotten send id is rejected.
-#[test]
-fn evicted_keys_raise_the_floor() {
-    let mut inbox = InboxCore::new();
-    for number in 0..MAX_TRACKED_KEYS as u64 + 10 {
-        let name = Bytes::copy_from_slice(&number.to_be_bytes());
-        let ticket = deliver(&mut inbox, A, &name, SendId(number + 1)).unwrap();
-        assert_eq!(starts(&mut inbox), [ticket]);
-        finish(&mut inbox, ticket);
+impl Driver {
+    /// Returns a scheduler whose batches have reached their full size, and submits the runs.
+    fn warm(runs: &[&'static str]) -> Self {
+        let mut driver = Self::default();
+        driver.scheduler.submit("", run(&"x".repeat(2 * MAX_BATCH_LEN)));
+        driver.drain(|_| Ok(()));
+        runs.iter().for_each(|ids| driver.submit(ids));
+        driver
     }
-    let known = &inbox.origins[&origin()];
-    assert_eq!(
-        (known.keys.len(), known.by_send_id.len()),
-        (MAX_TRACKED_KEYS, MAX_TRACKED_KEYS)
-    );
-    assert_eq!(known.floor, SendId(10));
-    assert_eq!(
-        deliver(&mut inbox, A, &key("new"), SendId(10)),
-        Err(DeliveryRejection::Stale)
-    );
-}
 
-/// When a stream ends, its waiting deliveries are dropped. Those that run go on, and keep their keys until they end.
-#[test]
-fn closing_a_stream_cancels_queued_deliveries() {
-    let mut inbox = InboxCore::new();
-    let running = deliver(&mut inbox, A, &key("k"), SendId(1)).unwrap();
-    assert_eq!(starts(&mut inbox), [running]);
-    let void = deliver(&mut inbox, A, &key("k"), SendId(2)).unwrap();
-    let waiting = deliver(&mut inbox, A, &key("l"), SendId(3)).unwrap();
-    assert_eq!(inbox.on_stream_closed(A), vec![void, waiting]);
-    let next = deliver(&mut inbox, B, &key("k"), SendId(4)).unwrap();
-    let concurrent = deliver(&mut inbox, B, &key("l"), SendId(5)).unwrap();
-    assert_eq!(starts(&mut inbox), [concurrent]);
-    finish(&mut inbox, running);
-    assert_eq!(starts(&mut inbox), [next]);
-    finish(&mut inbox, next);
-    finish(&mut inbox, concurrent);
-    assert_eq!(inbox.counts(), (0, 0));
-}
-
-/// Streams that come and go while a topic's handlers hang leave nothing behind, however often.
-#[test]
-fn closed_streams_leak_no_state_in_a_saturated_flow() {
-    let mut inbox = InboxCore::new();
-    let mut send_id = 0;
-    let mut deliver = |inbox: &mut InboxCore, stream, number: u64| {
-        send_id += 1;
-        let key = Bytes::copy_from_slice(&number.to_be_bytes());
-        super::tests::deliver(inbox, stream, &key, SendId(send_id)).unwrap()
-    };
-    let share = MAX_RUNNING_PER_FLOW as u64;
-    for number in 0..share {
-        deliver(&mut inbox, A, number);
+    fn submit(&mut self, ids: &'static str) {
+        self.scheduler.submit(ids, run(ids));
     }
-    let hanging = starts(&mut inbox);
-    for stream in 10..20 {
-        for number in share..share + 5 {
-            deliver(&mut inbox, InboxStream(stream), number);
+
+    fn start(&mut self) -> Option<Batch<&'static str>> {
+        self.scheduler.poll_batch(self.now)
+    }
+
+    /// Applies batches one at a time until none is left. Returns them, and a description of the runs' results.
+    fn drain(&mut self, apply: impl Fn(&str) -> Result<(), BatchError>) -> (Vec<String>, String) {
+        let mut batches = Vec::new();
+        while let Some(batch) = self.start() {
+            let ids = ids(&batch);
+            self.scheduler.on_applied(self.now, batch, apply(&ids));
+            batches.push(ids);
         }
-        assert_eq!(inbox.on_stream_closed(InboxStream(stream)).len(), 5);
+        assert!(self.scheduler.is_idle());
+        let results =
+            core::iter::from_fn(|| self.scheduler.poll_result()).map(|(run, result)| match result {
+                Ok(()) => format!("{run} applied"),
+                Err(error) => format!("{run} {:?} after {}", error.kind, error.delivered_count),
+            });
+        (batches, results.collect::<Vec<_>>().join(", "))
     }
-    let ready: usize = inbox.flows.values().map(|shared| shared.ready.len()).sum();
-    assert_eq!(
-        (ready, inbox.turns.len(), inbox.key_queues.len()),
-        (0, 0, hanging.len())
-    );
-    let next = deliver(&mut inbox, B, share);
-    finish(&mut inbox, hanging[0]);
-    assert_eq!(starts(&mut inbox), [next]);
-}
 
-#[test]
-fn running_and_queued_deliveries_are_bounded() {
-    let mut inbox = InboxCore::new();
-    let mut send_id = 0;
-    let mut deliver = |inbox: &mut InboxCore, number: u64| {
-        send_id += 1;
-        let key = Bytes::copy_from_slice(&number.to_be_bytes());
-        super::tests::deliver(inbox, A, &key, SendId(send_id))
-    };
-    for number in 0..MAX_QUEUED_PER_TOPIC as u64 {
-        deliver(&mut inbox, number).unwrap();
+    /// Submits a full batch at a time, and returns how many of them start at once.
+    fn concurrency(&mut self) -> usize {
+        let len = self.scheduler.max_batch_len;
+        (0..=MAX_CONCURRENT_BATCHES).for_each(|_| self.scheduler.submit("", run(&"x".repeat(len))));
+        core::iter::from_fn(|| self.start()).count()
     }
-    assert_eq!(deliver(&mut inbox, 0), Err(DeliveryRejection::Busy));
-    assert_eq!(starts(&mut inbox).len(), MAX_RUNNING_PER_FLOW);
-    deliver(&mut inbox, 1 << 40).unwrap();
 }
 
-#[test]
-fn queued_bytes_are_bounded() {
-    let mut inbox = InboxCore::new();
-    let byte_count = synod_proto::limits::MAX_MESSAGE_BODY_BYTES;
-    let topic = Bytes::from_static(b"orders");
-    let deliver = |inbox: &mut InboxCore, number: u64| {
-        let key = Bytes::copy_from_slice(&number.to_be_bytes());
-        inbox.on_delivery(A, &origin(), &topic, &key, SendId(number), byte_count)
-    };
-    let count = (1..)
-        .take_while(|number| deliver(&mut inbox, *number).is_ok())
-        .count();
-    assert_eq!(count, MAX_QUEUED_BYTES_PER_TOPIC / byte_count);
-    assert!(count < MAX_QUEUED / 8, "the bytes stopped it, not the count");
-    let ticket = inbox.poll_start()[0];
-    deliver(&mut inbox, 1 << 40).unwrap();
-    finish(&mut inbox, ticket);
-    assert_eq!(inbox.on_stream_closed(A).len(), count);
-    assert_eq!((inbox.waiting_count, inbox.waiting_bytes), (0, 0));
-}
-
-/// H9: handlers that hang in one topic hold up neither another topic nor another sender.
-#[test]
-fn h9_hung_topic_is_limited_to_its_quota() {
-    let mut inbox = InboxCore::new();
-    let (hangs, runs) = (Bytes::from_static(b"hangs"), Bytes::from_static(b"runs"));
-    let other = Origin {
-        source: ResourceId([2; 16]),
-        consumer: "billing".into(),
-    };
-    for number in 1..=2 * MAX_RUNNING as u64 {
-        let key = Bytes::copy_from_slice(&number.to_be_bytes());
-        inbox
-            .on_delivery(A, &origin(), &hangs, &key, SendId(number), 10)
-            .unwrap();
+/// Returns a transaction in which the handler of `id` fails.
+fn rejects(id: char) -> impl Fn(&str) -> Result<(), BatchError> {
+    move |ids| {
+        ids.find(id)
+            .map_or(Ok(()), |index| failure(Some(index), Rejected))
     }
-    assert_eq!(starts(&mut inbox).len(), MAX_RUNNING_PER_FLOW);
-    let concurrent = inbox
-        .on_delivery(A, &origin(), &runs, &key("k"), SendId(1 << 20), 10)
-        .unwrap();
-    let elsewhere = inbox
-        .on_delivery(B, &other, &hangs, &key("k"), SendId(1), 10)
-        .unwrap();
-    assert_eq!(starts(&mut inbox), [concurrent, elsewhere]);
-    finish(&mut inbox, concurrent);
-    assert_eq!(starts(&mut inbox), [], "the share is still full");
-    finish(&mut inbox, elsewhere);
-    assert_eq!(inbox.flows.len(), 1);
 }
 
-/// H9: many senders to a topic that hangs do not take all places either.
 #[test]
-fn h9_hung_topic_uses_at_most_half_the_capacity() {
-    let mut inbox = InboxCore::new();
-    let (hangs, runs) = (Bytes::from_static(b"hangs"), Bytes::from_static(b"runs"));
-    let (mut hanging, mut rejected_count) = (Vec::new(), 0);
-    for sender in 1..=64 {
-        let origin = Origin {
-            source: ResourceId([sender; 16]),
-            consumer: "billing".into(),
+fn h8_message_from_before_the_horizon_or_with_a_defect_is_applied_only_if_forced() {
+    for (time, defect, cause) in [
+        (Some(100), None, None),
+        (None, None, None),
+        (Some(99), None, Some("before the inbox's deduplication horizon")),
+        (Some(100), Some("it has no id"), Some("it has no id")),
+    ] {
+        let mut delivery = Delivery {
+            time: time.map(UnixMillis),
+            headers: defect
+                .iter()
+                .map(|text| (DEFECT_HEADER.into(), text.to_string()))
+                .collect(),
+            ..Delivery::default()
         };
-        for number in 1..=MAX_RUNNING as u64 {
-            let key = Bytes::copy_from_slice(&number.to_be_bytes());
-            let taken = inbox.on_delivery(A, &origin, &hangs, &key, SendId(number), 10);
-            rejected_count += usize::from(taken.is_err());
+        match (admit(&delivery, UnixMillis(100)), cause) {
+            (Ok(()), None) => {}
+            (Err(error), Some(cause)) if error.kind == Permanent && error.reason.contains(cause) => {}
+            (result, _) => panic!("{delivery:?}: {result:?}"),
         }
-        hanging.extend(starts(&mut inbox));
+        delivery.is_forced = true;
+        assert_eq!(admit(&delivery, UnixMillis(100)), Ok(()));
     }
-    assert_eq!(hanging.len(), MAX_RUNNING_PER_TOPIC);
+}
+
+#[test]
+fn h10_run_is_in_one_batch_at_a_time_and_batches_double() {
+    let mut driver = Driver::default();
+    driver.submit("abcdefgh");
+    let first = driver.start().unwrap();
+    assert_eq!(ids(&first), "a");
+    assert!(driver.start().is_none());
+    driver.scheduler.on_applied(driver.now, first, Ok(()));
+    let (batches, results) = driver.drain(|_| Ok(()));
+    assert_eq!(batches, ["bc", "defg", "h"]);
+    assert_eq!(results, "abcdefgh applied");
+}
+
+#[test]
+fn runs_share_a_transaction_unless_they_are_retries() {
+    let mut driver = Driver::warm(&["ab", ""]);
+    let mut retry = run("cd");
+    retry[0].attempt = 2;
+    driver.scheduler.submit("cd", retry);
+    driver.submit("ef");
+    let (batches, results) = driver.drain(|_| Ok(()));
+    assert_eq!(batches, ["abef", "c", "d"]);
+    assert_eq!(results, " applied, ab applied, ef applied, cd applied");
+}
+
+#[test]
+fn h9_failure_is_reported_only_for_a_message_that_failed_alone() {
+    let (batches, results) = Driver::warm(&["ab", "cde", "f"]).drain(rejects('d'));
+    assert_eq!(batches, ["abcdef", "abcf", "d"]);
+    assert_eq!(results, "ab applied, f applied, cde Rejected after 1");
+
+    // The handler of `b` fails only because of what that of `a` did to their shared transaction.
+    let conflicts = |ids: &str| if ids == "ab" { rejects('b')(ids) } else { Ok(()) };
     assert_eq!(
-        inbox.counts().1,
-        MAX_QUEUED_PER_TOPIC,
-        "nor every place to wait in"
+        Driver::warm(&["a", "b"]).drain(conflicts).1,
+        "a applied, b applied"
     );
-    assert!(rejected_count > 0);
-    let concurrent = inbox.on_delivery(A, &origin(), &runs, &key("k"), SendId(1 << 20), 10);
-    assert_eq!(starts(&mut inbox), [concurrent.expect("there is room to wait")]);
-    finish(&mut inbox, hanging[0]);
-    assert_eq!(starts(&mut inbox).len(), 1, "its place is free again");
 }
 
-/// The memory of origins is bounded. A new origin replaces one without a stream, but not a connected one.
 #[test]
-fn idle_origin_is_evicted_for_a_new_one() {
-    let mut inbox = InboxCore::new();
-    let topic = Bytes::from_static(b"orders");
-    let deliver = |inbox: &mut InboxCore, number: usize| {
-        let origin = Origin {
-            source: ResourceId((number as u128).to_be_bytes()),
-            consumer: "billing".into(),
-        };
-        let ticket = inbox.on_delivery(A, &origin, &topic, &key("k"), SendId(1), 10)?;
-        assert_eq!(starts(inbox), [ticket]);
-        finish(inbox, ticket);
-        Ok::<_, DeliveryRejection>(origin)
-    };
-    let origins: Vec<_> = (0..MAX_ORIGINS)
-        .map(|number| deliver(&mut inbox, number).unwrap())
-        .collect();
-    assert_eq!(deliver(&mut inbox, MAX_ORIGINS), Err(DeliveryRejection::Busy));
-    inbox.on_origin_idle(&origins[7]);
-    deliver(&mut inbox, MAX_ORIGINS).unwrap();
-    assert_eq!(inbox.origins.len(), MAX_ORIGINS);
-    assert!(!inbox.origins.contains_key(&origins[7]) && inbox.origins.contains_key(&origins[8]));
-}
-
-/// H8: a delivery may run on after the last stream. Its origin cannot be forgotten before its row is written.
-#[test]
-fn origin_is_forgotten_only_without_running_deliveries() {
-    let mut inbox = InboxCore::new();
-    let running = deliver(&mut inbox, A, &key("k"), SendId(9)).unwrap();
-    assert_eq!(starts(&mut inbox), [running]);
-    deliver(&mut inbox, A, &key("l"), SendId(10)).unwrap();
-    inbox.on_stream_closed(A);
-    inbox.on_origin_idle(&origin());
-    assert!(!inbox.forget_origin(&origin()));
-    assert_eq!(
-        deliver(&mut inbox, B, &key("k"), SendId(9)),
-        Err(DeliveryRejection::Stale)
-    );
-    finish(&mut inbox, running);
-    assert!(inbox.forget_origin(&origin()));
-    assert!(inbox.origins.is_empty());
-    // The origin may reconnect and starts from scratch.
-    deliver(&mut inbox, B, &key("k"), SendId(1)).unwrap();
-}
-
-/// Quick deliveries share a local transaction and its cost. Slow ones would wait for each other.
-#[test]
-fn deliveries_of_a_fast_topic_are_batched() {
-    let mut inbox = InboxCore::new();
-    let mut send_id = 0;
-    let mut deliver = |inbox: &mut InboxCore, keys: core::ops::Range<u32>| {
-        for key in keys {
-            send_id += 1;
-            let key = Bytes::copy_from_slice(&key.to_be_bytes());
-            super::tests::deliver(inbox, A, &key, SendId(send_id)).unwrap();
+fn h9_rejected_commit_isolates_every_message() {
+    let violates = |ids: &str| {
+        if ids.contains('b') {
+            failure(None, Rejected)
+        } else {
+            Ok(())
         }
-        groups(inbox)
     };
-    let alone = deliver(&mut inbox, 0..GROUPING_THRESHOLD);
-    assert!(alone.iter().all(|group| group.len() == 1));
-    for ticket in alone.concat() {
-        inbox.on_finished(ticket, true);
+    let (batches, results) = Driver::warm(&["abc", "d"]).drain(violates);
+    assert_eq!(batches, ["abcd", "a", "d", "b"]);
+    assert_eq!(results, "d applied, abc Rejected after 1");
+}
+
+#[test]
+fn unavailable_database_fails_a_whole_batch_without_retries() {
+    let (batches, results) = Driver::warm(&["ab", "c"]).drain(|_| failure(None, Unavailable));
+    assert_eq!(batches, ["abc"]);
+    assert_eq!(results, "ab Unavailable after 0, c Unavailable after 0");
+}
+
+#[test]
+fn slow_handlers_get_small_concurrent_batches() {
+    let mut driver = Driver::warm(&["ab"]);
+    let batch = driver.start().unwrap();
+    driver.now = driver.now.plus_duration(2 * TARGET_BATCH_DURATION);
+    driver.scheduler.on_applied(driver.now, batch, Ok(()));
+    assert_eq!(driver.scheduler.max_batch_len, 1);
+    assert_eq!(driver.concurrency(), MAX_CONCURRENT_BATCHES);
+}
+
+#[test]
+fn h9_stalled_batches_let_others_start_up_to_a_limit() {
+    let mut driver = Driver::warm(&[]);
+    assert_eq!(driver.concurrency(), MIN_CONCURRENT_BATCHES);
+    let mut started_count = MIN_CONCURRENT_BATCHES;
+    while let Some(at) = driver.scheduler.next_timeout() {
+        assert_eq!(at.duration_since(driver.now), STALL_TIMEOUT);
+        driver.now = at;
+        started_count += core::iter::from_fn(|| driver.start()).count();
     }
-    let shared = deliver(&mut inbox, 0..16);
-    assert_eq!(shared.len(), 1);
-    assert_eq!(
-        deliver(&mut inbox, 16..18).len(),
-        0,
-        "they gather while others run"
-    );
-    for ticket in shared.concat() {
-        inbox.on_finished(ticket, true);
+    assert_eq!(started_count, MAX_CONCURRENT_BATCHES);
+}
+
+#[test]
+fn lock_conflict_makes_batches_serial_for_a_while() {
+    for (elapsed, expected) in [(Duration::ZERO, 1), (SERIAL_PERIOD, MIN_CONCURRENT_BATCHES)] {
+        let mut driver = Driver::warm(&["a", "b"]);
+        driver.drain(|ids| {
+            if ids == "ab" {
+                failure(Some(1), Unavailable)
+            } else {
+                Ok(())
+            }
+        });
+        driver.now = driver.now.plus_duration(elapsed);
+        assert_eq!(driver.concurrency(), expected);
     }
-    let gathered = starts(&mut inbox);
-    inbox.on_finished(gathered[0], true);
-    inbox.on_finished(gathered[1], false);
-    assert_eq!(deliver(&mut inbox, 0..2).len(), 2, "one took long");
+}
+
+#[test]
+fn a20_full_queue_is_unavailable() {
+    let mut large = run("x");
+    large[0].body = vec![0; MAX_QUEUED_BYTES].into();
+    for filler in [large, run(&"x".repeat(MAX_QUEUED_COUNT))] {
+        let mut driver = Driver::default();
+        driver.scheduler.submit("filler", filler);
+        driver.submit("a");
+        assert_eq!(
+            driver.drain(|_| Ok(())).1,
+            "a Unavailable after 0, filler applied"
+        );
+        driver.submit("a");
+        assert_eq!(driver.drain(|_| Ok(())).1, "a applied");
+    }
 }

@@ -1,291 +1,581 @@
-//! The relay of one outbox to one consumer (step 6 of a transaction): decides which message is sent when.
+//! The relay of one queue, which holds the messages of one consumer and topic (step 6 of a transaction).
 //!
-//! A message is pending, then in flight on one stream, then delivered or, after too many attempts, a dead letter. The
-//! store keeps what must survive a crash. The relay's own state is only in memory. If it is lost, messages in flight
-//! are pending again, and the consumer's inbox recognises a message that comes twice.
+//! The relay works in rounds. It reads the first messages that may be sent, passes them to the sink in runs of one key,
+//! and writes the results. Rounds let the database and the sink work in batches. A key that is still in flight after
+//! [`ROUND_TIMEOUT`] is excluded from the next read instead of awaited, so a slow key only occupies a run. During a
+//! backlog, the relay reads the next round while the sink works, and sends it only if the current one has succeeded.
 //!
-//! - **Order.** At most one message of a key is in flight: the first that the consumer lacks. Keys are independent.
-//! - **No two relays send one key.** All streams of a process to this consumer share one [`Relay`]. Each delivery has a
-//!   higher [`SendId`] than all before it, so that the inbox can reject a late copy.
-//! - **Failed attempts.** An attempt has failed if the handler failed, or if the stream ended before the answer: the
-//!   message may have killed the consumer's process. A consumer that is away is sent nothing, so it makes no dead
-//!   letters. If the consumer rejects a message without an attempt, only the reason is stored. Where a service consumes
-//!   its own messages, a message that kills the consumer kills the relay too. So for messages from before this
-//!   process's start, the relay stores the attempt as failed before it sends the message, and the answer corrects that.
-//! - **Backoff.** After a failed attempt a message waits, longer each time, and for a partly random time. The wait
-//!   begins when the consumer is connected again. So a message that kills the consumer is soon sent at another time
-//!   than those that were in flight with it.
-//! - **Bounds.** At most [`MAX_WINDOW_SIZE`] messages are in memory, without their bodies: at most
-//!   [`MAX_TOPIC_WINDOW_SIZE`] of one topic, and [`MAX_QUEUED_PER_KEY`] of one key. A key that waits has only its
-//!   first message in memory, which comes on top. At most [`MAX_WAITING_KEYS`] keys of one topic wait, and [four
-//!   times](TOTAL_WAITING_KEYS_FACTOR) as many of all topics. Beyond that no new keys of the topic are read. Nothing is sent
-//!   while [`MAX_UNWRITTEN_ACKS`] results wait to be written.
-//! - **Fairness.** Topics take turns, as do a topic's keys, and the streams. One topic alone cannot fill a stream.
+//! **Order.** A message is sent only if every earlier message of its key was delivered or precedes it in its run. The
+//! store evaluates this in one snapshot, and the relay keeps no position between reads. First occurrences are therefore
+//! in order even if two relays run at once, or the database returns to an earlier state.
 //!
-//! The driver asks in any order: [`poll_send`](Relay::poll_send), [`poll_read`](Relay::poll_read),
-//! [`poll_acks`](Relay::poll_acks), [`poll_watermark`](Relay::poll_watermark),
-//! [`poll_timed_out`](Relay::poll_timed_out). It tells the relay the result of each.
-
-mod acks;
-mod keys;
-mod reading;
-mod sending;
-mod topics;
-mod types;
-mod watermark;
-mod window;
+//! **Messages that crash a process.** Such a message produces no result, and neither do the messages in flight with it.
+//! At its start and after an interrupted run, the relay therefore sends a single message as a *probe*, and records a
+//! failed attempt beforehand, which the result overwrites. It then doubles the size of each read, like TCP's slow
+//! start. Only the message that causes the crashes keeps accumulating attempts. The backoff of an interrupted
+//! probe starts again when the sink has recovered, so that other keys are sent before the next crash.
+//!
+//! After every input, the driver calls [`poll_run`](Relay::poll_run) until it returns `None`, and then
+//! [`poll_operation`](Relay::poll_operation).
 
 #[cfg(test)]
 mod tests;
+mod types;
 
 use alloc::collections::{BTreeMap, VecDeque};
+use alloc::string::String;
 use alloc::vec::Vec;
 use bytes::Bytes;
-use synod_proto::ids::{Position, SendId};
-use synod_proto::message::OutboxWatermark;
+use core::time::Duration;
+use synod_proto::message::{Delivery, SendError, SendErrorKind};
 use synod_proto::random::Random;
-
-use keys::{KeyNumber, KeyPhase, KeyTable};
-use reading::ActiveRowScan;
-use synod_proto::time::{Timers, Timestamp};
-use topics::TopicTable;
-use window::{MessageWindow, WindowEntry};
+use synod_proto::time::Timestamp;
 
 pub use types::{
-    AckBatch, DeadLetterPolicy, FAILING_THRESHOLD, FailedAttempt, MAX_ACK_BATCH_SIZE, MAX_QUEUED_PER_KEY,
-    MAX_ROWS_PER_READ, MAX_STREAM_BYTES, MAX_STREAM_MESSAGES, MAX_TOPIC_IN_FLIGHT, MAX_TOPIC_IN_FLIGHT_BYTES,
-    MAX_TOPIC_WINDOW_SIZE, MAX_UNACKED_ATTEMPTS, MAX_UNWRITTEN_ACKS, MAX_WAITING_KEYS, MAX_WINDOW_SIZE,
-    OutboxRow, ReadRequest, RelayIgnoreReason, RelayOptions, RelayStream, RowFilter, RowPage, SendCommand,
-    TOTAL_WAITING_KEYS_FACTOR, WATERMARK_COUNT, WATERMARK_DELAY,
+    DeadLetterPolicy, Failure, Operation, QueuedMessage, ReadRequest, RelayOptions, RowId, RunId, Settlement,
 };
-pub use watermark::WatermarkTracker;
 
-/// The relay of one outbox to one consumer. The [module](self) says what it guarantees.
+/// Maximum number of messages in one read.
+pub const MAX_READ_COUNT: usize = 1024;
+
+/// Nothing more is read while this many messages, or [`MAX_BUFFERED_BYTES`], are in memory.
+pub const MAX_BUFFERED_COUNT: usize = 3 * MAX_READ_COUNT;
+/// See [`MAX_BUFFERED_COUNT`].
+pub const MAX_BUFFERED_BYTES: usize = 24 << 20;
+
+/// How long the relay waits for the runs of a read before it reads past them.
+pub const ROUND_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// Number of attempts without a result after which a message is a dead letter, even if fewer attempts are configured.
+/// A few can be caused by unrelated restarts.
+pub const MAX_INTERRUPTED_ATTEMPTS: u32 = 20;
+
+/// Runs are shortened to about this duration, because a run's progress is lost if it times out.
+const TARGET_RUN_DURATION: Duration = Duration::from_secs(1);
+const INITIAL_RUN_LEN: usize = 16;
+
+/// The store does not announce commits, so the relay polls after any activity. The interval doubles up to the maximum,
+/// and then the relay waits for [`Relay::on_ready`].
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(128);
+
+/// A round costs several round trips and two commits, whatever its size. While messages arrive faster than they are sent
+/// one by one, the relay therefore lets the next round fill up.
+const LINGER_PER_MESSAGE: Duration = Duration::from_millis(1);
+const MAX_LINGER: Duration = Duration::from_millis(40);
+
+/// The backoff after a failed [`Operation`].
+const INITIAL_OPERATION_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_OPERATION_BACKOFF: Duration = Duration::from_secs(2);
+
+/// Each unavailable run delays the next read by this much, so that a backlog is not retried at full speed.
+const UNAVAILABLE_PAUSE: Duration = Duration::from_millis(1);
+
+/// The reason that is recorded before a probe.
+pub const NO_RESULT: &str = "the attempt has no result, so the message may have taken effect; if this repeats, the \
+                             message may be crashing the process that handles it";
+
+/// The relay of one queue. See the [module documentation](self).
 #[derive(Clone, Debug)]
 pub struct Relay {
     options: RelayOptions,
     random: Random,
-    last_send_id: SendId,
-    /// Messages below this position were stored before this process opened the outbox.
-    began_at: Position,
-    keys: KeyTable,
-    topics: TopicTable,
-    entries: MessageWindow,
-    /// Keys of which more rows are to be read.
-    unread: VecDeque<KeyNumber>,
-    /// How many reads in a row were for single keys.
-    key_read_count: usize,
-    streams: BTreeMap<RelayStream, RelayStreamState>,
-    /// The streams, in the order of their turns.
-    turns: VecDeque<RelayStream>,
-    /// Streams that the driver is to close: the consumer has answered nothing there for too long.
-    timed_out: VecDeque<RelayStream>,
-    /// Keys whose waits begin when a stream is open, with the number of attempts before the last one.
-    pending_backoffs: Vec<(KeyNumber, u32)>,
-    timers: Timers<RelayTimer>,
-    /// Rows up to here have been read.
-    cursor: Position,
-    /// There may be rows after the cursor.
-    has_more: bool,
-    /// The next read is for a topic that was left in the store, and not for the rows after the cursor.
-    is_topics_turn: bool,
-    reading: Option<ActiveRowScan>,
-    /// What has happened to messages since the current read began. The rows of that read may not show it yet.
-    row_overrides: BTreeMap<Position, RowOverride>,
-    acks: AckBatch,
-    is_writing_acks: bool,
-    watermark: OutboxWatermark,
-    /// The watermark that was sent to the inbox and is not confirmed, and on which stream. There is one at a time,
-    /// since a confirmation names only the position, and several watermarks may have one position and different lists.
-    unacked_watermark: Option<(RelayStream, OutboxWatermark)>,
-    acked_watermark: OutboxWatermark,
-    is_watermark_due: bool,
+
+    waiting: VecDeque<Lane>,
+    in_flight: BTreeMap<RunId, Run>,
+    /// A probe whose attempt is being recorded.
+    probe: Option<Lane>,
+    /// An interrupted probe, until the sink has recovered.
+    suspect: Option<QueuedMessage>,
+    last_run: RunId,
+    buffered_count: usize,
+    buffered_bytes: usize,
+    /// Results that have not been handed to the driver yet.
+    settlement: Settlement,
+
+    operation: Option<ActiveOperation>,
+    /// Number of consecutive failed operations, and the end of their backoff.
+    failure_count: u32,
+    retry_at: Timestamp,
+    needs_check: bool,
+
+    /// Size of the next read. A read of one message is a probe.
+    window: usize,
+    max_run_len: usize,
+    round: Round,
+    read_ahead: ReadAhead,
+    /// When to read next; `None` while the queue is idle.
+    read_at: Option<Timestamp>,
+    /// Limits the rate of reads, whatever `read_at` says.
+    earliest_read_at: Timestamp,
+    poll_interval: Duration,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum RelayTimer {
-    Key(KeyNumber),
-    Stream(RelayStream),
-    Watermark,
+/// The undelivered messages of one key from one read, or a single message without a key.
+#[derive(Clone, Debug)]
+struct Lane {
+    messages: VecDeque<QueuedMessage>,
+    round: u64,
+    is_probe: bool,
 }
 
-/// What has happened to a message that is not in memory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum RowOverride {
-    Requeued,
-    Discarded,
-    /// It is a dead letter, and its key goes on without it.
-    Skipped,
+/// A lane whose first `len` messages are in flight.
+#[derive(Clone, Debug)]
+struct Run {
+    lane: Lane,
+    len: usize,
+    sent_at: Timestamp,
 }
 
+/// The latest read.
 #[derive(Clone, Debug, Default)]
-struct RelayStreamState {
-    in_flight: BTreeMap<Position, SendId>,
-    byte_count: usize,
+struct Round {
+    number: u64,
+    unfinished_lanes: usize,
+    ends_at: Timestamp,
+}
+
+/// The steps that overlap with a round whose read was full. Any other operation cancels them.
+#[derive(Clone, Debug)]
+enum ReadAhead {
+    Off,
+    /// Write the previous round's results.
+    Settle,
+    Read,
+    Reading,
+    /// These messages may be sent once the whole round is delivered.
+    Done {
+        messages: Vec<QueuedMessage>,
+        is_full: bool,
+    },
+}
+
+#[derive(Clone, Debug)]
+enum ActiveOperation {
+    CheckSink,
+    Read { started_at: Timestamp, max_count: usize },
+    Settle(Settlement),
 }
 
 impl Relay {
-    /// A relay that begins with the watermark that the store has. `send_id` must be above every send id of an earlier relay
-    /// of this outbox. Messages below `began_at` were stored before this process opened the outbox.
     #[must_use]
-    pub fn new(
-        options: RelayOptions,
-        seed: u64,
-        send_id: SendId,
-        began_at: Position,
-        watermark: OutboxWatermark,
-    ) -> Self {
+    pub fn new(now: Timestamp, options: RelayOptions, seed: u64) -> Self {
         Self {
-            entries: MessageWindow::new(options.max_topic_window_size),
             options,
             random: Random::new(seed),
-            last_send_id: send_id,
-            began_at,
-            keys: KeyTable::default(),
-            topics: TopicTable::default(),
-            unread: VecDeque::new(),
-            key_read_count: 0,
-            streams: BTreeMap::new(),
-            turns: VecDeque::new(),
-            timed_out: VecDeque::new(),
-            pending_backoffs: Vec::new(),
-            timers: Timers::new(),
-            cursor: Position(0),
-            has_more: true,
-            is_topics_turn: false,
-            reading: None,
-            row_overrides: BTreeMap::new(),
-            acks: AckBatch::default(),
-            is_writing_acks: false,
-            watermark,
-            unacked_watermark: None,
-            acked_watermark: OutboxWatermark::default(),
-            is_watermark_due: false,
+            waiting: VecDeque::new(),
+            in_flight: BTreeMap::new(),
+            probe: None,
+            suspect: None,
+            last_run: RunId(0),
+            buffered_count: 0,
+            buffered_bytes: 0,
+            settlement: Settlement::default(),
+            operation: None,
+            failure_count: 0,
+            retry_at: now,
+            needs_check: true,
+            window: 1,
+            max_run_len: INITIAL_RUN_LEN,
+            round: Round::default(),
+            read_ahead: ReadAhead::Off,
+            read_at: Some(now),
+            earliest_read_at: now,
+            poll_interval: MIN_POLL_INTERVAL,
         }
     }
 
-    // ---- keys ----
-
-    /// Gives the key its next phase, by what is first in its queue.
-    fn advance(&mut self, number: KeyNumber) {
-        let Some(key) = self.keys.get_mut(number) else {
-            return;
+    /// Returns the next run for the sink. The driver reports its result with [`on_sent`](Self::on_sent).
+    pub fn poll_run(&mut self, now: Timestamp) -> Option<(RunId, Vec<Delivery>)> {
+        if self.round.unfinished_lanes == 0
+            && matches!(self.read_ahead, ReadAhead::Done { .. })
+            && let ReadAhead::Done { messages, is_full } =
+                core::mem::replace(&mut self.read_ahead, ReadAhead::Off)
+            && !self.has_failure()
+        {
+            self.start_round(now, messages, is_full, false);
+        }
+        if self.in_flight.len() >= self.options.max_concurrent_runs {
+            return None;
+        }
+        let lane = self.waiting.pop_front()?;
+        // A message that has failed is retried alone, in case it was blamed for a later one.
+        let len = match lane.messages[0].failed_count {
+            0 => lane.messages.len().min(self.max_run_len),
+            _ => 1,
         };
-        while let Some(head) = key.queue.first().copied() {
-            let entry = self.entries.get_mut(&head).expect("what waits is in memory");
-            if !entry.is_dead {
-                let failed_count = entry.failed_count;
-                if failed_count >= self.options.max_unacked_attempts() {
-                    key.queue.remove(&head);
-                    return self.dead_letter(number, head, failed_count, sending::NO_RESPONSE.into());
-                }
-                if core::mem::take(&mut entry.needs_backoff) {
-                    return self.enter_backoff(number, head, failed_count - 1);
-                }
-                key.phase = KeyPhase::Ready;
-                return self.topics.get_mut(key.topic).ready.push_back(number);
-            }
-            self.entries.remove(&head);
-            match self.options.policy {
-                DeadLetterPolicy::HoldKey => return self.hold(number, head),
-                DeadLetterPolicy::Skip => key.queue.remove(&head),
+        let deliveries = lane
+            .messages
+            .range(..len)
+            .map(|message| message.delivery.clone())
+            .collect();
+        self.last_run.0 += 1;
+        self.in_flight.insert(
+            self.last_run,
+            Run {
+                lane,
+                len,
+                sent_at: now,
+            },
+        );
+        Some((self.last_run, deliveries))
+    }
+
+    /// Returns the next operation, if one is due.
+    pub fn poll_operation(&mut self, now: Timestamp) -> Option<Operation> {
+        self.next_timeout().filter(|at| *at <= now)?;
+        self.read_ahead = match self.read_ahead {
+            _ if !self.is_ahead_step_due() => ReadAhead::Off,
+            ReadAhead::Settle if !self.settlement.is_empty() => ReadAhead::Read,
+            _ => ReadAhead::Reading,
+        };
+        let (active, operation) =
+            if !self.settlement.is_empty() && !matches!(self.read_ahead, ReadAhead::Reading) {
+                let settlement = core::mem::take(&mut self.settlement);
+                (
+                    ActiveOperation::Settle(settlement.clone()),
+                    Operation::Settle(settlement),
+                )
+            } else if core::mem::take(&mut self.needs_check) {
+                (ActiveOperation::CheckSink, Operation::CheckSink)
+            } else {
+                self.read_at = None;
+                let active = ActiveOperation::Read {
+                    started_at: now,
+                    max_count: self.window,
+                };
+                (active, Operation::Read(self.read_request()))
             };
-        }
-        if key.more_after.is_some() {
-            key.phase = KeyPhase::Unread;
-            self.unread.push_back(number);
-        } else {
-            self.keys.remove(&mut self.topics, number);
-        }
+        self.operation = Some(active);
+        Some(operation)
     }
 
-    /// Takes the key's messages after `position` out of memory. They are read again later.
-    fn evict_after(&mut self, number: KeyNumber, position: Position) {
-        let Some(key) = self.keys.get_mut(number) else {
-            return;
-        };
-        let behind = key.queue.split_off(&Position(position.0 + 1));
-        if !behind.is_empty() {
-            key.more_after = Some(position);
-            for position in &behind {
-                self.entries.remove(position);
-            }
-        }
-    }
-
-    fn hold(&mut self, number: KeyNumber, dead: Position) {
-        self.keys.set_waiting(&mut self.topics, number, true);
-        // Messages after the dead letter are read again when the key goes on. Those before it have taken effect: their
-        // rows were read before the store knew.
-        for position in self.keys.hold(number, dead) {
-            self.entries.remove(&position);
-        }
-    }
-
-    // ---- time ----
-
-    /// When to call [`on_timeout`](Self::on_timeout).
+    /// Returns when [`poll_operation`](Self::poll_operation) will return an operation, unless an input comes first.
     #[must_use]
     pub fn next_timeout(&self) -> Option<Timestamp> {
-        self.timers.next()
+        if self.operation.is_some() {
+            return None;
+        }
+        let mut at = self.retry_at;
+        if self.is_ahead_step_due() {
+            return Some(at);
+        }
+        if self.round.unfinished_lanes > 0 && self.probe.is_none() {
+            at = at.max(self.round.ends_at);
+        }
+        // Results are written before the next read, which would otherwise return their messages again.
+        if !self.settlement.is_empty() || self.needs_check {
+            return Some(at);
+        }
+        let read_at = self
+            .read_at
+            .filter(|_| self.waiting.is_empty() && self.has_capacity())?;
+        Some(at.max(read_at).max(self.earliest_read_at))
     }
 
-    pub fn on_timeout(&mut self, now: Timestamp) {
-        while let Some(timer) = self.timers.pop_due(now) {
-            match timer {
-                RelayTimer::Key(number) => self.end_backoff(number),
-                RelayTimer::Stream(stream) => self.timed_out.push_back(stream),
-                RelayTimer::Watermark => self.is_watermark_due = true,
+    /// Returns whether no message is in memory and no result is unwritten.
+    #[must_use]
+    pub fn is_drained(&self) -> bool {
+        let is_settling = matches!(self.operation, Some(ActiveOperation::Settle(_)));
+        self.buffered_count == 0 && self.settlement.is_empty() && !is_settling
+    }
+
+    /// A transaction has published to the queue, and may commit soon.
+    pub fn on_published(&mut self, now: Timestamp) {
+        self.poll_interval = MIN_POLL_INTERVAL;
+        self.read_by(now.plus_duration(MIN_POLL_INTERVAL));
+    }
+
+    /// The store has a message that may be ready. The driver checks for this periodically.
+    pub fn on_ready(&mut self, now: Timestamp) {
+        self.read_by(now);
+    }
+
+    /// Completes [`Operation::CheckSink`].
+    pub fn on_sink_ready(&mut self) {
+        self.end_operation();
+        if let Some(suspect) = self.suspect.take() {
+            self.record_no_result(&suspect);
+        }
+    }
+
+    /// Completes [`Operation::Read`].
+    ///
+    /// # Panics
+    /// If no read is in progress.
+    pub fn on_read(&mut self, now: Timestamp, messages: Vec<QueuedMessage>) {
+        let ActiveOperation::Read {
+            started_at,
+            max_count,
+        } = self.end_operation()
+        else {
+            panic!("no read is in progress");
+        };
+        if self.window < max_count {
+            // A run was interrupted during the read, so the next message must be a probe.
+            self.read_ahead = ReadAhead::Off;
+            return self.read_by(now);
+        }
+        self.window = (self.window * 2).min(MAX_READ_COUNT);
+        let is_full = messages.len() == max_count;
+        if matches!(self.read_ahead, ReadAhead::Reading) {
+            self.read_ahead = ReadAhead::Done { messages, is_full };
+            return self.read_by(now);
+        }
+        if !is_full {
+            // A read is slow if it steps over many blocked or deleted rows. Spend at most half the time on that.
+            let others = u32::try_from(messages.len().saturating_sub(1)).unwrap_or(u32::MAX);
+            let linger = LINGER_PER_MESSAGE.saturating_mul(others).min(MAX_LINGER);
+            self.pause_reads(now, now.duration_since(started_at).max(linger));
+        }
+        if messages.is_empty() {
+            self.poll_interval = self.poll_interval.saturating_mul(2);
+            if self.poll_interval <= MAX_POLL_INTERVAL {
+                self.read_by(now.plus_duration(self.poll_interval));
+            }
+            return;
+        }
+        self.read_by(now);
+        self.start_round(now, messages, is_full, max_count == 1);
+    }
+
+    /// Handles the sink's result for a run.
+    ///
+    /// # Panics
+    /// If the run is not in flight.
+    pub fn on_sent(&mut self, now: Timestamp, run: RunId, result: Result<(), SendError>) {
+        let Run {
+            mut lane,
+            len,
+            sent_at,
+        } = self.in_flight.remove(&run).expect("the run is in flight");
+        if lane.is_probe && matches!(&result, Err(error) if error.kind == SendErrorKind::Interrupted) {
+            self.suspect = Some(lane.messages[0].clone());
+        }
+        self.adjust_run_len(len, now.duration_since(sent_at));
+        // An error must leave a message to which it applies, whatever a faulty sink reports.
+        let delivered_count = result
+            .as_ref()
+            .map_or_else(|error| error.delivered_count.min(len - 1), |()| len);
+        for message in lane.messages.drain(..delivered_count) {
+            self.release(&message);
+            self.settlement.delivered.push(RowId {
+                sequence: message.sequence,
+                id: message.delivery.id,
+            });
+        }
+        match result {
+            Ok(()) if !lane.messages.is_empty() => return self.waiting.push_back(lane),
+            Ok(()) => {}
+            Err(error) => self.on_send_error(now, &lane.messages[0], error),
+        }
+        self.end_lane(&lane);
+    }
+
+    /// Completes [`Operation::Settle`].
+    pub fn on_settled(&mut self, now: Timestamp) {
+        self.end_operation();
+        self.waiting.extend(self.probe.take());
+        self.poll_interval = MIN_POLL_INTERVAL;
+        self.read_by(now);
+    }
+
+    /// The operation in progress has failed, and is retried after a backoff. A write may have taken effect.
+    ///
+    /// # Panics
+    /// If no operation is in progress.
+    pub fn on_operation_failed(&mut self, now: Timestamp) {
+        self.read_ahead = ReadAhead::Off;
+        match self.operation.take().expect("an operation is in progress") {
+            ActiveOperation::CheckSink => self.needs_check = true,
+            ActiveOperation::Read { .. } => self.read_by(now),
+            ActiveOperation::Settle(unwritten) => {
+                self.settlement.delivered.extend(unwritten.delivered);
+                self.settlement.failed.extend(unwritten.failed);
             }
         }
+        let backoff = self.random.backoff(
+            self.failure_count,
+            INITIAL_OPERATION_BACKOFF,
+            MAX_OPERATION_BACKOFF,
+        );
+        self.retry_at = now.plus_duration(backoff);
+        self.failure_count = self.failure_count.saturating_add(1);
     }
 
-    /// The key's first message has waited long enough.
-    fn end_backoff(&mut self, number: KeyNumber) {
-        let Some(key) = self.keys.get_mut(number) else {
-            return;
+    fn end_operation(&mut self) -> ActiveOperation {
+        self.failure_count = 0;
+        self.operation.take().expect("an operation is in progress")
+    }
+
+    fn is_ahead_step_due(&self) -> bool {
+        matches!(self.read_ahead, ReadAhead::Settle | ReadAhead::Read)
+            && !self.has_failure()
+            && self.has_capacity()
+    }
+
+    /// Returns whether a run has failed and the store does not reflect that yet.
+    fn has_failure(&self) -> bool {
+        self.needs_check || !self.settlement.failed.is_empty()
+    }
+
+    fn has_capacity(&self) -> bool {
+        self.buffered_count < MAX_BUFFERED_COUNT && self.buffered_bytes < MAX_BUFFERED_BYTES
+    }
+
+    fn read_request(&self) -> ReadRequest {
+        let mut request = ReadRequest {
+            max_count: self.window,
+            policy: self.options.policy,
+            excluded_keys: Vec::new(),
+            excluded_rows: self.settlement.delivered.clone(),
         };
-        // An operator may have requeued an earlier message meanwhile, which is now the first.
-        for position in &key.queue {
-            self.entries.set_backing_off(position, false);
+        let is_ahead = matches!(self.read_ahead, ReadAhead::Reading);
+        for lane in self.in_flight.values().map(|run| &run.lane).chain(&self.waiting) {
+            let key = &lane.messages[0].delivery.key;
+            if key.is_empty() || (is_ahead && lane.round == self.round.number) {
+                request
+                    .excluded_rows
+                    .extend(lane.messages.iter().map(QueuedMessage::row_id));
+            } else {
+                request.excluded_keys.push(key.clone());
+            }
         }
-        self.advance(number);
+        request
     }
 
-    /// How many messages are in memory, and how many of them in flight: for metrics.
-    #[must_use]
-    pub fn counts(&self) -> (usize, usize) {
-        let in_flight = self.streams.values().map(|stream| stream.in_flight.len()).sum();
-        (self.entries.len(), in_flight)
+    fn read_by(&mut self, at: Timestamp) {
+        self.read_at = Some(self.read_at.map_or(at, |planned| planned.min(at)));
     }
 
-    /// Topics of which no new keys are read for now, because [`MAX_WAITING_KEYS`] of their keys wait: for operators.
-    #[must_use]
-    pub fn full_topics(&self) -> Vec<Bytes> {
-        let topics = self.topics.iter();
-        topics
-            .filter(|(number, topic)| topic.deferred_after.is_some() && !self.has_waiting_capacity(*number))
-            .map(|(_, topic)| topic.name.clone())
-            .collect()
+    fn pause_reads(&mut self, now: Timestamp, pause: Duration) {
+        self.earliest_read_at = self.earliest_read_at.max(now).plus_duration(pause);
     }
 
-    /// The first message that has failed, or was rejected, at least [`FAILING_THRESHOLD`] times: for operators.
-    #[must_use]
-    pub fn failing(&self) -> Option<Position> {
-        let mut entries = self.entries.iter();
-        let is_rejected =
-            |entry: &WindowEntry| entry.rejection_hash != 0 && entry.rejected_count >= FAILING_THRESHOLD;
-        let failing = entries.find(|(_, entry)| {
-            !entry.is_dead && (entry.failed_count >= FAILING_THRESHOLD || is_rejected(entry))
-        });
-        failing.map(|(position, _)| *position)
+    fn start_round(&mut self, now: Timestamp, messages: Vec<QueuedMessage>, is_full: bool, is_probe: bool) {
+        self.round = Round {
+            number: self.round.number + 1,
+            unfinished_lanes: 0,
+            ends_at: now.plus_duration(ROUND_TIMEOUT),
+        };
+        if is_full && !is_probe {
+            self.read_ahead = ReadAhead::Settle;
+        }
+        for lane in group_by_key(messages, self.round.number, is_probe) {
+            self.add_lane(lane);
+        }
     }
 
-    /// Whether the key's messages wait for an operator.
-    #[must_use]
-    pub fn is_held(&self, key: &Bytes) -> bool {
-        self.keys
-            .find(key)
-            .is_some_and(|number| self.keys.is_held(number))
+    fn add_lane(&mut self, lane: Lane) {
+        let head = &lane.messages[0];
+        if head.failed_count >= self.options.max_attempts.max(MAX_INTERRUPTED_ATTEMPTS) {
+            let failure = Failure {
+                attempt_count: head.delivery.attempt.saturating_sub(1),
+                failed_count: head.failed_count,
+                reason: NO_RESULT.into(),
+                retry_after: None,
+            };
+            return self.settlement.failed.push((head.row_id(), failure));
+        }
+        self.round.unfinished_lanes += 1;
+        self.buffered_count += lane.messages.len();
+        self.buffered_bytes += lane
+            .messages
+            .iter()
+            .map(|message| message.delivery.byte_count())
+            .sum::<usize>();
+        if lane.is_probe {
+            self.record_no_result(head);
+            self.probe = Some(lane);
+        } else {
+            self.waiting.push_back(lane);
+        }
     }
+
+    /// Drops the lane's remaining messages, which a later read returns again.
+    fn end_lane(&mut self, lane: &Lane) {
+        lane.messages.iter().for_each(|message| self.release(message));
+        if lane.round == self.round.number {
+            self.round.unfinished_lanes -= 1;
+        }
+    }
+
+    fn release(&mut self, message: &QueuedMessage) {
+        self.buffered_count -= 1;
+        self.buffered_bytes -= message.delivery.byte_count();
+    }
+
+    fn on_send_error(&mut self, now: Timestamp, message: &QueuedMessage, error: SendError) {
+        let failed_count = message.failed_count.saturating_add(1);
+        match error.kind {
+            SendErrorKind::Unavailable => {
+                self.needs_check = true;
+                self.pause_reads(now, UNAVAILABLE_PAUSE);
+                self.record_failure(message, message.failed_count, error.reason, false);
+            }
+            SendErrorKind::Interrupted => {
+                (self.needs_check, self.window) = (true, 1);
+                self.read_by(now);
+                while let Some(lane) = self.waiting.pop_front() {
+                    self.end_lane(&lane);
+                }
+            }
+            SendErrorKind::Rejected => {
+                let is_dead = failed_count >= self.options.max_attempts;
+                self.record_failure(message, failed_count, error.reason, is_dead);
+            }
+            SendErrorKind::Permanent => self.record_failure(message, failed_count, error.reason, true),
+        }
+    }
+
+    fn record_no_result(&mut self, message: &QueuedMessage) {
+        self.record_failure(
+            message,
+            message.failed_count.saturating_add(1),
+            NO_RESULT.into(),
+            false,
+        );
+    }
+
+    fn record_failure(&mut self, message: &QueuedMessage, failed_count: u32, reason: String, is_dead: bool) {
+        let attempt_count = message.delivery.attempt;
+        let (first, max) = (self.options.initial_backoff, self.options.max_backoff);
+        let failure = Failure {
+            attempt_count,
+            failed_count,
+            reason,
+            retry_after: (!is_dead).then(|| self.random.backoff(attempt_count.saturating_sub(1), first, max)),
+        };
+        self.settlement.failed.push((message.row_id(), failure));
+    }
+
+    fn adjust_run_len(&mut self, len: usize, duration: Duration) {
+        if duration > TARGET_RUN_DURATION {
+            let fitting = len as u128 * TARGET_RUN_DURATION.as_micros() / duration.as_micros();
+            self.max_run_len = usize::try_from(fitting).unwrap_or(len).max(1);
+        } else if len >= self.max_run_len && duration < TARGET_RUN_DURATION / 2 {
+            self.max_run_len = (2 * len).min(MAX_READ_COUNT);
+        }
+    }
+}
+
+/// Groups messages into lanes, which are ordered by their first message.
+fn group_by_key(messages: Vec<QueuedMessage>, round: u64, is_probe: bool) -> Vec<Lane> {
+    let mut lanes: Vec<Lane> = Vec::new();
+    let mut indexes = BTreeMap::<Bytes, usize>::new();
+    for message in messages {
+        let index = match message.delivery.key.is_empty() {
+            true => lanes.len(),
+            false => *indexes.entry(message.delivery.key.clone()).or_insert(lanes.len()),
+        };
+        match lanes.get_mut(index) {
+            Some(lane) => lane.messages.push_back(message),
+            None => lanes.push(Lane {
+                messages: [message].into(),
+                round,
+                is_probe,
+            }),
+        }
+    }
+    lanes
 }

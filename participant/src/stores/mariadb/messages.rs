@@ -1,35 +1,37 @@
-//! MariaDB's own statements for outbox, inbox and fencing tokens. `stores/sql` has those that all databases share.
+//! Publishing, the inbox's transactions and fencing tokens on MariaDB.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use sqlx::MySqlConnection;
-use synod_participant_core::inbox::Origin;
-use synod_proto::ids::{FencingToken, MessageId};
-use synod_proto::message::MessageDelivery;
+use synod_proto::ids::{FencingToken, MessageId, UnixMillis};
 
+use super::message_sql::{MariaDbMessageSql, Variables};
 use super::phase_two::error_number;
 use super::{MariaDbResource, MariaDbTransaction, termination};
-use crate::inbox::store::{DedupState, InboxStore, InboxTables};
-use crate::outbox::store::{OutboxStore, OutboxTables, ordering_key};
+use crate::inbox::Delivery;
+use crate::inbox::store::{DedupState, InboxStore, Retention};
+use crate::outbox::store::{OutboxStore, OutboxTables, Side, lock_name, source_of};
 use crate::outbox::{Message, PublishError};
 use crate::resource::{FencingStore, ResourceError};
 use crate::stores::sql::{
-    Dialect, IN_PROGRESS_ID, SqlConnection as _, SqlInboxTables, SqlOutboxTables, SqlValue, applied_sql,
-    deliveries_sql, found, publish, run_verified, with_timeout,
+    Dialect, MESSAGE_COLUMNS, SqlConnection as _, SqlOutboxTables, SqlValue, Statement, dedup_time_sql,
+    horizon_sql, in_lock_order, is_on_side, prune, published_values, run_verified, statement, time_value,
+    with_timeout,
 };
 
 pub(super) static DIALECT: Dialect = Dialect {
     begin: "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; START TRANSACTION",
-    now: "CAST(unix_timestamp(now(3)) * 1000 AS SIGNED)",
     bytes: ("x'", "'"),
     text: ("_utf8mb4 x'", "'"),
-    lock: "SELECT GET_LOCK(sha1(?), 0)",
-    kill_lock_holder: "KILL IS_USED_LOCK(sha1(?))",
     count_other_connections: "SELECT count(*) FROM information_schema.processlist WHERE db = DATABASE() AND id <> CONNECTION_ID()",
-    deletes_lock_neighbors: true,
     short_lock_timeout: "SET STATEMENT innodb_lock_wait_timeout = 1 FOR",
     insert_if_absent: ("INSERT IGNORE INTO", ""),
+    body_bytes: "body_bytes",
+    is_not_dead: "is_dead = FALSE",
+    any_failure_state: "is_dead IN (FALSE, TRUE) AND is_retrying IN (FALSE, TRUE)",
+    messages: &MariaDbMessageSql,
 };
 
 /// If this savepoint is gone, a deadlock or a handler has ended the local transaction. `TRUNCATE` and similar
@@ -45,11 +47,11 @@ const NO_SAVEPOINT: u16 = 1305;
 /// Ends a local transaction outside a branch.
 pub(super) const ROLLBACK: &str = "ROLLBACK; SET autocommit = 1";
 
-/// Runs when a handler has returned. Writes into the message's row that the message took effect; fails if the local
-/// transaction has ended.
+/// Marks the message whose handler has just returned as applied, and then runs `then`. Fails if the local transaction
+/// has ended.
 async fn record_applied(tx: &mut MariaDbTransaction, then: &str) -> Result<(), sqlx::Error> {
     let applied = tx.applied.pop_front().unwrap_or_default();
-    let text = format!("RELEASE {SAVEPOINT}; {applied}; {then};");
+    let text = format!("RELEASE {SAVEPOINT}; {applied} {then};");
     with_timeout(run_verified(tx.pooled(), &text)).await
 }
 
@@ -57,8 +59,8 @@ fn not_applied(error: sqlx::Error) -> ResourceError {
     if error_number(&error) != Some(NO_SAVEPOINT) {
         return error.into();
     }
-    let text = "the local transaction has ended before its handler: by `COMMIT`, by a statement that commits (`TRUNCATE`, `CREATE`, `ALTER`, \
-                `LOCK TABLES`), or by a deadlock after which the handler went on";
+    let text = "the local transaction ended before its handler returned, through `COMMIT`, `ROLLBACK`, a statement that \
+                commits (`TRUNCATE`, `CREATE`, `ALTER`, `LOCK TABLES`), or a deadlock that the handler ignored";
     ResourceError::Invalid(text.to_owned())
 }
 
@@ -78,11 +80,8 @@ impl FencingStore for MariaDbResource {
 }
 
 impl OutboxStore for MariaDbResource {
-    fn outbox(&self) -> Option<Arc<dyn OutboxTables>> {
-        SqlOutboxTables::open(
-            self.inner.sql_store.clone(),
-            self.inner.sql_store.messaging.clone(),
-        )
+    fn outbox_tables(&self) -> Arc<dyn OutboxTables> {
+        Arc::new(SqlOutboxTables::new(self.inner.sql_store.clone()))
     }
 
     async fn publish(
@@ -91,57 +90,161 @@ impl OutboxStore for MariaDbResource {
         id: MessageId,
         message: Message,
     ) -> Result<(), PublishError> {
-        // The row is written and not only locked: a prepared branch loses the locks of rows that it only read when the
-        // server restarts.
-        let lock = "INSERT INTO synod_outbox_key (name, locked_count) VALUES (?, 1) ON DUPLICATE KEY UPDATE locked_count = locked_count + 1";
-        let key = ordering_key(&message.topic, &message.key);
-        let tables = &self.inner.sql_store.tables;
-        let locked = tables.run(tx, lock, vec![key[..].into()]).await;
-        locked.map_err(ResourceError::from)?;
-        let (insert, values) = publish(DIALECT.now, id, &message);
-        let published = tables.run(tx, &insert, values).await;
-        published.map_err(ResourceError::from)?;
-        // The deleted row stays locked until the transaction ends. Afterwards nothing is left of the key.
-        let forget = "DELETE FROM synod_outbox_key WHERE name = ?";
-        let forgotten = tables.run(tx, forget, vec![key[..].into()]).await;
-        forgotten.map_err(ResourceError::from)?;
-        self.inner.sql_store.messaging.publishing.notify_one();
+        let store = &self.inner.sql_store;
+        let mut statements = Vec::new();
+        if !message.key.is_empty() {
+            // The row is written and not only locked: a prepared branch loses the locks of rows that it only read when
+            // the server restarts. The deleted row stays locked until the transaction ends.
+            let name = lock_name(&message.topic, &message.key);
+            let lock = "INSERT INTO synod_outbox_key (name, locked_count) VALUES (?, 1) \
+                        ON DUPLICATE KEY UPDATE locked_count = locked_count + 1";
+            statements.push(statement!(lock, &name[..]));
+            statements.push(statement!(
+                "DELETE FROM synod_outbox_key WHERE name = ?",
+                &name[..]
+            ));
+        }
+        // Not `INSERT … SELECT`, which would lock the subscriptions and the table's auto-increment counter.
+        statements.push(statement!(
+            "SELECT consumer FROM synod_outbox_subscription FORCE INDEX (by_topic) WHERE topic = ? AND ? \
+             ORDER BY consumer",
+            &*message.topic,
+            is_on_side(Side::Outbox)
+        ));
+        let consumers = store
+            .tables
+            .run_each(tx, statements)
+            .await
+            .map_err(ResourceError::from)?;
+        if consumers.rows.is_empty() {
+            return Err(PublishError::NoRoute { topic: message.topic });
+        }
+        let source = source_of(store.identity().resource);
+        let values = published_values(&MariaDbMessageSql, &source, &id.to_string(), &message);
+        let insert = format!("INSERT INTO synod_outbox ({MESSAGE_COLUMNS}, deliver_at) VALUES (?, ?)");
+        for [consumer] in consumers.into_arrays() {
+            let insert = statement!(insert, consumer, values.clone());
+            let inserted = store.tables.run(tx, &insert.sql, insert.values).await;
+            inserted.map_err(ResourceError::from)?;
+        }
         Ok(())
+    }
+}
+
+/// The statements of an inbox's transaction. They refer to user variables.
+struct DeliveriesSql<'a> {
+    /// Inserts or locks the deduplication rows, and then selects the source and id of those that are applied, and the
+    /// horizon. Only then is the transaction's snapshot taken, so the horizon needs no locking read.
+    begin: Vec<Statement>,
+    /// For each source and id, the condition that selects its row.
+    is_row: BTreeMap<(&'a str, &'a str), Statement>,
+}
+
+impl<'a> DeliveriesSql<'a> {
+    fn new(inbox: &str, deliveries: &[&'a Delivery]) -> Self {
+        let mut variables = Variables::default();
+        let inbox = variables.substitute(inbox.into());
+        let (mut rows, mut is_row) = (Vec::new(), BTreeMap::new());
+        for delivery in in_lock_order(deliveries) {
+            let identity = (&*delivery.source, &*delivery.id);
+            let [source, id] =
+                [identity.0, identity.1].map(|text| variables.substitute(text.as_bytes().into()));
+            let is_current = u32::from(delivery.is_forced || delivery.time.is_none());
+            let time = dedup_time_sql(
+                &MariaDbMessageSql,
+                time_value(delivery.time).into(),
+                is_current.into(),
+            );
+            let is_timed = u32::from(delivery.time.is_some());
+            rows.push(statement!(
+                "(?, ?, ?, ?, ?)",
+                inbox.clone(),
+                source.clone(),
+                id.clone(),
+                time,
+                is_timed
+            ));
+            is_row.insert(
+                identity,
+                statement!(
+                    "consumer = ? AND source = ? AND id = ?",
+                    inbox.clone(),
+                    source,
+                    id
+                ),
+            );
+        }
+        // For a list of keys, MariaDB may read all rows of the inbox.
+        let select = |is_row: &Statement| {
+            statement!(
+                "SELECT source, id FROM synod_inbox WHERE ? AND is_applied",
+                is_row.clone()
+            )
+        };
+        let begin = variables.then(statement!(
+            format!(
+                "INSERT INTO synod_inbox (consumer, source, id, message_time, is_timed) VALUES ? \
+                 ON DUPLICATE KEY UPDATE message_time = IF(is_applied, message_time, VALUES(message_time)), \
+                 is_timed = IF(is_applied, is_timed, VALUES(is_timed)); ?; SELECT ?; {SAVEPOINT}"
+            ),
+            Statement::join(", ", rows),
+            Statement::join(" UNION ALL ", is_row.values().map(select)),
+            horizon_sql(&MariaDbMessageSql, inbox)
+        ));
+        Self { begin, is_row }
     }
 }
 
 impl InboxStore for MariaDbResource {
     type Local = MariaDbTransaction;
 
-    fn inbox(&self) -> Option<Arc<dyn InboxTables>> {
-        SqlInboxTables::open(
-            self.inner.sql_store.clone(),
-            self.inner.sql_store.messaging.clone(),
-        )
-    }
-
     async fn begin_deliveries(
         &self,
-        origin: &Origin,
-        deliveries: &[MessageDelivery],
+        inbox: &str,
+        deliveries: &[&Delivery],
         timeout: Duration,
-    ) -> Result<(MariaDbTransaction, Vec<DedupState>), ResourceError> {
+    ) -> Result<(MariaDbTransaction, DedupState), ResourceError> {
+        let store = &self.inner.sql_store;
         let left_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-        let (settings, first) = (
-            self.reset_settings_sql(left_ms),
-            deliveries_sql(&DIALECT, origin, deliveries, |_| IN_PROGRESS_ID),
-        );
-        let tables = &self.inner.sql_store.tables;
-        let first = tables.sql(&first);
-        // After a deadlock the server has rolled the transaction back. With autocommit off, later statements of the handler do not commit by
-        // themselves.
-        let text = format!("{settings}; SET autocommit = 0; {first}; {SAVEPOINT}");
-        let (connection, result) =
-            with_timeout(self.inner.sql_store.connections.begin(|_| text.clone())).await?;
+        // A deadlock rolls the transaction back. With autocommit off, the handler's later statements do not commit.
+        let text = format!("{}; SET autocommit = 0", self.reset_settings_sql(left_ms));
+        let (mut connection, _) = with_timeout(store.connections.begin(|_| text.clone())).await?;
+        let DeliveriesSql { begin, is_row } = DeliveriesSql::new(inbox, deliveries);
+        let mut found = match with_timeout(store.tables.run_each(&mut connection, begin)).await {
+            Ok(found) => found,
+            Err(error) => {
+                connection.discard(&error);
+                return Err(error.into());
+            }
+        };
+        let horizon = found.rows.pop().unwrap_or_default();
+        let applied: Vec<[SqlValue; 2]> = found.into_arrays().collect();
+        let applied: BTreeSet<_> = applied
+            .iter()
+            .map(|[source, id]| (source.text(), id.text()))
+            .collect();
         let mut tx = MariaDbTransaction::new(connection, self.inner.clone(), None);
-        let applied = |delivery| tables.sql(&applied_sql(&DIALECT, origin, delivery));
-        tx.applied = deliveries.iter().map(applied).collect();
-        Ok((tx, found(&result, deliveries)?))
+        let mut state = DedupState {
+            is_new: Vec::new(),
+            horizon: UnixMillis(horizon.first().map_or(0, SqlValue::integer)),
+        };
+        for delivery in deliveries {
+            let identity = (&*delivery.source, &*delivery.id);
+            let is_new = !applied.contains(&identity);
+            state.is_new.push(is_new);
+            if is_new {
+                let update = format!(
+                    "UPDATE synod_inbox SET is_applied = TRUE WHERE {};",
+                    is_row[&identity].sql
+                );
+                tx.applied.push_back(store.tables.sql(&update));
+            }
+        }
+        Ok((tx, state))
+    }
+
+    async fn prune(&self, inbox: &str, retention: Retention) -> Result<u64, ResourceError> {
+        prune(&*self.inner.sql_store, inbox, retention).await
     }
 
     async fn between_deliveries(tx: &mut MariaDbTransaction) -> Result<(), ResourceError> {

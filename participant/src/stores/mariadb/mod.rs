@@ -30,19 +30,20 @@
 //! **MariaDB's XA transactions are not crash-safe in combination with replication.** A primary or replica
 //! that is killed under load may stop replicating, or be left with a branch that cannot be finished. Synod's
 //! guarantees hold for a single server. With replicas, they hold only with
-//! `rpl_semi_sync_master_wait_point = AFTER_SYNC` and planned switchovers. [`open`](MariaDbOptions::open)
-//! logs a warning if it detects replicas.
+//! `rpl_semi_sync_master_wait_point = AFTER_SYNC` and planned switchovers. Attaching the database logs a warning
+//! if the server has replicas.
 //!
 //! With replicas, prefer an ordinary local transaction and notify other services through the
 //! [outbox](crate::outbox). This is equally reliable, but the other services apply the change slightly later.
 //! In the order service:
 //! ```no_run
+//! use synod::grpc::InboxSink;
 //! use synod::outbox::{Consumer, Message, Outbox};
 //! use synod::stores::mariadb::MariaDbResource;
 //!
 //! # async fn run() -> Result<(), synod::BoxError> {
 //! let orders = MariaDbResource::open("mysql://shop@127.0.0.1/orders").await?;
-//! let stock = Consumer::new("stock", "http://127.0.0.1:9001").topic("orders.placed");
+//! let stock = Consumer::new("stock", InboxSink::new("http://127.0.0.1:9001", "stock")?).topic("orders.placed");
 //! let outbox = Outbox::builder(&orders).consumer(stock).open().await?;
 //! tokio::spawn(outbox.relay().run());
 //!
@@ -60,23 +61,25 @@
 //!
 //! # async fn run() -> Result<(), synod::BoxError> {
 //! let stock = MariaDbResource::open("mysql://shop@127.0.0.1/inventory").await?;
-//! let inbox = Inbox::builder(&stock).handle("orders.placed", async |order, mut tx| {
+//! let inbox = Inbox::builder(&stock, "stock").handle("orders.placed", async |order, mut tx| {
 //!     let quantity: i64 = std::str::from_utf8(&order.body)?.parse()?;
 //!     let take = sqlx::query("UPDATE stock SET quantity = quantity - ? WHERE sku = ?").bind(quantity);
 //!     take.bind(order.key.to_vec()).execute(&mut *tx).await?;
 //!     Ok(())
 //! });
-//! let server = tonic::transport::Server::builder().add_service(inbox.build()?.server());
+//! let server = tonic::transport::Server::builder().add_service(inbox.open().await?.server());
 //! server.serve("127.0.0.1:9001".parse()?).await?;
 //! # Ok(())
 //! # }
 //! ```
 //!
 //! # Server requirements
-//! The server must be MariaDB 10.5 or later with InnoDB tables, `innodb_flush_log_at_trx_commit = 1`, and
-//! `sync_binlog = 1` if the binary log is enabled. [`open`](MariaDbOptions::open) rejects a server that
-//! cannot provide the guarantees and reports what to change. Tested with 10.11. MySQL is rejected because it
-//! is untested, and Galera because it does not support XA.
+//! The server must be MariaDB 10.5 or later with `innodb_flush_log_at_trx_commit = 1`, and `sync_binlog = 1` if the
+//! binary log is enabled. Its default settings are sufficient for the [outbox](crate::outbox) and the
+//! [inbox](crate::inbox). Global transactions also require that all tables use InnoDB, and that the server is not part
+//! of a Galera cluster. [`open`](MariaDbOptions::open) checks the former and [`attach`](crate::Participant::attach)
+//! the latter; both reject a server that cannot provide the guarantees, and report what to change. Tested with 10.11.
+//! MySQL is rejected because it is untested.
 //!
 //! The `synod_*` tables are created on first start, which requires the privilege to create tables. After
 //! that, the role needs:
@@ -87,8 +90,8 @@
 //! the `READ ONLY ADMIN` privilege, outcomes are applied even while the server is read-only for a switchover;
 //! without it, they are delayed.
 //!
-//! Each process opens up to [`MariaDbOptions::max_connections`] connections for branches, two for phase 2,
-//! one for the outbox relay, those of the pool, and one for each of its 64 most recent in-doubt branches. The
+//! Each process opens up to [`MariaDbOptions::max_connections`] connections for branches and inbox handlers, two
+//! for phase 2, six for relays and pruning, those of the pool, and one for each of its 64 most recent in-doubt branches. The
 //! server's `max_connections` must exceed the total for all processes.
 //!
 //! # Connections
@@ -130,7 +133,7 @@
 //! **Change no schema while `XA RECOVER` lists a branch.** A plain `ALTER` waits or times out. `DROP PARTITION`
 //! and `TRUNCATE` of a partitioned table can report a timeout and delete committed rows all the same, and
 //! `pt-online-schema-change` loses the branch's rows. If the server restarts while a branch is in doubt, rebuild
-//! the `FULLTEXT` indexes of its tables, which can miss its rows. [`open`](MariaDbOptions::open) logs a warning
+//! the `FULLTEXT` indexes of its tables, which can miss its rows. Attaching the database logs a warning
 //! for partitioned tables and those with such an index.
 //!
 //! Synod leaves the XA transactions of other transaction managers alone, and warns about those that are older
@@ -158,10 +161,13 @@
 //! - A branch occupies a connection until it is prepared, even while it waits for other databases or
 //!   services. See [Connection limits](crate::recipes#connection-limits).
 //! - The `synod_*` tables cannot have their own schema, because in MariaDB a schema is a separate database.
-//! - Only InnoDB tables are supported, and [`open`](MariaDbOptions::open) rejects a database that has others.
+//! - Only InnoDB tables are supported, and a database that has others cannot be attached.
 //!   Among tables created later or in another database, only Aria tables are detected: a branch that writes
 //!   to one is rejected, but the write persists. Writes to MyISAM, MEMORY or CSV tables persist even if the
 //!   transaction rolls back.
+//! - An inbox cannot park a message from a broker that exceeds `max_allowed_packet`. It retries until the setting is
+//!   raised.
+//! - On Galera, all processes must connect to the same node, because the lock on a message's key is local to a node.
 //! - Tables with transaction-precise history (`PERIOD FOR SYSTEM_TIME` on `BIGINT` columns) are not
 //!   supported.
 //!
@@ -173,6 +179,7 @@
 //! `UPDATE synod_resource SET id = '', cluster_id = ''`.
 
 mod admin;
+mod message_sql;
 mod messages;
 mod phase_two;
 mod preflight;
@@ -298,17 +305,17 @@ impl MariaDbOptions {
                 "the URL names no database; expected `mysql://user@host/database`".into(),
             ));
         };
-        let session_sql = sql::SessionSql {
-            init: termination::connection_id_sql(),
-            is_running: termination::is_running_sql,
-            kill: termination::kill_sql,
+        let new_pool = |settings: &str, max_connections: usize| {
+            let session_sql = sql::SessionSql {
+                init: format!("{settings} {}", termination::connection_id_sql()),
+                is_running: termination::is_running_sql,
+                kill: termination::kill_sql,
+            };
+            let connector = sql::Connector::new(pool, &self.after_connect);
+            ConnectionPool::new(connector, session_sql, max_connections, self.acquire_timeout)
         };
-        let connections = ConnectionPool::new(
-            sql::Connector::new(pool, &self.after_connect),
-            session_sql,
-            self.max_connections as usize,
-            self.acquire_timeout,
-        );
+        let connections = new_pool("", self.max_connections as usize);
+        let messaging_connections = new_pool(message_sql::SESSION_SETTINGS, sql::MESSAGING_CONNECTIONS);
         let (tables, identity) = match self.must_exist {
             true => preflight::open_existing(&connections, &schema).await?,
             false => preflight::open(&connections, &schema).await?,
@@ -322,6 +329,7 @@ impl MariaDbOptions {
                 lock_timeout: self.lock_timeout.as_secs().max(1),
                 sql_store: SqlStore::new(
                     connections,
+                    messaging_connections,
                     tables,
                     &messages::DIALECT,
                     identity,
@@ -329,6 +337,7 @@ impl MariaDbOptions {
                 ),
                 branches: Mutex::default(),
                 pinned: Mutex::default(),
+                must_exist: self.must_exist,
             }),
             isolation: Isolation::default(),
         })
@@ -352,6 +361,8 @@ impl std::fmt::Debug for MariaDbResource {
 }
 
 struct MariaDbInner {
+    /// Set by [`MariaDbOptions::open_existing`].
+    must_exist: bool,
     foreign: sql::ForeignBranches,
     pool: MySqlPool,
     name: String,
@@ -505,6 +516,14 @@ impl MariaDbResource {
         MariaDbOptions::default().open(url).await
     }
 
+    /// Opens the database of an existing pool with the default [options](MariaDbOptions).
+    ///
+    /// # Errors
+    /// Same as [`MariaDbOptions::open`].
+    pub async fn open_pool(pool: &MySqlPool) -> Result<Self, ResourceError> {
+        MariaDbOptions::default().open_pool(pool).await
+    }
+
     /// Returns the pool for work outside global transactions: the one passed to
     /// [`MariaDbOptions::open_pool`], or one created when the database was opened.
     #[must_use]
@@ -653,7 +672,8 @@ impl ResourceManager for MariaDbResource {
     }
 
     async fn identity(&self, bind: Option<ClusterId>) -> Result<ResourceIdentity, ResourceError> {
-        self.inner.sql_store.bind(bind).await
+        let check_two_phase = preflight::check_two_phase(&self.inner);
+        self.inner.sql_store.bind(bind, check_two_phase).await
     }
 
     fn enforce_deadlines(&self) {

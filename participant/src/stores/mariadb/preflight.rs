@@ -1,15 +1,16 @@
-//! Startup checks and schema migration. Rejects a server that could lose prepared branches in a crash.
+//! Startup checks and schema migration. Rejects a server that could lose messages or prepared branches in a crash.
+//! The checks for two-phase commit run only when the database is attached, because an outbox needs none.
 
 use std::sync::Arc;
 
 use sqlx::MySqlConnection;
 
 use super::phase_two::{ServerStatus, error_number};
-use super::quoted;
+use super::{MariaDbInner, quoted};
 use crate::resource::ResourceError::{self, Invalid};
 use crate::resource::ResourceIdentity;
 use crate::stores::sql::{
-    CheckSettings, ConnectionPool, ServerAccess, SqlConnection as _, SqlValue, SystemTables,
+    CheckSettings, ConnectionPool, ServerAccess, SqlConnection as _, SqlValue, SystemTables, with_timeout,
 };
 
 /// Schema migrations. The first creates version 1 of the tables, and so on.
@@ -24,8 +25,11 @@ pub(super) async fn open(
     schema: &str,
 ) -> Result<(SystemTables, ResourceIdentity), ResourceError> {
     let mut connection = connections.acquire().await?;
-    check_server(&mut connection).await?.accept_at_startup()?;
-    check_tables(&mut connection).await?;
+    if check_server(&mut connection, false).await?.access == ServerAccess::ReadOnly {
+        return Err(Invalid(
+            "this server is read-only and may be a replica; connect to the primary".into(),
+        ));
+    }
     let tables = SystemTables::new(schema, &quoted(schema));
     if tables.version(&mut *connection).await? != MIGRATIONS.len() as u64 {
         // Several processes may start concurrently. One runs the migration while the others wait.
@@ -47,19 +51,34 @@ pub(super) async fn open(
     Ok((tables, identity))
 }
 
-/// Validates the server and Synod's tables, without writing. Skips the checks of the application's tables:
-/// reading the engine of a table waits for an `ALTER TABLE`, which may itself be waiting for a prepared branch.
+/// Validates the server and Synod's tables, without writing.
 pub(super) async fn open_existing(
     connections: &Arc<ConnectionPool<MySqlConnection>>,
     schema: &str,
 ) -> Result<(SystemTables, ResourceIdentity), ResourceError> {
     let mut connection = connections.acquire().await?;
-    check_server(&mut connection).await?;
+    check_server(&mut connection, false).await?;
     let tables = SystemTables::new(schema, &quoted(schema));
     tables.check_existing(&mut *connection, &MIGRATIONS).await?;
     let identity = tables.identity(&mut *connection).await?;
     connection.recycle();
     Ok((tables, identity))
+}
+
+/// Checks that the server and the application's tables are suitable for two-phase commit.
+pub(super) async fn check_two_phase(inner: &MariaDbInner) -> Result<(), ResourceError> {
+    let mut connection = inner.sql_store.connections.acquire_reserved().await?;
+    let report = with_timeout(check_server(&mut connection, true)).await?;
+    // Reading the engine of a table waits for an `ALTER TABLE`, which may be waiting for the prepared branch that an
+    // administrative tool is about to finish.
+    if !inner.must_exist {
+        report.log();
+        // A handler may have changed the connection's default database.
+        with_timeout(connection.run_script(format!("USE {}", inner.schema))).await?;
+        with_timeout(check_tables(&mut connection)).await?;
+    }
+    connection.recycle();
+    Ok(())
 }
 
 /// Error code for "command denied to user for table".
@@ -71,7 +90,7 @@ async fn check_privileges(
     tables: &SystemTables,
     schema: &str,
 ) -> Result<(), ResourceError> {
-    let no_rows = "SELECT number FROM synod_audit_log WHERE 1 = 0; INSERT INTO synod_audit_log (recorded_at, message) SELECT 0, '' FROM DUAL WHERE 1 = 0; \
+    let no_rows = "SELECT number FROM synod_audit_log WHERE 1 = 0; INSERT INTO synod_audit_log (recorded_at, message) SELECT UTC_TIMESTAMP(), '' FROM DUAL WHERE 1 = 0; \
                    UPDATE synod_audit_log SET message = '' WHERE number = 0; DELETE FROM synod_audit_log WHERE number = 0";
     match connection.run_script(tables.sql(no_rows)).await {
         Err(error) if error_number(&error) == Some(DENIED) => Err(Invalid(format!(
@@ -85,7 +104,9 @@ async fn check_privileges(
 
 /// Returns the checks that are repeated while the service runs.
 pub(super) fn recheck() -> CheckSettings<MySqlConnection> {
-    Box::new(|connection| Box::pin(async { Ok(check_server(connection).await?.access) }))
+    Box::new(|connection, is_attached| {
+        Box::pin(async move { Ok(check_server(connection, is_attached).await?.access) })
+    })
 }
 
 /// The properties of a suitable server that are rejected or logged only at startup.
@@ -96,12 +117,7 @@ struct ServerReport {
 }
 
 impl ServerReport {
-    fn accept_at_startup(&self) -> Result<(), ResourceError> {
-        if self.access == ServerAccess::ReadOnly {
-            return Err(Invalid(
-                "this server is read-only and may be a replica; connect to the primary".into(),
-            ));
-        }
+    fn log(&self) {
         if !self.rolls_back_on_timeout {
             tracing::info!(
                 "`innodb_rollback_on_timeout` is off: a branch that ignores a lock timeout commits without \
@@ -114,11 +130,13 @@ impl ServerReport {
                  replication; prefer the outbox (see the documentation of `synod::stores::mariadb`)"
             );
         }
-        Ok(())
     }
 }
 
-async fn check_server(connection: &mut MySqlConnection) -> Result<ServerReport, ResourceError> {
+async fn check_server(
+    connection: &mut MySqlConnection,
+    is_attached: bool,
+) -> Result<ServerReport, ResourceError> {
     let text = "SELECT VERSION(), @@GLOBAL.innodb_flush_log_at_trx_commit, @@GLOBAL.read_only, @@GLOBAL.innodb_rollback_on_timeout, \
                 @@GLOBAL.log_bin AND @@GLOBAL.sync_binlog <> 1";
     let result = connection.run_script(text.to_owned()).await?;
@@ -140,7 +158,7 @@ async fn check_server(connection: &mut MySqlConnection) -> Result<ServerReport, 
     }
     if flush.integer() != 1 {
         return Err(Invalid(
-            "`innodb_flush_log_at_trx_commit` is not 1, so a crash could lose prepared branches; run \
+            "`innodb_flush_log_at_trx_commit` is not 1, so a crash could lose prepared branches and messages; run \
              `SET GLOBAL innodb_flush_log_at_trx_commit = 1` and set it in the server's configuration"
                 .into(),
         ));
@@ -157,7 +175,7 @@ async fn check_server(connection: &mut MySqlConnection) -> Result<ServerReport, 
     if status.is_replica() {
         return Err(Invalid("this server is a replica; connect to the primary".into()));
     }
-    if status.galera_cluster_size > 0 {
+    if is_attached && status.galera_cluster_size > 0 {
         return Err(Invalid(
             "this server is part of a Galera cluster, which does not support XA transactions; use the \
              outbox"

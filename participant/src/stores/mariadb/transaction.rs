@@ -16,7 +16,7 @@ pub struct MariaDbTransaction {
     pub(super) store: Arc<MariaDbInner>,
     /// `None` outside a branch.
     pub(super) branch: Option<(BranchContext, BranchName)>,
-    /// For each inbox message, the statement that records it as applied. Runs after the message's handler
+    /// For each new inbox message, the statement that records it as applied. Runs after the message's handler
     /// returns.
     pub(super) applied: VecDeque<String>,
 }

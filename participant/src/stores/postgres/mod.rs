@@ -20,10 +20,11 @@
 //! global transactions.
 //!
 //! # Server requirements
-//! The server must be a primary running PostgreSQL 13 or later, with `max_prepared_transactions` at least
-//! twice the number of [concurrent branches](PostgresOptions::max_connections).
-//! [`open`](PostgresOptions::open) rejects a server that cannot provide the guarantees and reports what to
-//! change. Tested with 15, 18 and 19.
+//! The server must be a primary running PostgreSQL 13 or later. Its default settings are sufficient for the
+//! [outbox](crate::outbox) and the [inbox](crate::inbox). Global transactions also need
+//! `max_prepared_transactions` at least twice the number of [concurrent branches](PostgresOptions::max_connections).
+//! [`open`](PostgresOptions::open) checks the former and [`attach`](crate::Participant::attach) the latter; both
+//! reject a server that cannot provide the guarantees, and report what to change. Tested with 15, 18 and 19.
 //!
 //! The `synod_*` tables are created on first start, which requires the privilege to create tables in the
 //! schema. After that, these privileges are sufficient:
@@ -36,8 +37,8 @@
 //! a branch finish it, so all processes of a service must use the same role, and all branches must finish
 //! before that role is changed.
 //!
-//! Each process opens up to [`PostgresOptions::max_connections`] connections for branches, two for phase 2,
-//! one for the outbox relay, and those of the pool: 45 with the defaults. The server's `max_connections` must
+//! Each process opens up to [`PostgresOptions::max_connections`] connections for branches and inbox handlers, two
+//! for phase 2, six for relays and pruning, and those of the pool: 50 with the defaults. The server's `max_connections` must
 //! exceed the total for all processes. A prepared branch needs no connection, but counts against
 //! `max_prepared_transactions` until its outcome is known. During a coordinator failover, every request may
 //! leave a prepared branch, so allow for half a second of requests from all services. If the server requires
@@ -57,6 +58,12 @@
 //! treats the result as unknown. Your own statements, including `publish` and `fence`, run directly on the driver's
 //! connection and are not probed: on a silent connection they wait until they are cancelled or TCP gives up. Give
 //! requests a timeout; dropping the guard ends the server's side of the connection and releases its locks.
+//!
+//! **Connection poolers.** The library's own connections keep session state, so open the store with the server's
+//! direct URL, or through a pooler in session mode. [`publish`](crate::outbox::Outbox::publish) keeps none, and works
+//! on your own connections through a pooler in transaction mode. For sqlx, PgBouncer needs
+//! `ignore_startup_parameters = extra_float_digits`. In transaction mode it also needs `max_prepared_statements`
+//! (1.21 or later), unless the URL sets `statement-cache-capacity=0`.
 //!
 //! **Connection limits.** From the first branch on, two connections are kept open for phase 2. If the server
 //! refuses a further connection, a branch waits for an existing one until the
@@ -95,7 +102,7 @@
 //! `synod database recover URL` finishes the branches; run it before each schema migration.
 //!
 //! # Extensions and other software
-//! [`open`](PostgresOptions::open) logs a warning if the database contains any of the following:
+//! Attaching the database logs a warning if it contains any of the following:
 //!
 //! | object | problem |
 //! |---|---|
@@ -130,8 +137,6 @@
 //!   services. See [Connection limits](crate::recipes#connection-limits).
 //! - Failover to a lagging standby loses the most recently prepared branches. Use synchronous replication
 //!   (`synchronous_standby_names`). A lost branch of a committed transaction is reported as a heuristic hazard.
-//! - Connection poolers in transaction mode are not supported. PgBouncer in session mode needs
-//!   `ignore_startup_parameters = extra_float_digits`.
 //!
 //! A branch that wrote nothing and locked no rows votes read-only. This releases its advisory locks
 //! (`pg_advisory_xact_lock`) and its `LOCK TABLE` locks weaker than `ACCESS EXCLUSIVE`.
@@ -143,6 +148,7 @@
 //! prepared branches, and run `UPDATE synod_resource SET id = '', cluster_id = ''`.
 
 mod admin;
+mod message_sql;
 mod messages;
 mod phase_two;
 mod preflight;
@@ -316,6 +322,12 @@ impl PostgresOptions {
             self.max_connections as usize,
             self.acquire_timeout,
         );
+        let messaging_connections = ConnectionPool::new(
+            connector(),
+            session_sql_with(message_sql::SESSION_SETTINGS),
+            sql::MESSAGING_CONNECTIONS,
+            self.acquire_timeout,
+        );
         Ok(PostgresResource {
             inner: Arc::new(PostgresInner {
                 pool: pool.clone(),
@@ -329,13 +341,15 @@ impl PostgresOptions {
                 lock_timeout_ms,
                 sql_store: SqlStore::new(
                     connections,
+                    messaging_connections,
                     tables,
                     &messages::DIALECT,
                     identity,
-                    preflight::recheck(&self),
+                    preflight::recheck(self.max_connections),
                 ),
                 foreign: sql::ForeignBranches::default(),
                 branches: Mutex::default(),
+                options: self,
             }),
             isolation: Isolation::default(),
         })
@@ -359,6 +373,7 @@ impl std::fmt::Debug for PostgresResource {
 }
 
 struct PostgresInner {
+    options: PostgresOptions,
     pool: PgPool,
     /// Resets the settings that earlier work may have left on a connection.
     reset_sql: &'static str,
@@ -506,6 +521,14 @@ impl PostgresResource {
         PostgresOptions::default().open(url).await
     }
 
+    /// Opens the database of an existing pool with the default [options](PostgresOptions).
+    ///
+    /// # Errors
+    /// Same as [`PostgresOptions::open`].
+    pub async fn open_pool(pool: &PgPool) -> Result<Self, ResourceError> {
+        PostgresOptions::default().open_pool(pool).await
+    }
+
     /// Returns the pool for work outside global transactions: the one passed to
     /// [`PostgresOptions::open_pool`], or one created when the database was opened.
     #[must_use]
@@ -620,7 +643,8 @@ impl ResourceManager for PostgresResource {
     }
 
     async fn identity(&self, bind: Option<ClusterId>) -> Result<ResourceIdentity, ResourceError> {
-        self.inner.sql_store.bind(bind).await
+        let check_two_phase = preflight::check_two_phase(&self.inner);
+        self.inner.sql_store.bind(bind, check_two_phase).await
     }
 
     fn enforce_deadlines(&self) {

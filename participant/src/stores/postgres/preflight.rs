@@ -1,14 +1,16 @@
-//! Startup checks and schema migration. Rejects a server that could lose prepared branches in a crash.
+//! Startup checks and schema migration. Rejects a server that could lose messages or prepared branches in a crash.
+//! The checks for two-phase commit run only when the database is attached, because an outbox needs none.
 
 use std::sync::Arc;
 
 use sqlx::PgConnection;
 
-use super::PostgresOptions;
+use super::{PostgresInner, PostgresOptions};
 use crate::resource::ResourceError::{self, Invalid};
 use crate::resource::ResourceIdentity;
 use crate::stores::sql::{
     BranchName, CheckSettings, ConnectionPool, ServerAccess, SqlConnection, SqlValue, SystemTables,
+    with_timeout,
 };
 
 /// Schema migrations. The first creates version 1 of the tables, and so on.
@@ -23,34 +25,45 @@ pub(super) async fn open(
     options: &PostgresOptions,
 ) -> Result<(SystemTables, ResourceIdentity), ResourceError> {
     let mut connection = connections.acquire().await?;
-    check_server(&mut connection, options).await?;
+    check_server(&mut connection, None).await?;
     check_pooler(connections, &mut connection).await?;
     let tables = tables(&mut connection, options).await?;
     match options.must_exist {
         true => tables.check_existing(&mut *connection, &MIGRATIONS).await?,
-        false => {
-            migrate(&mut connection, &tables).await?;
-            warn_about_objects(&mut connection).await?;
-        }
+        false => migrate(&mut connection, &tables).await?,
     }
     let identity = tables.identity(&mut *connection).await?;
-    check_role(&mut connection, &identity).await?;
     connection.recycle();
     Ok((tables, identity))
 }
 
+/// Checks that the server, the role and the application's objects are suitable for two-phase commit.
+pub(super) async fn check_two_phase(inner: &PostgresInner) -> Result<(), ResourceError> {
+    let mut connection = inner.sql_store.connections.acquire_reserved().await?;
+    with_timeout(async {
+        check_server(&mut connection, Some(inner.options.max_connections)).await?;
+        check_role(&mut connection, &inner.sql_store.identity()).await?;
+        match inner.options.must_exist {
+            true => Ok(()),
+            false => warn_about_objects(&mut connection).await,
+        }
+    })
+    .await?;
+    connection.recycle();
+    Ok(())
+}
+
 /// Returns the checks that are repeated while the service runs.
-pub(super) fn recheck(options: &PostgresOptions) -> CheckSettings<PgConnection> {
-    let options = Arc::new(options.clone());
-    Box::new(move |connection| {
-        let options = options.clone();
-        Box::pin(async move { check_server(connection, &options).await })
+pub(super) fn recheck(max_branches: u32) -> CheckSettings<PgConnection> {
+    Box::new(move |connection, is_attached| {
+        Box::pin(check_server(connection, is_attached.then_some(max_branches)))
     })
 }
 
+/// `max_branches` is the number of concurrent branches, or `None` if the database is not attached.
 async fn check_server(
     connection: &mut PgConnection,
-    options: &PostgresOptions,
+    max_branches: Option<u32>,
 ) -> Result<ServerAccess, ResourceError> {
     let text = "SELECT current_setting('server_version_num')::bigint, current_setting('max_prepared_transactions')::bigint, \
                 (current_setting('fsync') = 'on')::int::bigint, pg_is_in_recovery()::int::bigint, current_setting('server_version'), \
@@ -107,14 +120,14 @@ async fn check_server(
              database created with `CREATE DATABASE … TEMPLATE template0 ENCODING 'UTF8'`"
         )));
     }
-    let needed = 2 * u64::from(options.max_connections);
+    let max_branches = max_branches.unwrap_or(0);
+    let needed = 2 * u64::from(max_branches);
     let found = max_prepared.integer();
     if found < needed {
         return Err(Invalid(format!(
-            "`max_prepared_transactions` is {found}, but {} concurrent branches need {needed}; run \
+            "`max_prepared_transactions` is {found}, but {max_branches} concurrent branches need {needed}; run \
              `ALTER SYSTEM SET max_prepared_transactions = {needed};` and restart the server (if \
-             services share the server, add up their requirements)",
-            options.max_connections
+             services share the server, add up their requirements)"
         )));
     }
     Ok(match read_only.text() {
@@ -217,8 +230,8 @@ async fn check_pooler(
     let query = "SELECT coalesce(current_setting('synod.probe', true), '')";
     let found = one.run_script(query.to_owned()).await?;
     if found.value().map(SqlValue::text) != Some("1") {
-        let text = "the connection goes through a pooler in transaction mode; connect to the server directly \
-             or use session mode";
+        let text = "the connection goes through a pooler in transaction mode; open the store with the server's \
+             direct URL or use session mode (`publish` still works on your own connections through the pooler)";
         return Err(Invalid(text.to_owned()));
     }
     other.recycle();

@@ -5,8 +5,9 @@
 //! | `synod:identity` | a name | format version, resource id, cluster id, watermark |
 //! | `synod:prepared` | branch id (32 bytes) | [`PreparedRow`] |
 //! | `synod:marker` | branch id | [`OutcomeMarker`]: proof of the branch's outcome |
-//! | `synod:audit_log` | number | audit record; the last number is in `synod:outbox_counter` |
-//! | `synod:outbox*`, `synod:inbox*` | see [`outbox`](super::outbox) and [`inbox`](super::inbox) | messages in flight |
+//! | `synod:audit_log` | number | time and text of an audit record |
+//! | `synod:counter` | a name | the next sequence number or audit record number |
+//! | `synod:outbox*`, `synod:inbox*` | see [`outbox`](super::outbox) and [`inbox`](super::inbox) | undelivered messages and deduplication rows |
 //! | any other name | user-defined | user-defined |
 //!
 //! Branch ids sort by gtid and gtids by begin time, so all branches below a watermark form one key range.
@@ -18,7 +19,7 @@ use synod_proto::codec;
 use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid, UnixMillis};
 
 use super::locks::LockKey;
-use crate::resource::BranchContext;
+use crate::resource::{BranchContext, ResourceError};
 
 pub(crate) type ByteTable = TableDefinition<'static, &'static [u8], &'static [u8]>;
 
@@ -96,6 +97,32 @@ impl CorruptRow {
         Self { table, what }
     }
 }
+
+/// An error in reading or writing the tables. In the writer it is fatal: the store closes itself.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum AccessError {
+    #[error(transparent)]
+    Redb(#[from] ::redb::Error),
+    #[error(transparent)]
+    Corrupt(#[from] CorruptRow),
+}
+
+impl From<AccessError> for ResourceError {
+    fn from(error: AccessError) -> Self {
+        Self::Failed(std::sync::Arc::new(error))
+    }
+}
+
+macro_rules! from_redb {
+    ($($error:ident),*) => {$(
+        impl From<::redb::$error> for AccessError {
+            fn from(error: ::redb::$error) -> Self {
+                Self::Redb(error.into())
+            }
+        }
+    )*};
+}
+from_redb!(StorageError, TableError, TransactionError, CommitError);
 
 pub(super) fn branch_key(branch: &BranchId) -> [u8; BRANCH_BYTES] {
     let mut key = [0; BRANCH_BYTES];

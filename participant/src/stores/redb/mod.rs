@@ -37,13 +37,17 @@
 //! [`MAX_BRANCH_BYTES`] bytes of values and lock at most [`MAX_LOCKS`] keys. Only one process at a time
 //! can open the file.
 
+#[cfg(feature = "grpc")]
+mod admin;
 mod file;
 mod format;
 mod inbox;
 mod local;
 mod locking;
 mod locks;
+mod options;
 mod outbox;
+mod outbox_store;
 mod rows;
 mod snapshot;
 mod state;
@@ -52,13 +56,10 @@ mod transaction;
 mod writer;
 
 use std::path::Path;
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Mutex};
 
-use ::redb::{Database, StorageBackend, WriteTransaction};
+use ::redb::WriteTransaction;
 use bytes::Bytes;
-use futures::future::BoxFuture;
-use synod_proto::environment::WallClock;
 use synod_proto::ids::{BranchId, ClusterId, FencingToken, Gtid, UnixMillis};
 
 use crate::resource::{
@@ -66,16 +67,17 @@ use crate::resource::{
     ResourceIdentity, ResourceManager, Watermark,
 };
 use crate::stores::{RESTORE_COUNT_KEY, Rebind, check_cluster_id};
-use file::open_error;
-use format::{PreparedRow, byte_count};
-use rows::{RedbWriteBatch, WriteError};
+use format::{AccessError, PreparedRow, byte_count};
+use outbox::leases::RelayLeases;
+use rows::RedbWriteBatch;
 use snapshot::next_watermark;
-use state::{OpenDatabaseFn, RedbBranchPhase, RedbCore, RedbState};
+use state::{RedbBranchPhase, RedbCore, RedbState};
 use tokio::sync::oneshot;
 use writer::{ClosureJob, RedbWriter, ResultSender, WriterRequest};
 
 pub use file::RedbFile;
 pub use local::LocalTransaction;
+pub use options::RedbOptions;
 pub use snapshot::{MAX_SCAN_ROWS, Row, Snapshot};
 pub use transaction::{InsertResult, RedbTransaction};
 
@@ -97,176 +99,9 @@ const _: () = assert!(
     "a prepared row must stay small enough for redb"
 );
 
-/// Options for opening a [`RedbResource`].
-#[derive(Clone)]
-pub struct RedbOptions {
-    name: Option<String>,
-    lock_timeout: Duration,
-    cache_bytes: usize,
-    quick_repair: bool,
-    clock: WallClock,
-    timer: TimerFn,
-    random: RandomSource,
-    is_inline: bool,
-}
-
-type TimerFn = Arc<dyn Fn(Duration) -> BoxFuture<'static, ()> + Send + Sync>;
 /// [`RedbWriteBatch::commit`] or [`RedbWriteBatch::abort`].
 type PhaseTwoFn =
-    fn(&mut RedbWriteBatch<'_>, &BranchId) -> Result<Result<FinishResult, ResourceError>, WriteError>;
-type RandomSource = Arc<dyn Fn(&mut [u8]) -> std::io::Result<()> + Send + Sync>;
-
-impl Default for RedbOptions {
-    fn default() -> Self {
-        Self {
-            name: None,
-            lock_timeout: Duration::from_secs(5),
-            cache_bytes: 64 << 20,
-            quick_repair: true,
-            clock: WallClock::system(),
-            timer: Arc::new(|length| Box::pin(tokio::time::sleep(length))),
-            random: Arc::new(|bytes| {
-                getrandom::fill(bytes).map_err(|error| std::io::Error::other(error.to_string()))
-            }),
-            is_inline: false,
-        }
-    }
-}
-
-impl std::fmt::Debug for RedbOptions {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RedbOptions")
-            .field("name", &self.name)
-            .field("lock_timeout", &self.lock_timeout)
-            .field("cache_bytes", &self.cache_bytes)
-            .field("quick_repair", &self.quick_repair)
-            .field("is_inline", &self.is_inline)
-            .finish_non_exhaustive()
-    }
-}
-
-impl RedbOptions {
-    /// Sets the database's [display name](ResourceManager::name). Defaults to the file stem, such as
-    /// `wallets` for `wallets.redb`.
-    #[must_use]
-    pub fn name(mut self, name: impl Into<String>) -> Self {
-        self.name = Some(name.into());
-        self
-    }
-
-    /// Sets the maximum wait for a single lock. Defaults to 5 s. The branch's deadline also limits the wait.
-    #[must_use]
-    pub fn lock_timeout(mut self, lock_timeout: Duration) -> Self {
-        self.lock_timeout = lock_timeout;
-        self
-    }
-
-    /// Sets the size of redb's page cache in bytes. Defaults to 64 MiB.
-    #[must_use]
-    pub fn cache_bytes(mut self, cache_bytes: usize) -> Self {
-        self.cache_bytes = cache_bytes;
-        self
-    }
-
-    /// Sets whether every commit also saves redb's allocator state, which makes opening after a crash
-    /// immediate. Enabled by default.
-    ///
-    /// Each commit then writes an extra 1/16,000 or so of the file's size. Disable this for files of many
-    /// gigabytes; opening after a crash then reads the whole file.
-    #[must_use]
-    pub fn quick_repair(mut self, quick_repair: bool) -> Self {
-        self.quick_repair = quick_repair;
-        self
-    }
-
-    /// Sets the wall clock used for deadlines. Defaults to the system clock.
-    #[cfg(feature = "simulation")]
-    #[doc(hidden)]
-    #[must_use]
-    pub fn clock(mut self, clock: impl Fn() -> UnixMillis + Send + Sync + 'static) -> Self {
-        self.clock = WallClock::new(clock);
-        self
-    }
-
-    /// Sets the timer for lock timeouts: a function whose future completes after the given duration. Defaults
-    /// to tokio's timer.
-    #[cfg(feature = "simulation")]
-    #[doc(hidden)]
-    #[must_use]
-    pub fn timer(
-        mut self,
-        timer: impl Fn(Duration) -> BoxFuture<'static, ()> + Send + Sync + 'static,
-    ) -> Self {
-        self.timer = Arc::new(timer);
-        self
-    }
-
-    /// Sets the source of randomness for a new file's resource id. Defaults to the operating system. Use this
-    /// only in deterministic simulations: two databases must never have the same id.
-    #[cfg(feature = "simulation")]
-    #[doc(hidden)]
-    #[must_use]
-    pub fn random(
-        mut self,
-        random: impl Fn(&mut [u8]) -> std::io::Result<()> + Send + Sync + 'static,
-    ) -> Self {
-        self.random = Arc::new(random);
-        self
-    }
-
-    /// Runs all operations on the caller's thread. Every future completes on its first poll, unless it waits
-    /// for a lock. No tokio runtime is needed if [`timer`](Self::timer) is set. This blocks on disk I/O and
-    /// disables group commit, so it is meant for simulations and tools, not servers.
-    #[cfg(feature = "simulation")]
-    #[doc(hidden)]
-    #[must_use]
-    pub fn inline(mut self) -> Self {
-        self.is_inline = true;
-        self
-    }
-
-    /// Opens the store at `path`, creating the file if it does not exist. Blocks while redb recovers a file
-    /// after a crash.
-    ///
-    /// # Errors
-    /// - [`ResourceError::AlreadyOpen`] if another process or handle has the file open.
-    /// - [`ResourceError::Open`] if the file cannot be opened or is not a redb database.
-    pub fn open(mut self, path: impl AsRef<Path>) -> Result<RedbResource, ResourceError> {
-        let path = path.as_ref().to_owned();
-        if self.name.is_none() {
-            self.name = path.file_stem().map(|stem| stem.to_string_lossy().into_owned());
-        }
-        let cache_bytes = self.cache_bytes;
-        self.start(Box::new(move || {
-            let mut builder = Database::builder();
-            builder.set_cache_size(cache_bytes);
-            file::open(&builder, &path)
-        }))
-    }
-
-    /// Opens the store on a custom storage backend, such as a simulated disk. [`RedbResource::reopen`] calls
-    /// `backend` again, and it must return the same storage.
-    ///
-    /// # Errors
-    /// Same as [`open`](Self::open).
-    pub fn open_backend<B: StorageBackend>(
-        self,
-        backend: impl Fn() -> B + Send + Sync + 'static,
-    ) -> Result<RedbResource, ResourceError> {
-        let cache_bytes = self.cache_bytes;
-        self.start(Box::new(move || {
-            let mut builder = Database::builder();
-            builder.set_cache_size(cache_bytes);
-            builder
-                .create_with_backend(backend())
-                .map_err(|error| open_error("the storage backend", error))
-        }))
-    }
-
-    fn start(self, opener: OpenDatabaseFn) -> Result<RedbResource, ResourceError> {
-        RedbResource::start(RedbCore::new(self, opener)?)
-    }
-}
+    fn(&mut RedbWriteBatch<'_>, &BranchId) -> Result<Result<FinishResult, ResourceError>, AccessError>;
 
 /// Resource manager for a redb file. See the [module documentation](self) for its guarantees.
 ///
@@ -288,6 +123,7 @@ impl std::fmt::Debug for RedbResource {
 struct RedbInner {
     core: Arc<RedbCore>,
     writer: RedbWriter,
+    leases: Mutex<RelayLeases>,
 }
 
 impl RedbInner {
@@ -296,7 +132,7 @@ impl RedbInner {
     async fn change<T: Send + 'static>(
         &self,
         byte_count: usize,
-        work: impl FnOnce(&mut RedbWriteBatch<'_>) -> Result<Result<T, ResourceError>, WriteError>
+        work: impl FnOnce(&mut RedbWriteBatch<'_>) -> Result<Result<T, ResourceError>, AccessError>
         + Send
         + 'static,
         settle: impl FnOnce(&mut RedbState, &Result<T, ResourceError>) + Send + 'static,
@@ -360,7 +196,11 @@ impl RedbResource {
         let core = Arc::new(core);
         let writer = RedbWriter::start(&core)?;
         Ok(Self {
-            inner: Arc::new(RedbInner { core, writer }),
+            inner: Arc::new(RedbInner {
+                core,
+                writer,
+                leases: Mutex::default(),
+            }),
         })
     }
 
@@ -445,7 +285,7 @@ impl RedbResource {
     /// even if the future is dropped.
     async fn write_system_tables<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&WriteTransaction, UnixMillis) -> Result<T, WriteError> + Send + 'static,
+        work: impl FnOnce(&WriteTransaction, UnixMillis) -> Result<T, AccessError> + Send + 'static,
     ) -> Result<T, ResourceError> {
         let work = move |rows: &mut RedbWriteBatch<'_>| rows.work(work).map(Ok);
         self.inner.change(0, work, |_, _| {}).await

@@ -6,11 +6,11 @@ use synod_proto::ids::{BranchId, ClusterId, UnixMillis};
 use synod_proto::session::Outcome;
 
 use super::format::{
-    self, ByteTable, IDENTITY, MARKER, NAME_CLUSTER_ID, NAME_WATERMARK, OutcomeMarker, PREPARED, PreparedRow,
-    WriteIntent,
+    self, AccessError, ByteTable, IDENTITY, MARKER, NAME_CLUSTER_ID, NAME_WATERMARK, OutcomeMarker, PREPARED,
+    PreparedRow, WriteIntent,
 };
 use super::locks::{LockKey, LockOwner};
-use super::outbox::{self, NEW};
+use super::outbox::write::{PUBLICATIONS, publish};
 use super::snapshot::{is_unfinished, next_watermark};
 use super::state::{RedbBranchPhase, RedbCore};
 use super::system_tables::append_audit_record;
@@ -20,26 +20,6 @@ use crate::stores::{Rebind, check_cluster_id};
 
 /// Maximum number of markers deleted by one `forget`, so that other requests can run between batches.
 const MAX_FORGET_ROWS: usize = 10_000;
-
-/// A fatal write error, after which the store closes itself.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum WriteError {
-    #[error(transparent)]
-    Redb(#[from] ::redb::Error),
-    #[error(transparent)]
-    Corrupt(#[from] format::CorruptRow),
-}
-
-macro_rules! from_redb {
-    ($($error:ident),*) => {$(
-        impl From<::redb::$error> for WriteError {
-            fn from(error: ::redb::$error) -> Self {
-                Self::Redb(error.into())
-            }
-        }
-    )*};
-}
-from_redb!(StorageError, TableError, TransactionError, CommitError);
 
 impl RedbOptions {
     /// Begins a write transaction whose commit is atomic and immediately durable.
@@ -64,12 +44,10 @@ pub(super) struct RedbWriteBatch<'tx> {
     marker: WritableByteTable<'tx>,
     now: UnixMillis,
     pub(super) is_dirty: bool,
-    /// Whether this batch made a message visible.
-    pub(super) has_published: bool,
 }
 
 impl<'tx> RedbWriteBatch<'tx> {
-    pub(super) fn open(core: &'tx RedbCore, tx: &'tx WriteTransaction) -> Result<Self, WriteError> {
+    pub(super) fn open(core: &'tx RedbCore, tx: &'tx WriteTransaction) -> Result<Self, AccessError> {
         Ok(Self {
             core,
             tx,
@@ -78,7 +56,6 @@ impl<'tx> RedbWriteBatch<'tx> {
             marker: tx.open_table(MARKER)?,
             now: core.now(),
             is_dirty: false,
-            has_published: false,
         })
     }
 
@@ -86,7 +63,7 @@ impl<'tx> RedbWriteBatch<'tx> {
         &mut self,
         owner: LockOwner,
         row: &PreparedRow,
-    ) -> Result<Result<(), ResourceError>, WriteError> {
+    ) -> Result<Result<(), ResourceError>, AccessError> {
         let branch = row.context.branch;
         // Check in the transaction that writes the row, so that no `forget` can run in between.
         let watermark = self.watermark()?;
@@ -119,7 +96,7 @@ impl<'tx> RedbWriteBatch<'tx> {
     pub(super) fn commit(
         &mut self,
         branch: &BranchId,
-    ) -> Result<Result<FinishResult, ResourceError>, WriteError> {
+    ) -> Result<Result<FinishResult, ResourceError>, AccessError> {
         let key = format::branch_key(branch);
         let Some(row) = self.take_prepared(branch)? else {
             return self.commit_without_row(branch);
@@ -138,7 +115,7 @@ impl<'tx> RedbWriteBatch<'tx> {
     fn commit_without_row(
         &self,
         branch: &BranchId,
-    ) -> Result<Result<FinishResult, ResourceError>, WriteError> {
+    ) -> Result<Result<FinishResult, ResourceError>, AccessError> {
         let detail = match self.marker(branch)? {
             Some(OutcomeMarker::Committed { .. }) => return Ok(Ok(FinishResult::AlreadyApplied)),
             Some(OutcomeMarker::Aborted { at }) => {
@@ -164,7 +141,7 @@ impl<'tx> RedbWriteBatch<'tx> {
     pub(super) fn abort(
         &mut self,
         branch: &BranchId,
-    ) -> Result<Result<FinishResult, ResourceError>, WriteError> {
+    ) -> Result<Result<FinishResult, ResourceError>, AccessError> {
         let was_prepared = self.take_prepared(branch)?.is_some();
         if !was_prepared {
             match self.marker(branch)? {
@@ -194,7 +171,7 @@ impl<'tx> RedbWriteBatch<'tx> {
         &mut self,
         owner: LockOwner,
         intents: &[(LockKey, WriteIntent)],
-    ) -> Result<Result<(), ResourceError>, WriteError> {
+    ) -> Result<Result<(), ResourceError>, AccessError> {
         if !self.core.state().is_active(owner) {
             return Ok(Err(ResourceError::Closed));
         }
@@ -206,7 +183,7 @@ impl<'tx> RedbWriteBatch<'tx> {
     pub(super) fn bind(
         &mut self,
         cluster_id: ClusterId,
-    ) -> Result<Result<ResourceIdentity, ResourceError>, WriteError> {
+    ) -> Result<Result<ResourceIdentity, ResourceError>, AccessError> {
         match self.cluster_id()? {
             Some(found) if found != cluster_id => {
                 return Ok(Err(ResourceError::ForeignClusterId {
@@ -235,7 +212,7 @@ impl<'tx> RedbWriteBatch<'tx> {
     pub(super) fn rebind(
         &mut self,
         rebind: &Rebind,
-    ) -> Result<Result<ResourceIdentity, ResourceError>, WriteError> {
+    ) -> Result<Result<ResourceIdentity, ResourceError>, AccessError> {
         if let Err(rejected) = check_cluster_id(self.cluster_id()?, rebind.from) {
             return Ok(Err(rejected));
         }
@@ -262,7 +239,7 @@ impl<'tx> RedbWriteBatch<'tx> {
         Ok(Ok(self.bound_to(rebind.to)))
     }
 
-    pub(super) fn forget(&mut self, watermark: &Watermark) -> Result<u64, WriteError> {
+    pub(super) fn forget(&mut self, watermark: &Watermark) -> Result<u64, AccessError> {
         let known = self.watermark()?;
         let up_to = next_watermark(known, watermark.up_to);
         if up_to != known {
@@ -287,15 +264,14 @@ impl<'tx> RedbWriteBatch<'tx> {
         Ok(deleted.len() as u64)
     }
 
-    fn apply(&mut self, intents: &[(LockKey, WriteIntent)]) -> Result<(), WriteError> {
+    fn apply(&mut self, intents: &[(LockKey, WriteIntent)]) -> Result<(), AccessError> {
         for table_intents in intents.chunk_by(|(a, _), (b, _)| a.table == b.table) {
-            if &*table_intents[0].0.table == NEW {
-                for (_, intent) in table_intents {
-                    if let WriteIntent::Put(message) = intent {
-                        outbox::publish(self.tx, message, self.now)?;
-                        self.has_published = true;
-                    }
-                }
+            if &*table_intents[0].0.table == PUBLICATIONS {
+                let publications = table_intents.iter().filter_map(|(_, intent)| match intent {
+                    WriteIntent::Put(publication) => Some(&publication[..]),
+                    WriteIntent::Lock | WriteIntent::Delete => None,
+                });
+                publish(self.tx, publications)?;
                 continue;
             }
             if table_intents
@@ -321,39 +297,39 @@ impl<'tx> RedbWriteBatch<'tx> {
     /// Runs an arbitrary change to the system tables.
     pub(super) fn work<T>(
         &mut self,
-        work: impl FnOnce(&WriteTransaction, UnixMillis) -> Result<T, WriteError>,
-    ) -> Result<T, WriteError> {
+        work: impl FnOnce(&WriteTransaction, UnixMillis) -> Result<T, AccessError>,
+    ) -> Result<T, AccessError> {
         self.is_dirty = true;
         work(self.tx, self.now)
     }
 
-    fn take_prepared(&mut self, branch: &BranchId) -> Result<Option<PreparedRow>, WriteError> {
+    fn take_prepared(&mut self, branch: &BranchId) -> Result<Option<PreparedRow>, AccessError> {
         match self.prepared.remove(&format::branch_key(branch)[..])? {
             None => Ok(None),
             Some(row) => Ok(Some(PreparedRow::decode(row.value())?)),
         }
     }
 
-    fn marker(&self, branch: &BranchId) -> Result<Option<OutcomeMarker>, WriteError> {
+    fn marker(&self, branch: &BranchId) -> Result<Option<OutcomeMarker>, AccessError> {
         match self.marker.get(&format::branch_key(branch)[..])? {
             None => Ok(None),
             Some(marker) => Ok(Some(OutcomeMarker::decode(marker.value())?)),
         }
     }
 
-    fn identity_value<const N: usize>(&self, name: &'static str) -> Result<Option<[u8; N]>, WriteError> {
+    fn identity_value<const N: usize>(&self, name: &'static str) -> Result<Option<[u8; N]>, AccessError> {
         let value = self.identity.get(name)?;
         Ok(value
             .map(|value| format::array(name, value.value()))
             .transpose()?)
     }
 
-    fn watermark(&self) -> Result<UnixMillis, WriteError> {
+    fn watermark(&self) -> Result<UnixMillis, AccessError> {
         let up_to = self.identity_value(NAME_WATERMARK)?;
         Ok(UnixMillis(up_to.map_or(0, u64::from_be_bytes)))
     }
 
-    fn cluster_id(&self) -> Result<Option<ClusterId>, WriteError> {
+    fn cluster_id(&self) -> Result<Option<ClusterId>, AccessError> {
         Ok(self.identity_value(NAME_CLUSTER_ID)?.map(ClusterId))
     }
 }

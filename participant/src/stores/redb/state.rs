@@ -3,18 +3,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use ::redb::Database;
 use synod_proto::ids::{BranchId, ResourceId, UnixMillis};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 
 use super::RedbOptions;
 use super::format::{FORMAT, IDENTITY, MARKER, NAME_FORMAT, NAME_RESOURCE, PREPARED};
 use super::locks::{LockKey, LockOwner, LockRequestResult, RowLockTable};
+use super::outbox::tables::QueueWriter;
 use super::snapshot::{Snapshot, failed};
-use super::system_tables;
+use super::{inbox, system_tables};
 use crate::resource::{BranchContext, ResourceError, ResourceIdentity};
 
 /// The phase of an unfinished branch.
@@ -36,11 +36,6 @@ pub(super) struct RedbCore {
     pub(super) options: RedbOptions,
     opener: OpenDatabaseFn,
     state: Mutex<RedbState>,
-    /// Counts commits that may have made messages visible. A failed commit may also have reached the file.
-    published: watch::Sender<u64>,
-    /// Whether the store's outbox and inbox, respectively, are open.
-    is_outbox_open: AtomicBool,
-    is_inbox_open: AtomicBool,
 }
 
 #[derive(Default)]
@@ -66,9 +61,6 @@ impl RedbCore {
             options,
             opener,
             state: Mutex::new(state),
-            published: watch::Sender::new(0),
-            is_outbox_open: AtomicBool::new(false),
-            is_inbox_open: AtomicBool::new(false),
         })
     }
 
@@ -77,32 +69,6 @@ impl RedbCore {
         self.state
             .lock()
             .expect("no code panics while holding the state lock")
-    }
-
-    pub(super) fn notify_published(&self) {
-        self.published.send_modify(|count| *count += 1);
-    }
-
-    pub(super) fn published(&self) -> watch::Receiver<u64> {
-        self.published.subscribe()
-    }
-
-    /// Marks the outbox as open. Returns `false` if it already is.
-    pub(super) fn try_open_outbox(&self) -> bool {
-        !self.is_outbox_open.swap(true, Ordering::AcqRel)
-    }
-
-    pub(super) fn close_outbox(&self) {
-        self.is_outbox_open.store(false, Ordering::Release);
-    }
-
-    /// Like [`try_open_outbox`](Self::try_open_outbox), for the inbox.
-    pub(super) fn try_open_inbox(&self) -> bool {
-        !self.is_inbox_open.swap(true, Ordering::AcqRel)
-    }
-
-    pub(super) fn close_inbox(&self) {
-        self.is_inbox_open.store(false, Ordering::Release);
     }
 
     pub(super) fn now(&self) -> UnixMillis {
@@ -146,7 +112,6 @@ impl RedbCore {
         };
         let state = RedbState::load((self.opener)()?, &self.options, owner_count)?;
         *self.state() = state;
-        self.notify_published();
         Ok(())
     }
 }
@@ -333,7 +298,9 @@ fn migrate(database: &Database, options: &RedbOptions) -> Result<(), ResourceErr
         identity.insert(NAME_RESOURCE, &resource.0[..]).map_err(failed)?;
         tx.open_table(PREPARED).map_err(failed)?;
         tx.open_table(MARKER).map_err(failed)?;
-        system_tables::create(&tx).map_err(failed)?;
+        system_tables::create(&tx)?;
+        QueueWriter::for_writing(&tx)?;
+        inbox::create_tables(&tx)?;
     }
     tx.commit().map_err(failed)
 }

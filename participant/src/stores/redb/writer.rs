@@ -15,7 +15,8 @@ use std::time::{Duration, Instant};
 use ::redb::Database;
 use tokio::sync::oneshot;
 
-use super::rows::{RedbWriteBatch, WriteError};
+use super::format::AccessError;
+use super::rows::RedbWriteBatch;
 use super::state::{RedbCore, RedbState};
 use crate::resource::ResourceError;
 
@@ -34,7 +35,7 @@ pub(super) type ResultSender<T> = oneshot::Sender<Result<T, ResourceError>>;
 pub(super) trait WriteJob: Send {
     /// Returns the number of bytes that the job writes.
     fn byte_count(&self) -> usize;
-    fn apply(&mut self, rows: &mut RedbWriteBatch<'_>) -> Result<(), WriteError>;
+    fn apply(&mut self, rows: &mut RedbWriteBatch<'_>) -> Result<(), AccessError>;
     /// Updates the in-memory state after the batch is durable.
     fn settle(&mut self, state: &mut RedbState);
     fn respond(self: Box<Self>);
@@ -55,14 +56,14 @@ pub(super) struct ClosureJob<T, W, S> {
 impl<T, W, S> WriteJob for ClosureJob<T, W, S>
 where
     T: Send,
-    W: FnOnce(&mut RedbWriteBatch<'_>) -> Result<Result<T, ResourceError>, WriteError> + Send,
+    W: FnOnce(&mut RedbWriteBatch<'_>) -> Result<Result<T, ResourceError>, AccessError> + Send,
     S: FnOnce(&mut RedbState, &Result<T, ResourceError>) + Send,
 {
     fn byte_count(&self) -> usize {
         self.byte_count
     }
 
-    fn apply(&mut self, rows: &mut RedbWriteBatch<'_>) -> Result<(), WriteError> {
+    fn apply(&mut self, rows: &mut RedbWriteBatch<'_>) -> Result<(), AccessError> {
         let work = self.work.take().expect("a job is applied once");
         self.result = Some(work(rows)?);
         Ok(())
@@ -263,20 +264,17 @@ fn reject_all(core: &RedbCore, batch: Vec<Box<dyn WriteJob>>) {
 }
 
 /// Applies the batch in one durable commit. Skips the commit if no job changed a row.
-fn write(core: &RedbCore, database: &Database, batch: &mut [Box<dyn WriteJob>]) -> Result<(), WriteError> {
+fn write(core: &RedbCore, database: &Database, batch: &mut [Box<dyn WriteJob>]) -> Result<(), AccessError> {
     let tx = core.options.begin_write(database)?;
-    let (is_dirty, has_published) = {
+    let is_dirty = {
         let mut rows = RedbWriteBatch::open(core, &tx)?;
         for job in batch {
             job.apply(&mut rows)?;
         }
-        (rows.is_dirty, rows.has_published)
+        rows.is_dirty
     };
     if is_dirty {
         tx.commit().map_err(::redb::Error::from)?;
-        if has_published {
-            core.notify_published();
-        }
     } else {
         tx.abort().map_err(::redb::Error::from)?;
     }

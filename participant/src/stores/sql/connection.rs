@@ -8,12 +8,19 @@ use sqlx::{AssertSqlSafe, Column as _, Either, Executor as _, Row, TypeInfo as _
 
 use crate::random::random_u64;
 
-/// A bind parameter or column value. There is no null, because the system tables do not use it.
+/// A bind parameter or column value. There is no null: queries replace it with `coalesce`. A boolean column is read
+/// as 0 or 1.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum SqlValue {
     Integer(i64),
     Text(String),
     Bytes(Vec<u8>),
+    /// A parameter with at least one element, all of one of the other kinds.
+    #[cfg_attr(
+        not(feature = "postgres"),
+        expect(dead_code, reason = "only PostgreSQL has arrays")
+    )]
+    Array(Vec<SqlValue>),
 }
 
 impl From<i64> for SqlValue {
@@ -23,9 +30,22 @@ impl From<i64> for SqlValue {
 }
 
 impl From<u64> for SqlValue {
-    /// Positions, timestamps and counts stay far below 2^63. Larger numbers are stored bit for bit.
+    /// Sequence numbers, timestamps and counts stay far below 2^63. Larger numbers are stored bit for bit.
     fn from(value: u64) -> Self {
         Self::Integer(value.cast_signed())
+    }
+}
+
+impl From<u32> for SqlValue {
+    fn from(value: u32) -> Self {
+        Self::Integer(value.into())
+    }
+}
+
+impl From<usize> for SqlValue {
+    /// Saturates, because the value is a limit.
+    fn from(value: usize) -> Self {
+        Self::Integer(value.try_into().unwrap_or(i64::MAX))
     }
 }
 
@@ -45,7 +65,7 @@ impl SqlValue {
     pub(crate) fn integer(&self) -> u64 {
         match self {
             Self::Integer(value) => value.cast_unsigned(),
-            Self::Text(_) | Self::Bytes(_) => 0,
+            Self::Text(_) | Self::Bytes(_) | Self::Array(_) => 0,
         }
     }
 
@@ -54,14 +74,28 @@ impl SqlValue {
             Self::Text(value) => value,
             // MariaDB returns text with a binary collation as bytes.
             Self::Bytes(value) => std::str::from_utf8(value).unwrap_or_default(),
-            Self::Integer(_) => "",
+            Self::Integer(_) | Self::Array(_) => "",
         }
     }
 
     pub(crate) fn bytes(&self) -> &[u8] {
         match self {
             Self::Bytes(value) => value,
-            Self::Integer(_) | Self::Text(_) => &[],
+            Self::Integer(_) | Self::Text(_) | Self::Array(_) => &[],
+        }
+    }
+
+    pub(crate) fn into_text(self) -> String {
+        match self {
+            Self::Text(value) => value,
+            other => other.text().to_owned(),
+        }
+    }
+
+    pub(crate) fn into_bytes(self) -> Vec<u8> {
+        match self {
+            Self::Bytes(value) => value,
+            Self::Integer(_) | Self::Text(_) | Self::Array(_) => Vec::new(),
         }
     }
 }
@@ -76,6 +110,12 @@ impl QueryResult {
     /// Returns the first column of the first row.
     pub(crate) fn value(&self) -> Option<&SqlValue> {
         self.rows.first().and_then(|row| row.first())
+    }
+
+    /// Returns the rows of a query that has `N` columns.
+    pub(crate) fn into_arrays<const N: usize>(self) -> impl Iterator<Item = [SqlValue; N]> {
+        let rows = self.rows.into_iter();
+        rows.map(|row| row.try_into().expect("the query has this many columns"))
     }
 }
 
@@ -112,28 +152,21 @@ pub(in crate::stores) async fn run_verified(
 /// Implements [`SqlConnection`] for a sqlx connection type. A macro, because the two types share no suitable
 /// trait.
 macro_rules! connection {
-    ($connection:ty, $placeholders:expr) => {
+    ($connection:ty, $query:expr, $decode_text:expr) => {
         impl SqlConnection for $connection {
             fn run(
                 &mut self,
                 sql: String,
                 values: Vec<SqlValue>,
             ) -> BoxFuture<'_, Result<QueryResult, sqlx::Error>> {
-                let mut query = sqlx::query(AssertSqlSafe(($placeholders)(sql)));
-                for value in values {
-                    query = match value {
-                        SqlValue::Integer(value) => query.bind(value),
-                        SqlValue::Text(value) => query.bind(value),
-                        SqlValue::Bytes(value) => query.bind(value),
-                    };
-                }
+                let query = $query(sql, values);
                 Box::pin(async move {
                     let mut stream = self.fetch_many(query);
                     let mut result = QueryResult::default();
                     while let Some(next) = stream.try_next().await? {
                         match next {
                             Either::Left(done) => result.rows_affected += done.rows_affected(),
-                            Either::Right(row) => result.rows.push(values_of(&row)?),
+                            Either::Right(row) => result.rows.push(values_of(&row, $decode_text)?),
                         }
                     }
                     Ok(result)
@@ -147,7 +180,7 @@ macro_rules! connection {
                     while let Some(next) = stream.try_next().await? {
                         match next {
                             Either::Left(done) => result.rows_affected += done.rows_affected(),
-                            Either::Right(row) => result.rows.push(values_of(&row)?),
+                            Either::Right(row) => result.rows.push(values_of(&row, $decode_text)?),
                         }
                     }
                     Ok(result)
@@ -158,9 +191,68 @@ macro_rules! connection {
 }
 
 #[cfg(feature = "postgres")]
-connection!(sqlx::PgConnection, |sql: String| numbered(&sql));
+connection!(sqlx::PgConnection, postgres_query, unescape_nul);
 #[cfg(feature = "mysql")]
-connection!(sqlx::MySqlConnection, std::convert::identity);
+connection!(sqlx::MySqlConnection, mysql_query, std::convert::identity);
+
+#[cfg(feature = "mysql")]
+fn mysql_query(
+    sql: String,
+    values: Vec<SqlValue>,
+) -> sqlx::query::Query<'static, sqlx::MySql, sqlx::mysql::MySqlArguments> {
+    let query = sqlx::query(AssertSqlSafe(sql));
+    values.into_iter().fold(query, |query, value| match value {
+        SqlValue::Integer(value) => query.bind(value),
+        SqlValue::Text(value) => query.bind(value),
+        SqlValue::Bytes(value) => query.bind(value),
+        SqlValue::Array(_) => unreachable!("only PostgreSQL has arrays"),
+    })
+}
+
+#[cfg(feature = "postgres")]
+#[expect(
+    clippy::needless_pass_by_value,
+    reason = "has the same signature as `mysql_query`"
+)]
+fn postgres_query(
+    sql: String,
+    values: Vec<SqlValue>,
+) -> sqlx::query::Query<'static, sqlx::Postgres, sqlx::postgres::PgArguments> {
+    let query = sqlx::query(AssertSqlSafe(numbered(&sql)));
+    values.into_iter().fold(query, |query, value| match value {
+        SqlValue::Integer(value) => query.bind(value),
+        SqlValue::Text(value) => query.bind(escape_nul(value)),
+        SqlValue::Bytes(value) => query.bind(value),
+        SqlValue::Array(items) => {
+            let items = items.into_iter();
+            match items.as_slice().first() {
+                Some(SqlValue::Text(_)) => {
+                    query.bind(Vec::from_iter(items.map(SqlValue::into_text).map(escape_nul)))
+                }
+                Some(SqlValue::Bytes(_)) => query.bind(Vec::from_iter(items.map(SqlValue::into_bytes))),
+                _ => query.bind(Vec::from_iter(items.map(|item| item.integer().cast_signed()))),
+            }
+        }
+    })
+}
+
+/// PostgreSQL cannot store NUL in text, but a foreign message's id or a handler's error may contain one. It is stored
+/// as `␀0`, and `␀` itself as `␀1`, so distinct texts stay distinct.
+#[cfg(feature = "postgres")]
+fn escape_nul(text: String) -> String {
+    match text.contains('\0') || text.contains('␀') {
+        true => text.replace('␀', "␀1").replace('\0', "␀0"),
+        false => text,
+    }
+}
+
+#[cfg(feature = "postgres")]
+fn unescape_nul(text: String) -> String {
+    match text.contains('␀') {
+        true => text.replace("␀0", "\0").replace("␀1", "␀"),
+        false => text,
+    }
+}
 
 /// Replaces `?` placeholders with PostgreSQL's `$1`, `$2` and so on.
 #[cfg(feature = "postgres")]
@@ -175,9 +267,13 @@ fn numbered(sql: &str) -> String {
     numbered
 }
 
-fn values_of<'row, R: Row>(row: &'row R) -> Result<Vec<SqlValue>, sqlx::Error>
+fn values_of<'row, R: Row>(
+    row: &'row R,
+    decode_text: fn(String) -> String,
+) -> Result<Vec<SqlValue>, sqlx::Error>
 where
     usize: sqlx::ColumnIndex<R>,
+    bool: sqlx::Decode<'row, R::Database>,
     i64: sqlx::Decode<'row, R::Database>,
     String: sqlx::Decode<'row, R::Database>,
     Vec<u8>: sqlx::Decode<'row, R::Database>,
@@ -186,13 +282,15 @@ where
         let (at, kind) = (column.ordinal(), column.type_info().name());
         Ok(if kind.contains("INT") {
             SqlValue::Integer(row.try_get_unchecked(at)?)
+        } else if kind.starts_with("BOOL") {
+            SqlValue::Integer(row.try_get_unchecked::<bool, _>(at)?.into())
         } else if ["BYTEA", "BLOB", "BINARY"]
             .iter()
             .any(|bytes| kind.contains(bytes))
         {
             SqlValue::Bytes(row.try_get_unchecked(at)?)
         } else {
-            SqlValue::Text(row.try_get_unchecked(at)?)
+            SqlValue::Text(decode_text(row.try_get_unchecked(at)?))
         })
     };
     row.columns().iter().map(value).collect()

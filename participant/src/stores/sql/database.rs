@@ -1,46 +1,44 @@
 //! Access to Synod's system tables outside the user's transactions.
 
 use std::fmt::Write as _;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
-use std::time::Duration;
 
 use sqlx::Connection;
 use synod_proto::ids::ClusterId;
 
 use super::server_check::ServerCheck;
 use super::{
-    CheckSettings, ConnectionPool, MessagingState, PooledConnection, QueryResult, SqlConnection, SqlValue,
-    SystemTables, now, with_timeout,
+    CheckSettings, ConnectionPool, MessageSql, PooledConnection, QueryResult, SqlConnection, SqlValue,
+    Statement, SystemTables, now, with_timeout,
 };
 use crate::resource::{BranchContext, ResourceError, ResourceIdentity};
 use crate::stores::check_cluster_id;
 
-/// Interval between health checks of a connection that holds an advisory lock.
-const LOCK_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Maximum number of connections for the outbox's tables and for pruning. Leases also use the pool's reserve.
+pub(in crate::stores) const MESSAGING_CONNECTIONS: usize = 4;
 
 /// The SQL fragments that differ between databases.
-#[derive(Debug)]
 pub(in crate::stores) struct Dialect {
     /// Begins a `READ COMMITTED` transaction.
     pub(in crate::stores) begin: &'static str,
-    /// Expression for the server's time in milliseconds since the Unix epoch.
-    pub(in crate::stores) now: &'static str,
     /// Prefix and suffix of a hex-encoded byte string literal.
     pub(in crate::stores) bytes: (&'static str, &'static str),
     /// Prefix and suffix of a hex-encoded UTF-8 text literal.
     pub(in crate::stores) text: (&'static str, &'static str),
-    /// Tries to acquire the named advisory lock. Returns 1 on success.
-    pub(in crate::stores) lock: &'static str,
-    /// Kills the connection that holds the named advisory lock.
-    pub(in crate::stores) kill_lock_holder: &'static str,
     /// Returns the number of other connections to the database.
     pub(in crate::stores) count_other_connections: &'static str,
-    /// Whether a multi-row `DELETE` by key also blocks on the locks of neighboring rows.
-    pub(in crate::stores) deletes_lock_neighbors: bool,
     /// Statement prefix that sets a short lock timeout.
     pub(in crate::stores) short_lock_timeout: &'static str,
     /// Prefix and suffix of an `INSERT` that does nothing if the row exists.
     pub(in crate::stores) insert_if_absent: (&'static str, &'static str),
+    /// Expression for the size of a message's body that does not fetch the body.
+    pub(in crate::stores) body_bytes: &'static str,
+    /// Condition that a message is not a dead letter, for a search by key.
+    pub(in crate::stores) is_not_dead: &'static str,
+    /// A true condition that lets a search by key continue to the message id.
+    pub(in crate::stores) any_failure_state: &'static str,
+    pub(in crate::stores) messages: &'static dyn MessageSql,
 }
 
 impl Dialect {
@@ -57,10 +55,11 @@ impl Dialect {
                 }
                 SqlValue::Text(text) => (text.as_bytes(), self.text),
                 SqlValue::Bytes(bytes) => (&bytes[..], self.bytes),
+                SqlValue::Array(_) => unreachable!("arrays are always bound"),
             };
             filled.push_str(before);
             for byte in bytes {
-                // PostgreSQL does not allow NUL in text, and a handler's error message may contain one.
+                // PostgreSQL does not allow NUL in text, and an operator's reason may contain one.
                 let byte = if matches!((value, byte), (SqlValue::Text(_), 0)) {
                     &b'?'
                 } else {
@@ -87,38 +86,20 @@ pub(in crate::stores) trait SystemDatabase: Send + Sync {
     /// Runs statements without placeholders, in one local transaction and one round trip.
     async fn change(&self, statements: &[String]) -> Result<QueryResult, ResourceError>;
 
-    /// Acquires an advisory lock, which is held until the returned value is dropped. Returns `None` if
-    /// another connection holds it.
-    async fn lock(&self, name: &str) -> Result<Option<Box<dyn AdvisoryLock>>, ResourceError>;
+    /// Runs statements on the outbox's and inbox's tables, in order, and returns the result of the last one. Each
+    /// commits separately. They have their own connections, which no branch or handler can occupy or reconfigure.
+    async fn run_messaging(&self, statements: Vec<Statement>) -> Result<QueryResult, ResourceError>;
 
-    /// Kills the connection that holds the named lock, if any.
-    async fn kill_holder(&self, name: &str) -> Result<(), ResourceError>;
-}
-
-/// An advisory lock that is held until its connection closes.
-#[tonic::async_trait]
-pub(in crate::stores) trait AdvisoryLock: Send {
-    /// Completes when the connection is lost, or its server is no longer the primary.
-    async fn lost(&mut self);
-}
-
-#[tonic::async_trait]
-impl<C: Connection + SqlConnection + Sync + 'static> AdvisoryLock for PooledConnection<C>
-where
-    C::Options: Sync,
-{
-    async fn lost(&mut self) {
-        while self.is_usable().await {
-            tokio::time::sleep(LOCK_CHECK_INTERVAL).await;
-        }
-    }
+    /// Like [`run_messaging`](Self::run_messaging), but does not wait for the statements of busy queues.
+    async fn run_lease(&self, statements: Vec<Statement>) -> Result<QueryResult, ResourceError>;
 }
 
 /// State shared by the resource managers of all SQL databases.
 pub(in crate::stores) struct SqlStore<C: Connection> {
     pub(in crate::stores) connections: Arc<ConnectionPool<C>>,
     pub(in crate::stores) tables: SystemTables,
-    pub(in crate::stores) messaging: Arc<MessagingState>,
+    messaging_connections: Arc<ConnectionPool<C>>,
+    server_check: Arc<ServerCheck<C>>,
     dialect: &'static Dialect,
     identity: Mutex<ResourceIdentity>,
     /// The runtime that opened the database. An inbox may be built outside it.
@@ -132,20 +113,26 @@ where
 {
     pub(in crate::stores) fn new(
         connections: Arc<ConnectionPool<C>>,
+        messaging_connections: Arc<ConnectionPool<C>>,
         tables: SystemTables,
         dialect: &'static Dialect,
         identity: ResourceIdentity,
         check_settings: CheckSettings<C>,
     ) -> Arc<Self> {
-        connections.server_check.get_or_init(|| ServerCheck {
+        let server_check = Arc::new(ServerCheck {
             settings: check_settings,
             tables: tables.clone(),
             identity: Mutex::new(identity.clone()),
+            is_attached: AtomicBool::new(false),
         });
+        for pool in [&connections, &messaging_connections] {
+            pool.server_check.get_or_init(|| server_check.clone());
+        }
         Arc::new(Self {
             connections,
             tables,
-            messaging: Arc::default(),
+            messaging_connections,
+            server_check,
             dialect,
             identity: Mutex::new(identity),
             runtime: tokio::runtime::Handle::current(),
@@ -165,36 +152,46 @@ where
         self.known_identity().clone()
     }
 
-    /// See [`ResourceManager::identity`](crate::resource::ResourceManager::identity).
+    /// See [`ResourceManager::identity`](crate::resource::ResourceManager::identity). `check_two_phase` must
+    /// succeed before the database is first attached, even if it is already bound.
     pub(in crate::stores) async fn bind(
         &self,
         bind: Option<ClusterId>,
+        check_two_phase: impl Future<Output = Result<(), ResourceError>>,
     ) -> Result<ResourceIdentity, ResourceError> {
+        let is_attached = &self.server_check.is_attached;
+        if bind.is_some() && !is_attached.load(Ordering::Relaxed) {
+            check_two_phase.await?;
+            is_attached.store(true, Ordering::Relaxed);
+        }
         let known = self.identity();
         let Some(cluster_id) = bind.filter(|cluster_id| known.cluster_id != Some(*cluster_id)) else {
             return Ok(known);
         };
         // After a rebind, the database already has the new cluster id.
-        self.expect(ResourceIdentity {
+        self.server_check.expect(ResourceIdentity {
             cluster_id: None,
             ..known.clone()
         });
         let connection = self.acquire().await;
-        self.expect(known);
+        self.server_check.expect(known);
         let mut connection = connection?;
         let bound = self.tables.bind(&mut connection, cluster_id).await?;
         connection.recycle();
-        self.expect(bound.clone());
+        self.server_check.expect(bound.clone());
         *self.known_identity() = bound.clone();
         check_cluster_id(bound.cluster_id, cluster_id)?;
         Ok(bound)
     }
 
-    /// Sets the identity that the database must have when a connection is checked.
-    fn expect(&self, identity: ResourceIdentity) {
-        if let Some(check) = self.connections.server_check.get() {
-            check.expect(identity);
-        }
+    async fn run_each(
+        &self,
+        mut connection: PooledConnection<C>,
+        statements: Vec<Statement>,
+    ) -> Result<QueryResult, ResourceError> {
+        // After an error the connection is closed, and the server rolls back.
+        let result = with_timeout(self.tables.run_each(&mut connection, statements)).await;
+        Ok(connection.finish(result)?)
     }
 
     /// Rejects a branch with a different cluster id or an expired deadline. Returns the milliseconds left
@@ -232,27 +229,13 @@ where
         Ok(connection.finish(result)?)
     }
 
-    async fn lock(&self, name: &str) -> Result<Option<Box<dyn AdvisoryLock>>, ResourceError> {
-        let mut connection = self.acquire().await?;
-        let lock = self
-            .dialect
-            .fill(self.dialect.lock, &[self.tables.sql(name)[..].into()]);
-        let result = with_timeout(connection.run_script(lock)).await?;
-        if result.value().map_or(0, SqlValue::integer) != 1 {
-            connection.recycle();
-            return Ok(None);
-        }
-        connection.pin();
-        Ok(Some(Box::new(connection)))
+    async fn run_messaging(&self, statements: Vec<Statement>) -> Result<QueryResult, ResourceError> {
+        let connection = self.messaging_connections.acquire().await?;
+        self.run_each(connection, statements).await
     }
 
-    async fn kill_holder(&self, name: &str) -> Result<(), ResourceError> {
-        let name = self.tables.sql(name);
-        self.run_check(
-            self.dialect
-                .fill(self.dialect.kill_lock_holder, &[name[..].into()]),
-        )
-        .await?;
-        Ok(())
+    async fn run_lease(&self, statements: Vec<Statement>) -> Result<QueryResult, ResourceError> {
+        let connection = self.messaging_connections.acquire_reserved().await?;
+        self.run_each(connection, statements).await
     }
 }

@@ -1,309 +1,112 @@
-//! The inbox's tables in an SQL database. `0001_initial.sql` of each database makes them.
+//! The inbox's tables in an SQL database. Each database's `0001_initial.sql` describes them.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use synod_proto::ids::UnixMillis;
 
-use synod_participant_core::inbox::Origin;
-use synod_proto::codec;
-use synod_proto::ids::{ClusterId, MessageId, Position, ResourceId};
-use synod_proto::message::{MessageDelivery, OutboxWatermark};
+use super::outbox::MAX_STATEMENT_ROWS;
+use super::statement::{duration_value, time_value};
+use super::{MessageSql, SqlValue, Statement, SystemDatabase, statement};
+use crate::inbox::Delivery;
+use crate::inbox::store::Retention;
+use crate::resource::ResourceError;
 
-use super::outbox::{MessagingState, audit_log, audit_record_sql};
-use super::{Dialect, QueryResult, SqlValue, SystemDatabase};
-use crate::inbox::SenderStatus;
-use crate::inbox::store::{DedupState, ForgetRequest, InboxTables};
-use crate::resource::{ResourceError, ResourceIdentity};
-
-/// The most rows that one local transaction deletes.
-const MAX_SWEEP_ROWS: usize = 4096;
-
-/// The values of an origin.
-fn origin_values(origin: &Origin) -> Vec<SqlValue> {
-    vec![origin.source.0[..].into(), (&*origin.consumer).into()]
+/// Returns the deliveries in the order in which their rows are inserted. All transactions use the same order, so
+/// those with common messages do not deadlock.
+pub(in crate::stores) fn in_lock_order<'a>(deliveries: &[&'a Delivery]) -> Vec<&'a Delivery> {
+    let mut sorted = deliveries.to_vec();
+    sorted.sort_unstable_by_key(|&delivery| (&delivery.source, &delivery.id));
+    sorted
 }
 
-fn corrupt() -> ResourceError {
-    ResourceError::Invalid("a row of `synod_inbox` is corrupt: restore the database".into())
-}
-
-/// The id in the row of a delivery whose handler has not returned yet, in databases where a handler could commit the row.
-#[cfg(feature = "mysql")]
-pub(in crate::stores) const IN_PROGRESS_ID: MessageId = MessageId([0; 16]);
-
-/// The first statements in the local transaction of deliveries. The first one locks the rows, and the others see what was committed before that.
-/// `id_of` is the id for a new row.
-pub(in crate::stores) fn deliveries_sql(
-    dialect: &Dialect,
-    origin: &Origin,
-    deliveries: &[MessageDelivery],
-    id_of: fn(&MessageDelivery) -> MessageId,
-) -> String {
-    let (insert, on_conflict) = dialect.insert_if_absent;
-    let row = |delivery: &MessageDelivery| {
-        let values = [
-            vec![delivery.position.0.into()],
-            vec![id_of(delivery).0[..].into()],
-        ];
-        dialect.fill("(?, ?, ?, ?)", &[origin_values(origin), values.concat()].concat())
-    };
-    let rows: Vec<_> = deliveries.iter().map(row).collect();
-    let insert = format!(
-        "{insert} synod_inbox (source, consumer, position, id) VALUES {} {on_conflict} RETURNING position",
-        rows.join(", ")
-    );
-    let positions = deliveries.iter().map(|delivery| delivery.position);
-    let previous = deliveries.iter().filter_map(|delivery| delivery.previous);
-    let wanted = positions
-        .chain(previous)
-        .map(|at| format!("SELECT {} AS wanted", at.0));
-    // Not one query with a list of positions: without statistics, PostgreSQL before 17 would read all rows of the origin.
-    let select = format!(
-        "SELECT wanted, coalesce((SELECT id FROM synod_inbox WHERE source = ? AND consumer = ? AND position = wanted), ?) FROM ({}) AS wanted_positions",
-        wanted.collect::<Vec<_>>().join(" UNION ALL ")
-    );
-    let watermark =
-        "SELECT watermark, unsettled, 0 FROM synod_inbox_sender WHERE source = ? AND consumer = ?";
-    let [select, watermark] = [&select, watermark]
-        .map(|select| dialect.fill(select, &[origin_values(origin), vec![[][..].into()]].concat()));
-    format!("{insert}; {select}; {watermark}")
-}
-
-/// The statement that changes a row from [begun](IN_PROGRESS_ID) to applied.
-#[cfg(feature = "mysql")]
-pub(in crate::stores) fn applied_sql(
-    dialect: &Dialect,
-    origin: &Origin,
-    delivery: &MessageDelivery,
-) -> String {
-    let update = "UPDATE synod_inbox SET id = ? WHERE source = ? AND consumer = ? AND position = ?";
-    let id = vec![delivery.id.0[..].into()];
-    dialect.fill(
-        update,
-        &[id, origin_values(origin), vec![delivery.position.0.into()]].concat(),
+/// Returns the time of a deduplication row. `unix_ms` is the message's [`time_value`], and `is_current` is true for
+/// a message that is forced or has no time. A row is never older than its message.
+pub(in crate::stores) fn dedup_time_sql(
+    sql: &dyn MessageSql,
+    unix_ms: Statement,
+    is_current: Statement,
+) -> Statement {
+    statement!(
+        "greatest(?, CASE WHEN ? THEN ? ELSE ? END)",
+        sql.add_ms(sql.epoch(), unix_ms),
+        is_current,
+        sql.now(),
+        sql.epoch()
     )
 }
 
-/// What the database has answered, for each delivery. Rows of different statements are told apart by their length.
-pub(in crate::stores) fn found(
-    result: &QueryResult,
-    deliveries: &[MessageDelivery],
-) -> Result<Vec<DedupState>, ResourceError> {
-    let (mut written, mut ids, mut watermark) =
-        (BTreeSet::new(), BTreeMap::new(), OutboxWatermark::default());
-    for row in &result.rows {
-        match &row[..] {
-            // A setting.
-            [SqlValue::Text(_)] => {}
-            [position] => drop(written.insert(position.integer())),
-            // There is no row, or one that was only begun.
-            [_, id] if id.bytes().iter().all(|byte| *byte == 0) => {}
-            [position, id] => {
-                let id = id.bytes().try_into().map_err(|_| corrupt())?;
-                ids.insert(position.integer(), MessageId(id));
-            }
-            [up_to, unsettled, _] => {
-                watermark = OutboxWatermark {
-                    up_to: Position(up_to.integer()),
-                    unsettled: codec::decode(unsettled.bytes()).map_err(|_| corrupt())?,
-                }
-            }
-            _ => return Err(corrupt()),
-        }
-    }
-    let found = deliveries.iter().map(|delivery| {
-        let is_new = written.contains(&delivery.position.0);
-        DedupState {
-            row: ids.get(&delivery.position.0).copied().filter(|_| !is_new),
-            watermark: watermark.clone(),
-            has_previous: delivery
-                .previous
-                .is_none_or(|previous| ids.contains_key(&previous.0)),
-        }
-    });
-    Ok(found.collect())
+/// Returns the expression for an inbox's horizon, in milliseconds since the Unix epoch.
+pub(in crate::stores) fn horizon_sql(sql: &dyn MessageSql, inbox: Statement) -> Statement {
+    statement!(
+        "coalesce((SELECT ? FROM synod_inbox_horizon WHERE consumer = ?), 0)",
+        sql.unix_ms(statement!("horizon")),
+        inbox
+    )
 }
 
-pub(in crate::stores) struct SqlInboxTables {
-    database: Arc<dyn SystemDatabase>,
-    messaging: Arc<MessagingState>,
-}
-
-impl SqlInboxTables {
-    /// `None` while this process has it open.
-    pub(in crate::stores) fn open(
-        database: Arc<dyn SystemDatabase>,
-        messaging: Arc<MessagingState>,
-    ) -> Option<Arc<dyn InboxTables>> {
-        let was_open = messaging.is_inbox_open.swap(true, Ordering::AcqRel);
-        (!was_open).then(|| Arc::new(Self { database, messaging }) as _)
-    }
-
-    fn fill(&self, statement: &str, values: &[SqlValue]) -> String {
-        self.database.dialect().fill(statement, values)
-    }
-}
-
-#[tonic::async_trait]
-impl InboxTables for SqlInboxTables {
-    async fn identity(&self) -> Result<ResourceIdentity, ResourceError> {
-        let found = self
-            .database
-            .run("SELECT id, cluster_id FROM synod_resource", vec![])
-            .await?;
-        let column = |at: usize| -> Option<[u8; 16]> { found.rows.first()?.get(at)?.bytes().try_into().ok() };
-        Ok(ResourceIdentity {
-            resource: ResourceId(column(0).ok_or_else(corrupt)?),
-            cluster_id: column(1).map(ClusterId),
-        })
-    }
-
-    async fn senders(
-        &self,
-        after: Option<&Origin>,
-        max_count: usize,
-    ) -> Result<Vec<SenderStatus>, ResourceError> {
-        let select = format!(
-            "SELECT o.source, o.consumer, \
-             coalesce((SELECT watermark FROM synod_inbox_sender k WHERE k.source = o.source AND k.consumer = o.consumer), 0), \
-             (SELECT count(*) FROM synod_inbox i WHERE i.source = o.source AND i.consumer = o.consumer), \
-             coalesce((SELECT max(position) FROM synod_inbox i WHERE i.source = o.source AND i.consumer = o.consumer), 0) \
-             FROM (SELECT source, consumer FROM synod_inbox_sender UNION SELECT source, consumer FROM synod_inbox) o \
-             WHERE o.source > ? OR o.source = ? AND o.consumer > ? ORDER BY o.source, o.consumer LIMIT {max_count}"
-        );
-        let (source, consumer) = after.map_or((&[][..], ""), |after| (&after.source.0[..], &*after.consumer));
-        let values = vec![source.into(), source.into(), consumer.into()];
-        let found = self.database.run(&select, values).await?;
-        let origins = found.rows.iter().map(|row| {
-            let [source, consumer, watermark, row_count, highest] = row.first_chunk()?;
-            let watermark = Position(watermark.integer());
-            Some(SenderStatus {
-                source: ResourceId(source.bytes().try_into().ok()?),
-                consumer: consumer.text().to_owned(),
-                watermark,
-                row_count: row_count.integer(),
-                highest_applied: Position(highest.integer().max(watermark.0.saturating_sub(1))),
-                is_connected: false,
-            })
-        });
-        origins.collect::<Option<_>>().ok_or_else(corrupt)
-    }
-
-    async fn raise_watermark(
-        &self,
-        origin: &Origin,
-        watermark: &OutboxWatermark,
-    ) -> Result<bool, ResourceError> {
-        let (insert, on_conflict) = self.database.dialect().insert_if_absent;
-        let add = format!(
-            "{insert} synod_inbox_sender (source, consumer, watermark, unsettled, unsettled_count) VALUES (?, ?, 0, ?, 0) {on_conflict}"
-        );
-        // An older watermark that arrives later changes nothing. Of two with the same watermark, the one with the shorter list is newer: below a watermark
-        // messages are only ever settled.
-        let raise = "UPDATE synod_inbox_sender SET watermark = ?, unsettled = ?, unsettled_count = ? WHERE source = ? AND consumer = ? \
-                     AND (watermark < ? OR watermark = ? AND unsettled_count >= ?)";
-        let (up_to, count): (SqlValue, SqlValue) = (
-            watermark.up_to.0.into(),
-            (watermark.unsettled.len() as u64).into(),
-        );
-        let unsettled: SqlValue = codec::encode(&watermark.unsettled)[..].into();
-        let raised = [
-            vec![up_to.clone(), unsettled.clone(), count.clone()],
-            origin_values(origin),
-            vec![up_to.clone(), up_to.clone(), count],
-        ];
-        let kept: Vec<_> = watermark
-            .unsettled
-            .iter()
-            .map(|position| position.0.to_string())
-            .collect();
-        // No position is 0.
-        let settled = format!(
-            "FROM synod_inbox WHERE source = ? AND consumer = ? AND position < ? AND position NOT IN (0{}{})",
-            if kept.is_empty() { "" } else { ", " },
-            kept.join(", ")
-        );
-        let settled_before =
-            |end: SqlValue| self.fill(&settled, &[origin_values(origin), vec![end]].concat());
-        let script = vec![
-            self.fill(&add, &[origin_values(origin), vec![[0][..].into()]].concat()),
-            self.fill(raise, &raised.concat()),
-        ];
-        let select = |part| {
+/// See [`InboxStore::prune`](crate::inbox::store::InboxStore::prune).
+pub(in crate::stores) async fn prune(
+    database: &dyn SystemDatabase,
+    inbox: &str,
+    retention: Retention,
+) -> Result<u64, ResourceError> {
+    let sql = database.dialect().messages;
+    let mut deleted_count = 0;
+    for (is_timed, retention) in [(true, Some(retention.timed)), (false, retention.untimed)] {
+        let Some(retention) = retention else { continue };
+        let cutoff = sql.add_ms(sql.now(), (-duration_value(Some(retention))).into());
+        let selection = statement!(
             format!(
-                "SELECT position {} ORDER BY position {part}",
-                settled_before(up_to.clone())
-            )
-        };
-        if self.database.dialect().deletes_lock_neighbors {
-            // A `DELETE` of a range would wait for the next row, whose handler may still be running.
-            let settled = self
-                .database
-                .change(&[select(format!("LIMIT {MAX_SWEEP_ROWS}"))])
-                .await?;
-            let delete = |row: &Vec<SqlValue>| {
-                let delete = "DELETE FROM synod_inbox WHERE source = ? AND consumer = ? AND position = ?";
-                self.fill(delete, &[origin_values(origin), row.clone()].concat())
-            };
-            let deletes = settled.rows.iter().map(delete);
-            self.database
-                .change(&script.into_iter().chain(deletes).collect::<Vec<_>>())
-                .await?;
-            return Ok(settled.rows.len() == MAX_SWEEP_ROWS);
-        }
-        // The end of the range is read first: PostgreSQL would repeat a query within the `DELETE` for each row.
-        let next = self
-            .database
-            .change(&[select(format!("LIMIT 1 OFFSET {MAX_SWEEP_ROWS}"))])
-            .await?;
-        let next = next.value().cloned();
-        let delete = format!("DELETE {}", settled_before(next.clone().unwrap_or(up_to.clone())));
-        self.database.change(&[script, vec![delete]].concat()).await?;
-        Ok(next.is_some())
-    }
-
-    async fn forget(&self, forget: &ForgetRequest) -> Result<Option<(u64, bool)>, ResourceError> {
-        let origin = origin_values(&forget.origin);
-        let select = format!(
-            "SELECT position FROM synod_inbox WHERE source = ? AND consumer = ? ORDER BY position DESC LIMIT {MAX_SWEEP_ROWS}"
+                "FROM ? WHERE consumer = ? AND is_timed = {is_timed} AND message_time < ? \
+                 ORDER BY message_time LIMIT {MAX_STATEMENT_ROWS}"
+            ),
+            sql.indexed("synod_inbox", "by_time"),
+            inbox,
+            cutoff.clone()
         );
-        let last = self.database.run(&select, origin.clone()).await?;
-        let last: Vec<_> = last
-            .rows
-            .iter()
-            .filter_map(|row| Some(Position(row.first()?.integer())))
-            .collect();
-        let has_more = last.len() == MAX_SWEEP_ROWS;
-        if last.is_empty() {
-            let select = "SELECT watermark FROM synod_inbox_sender WHERE source = ? AND consumer = ?";
-            if self.database.run(select, origin.clone()).await?.rows.is_empty() {
-                return Ok(None);
+        let time = sql.unix_ms(statement!("message_time"));
+        let select = statement!("SELECT source, id, ? ?", time, selection.clone());
+        let found = database.run_messaging(vec![select]).await?;
+        let expired: Vec<[SqlValue; 3]> = found.into_arrays().collect();
+        let Some([_, _, newest]) = expired.last() else {
+            continue;
+        };
+        let (mut statements, limit) = match is_timed {
+            true => {
+                let raise = raise_horizon_sql(database, inbox, UnixMillis(newest.integer() + 1));
+                let horizon = statement!(
+                    "(SELECT horizon FROM synod_inbox_horizon WHERE consumer = ?)",
+                    inbox
+                );
+                (raise, horizon)
             }
-        }
-        let positions = last.last().copied().zip(last.first().copied());
-        let mut script =
-            audit_record_sql(&*self.database, &forget.audit_record(last.len(), positions)).to_vec();
-        if let Some((first, _)) = positions {
-            let delete = "DELETE FROM synod_inbox WHERE source = ? AND consumer = ? AND position >= ?";
-            script.push(self.fill(delete, &[origin.clone(), vec![first.0.into()]].concat()));
-        }
-        if !has_more {
-            let delete = "DELETE FROM synod_inbox_sender WHERE source = ? AND consumer = ?";
-            script.push(self.fill(delete, &origin));
-        }
-        self.database.change(&script).await?;
-        Ok(Some((last.len() as u64, has_more)))
+            false => (Vec::new(), cutoff),
+        };
+        let rows = expired.into_iter().map(|[source, id, _]| [source, id]).collect();
+        let is_expired = statement!(format!("is_timed = {is_timed} AND message_time < ?"), limit);
+        statements.extend(sql.delete_dedup_rows(inbox, selection, rows, is_expired));
+        deleted_count += database.run_messaging(statements).await?.rows_affected;
     }
+    Ok(deleted_count)
+}
 
-    async fn audit_log(
-        &self,
-        before: Option<u64>,
-        max_count: usize,
-    ) -> Result<Vec<(u64, String)>, ResourceError> {
-        audit_log(&*self.database, before, max_count).await
-    }
-
-    fn close(&self) {
-        self.messaging.is_inbox_open.store(false, Ordering::Release);
-    }
+fn raise_horizon_sql(database: &dyn SystemDatabase, inbox: &str, horizon: UnixMillis) -> Vec<Statement> {
+    let (insert, if_absent) = database.dialect().insert_if_absent;
+    let horizon = || {
+        database
+            .dialect()
+            .messages
+            .timestamp(time_value(Some(horizon)).into())
+    };
+    vec![
+        statement!(
+            format!("{insert} synod_inbox_horizon (consumer, horizon) VALUES (?, ?) {if_absent}"),
+            inbox,
+            horizon()
+        ),
+        statement!(
+            "UPDATE synod_inbox_horizon SET horizon = ? WHERE consumer = ? AND horizon < ?",
+            horizon(),
+            inbox,
+            horizon()
+        ),
+    ]
 }

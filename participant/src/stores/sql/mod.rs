@@ -1,6 +1,7 @@
 //! Code shared by the SQL resource managers. Statements on Synod's system tables are written once for all
 //! databases, with `?` placeholders.
 
+mod audit_log;
 mod branch_name;
 mod checkout;
 mod commit_marker;
@@ -10,10 +11,12 @@ mod database;
 mod foreign_branches;
 mod inbox;
 mod outbox;
+mod outbox_rows;
 mod pool;
 mod probe;
 mod rebind;
 mod server_check;
+mod statement;
 mod tables;
 mod termination;
 
@@ -22,17 +25,19 @@ pub(super) use commit_marker::{committed, forget, has_commit_marker, insert_mark
 pub(super) use connection::run_verified;
 pub(crate) use connection::{QueryResult, SqlConnection, SqlValue};
 pub(super) use connector::{AfterConnect, Connector};
-pub(super) use database::{Dialect, SqlStore, SystemDatabase};
+pub(super) use database::{Dialect, MESSAGING_CONNECTIONS, SqlStore, SystemDatabase};
 pub(super) use foreign_branches::ForeignBranches;
-#[cfg(feature = "mysql")]
-pub(super) use inbox::{IN_PROGRESS_ID, applied_sql};
-pub(super) use inbox::{SqlInboxTables, deliveries_sql, found};
-pub(super) use outbox::{MessagingState, SqlOutboxTables, publish};
+pub(super) use inbox::{dedup_time_sql, horizon_sql, in_lock_order, prune};
+pub(super) use outbox::SqlOutboxTables;
+pub(super) use outbox_rows::{MESSAGE_COLUMNS, in_queue, is_on_side, published_values};
 #[cfg(feature = "postgres")]
 pub(super) use pool::timeout_error;
 pub(super) use pool::{ConnectionPool, DEFAULT_ACQUIRE_TIMEOUT, PooledConnection, SessionSql, with_timeout};
 pub(super) use rebind::rebind;
 pub(super) use server_check::{CheckSettings, ServerAccess};
+#[cfg(feature = "postgres")]
+pub(super) use statement::unindexed;
+pub(super) use statement::{MessageSql, Statement, duration_value, statement, time_value};
 pub(crate) use tables::SystemTables;
 pub(super) use tables::{ddl, record_restore_count};
 pub(super) use termination::termination_delay_ms;

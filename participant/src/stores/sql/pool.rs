@@ -68,7 +68,7 @@ pub(in crate::stores) struct ConnectionPool<C: Connection> {
     pub(super) connector: Connector<C>,
     pub(super) session_sql: SessionSql,
     /// Set once the startup checks have passed.
-    pub(super) server_check: OnceLock<ServerCheck<C>>,
+    pub(super) server_check: OnceLock<Arc<ServerCheck<C>>>,
     pub(super) probe: ProbeState,
     state: Mutex<PoolState<C>>,
     /// Notified when a connection is no longer in use.
@@ -284,7 +284,8 @@ impl<C: Connection + SqlConnection + 'static> PooledConnection<C>
 where
     C::Options: Sync,
 {
-    /// Releases the pool permit of a connection that holds a prepared branch or a lock.
+    /// Releases the pool permit of a connection that holds a prepared branch.
+    #[cfg(feature = "mysql")]
     pub(in crate::stores) fn pin(&mut self) {
         self.permit = None;
         self.release(None);

@@ -6,8 +6,7 @@ use synod_proto::ids::BranchId;
 use synod_proto::session::Outcome;
 use tokio::time::{Instant, sleep};
 
-use super::outbox::audit_record_sql;
-use super::{SqlValue, SystemDatabase};
+use super::{SqlValue, SystemDatabase, audit_log};
 use crate::resource::{FinishResult, ResourceError, ResourceManager};
 use crate::stores::{Rebind, check_cluster_id};
 
@@ -23,6 +22,8 @@ pub(in crate::stores) async fn rebind(
 ) -> Result<(), ResourceError> {
     rebind.check()?;
     check_cluster_id(store.identity(None).await?.cluster_id, rebind.from)?;
+    // Checks that this role can finish the branches.
+    store.identity(Some(rebind.from)).await?;
     check_no_other_connections(database).await?;
     let in_doubt = store.in_doubt().await?;
     let branches: Vec<BranchId> = in_doubt.iter().map(|one| one.context.branch).collect();
@@ -47,7 +48,8 @@ pub(in crate::stores) async fn rebind(
         // The fencing tokens and the restore count belong to the old coordinator.
         "UPDATE synod_fence SET token = 0 WHERE name >= ''".to_owned(),
     ];
-    script.extend(audit_record_sql(database, &rebind.audit_record()));
+    let audit = audit_log::append_sql(database.dialect().messages, &rebind.audit_record());
+    script.extend(audit.map(|statement| database.dialect().fill(&statement.sql, &statement.values)));
     database.change(&script).await?;
     store.identity(Some(rebind.to)).await?;
     rebind.log();

@@ -1,6 +1,7 @@
 //! Repeats the startup checks whose result can change while the service runs: after a restart, a switchover or a
 //! restore, the same name may lead to a standby, to other settings or to another database.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use futures::future::BoxFuture;
@@ -17,15 +18,17 @@ pub(in crate::stores) enum ServerAccess {
     ReadOnly,
 }
 
-/// Checks the server's role and settings.
+/// Checks the server's role and settings, and also those for two-phase commit if the flag is set.
 pub(in crate::stores) type CheckSettings<C> =
-    Box<dyn Fn(&mut C) -> BoxFuture<'_, Result<ServerAccess, ResourceError>> + Send + Sync>;
+    Box<dyn Fn(&mut C, bool) -> BoxFuture<'_, Result<ServerAccess, ResourceError>> + Send + Sync>;
 
 pub(super) struct ServerCheck<C> {
     pub(super) settings: CheckSettings<C>,
     pub(super) tables: SystemTables,
     /// Without a cluster id, any cluster id passes.
     pub(super) identity: Mutex<ResourceIdentity>,
+    /// False while the database serves only an outbox or an inbox, which need no two-phase commit.
+    pub(super) is_attached: AtomicBool,
 }
 
 impl<C: SqlConnection> ServerCheck<C> {
@@ -40,7 +43,7 @@ impl<C: SqlConnection> ServerCheck<C> {
     }
 
     async fn check(&self, connection: &mut C) -> Result<ServerAccess, ResourceError> {
-        let access = (self.settings)(connection).await?;
+        let access = (self.settings)(connection, self.is_attached.load(Ordering::Relaxed)).await?;
         let select = self.tables.sql("SELECT id, cluster_id FROM synod_resource");
         let found = connection.run_script(select).await?;
         let column = |at: usize| found.rows.first()?.get(at).map(SqlValue::bytes);

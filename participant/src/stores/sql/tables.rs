@@ -2,7 +2,7 @@
 
 use synod_proto::ids::{ClusterId, ResourceId};
 
-use super::{SqlConnection, SqlValue, SystemDatabase};
+use super::{SqlConnection, SqlValue, Statement, SystemDatabase};
 use crate::random::random_id;
 use crate::resource::{ResourceError, ResourceIdentity};
 use crate::stores::RESTORE_COUNT_KEY;
@@ -36,6 +36,22 @@ impl SystemTables {
         values: Vec<SqlValue>,
     ) -> Result<super::QueryResult, sqlx::Error> {
         connection.run(self.sql(statement), values).await
+    }
+
+    /// Runs the statements in order, and returns the result of the last one.
+    pub(in crate::stores) async fn run_each(
+        &self,
+        connection: &mut dyn SqlConnection,
+        statements: Vec<Statement>,
+    ) -> Result<super::QueryResult, sqlx::Error> {
+        let mut result = super::QueryResult::default();
+        for Statement { sql, values } in statements {
+            result = match values.is_empty() {
+                true => connection.run_script(self.sql(&sql)).await?,
+                false => connection.run(self.sql(&sql), values).await?,
+            };
+        }
+        Ok(result)
     }
 
     /// Applies pending migrations. The caller must hold a lock that excludes other processes.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use sqlx::{AssertSqlSafe, Connection as _, MySqlConnection};
-use synod::outbox::{Consumer, Message, Outbox};
+use synod::outbox::{Consumer, Message, Outbox, sink_fn};
 use synod::resource::{FinishResult, ResourceError, ResourceManager as _, RetryAdvice};
 use synod::stores::mariadb::MariaDbResource;
 use synod_conformance::PrivateServer;
@@ -129,7 +129,7 @@ async fn commit_without_marker_is_not_acknowledged() {
 async fn restart_preserves_message_order_and_recovery_spares_other_connections() {
     let server = PrivateServer::mariadb().unwrap();
     let mut shop = MariaDbShop::new(&server).await;
-    let consumer = Consumer::new("billing", "http://127.0.0.1:1").topic("sold");
+    let consumer = Consumer::new("billing", sink_fn(async |_| Ok(()))).topic("sold");
     let open_outbox = async |store: &MariaDbResource| {
         let outbox = Outbox::builder(store).consumer(consumer.clone()).open().await;
         outbox.unwrap()

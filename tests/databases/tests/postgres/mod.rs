@@ -37,7 +37,7 @@ use crate::{CLUSTER_ID, COUNT, branch};
 const SELL: &str = "UPDATE items SET count = count - 1 WHERE name = 'bolt'";
 
 /// Server shared by the tests that neither reconfigure nor restart it.
-static SERVER: LazyLock<PrivateServer> = LazyLock::new(|| PrivateServer::postgres().unwrap());
+pub(crate) static SERVER: LazyLock<PrivateServer> = LazyLock::new(|| PrivateServer::postgres().unwrap());
 
 /// The types and SQL with which `guards.rs` runs against this database.
 mod dialect {

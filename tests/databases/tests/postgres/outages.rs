@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
 use sqlx::Connection as _;
-use synod::outbox::{Consumer, Message, Outbox};
+use synod::outbox::{Consumer, Message, Outbox, sink_fn};
 use synod::resource::{FinishResult, ResourceManager as _, RetryAdvice};
 use synod::stores::postgres::PostgresResource;
 use synod::{BoxError, RetryOptions};
@@ -167,7 +167,7 @@ async fn conflict_in_one_database_retries_both() {
 #[tokio::test(flavor = "multi_thread")]
 async fn publish_to_in_doubt_key_obeys_lock_timeout() {
     let mut shop = PostgresShop::new(&SERVER).await;
-    let consumer = Consumer::new("billing", "http://127.0.0.1:1").topic("sold");
+    let consumer = Consumer::new("billing", sink_fn(async |_| Ok(()))).topic("sold");
     let outbox = Outbox::builder(&shop.store).consumer(consumer).open().await;
     let outbox = outbox.unwrap();
     let (context, mut tx) = shop.begin().await;

@@ -81,5 +81,6 @@ async fn d10_transaction_mode_pooler_is_rejected() {
             .expect_err("rejected")
             .to_string();
         assert!(rejection.contains("pooler in transaction mode"), "{rejection}");
+        assert!(rejection.contains("direct URL"), "{rejection}");
     }
 }

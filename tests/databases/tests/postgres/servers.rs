@@ -21,6 +21,8 @@ async fn role(shop: &mut PostgresShop, name: &str) -> String {
 async fn server_without_durable_prepare_is_rejected() {
     let server = PrivateServer::postgres().unwrap();
     let url = server.create_database("shop").unwrap();
+    // The checks also apply to a database that is already bound.
+    open(&url).await.unwrap();
     for (setting, value, suggested_fix) in [
         (
             "max_prepared_transactions",
@@ -42,6 +44,13 @@ async fn server_without_durable_prepare_is_rejected() {
         server.start_with(&[(setting, value)]).unwrap();
         let rejection = open(&url).await.expect_err(setting).to_string();
         assert!(rejection.contains(suggested_fix), "{rejection}");
+        // An outbox needs durable commits, but no prepared transactions.
+        let unattached = PostgresOptions::default().open(&url).await;
+        assert_eq!(
+            unattached.is_ok(),
+            setting == "max_prepared_transactions",
+            "{unattached:?}"
+        );
     }
     server.start().unwrap();
     open(&url).await.unwrap();

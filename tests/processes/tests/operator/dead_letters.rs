@@ -1,17 +1,17 @@
 //! Poison messages, and the operator commands that requeue or discard them.
 
-use std::collections::BTreeSet;
-
 use serde_json::{Value, json};
 use synod_processes::eventually;
 use synod_processes::message_service::{ATTEMPTS, MessageService, RECEIVER, start_message_services};
 
-use super::{AUDIT_ARGS, fields, json_of, outbox, rows_of, split_table};
+use super::{AUDIT_ARGS, json_of, outbox, rows_of, split_table};
+
+const DEAD: [&str; 2] = ["--state", "dead"];
 
 /// Waits for a dead letter and checks that it is the only one.
 async fn dead_letter(sender: &MessageService) -> Value {
     eventually("a dead letter", async || {
-        let letters = rows_of("dead", &sender.address(), &[]).await;
+        let letters = rows_of("list", &sender.address(), &DEAD).await;
         let letters = letters.as_array().unwrap();
         assert!(letters.len() < 2, "{letters:?}");
         letters.first().cloned()
@@ -32,48 +32,26 @@ async fn operator_requeues_and_discards_dead_letters() {
     let letter = dead_letter(&sender).await;
     receiver.wait_for_texts(&sender, "b", "1 2").await;
     receiver.wait_for_texts(&sender, "a", "1").await;
-    let expected = [
-        "attempt_count",
-        "body_bytes",
-        "consumer",
-        "dead_lettered_at_unix_ms",
-        "id",
-        "key",
-        "key_hex",
-        "position",
-        "published_at_unix_ms",
-        "reason",
-        "sequence",
-        "states",
-        "topic",
-    ];
-    assert_eq!(fields(&letter), BTreeSet::from(expected));
-    let checked_fields = [
-        "consumer",
-        "key",
-        "key_hex",
-        "attempt_count",
-        "reason",
-        "topic",
-        "position",
-    ];
-    assert_eq!(
-        checked_fields.map(|field| letter[field].clone()),
-        [
-            json!(RECEIVER),
-            json!("a"),
-            json!("61"),
-            json!(ATTEMPTS),
-            json!("poison-2 cannot be read"),
-            json!("texts"),
-            json!(2),
-        ]
-    );
-    assert!(letter["dead_lettered_at_unix_ms"].as_u64() >= letter["published_at_unix_ms"].as_u64());
+    let expected = json!({
+        "sequence": letter["sequence"].as_u64().unwrap(),
+        "source": letter["source"].as_str().unwrap(),
+        "id": letter["id"].as_str().unwrap(),
+        "consumer": RECEIVER,
+        "topic": "texts",
+        "key": "a",
+        "key_hex": "61",
+        "time_unix_ms": letter["time_unix_ms"].as_u64().unwrap(),
+        "body_bytes": 8,
+        "state": "dead",
+        "attempt_count": ATTEMPTS,
+        "reason": "poison-2 cannot be read",
+    });
+    assert_eq!(letter, expected);
+    let sequence = letter["sequence"].to_string();
     let id = letter["id"].as_str().unwrap().to_owned();
 
     sender.kill().await;
-    let (code, _, stderr) = outbox("dead", &service, &[]).await;
+    let (code, _, stderr) = outbox("list", &service, &DEAD).await;
     assert_eq!(code, Some(6), "the service is down: {stderr}");
     assert!(stderr.contains("cannot connect to a service"), "{stderr}");
     sender.start().await;
@@ -89,35 +67,24 @@ async fn operator_requeues_and_discards_dead_letters() {
         (listed.as_array().map(Vec::len) == Some(2)).then_some(listed)
     })
     .await;
-    let states = [&listed[0], &listed[1]].map(|entry| {
-        let state = &entry["states"][0];
-        assert_eq!(entry["states"].as_array().map(Vec::len), Some(1));
-        ["consumer", "state", "attempt_count", "reason"].map(|field| state[field].clone())
-    });
-    let reason = json!("poison-2 cannot be read");
+    assert_eq!(listed[0], letter);
     assert_eq!(
-        states[0],
-        [json!(RECEIVER), json!("dead"), json!(ATTEMPTS), reason]
-    );
-    assert_eq!(
-        states[1],
+        ["consumer", "state", "attempt_count", "reason"].map(|field| listed[1][field].clone()),
         [json!(RECEIVER), json!("pending"), json!(0), Value::Null]
     );
     let one = rows_of(
         "list",
         &service,
-        &["--consumer", RECEIVER, "--count", "1", "--after", "2"],
+        &["--consumer", RECEIVER, "--count", "1", "--after", &sequence],
     )
     .await;
     assert_eq!((&one[0], one.as_array().map(Vec::len)), (&listed[1], Some(1)));
     assert_eq!(rows_of("list", &service, &["--after", "1000"]).await, json!([]));
-    for subcommand in ["list", "dead"] {
-        let (code, stdout, stderr) = outbox(subcommand, &service, &["--consumer", "nobody"]).await;
-        assert_eq!((code, stdout.as_str()), (Some(1), ""), "{stderr}");
-        assert!(stderr.contains("it has: `receiver`"), "{stderr}");
-    }
+    let (code, stdout, stderr) = outbox("list", &service, &["--consumer", "nobody"]).await;
+    assert_eq!((code, stdout.as_str()), (Some(1), ""), "{stderr}");
+    assert!(stderr.contains("it has: `receiver`"), "{stderr}");
 
-    check_tables(&service, &id).await;
+    check_table(&service, &sequence, &id).await;
     let shown = outbox("show", &service, &[&id]).await;
     assert_eq!(
         shown,
@@ -126,13 +93,13 @@ async fn operator_requeues_and_discards_dead_letters() {
     let shown = json_of("show", &service, &[&id]).await;
     let expected = json!({ "id": id, "headers": { "sender": "orders" }, "body": "poison-2", "body_hex": "706f69736f6e2d32" });
     assert_eq!(shown, expected);
-    check_rejections(&service, &id, &receiver).await;
+    check_rejections(&service, &id, listed[1]["id"].as_str().unwrap()).await;
 
     receiver.accept_poison(true).await;
     let requeued = json_of("requeue", &service, &[&[id.as_str()], &AUDIT_ARGS[..]].concat()).await;
     assert_eq!(
         requeued,
-        json!({ "id": id, "action": "requeued", "consumers": [RECEIVER] })
+        json!({ "action": "requeued", "id": id, "consumer": null, "count": 1 })
     );
     receiver.wait_for_texts(&sender, "a", "1 poison-2 3").await;
 
@@ -142,28 +109,28 @@ async fn operator_requeues_and_discards_dead_letters() {
     let id = dead_letter(&sender).await["id"].as_str().unwrap().to_owned();
     let arguments = [&[id.as_str(), "--consumer", RECEIVER], &AUDIT_ARGS[..]].concat();
     let (code, stdout, stderr) = outbox("discard", &service, &arguments).await;
-    let expected_stdout = format!("{id}: discarded for {RECEIVER}\n");
+    let expected_stdout = format!("discarded message {id}\n");
     assert_eq!((code, stdout, stderr.as_str()), (Some(0), expected_stdout, ""));
     receiver.wait_for_texts(&sender, "a", "1 poison-2 3 5").await;
     check_bulk_commands(&service, &receiver, &mut sender).await;
     sender.wait_until_drained().await;
-    assert_eq!(rows_of("dead", &service, &[]).await, json!([]));
+    assert_eq!(rows_of("list", &service, &DEAD).await, json!([]));
     let (code, _, stderr) = outbox("discard", &service, &arguments).await;
     assert_eq!(code, Some(1), "the message is no longer a dead letter: {stderr}");
 }
 
-/// Requeues all dead letters at once, and readmits a consumer.
+/// Requeues all dead letters at once.
 async fn check_bulk_commands(service: &str, receiver: &MessageService, sender: &mut MessageService) {
     for key in ["c", "d"] {
         sender.send(key, &format!("poison-{key}")).await;
     }
     eventually("two dead letters", async || {
-        let letters = rows_of("dead", service, &[]).await;
+        let letters = rows_of("list", service, &DEAD).await;
         (letters.as_array().map(Vec::len) == Some(2)).then_some(())
     })
     .await;
     let (code, _, stderr) = outbox("requeue", service, &[&["--all"], &AUDIT_ARGS[..]].concat()).await;
-    assert_eq!(code, Some(2), "whose? {stderr}");
+    assert_eq!(code, Some(2), "the consumer is required: {stderr}");
     receiver.accept_poison(true).await;
     let all = ["--all", "--consumer", RECEIVER];
     let other = json_of(
@@ -176,80 +143,50 @@ async fn check_bulk_commands(service: &str, receiver: &MessageService, sender: &
     let requeued = json_of("requeue", service, &[&all[..], &AUDIT_ARGS].concat()).await;
     assert_eq!(
         requeued,
-        json!({ "action": "requeued", "consumer": RECEIVER, "count": 2 })
+        json!({ "action": "requeued", "id": null, "consumer": RECEIVER, "count": 2 })
     );
     for key in ["c", "d"] {
         receiver
             .wait_for_texts(sender, key, &format!("poison-{key}"))
             .await;
     }
-    let readmitted = json_of("readmit", service, &[&[RECEIVER], &AUDIT_ARGS[..]].concat()).await;
-    assert_eq!(
-        readmitted,
-        json!({ "consumer": RECEIVER, "action": "readmitted" })
-    );
-    let (code, _, stderr) = outbox("readmit", service, &[&["nobody"], &AUDIT_ARGS[..]].concat()).await;
-    assert_eq!((code, stderr.contains("nobody")), (Some(1), true), "{stderr}");
 }
 
-/// Checks the tables that are printed without `--json`.
-async fn check_tables(service: &str, id: &str) {
+/// Checks the table that is printed without `--json`.
+async fn check_table(service: &str, sequence: &str, id: &str) {
     let (code, stdout, stderr) = outbox("list", service, &[]).await;
     assert_eq!((code, stderr.as_str()), (Some(0), ""), "{stdout}");
     let lines = split_table(&stdout);
     let header = [
-        "POSITION",
-        "ID",
-        "TOPIC",
-        "KEY",
-        "SEQUENCE",
-        "PUBLISHED",
-        "BYTES",
-        "STATE",
+        "SEQUENCE", "ID", "CONSUMER", "TOPIC", "KEY", "TIME", "STATE", "ATTEMPTS", "REASON",
     ];
     assert_eq!((lines.len(), &lines[0][..]), (3, &header[..]), "{stdout}");
-    assert_eq!(lines[1][..4], ["2", id, "texts", "a"]);
+    assert_eq!(lines[1][..5], [sequence, id, RECEIVER, "texts", "a"]);
     assert!(
-        stdout.contains("receiver: dead after 3 attempts: poison-2 cannot be read"),
+        lines[1].join(" ").ends_with("ago dead 3 poison-2 cannot be read"),
         "{stdout}"
     );
-    assert!(lines[2].ends_with(&["receiver:", "pending"]), "{stdout}");
-
-    let (code, stdout, stderr) = outbox("dead", service, &[]).await;
-    assert_eq!((code, stderr.as_str()), (Some(0), ""), "{stdout}");
-    let lines = split_table(&stdout);
-    let header = [
-        "ID",
-        "CONSUMER",
-        "TOPIC",
-        "KEY",
-        "SEQUENCE",
-        "DEAD-LETTERED",
-        "ATTEMPTS",
-        "REASON",
-    ];
-    assert_eq!((lines.len(), &lines[0][..]), (2, &header[..]), "{stdout}");
-    assert_eq!(lines[1][..4], [id, RECEIVER, "texts", "a"]);
-    assert!(
-        stdout.trim_end().ends_with("3         poison-2 cannot be read"),
-        "{stdout}"
-    );
+    assert!(lines[2].ends_with(&["pending", "0"]), "{stdout}");
 }
 
 /// Checks the exit codes of rejected commands, which change nothing.
-async fn check_rejections(service: &str, id: &str, receiver: &MessageService) {
+async fn check_rejections(service: &str, id: &str, pending: &str) {
     let unknown = "00000000-0000-0000-0000-000000000001";
     let blank = ["--author", "ada", "--reason", " "];
     let elsewhere = ["--consumer", "nobody"];
     for (arguments, expected, expected_error) in [
         ([&[id], &blank[..]].concat(), 2, "requires a text of 1 to"),
-        ([&[unknown], &AUDIT_ARGS[..]].concat(), 1, "is no dead letter"),
+        (
+            [&[unknown], &AUDIT_ARGS[..]].concat(),
+            1,
+            "no stored message matches",
+        ),
         (
             [&[id], &AUDIT_ARGS[..], &elsewhere[..]].concat(),
             1,
             "it has: `receiver`",
         ),
-        ([&["17"], &AUDIT_ARGS[..]].concat(), 2, "not a message id"),
+        ([&[pending], &AUDIT_ARGS[..]].concat(), 1, "is pending; "),
         (vec![id, "--author", "ada"], 2, "--reason"),
     ] {
         for subcommand in ["requeue", "discard"] {
@@ -262,12 +199,6 @@ async fn check_rejections(service: &str, id: &str, receiver: &MessageService) {
             assert!(stderr.contains(expected_error), "{arguments:?}: {stderr}");
         }
     }
-    let (code, _, stderr) = outbox("list", &receiver.address(), &[]).await;
-    assert_eq!(code, Some(1), "the receiver has no outbox: {stderr}");
-    assert!(
-        stderr.contains("does not expose its outbox's admin service"),
-        "{stderr}"
-    );
     let (code, _, stderr) = outbox("list", "not an address", &[]).await;
     assert_eq!(code, Some(2), "{stderr}");
     assert!(stderr.contains("HOST:PORT"), "{stderr}");

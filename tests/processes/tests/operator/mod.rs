@@ -1,4 +1,5 @@
-//! Tests of the effects and output of `synod outbox` and `synod inbox` against real services.
+//! Tests of the effects and output of `synod outbox` and `synod inbox` against real services. `--database` is tested
+//! in `tests/databases`.
 
 mod consumers;
 mod dead_letters;
@@ -55,7 +56,6 @@ pub(crate) async fn rows_of(subcommand: &str, service: &str, arguments: &[&str])
     let mut listed = json_of(subcommand, service, arguments).await;
     assert_eq!(listed["more"], json!(false), "{listed}");
     let name = match subcommand {
-        "dead" => "dead_letters",
         "audit" => "records",
         _ => "messages",
     };
@@ -81,14 +81,14 @@ pub(crate) const AUDIT_ARGS: [&str; 4] = ["--author", "ada", "--reason", "looked
 async fn unresponsive_service_is_distinguished_from_missing_outbox() {
     let (directory, _receiver, [mut sender]) = start_message_services(["orders"], 1).await;
     sender.signal(Signal::STOP);
-    let (code, stdout, stderr) = outbox("list", &sender.address(), &[]).await;
+    let (code, stdout, stderr) = outbox("list", &sender.address(), &["--timeout-ms", "3000"]).await;
     assert_eq!((code, stdout.as_str()), (Some(6), ""), "{stderr}");
     assert!(stderr.contains("no response from"), "{stderr}");
     sender.signal(Signal::CONT);
     assert_eq!(rows_of("list", &sender.address(), &[]).await, json!([]));
 
     let cluster = Cluster::start("no-outbox", directory.path()).await;
-    let (code, _, stderr) = outbox("dead", &cluster.address(1), &[]).await;
+    let (code, _, stderr) = outbox("status", &cluster.address(1), &[]).await;
     assert_eq!(code, Some(1), "{stderr}");
     assert!(
         stderr.contains("is a coordinator replica, which has no outbox"),

@@ -211,7 +211,6 @@ impl Workload for BankWorkload {
                 messages: self
                     .messages
                     .as_ref()
-                    .filter(|_| number < self.service_count)
                     .map(|history| messages::setup_of(self.seed, number, &banks, history)),
             };
             if let Some(script) = self.script {

@@ -1,3 +1,4 @@
+-- Timestamps are in UTC. Names are binary strings, so that letter case and trailing spaces are significant.
 -- Every table has a primary key, even with a single row: strictly configured servers require one.
 CREATE TABLE IF NOT EXISTS synod_resource (
     singleton SMALLINT PRIMARY KEY,
@@ -19,84 +20,80 @@ CREATE TABLE IF NOT EXISTS synod_branch (
 -- Audit log of operator actions.
 CREATE TABLE IF NOT EXISTS synod_audit_log (
     number BIGINT AUTO_INCREMENT PRIMARY KEY,
-    recorded_at BIGINT NOT NULL,
+    recorded_at DATETIME(3) NOT NULL,
     message TEXT CHARACTER SET utf8mb4 NOT NULL
 ) ENGINE = InnoDB;
 
-CREATE TABLE IF NOT EXISTS synod_outbox_counter (
-    singleton SMALLINT PRIMARY KEY,
-    -- Position of the next message to become visible.
-    position BIGINT NOT NULL,
-    run BIGINT NOT NULL
-) ENGINE = InnoDB;
-INSERT INTO synod_outbox_counter SELECT 1, 1, 0 FROM DUAL WHERE NOT EXISTS (SELECT * FROM synod_outbox_counter);
-CREATE TABLE IF NOT EXISTS synod_outbox_consumer (
-    name VARCHAR(128) CHARACTER SET utf8mb4 COLLATE utf8mb4_nopad_bin NOT NULL PRIMARY KEY,
-    watermark BIGINT NOT NULL,
-    confirmed BIGINT NOT NULL,
-    acknowledged BIGINT NOT NULL,
-    resource VARBINARY(16) NOT NULL
-) ENGINE = InnoDB;
-CREATE TABLE IF NOT EXISTS synod_outbox_topic (
-    topic VARCHAR(128) CHARACTER SET utf8mb4 COLLATE utf8mb4_nopad_bin NOT NULL,
-    consumer VARCHAR(128) CHARACTER SET utf8mb4 COLLATE utf8mb4_nopad_bin NOT NULL,
-    PRIMARY KEY (topic, consumer)
+-- One row per queue. A message is published to every consumer that subscribes to its topic.
+CREATE TABLE IF NOT EXISTS synod_outbox_subscription (
+    consumer VARBINARY(255) NOT NULL,
+    topic VARBINARY(255) NOT NULL,
+    -- The last relay that held the queue's lease.
+    relay VARBINARY(64) NOT NULL DEFAULT '',
+    lease_until DATETIME(3),
+    -- Why that relay makes no progress.
+    last_error MEDIUMTEXT CHARACTER SET utf8mb4,
+    PRIMARY KEY (consumer, topic),
+    -- Publishers read only this index, so even a serializable one does not block the renewal of a lease.
+    INDEX by_topic (topic, consumer)
 ) ENGINE = InnoDB;
 -- Per-key locks. A publisher writes the row for its topic and key, which serializes the publishers of that
 -- key.
 CREATE TABLE IF NOT EXISTS synod_outbox_key (
-    name VARBINARY(700) PRIMARY KEY,
+    name VARBINARY(768) PRIMARY KEY,
     locked_count BIGINT NOT NULL
 ) ENGINE = InnoDB;
--- Published messages that have no position yet.
-CREATE TABLE IF NOT EXISTS synod_outbox_new (
-    position BIGINT AUTO_INCREMENT PRIMARY KEY,
-    id BINARY(16) NOT NULL,
-    topic VARCHAR(128) CHARACTER SET utf8mb4 COLLATE utf8mb4_nopad_bin NOT NULL,
-    message_key VARBINARY(512) NOT NULL,
-    published_at BIGINT NOT NULL,
-    deliver_at BIGINT NOT NULL,
-    headers MEDIUMBLOB NOT NULL,
-    body MEDIUMBLOB NOT NULL,
-    INDEX (deliver_at, position)
-) ENGINE = InnoDB;
--- Messages not yet acknowledged, per consumer.
+-- Undelivered messages, one row per consumer. An inbox parks messages under the consumer 'inbox:NAME'.
 CREATE TABLE IF NOT EXISTS synod_outbox (
-    queue VARCHAR(128) CHARACTER SET utf8mb4 COLLATE utf8mb4_nopad_bin NOT NULL,
-    position BIGINT NOT NULL,
-    sequence BIGINT NOT NULL,
-    id BINARY(16) NOT NULL,
-    topic VARCHAR(128) CHARACTER SET utf8mb4 COLLATE utf8mb4_nopad_bin NOT NULL,
+    sequence BIGINT AUTO_INCREMENT PRIMARY KEY,
+    consumer VARBINARY(255) NOT NULL,
+    topic VARBINARY(255) NOT NULL,
+    source VARBINARY(255) NOT NULL,
+    id VARBINARY(255) NOT NULL,
     message_key VARBINARY(512) NOT NULL,
-    published_at BIGINT NOT NULL,
-    deliver_at BIGINT NOT NULL,
-    headers MEDIUMBLOB NOT NULL,
-    body MEDIUMBLOB NOT NULL,
-    is_dead BIGINT NOT NULL,
-    failed_count BIGINT NOT NULL,
-    reason TEXT CHARACTER SET utf8mb4 NOT NULL,
-    attempted_at BIGINT NOT NULL,
-    PRIMARY KEY (queue, position),
-    INDEX (queue, topic, message_key, position)
+    -- A JSON object of strings.
+    headers LONGTEXT CHARACTER SET utf8mb4 NOT NULL,
+    body LONGBLOB NOT NULL,
+    -- Null only for a parked message from another producer.
+    message_time DATETIME(3),
+    -- Null unless the message is scheduled.
+    deliver_at DATETIME(3),
+    attempt_count BIGINT NOT NULL DEFAULT 0,
+    failed_count BIGINT NOT NULL DEFAULT 0,
+    -- Null before the first failure, and for a dead letter.
+    retry_at DATETIME(3),
+    is_dead BOOLEAN NOT NULL DEFAULT FALSE,
+    is_forced BOOLEAN NOT NULL DEFAULT FALSE,
+    reason MEDIUMTEXT CHARACTER SET utf8mb4,
+    -- Lets a relay limit the size of a read without fetching the bodies.
+    body_bytes BIGINT AS (length(body)) STORED,
+    -- A correlated subquery searches an index only by equality.
+    is_retrying BOOLEAN AS (retry_at IS NOT NULL) STORED,
+    INDEX by_order (consumer, topic, is_dead, deliver_at, sequence),
+    INDEX by_key (consumer, topic, message_key, is_dead, is_retrying, id)
 ) ENGINE = InnoDB;
 
--- Applied messages, kept for deduplication until their sender has settled them.
+-- Applied messages, kept for deduplication. The consumer is the name of the inbox.
 CREATE TABLE IF NOT EXISTS synod_inbox (
-    source BINARY(16) NOT NULL,
-    consumer VARCHAR(128) CHARACTER SET utf8mb4 COLLATE utf8mb4_nopad_bin NOT NULL,
-    position BIGINT NOT NULL,
-    id BINARY(16) NOT NULL,
-    PRIMARY KEY (source, consumer, position)
+    consumer VARBINARY(255) NOT NULL,
+    source VARBINARY(255) NOT NULL,
+    id VARBINARY(255) NOT NULL,
+    -- The time from which the row's retention is measured.
+    message_time DATETIME(3) NOT NULL,
+    -- Whether the message has a time.
+    is_timed BOOLEAN NOT NULL,
+    -- False until the message's handler has returned. Such a row is committed only if a handler ends the transaction,
+    -- and counts as missing.
+    is_applied BOOLEAN NOT NULL DEFAULT FALSE,
+    PRIMARY KEY (consumer, source, id),
+    INDEX by_time (consumer, is_timed, message_time)
 ) ENGINE = InnoDB;
--- The watermark of each sender.
-CREATE TABLE IF NOT EXISTS synod_inbox_sender (
-    source BINARY(16) NOT NULL,
-    consumer VARCHAR(128) CHARACTER SET utf8mb4 COLLATE utf8mb4_nopad_bin NOT NULL,
-    watermark BIGINT NOT NULL,
-    unsettled MEDIUMBLOB NOT NULL,
-    unsettled_count BIGINT NOT NULL,
-    PRIMARY KEY (source, consumer)
+-- The rows of messages from before an inbox's horizon may have been pruned.
+CREATE TABLE IF NOT EXISTS synod_inbox_horizon (
+    consumer VARBINARY(255) PRIMARY KEY,
+    horizon DATETIME(3) NOT NULL
 ) ENGINE = InnoDB;
+
 -- The highest fencing token seen for each lock.
 CREATE TABLE IF NOT EXISTS synod_fence (
     name VARBINARY(1024) NOT NULL PRIMARY KEY,

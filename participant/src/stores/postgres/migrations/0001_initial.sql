@@ -19,78 +19,70 @@ CREATE TABLE synod_branch (
 -- Audit log of operator actions.
 CREATE TABLE synod_audit_log (
     number BIGSERIAL PRIMARY KEY,
-    recorded_at BIGINT NOT NULL,
+    recorded_at TIMESTAMPTZ(3) NOT NULL,
     message TEXT NOT NULL
 );
 
-CREATE TABLE synod_outbox_counter (
-    singleton SMALLINT PRIMARY KEY,
-    -- Position of the next message to become visible.
-    position BIGINT NOT NULL,
-    run BIGINT NOT NULL
-);
-INSERT INTO synod_outbox_counter VALUES (1, 1, 0);
-CREATE TABLE synod_outbox_consumer (
-    name TEXT PRIMARY KEY,
-    watermark BIGINT NOT NULL,
-    confirmed BIGINT NOT NULL,
-    acknowledged BIGINT NOT NULL,
-    resource BYTEA NOT NULL
-);
-CREATE TABLE synod_outbox_topic (
-    topic TEXT NOT NULL,
-    consumer TEXT NOT NULL,
+-- One row per queue. A message is published to every consumer that subscribes to its topic.
+CREATE TABLE synod_outbox_subscription (
+    consumer TEXT COLLATE "C" NOT NULL,
+    topic TEXT COLLATE "C" NOT NULL,
+    -- The last relay that held the queue's lease.
+    relay TEXT NOT NULL DEFAULT '',
+    lease_until TIMESTAMPTZ(3),
+    -- Why that relay makes no progress.
+    last_error TEXT,
     PRIMARY KEY (topic, consumer)
 );
--- Published messages that have no position yet.
-CREATE TABLE synod_outbox_new (
-    position BIGSERIAL PRIMARY KEY,
-    id BYTEA NOT NULL,
-    topic TEXT NOT NULL,
-    message_key BYTEA NOT NULL,
-    published_at BIGINT NOT NULL,
-    deliver_at BIGINT NOT NULL,
-    headers BYTEA NOT NULL,
-    body BYTEA NOT NULL
-);
-CREATE INDEX ON synod_outbox_new (deliver_at, position);
--- Messages not yet acknowledged, per consumer.
+-- Undelivered messages, one row per consumer. An inbox parks messages under the consumer 'inbox:NAME'.
 CREATE TABLE synod_outbox (
-    queue TEXT NOT NULL,
-    position BIGINT NOT NULL,
-    sequence BIGINT NOT NULL,
-    id BYTEA NOT NULL,
-    topic TEXT NOT NULL,
+    sequence BIGSERIAL PRIMARY KEY,
+    consumer TEXT COLLATE "C" NOT NULL,
+    topic TEXT COLLATE "C" NOT NULL,
+    source TEXT COLLATE "C" NOT NULL,
+    id TEXT COLLATE "C" NOT NULL,
     message_key BYTEA NOT NULL,
-    published_at BIGINT NOT NULL,
-    deliver_at BIGINT NOT NULL,
-    headers BYTEA NOT NULL,
+    -- A JSON object of strings.
+    headers TEXT NOT NULL,
     body BYTEA NOT NULL,
-    is_dead BIGINT NOT NULL,
-    failed_count BIGINT NOT NULL,
-    reason TEXT NOT NULL,
-    attempted_at BIGINT NOT NULL,
-    PRIMARY KEY (queue, position)
+    -- Null only for a parked message from another producer.
+    message_time TIMESTAMPTZ(3),
+    -- Null unless the message is scheduled.
+    deliver_at TIMESTAMPTZ(3),
+    attempt_count BIGINT NOT NULL DEFAULT 0,
+    failed_count BIGINT NOT NULL DEFAULT 0,
+    -- Null before the first failure, and for a dead letter.
+    retry_at TIMESTAMPTZ(3),
+    is_dead BOOLEAN NOT NULL DEFAULT FALSE,
+    is_forced BOOLEAN NOT NULL DEFAULT FALSE,
+    reason TEXT
 );
-CREATE INDEX ON synod_outbox (queue, topic, message_key, position);
+-- The order of a queue. An ordinary message is only in this index and in the primary key.
+CREATE INDEX ON synod_outbox (consumer, topic, deliver_at, sequence) WHERE NOT is_dead;
+-- The rows that may block their key.
+CREATE INDEX ON synod_outbox (consumer, topic, message_key, retry_at) WHERE is_dead OR retry_at IS NOT NULL;
+-- Parked messages.
+CREATE INDEX ON synod_outbox (consumer, topic, message_key, id) WHERE consumer LIKE 'inbox:%';
 
--- Applied messages, kept for deduplication until their sender has settled them.
+-- Applied messages, kept for deduplication. The consumer is the name of the inbox.
 CREATE TABLE synod_inbox (
-    source BYTEA NOT NULL,
-    consumer TEXT NOT NULL,
-    position BIGINT NOT NULL,
-    id BYTEA NOT NULL,
-    PRIMARY KEY (source, consumer, position)
+    consumer TEXT COLLATE "C" NOT NULL,
+    source TEXT COLLATE "C" NOT NULL,
+    id TEXT COLLATE "C" NOT NULL,
+    -- The time from which the row's retention is measured.
+    message_time TIMESTAMPTZ(3) NOT NULL,
+    -- Whether the message has a time.
+    is_timed BOOLEAN NOT NULL,
+    -- The id comes first, because it usually decides a comparison.
+    PRIMARY KEY (id, source, consumer)
 );
--- The watermark of each sender.
-CREATE TABLE synod_inbox_sender (
-    source BYTEA NOT NULL,
-    consumer TEXT NOT NULL,
-    watermark BIGINT NOT NULL,
-    unsettled BYTEA NOT NULL,
-    unsettled_count BIGINT NOT NULL,
-    PRIMARY KEY (source, consumer)
+CREATE INDEX ON synod_inbox (consumer, is_timed, message_time);
+-- The rows of messages from before an inbox's horizon may have been pruned.
+CREATE TABLE synod_inbox_horizon (
+    consumer TEXT COLLATE "C" PRIMARY KEY,
+    horizon TIMESTAMPTZ(3) NOT NULL
 );
+
 -- The highest fencing token seen for each lock.
 CREATE TABLE synod_fence (
     name BYTEA PRIMARY KEY,

@@ -6,16 +6,12 @@
 //! | `resume` | – |
 
 use std::collections::BTreeSet;
-use std::fmt::{Debug, Display};
+use std::fmt::Display;
 use std::io::{BufRead as _, Write as _};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use synod_processes::Failpoint;
 use tokio::sync::{oneshot, watch};
-use tracing::field::{Field, Visit};
-use tracing::{Event, Subscriber};
-use tracing_subscriber::Layer;
-use tracing_subscriber::layer::Context;
 
 /// The failpoints of this process. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -72,52 +68,6 @@ impl Failpoints {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .remove(point.name())
-    }
-}
-
-/// A `tracing` layer that pauses the whole service at a failpoint inside the library, triggered by the
-/// library's log event.
-pub(crate) struct FailpointLayer {
-    failpoints: Failpoints,
-}
-
-impl FailpointLayer {
-    pub(crate) const fn new(failpoints: Failpoints) -> Self {
-        Self { failpoints }
-    }
-}
-
-/// Fields of the log event that triggers [`Failpoint::AfterConsumerAck`].
-#[derive(Default)]
-struct AckEventFields {
-    delivered_count: u64,
-    consumer: String,
-}
-
-impl Visit for AckEventFields {
-    fn record_u64(&mut self, field: &Field, value: u64) {
-        if field.name() == "delivered_count" {
-            self.delivered_count = value;
-        }
-    }
-
-    fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
-        if field.name() == "consumer" {
-            self.consumer = format!("{value:?}");
-        }
-    }
-}
-
-impl<S: Subscriber> Layer<S> for FailpointLayer {
-    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let mut fields = AckEventFields::default();
-        event.record(&mut fields);
-        if fields.delivered_count > 0 {
-            futures::executor::block_on(
-                self.failpoints
-                    .pause_at(Failpoint::AfterConsumerAck, fields.consumer),
-            );
-        }
     }
 }
 

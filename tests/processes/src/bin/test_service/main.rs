@@ -31,7 +31,7 @@ use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Endpoint, Server};
 use tracing::Level;
 use tracing_subscriber::Layer as _;
-use tracing_subscriber::filter::{Targets, filter_fn};
+use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
@@ -110,13 +110,7 @@ fn init_logging_and_failpoints() -> (Failpoints, oneshot::Receiver<()>) {
                 .with_default(Level::INFO)
                 .with_target("synod", Level::DEBUG),
         );
-    let at_events = failpoints::FailpointLayer::new(failpoints.clone()).with_filter(filter_fn(|metadata| {
-        metadata.target().starts_with("synod::outbox")
-    }));
-    tracing_subscriber::registry()
-        .with(log_layer)
-        .with(at_events)
-        .init();
+    tracing_subscriber::registry().with(log_layer).init();
     (failpoints, stdin_closed)
 }
 

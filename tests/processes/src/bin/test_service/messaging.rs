@@ -10,12 +10,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use rustix::process::{Signal, getpid, kill_process};
+use synod::BoxError;
+use synod::grpc::InboxSink;
 use synod::inbox::Inbox;
-use synod::outbox::{Consumer, Message, Outbox};
+use synod::outbox::{Consumer, Delivery, Message, Outbox, SendError, Sink};
 use synod::resource::ResourceError;
 use synod::stores::redb::{RedbResource, RedbTransaction};
+use synod_processes::Failpoint;
 use synod_processes::message_service::{
-    CRASH_TEXT, DELAYED_PREFIX, JOURNAL, RECEIVER, SENDER_HEADER, TOPIC, journal_key,
+    CRASH_TEXT, DELAYED_PREFIX, RECEIVED, RECEIVER, SENDER_HEADER, SENT, TOPIC, journal_key,
 };
 use synod_processes::messaging::message_receiver_server::{MessageReceiver, MessageReceiverServer};
 use synod_processes::messaging::message_sender_server::{MessageSender, MessageSenderServer};
@@ -25,6 +28,7 @@ use synod_processes::messaging::{
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
+use crate::failpoints::Failpoints;
 use crate::{listen, shutdown};
 
 #[derive(Debug, clap::Args)]
@@ -36,16 +40,16 @@ pub(crate) struct SenderArgs {
     database: PathBuf,
     #[arg(long)]
     listen: SocketAddr,
-    /// Address of the receiver.
+    /// Address of the receiver. Without it, an inbox in this process and database applies the messages.
     #[arg(long)]
-    to: SocketAddr,
+    to: Option<SocketAddr>,
     /// Consumer name of the receiver.
     #[arg(long, default_value = RECEIVER)]
     consumer: String,
     /// Number of failed attempts after which a message is dead-lettered.
     #[arg(long)]
     attempts: u32,
-    /// Number of relays that share the outbox.
+    /// Number of relays that compete for the outbox.
     #[arg(long)]
     relays: u32,
 }
@@ -58,14 +62,19 @@ pub(crate) struct ReceiverArgs {
     listen: SocketAddr,
 }
 
-async fn append(tx: &mut RedbTransaction, line: &str, text: &str) -> Result<(), ResourceError> {
-    let before = tx.get_for_update(JOURNAL, line).await?.unwrap_or_default();
+async fn append(
+    tx: &mut RedbTransaction,
+    journal: &str,
+    line: &str,
+    text: &str,
+) -> Result<(), ResourceError> {
+    let before = tx.get_for_update(journal, line).await?.unwrap_or_default();
     let mut texts = before.to_vec();
     if !texts.is_empty() {
         texts.push(b' ');
     }
     texts.extend_from_slice(text.as_bytes());
-    tx.put(JOURNAL, line, texts).await
+    tx.put(journal, line, texts).await
 }
 
 struct SenderHandler {
@@ -79,7 +88,7 @@ impl MessageSender for SenderHandler {
     async fn send(&self, request: Request<SendRequest>) -> Result<Response<SendResponse>, Status> {
         let SendRequest { key, text } = request.into_inner();
         let mut tx = self.store.begin_local()?;
-        append(&mut tx, &journal_key(&self.name, &key), &text).await?;
+        append(&mut tx, SENT, &journal_key(&self.name, &key), &text).await?;
         let is_late = text.starts_with(DELAYED_PREFIX);
         let mut message = Message::new(TOPIC, &key, text).header(SENDER_HEADER, &self.name);
         if is_late {
@@ -91,25 +100,57 @@ impl MessageSender for SenderHandler {
     }
 }
 
+/// A sink that pauses at [`Failpoint::AfterConsumerAck`].
+struct PausingSink {
+    inner: InboxSink,
+    failpoints: Failpoints,
+}
+
+impl Sink for PausingSink {
+    async fn send(&self, run: Vec<Delivery>) -> Result<(), SendError> {
+        self.inner.send(run).await?;
+        self.failpoints
+            .pause_at(Failpoint::AfterConsumerAck, RECEIVER)
+            .await;
+        Ok(())
+    }
+
+    async fn ready(&self, topic: &str) -> Result<(), BoxError> {
+        self.inner.ready(topic).await
+    }
+
+    fn max_concurrent_runs(&self) -> usize {
+        self.inner.max_concurrent_runs()
+    }
+}
+
 pub(crate) async fn send(args: &SenderArgs) -> Result<(), Box<dyn Error>> {
-    let stdin_closed = crate::init_logging_and_failpoints().1;
+    let (failpoints, stdin_closed) = crate::init_logging_and_failpoints();
     let store = RedbResource::open(&args.database)?;
-    let consumer = Consumer::new(&args.consumer, format!("http://{}", args.to))
+    let consumer = match args.to {
+        Some(address) => {
+            let inner = InboxSink::new(address.to_string(), RECEIVER)?;
+            Consumer::new(&args.consumer, PausingSink { inner, failpoints })
+        }
+        None => Consumer::new(&args.consumer, open_inbox(&store, Arc::default()).await?),
+    };
+    let consumer = consumer
         .topic(TOPIC)
         .max_attempts(args.attempts)
         .backoff(Duration::from_millis(20), Duration::from_millis(400));
     let outbox = Outbox::builder(&store).consumer(consumer).open().await?;
+    // Announce the address first, because an in-process handler may crash this process at once.
+    let incoming = listen(args.listen).await?;
     for _ in 0..args.relays {
         tokio::spawn(outbox.relay().run());
     }
     let sender = SenderHandler {
         name: args.name.clone(),
-        store,
-        outbox: outbox.clone(),
+        store: store.clone(),
+        outbox,
     };
-    let incoming = listen(args.listen).await?;
     Server::builder()
-        .add_service(outbox.admin_server())
+        .add_service(store.admin_server())
         .add_service(MessageSenderServer::new(sender))
         .serve_with_incoming_shutdown(incoming, shutdown(stdin_closed)?)
         .await?;
@@ -128,7 +169,7 @@ struct ReceiverHandler {
 impl MessageReceiver for ReceiverHandler {
     async fn read(&self, request: Request<ReadRequest>) -> Result<Response<ReadResponse>, Status> {
         let ReadRequest { sender, key } = request.into_inner();
-        let texts = self.store.snapshot()?.get(JOURNAL, journal_key(&sender, &key))?;
+        let texts = self.store.snapshot()?.get(RECEIVED, journal_key(&sender, &key))?;
         let texts = String::from_utf8_lossy(&texts.unwrap_or_default()).into_owned();
         Ok(Response::new(ReadResponse { texts }))
     }
@@ -147,46 +188,42 @@ pub(crate) async fn receive(args: &ReceiverArgs) -> Result<(), Box<dyn Error>> {
     let stdin_closed = crate::init_logging_and_failpoints().1;
     let store = RedbResource::open(&args.database)?;
     let accepts_poison = Arc::new(AtomicBool::new(false));
-    let inbox = Inbox::builder(&store)
-        .handle(TOPIC, {
-            let accepts_poison = accepts_poison.clone();
-            move |delivery, mut tx| {
-                let accepts_poison = accepts_poison.clone();
-                async move {
-                    let text = String::from_utf8(delivery.body.to_vec())?;
-                    if text == CRASH_TEXT {
-                        kill_process(getpid(), Signal::KILL)?;
-                    }
-                    if text.starts_with("poison") && !accepts_poison.load(Ordering::SeqCst) {
-                        return Err(format!("{text} cannot be read").into());
-                    }
-                    let sender = delivery
-                        .headers
-                        .get(SENDER_HEADER)
-                        .ok_or("the sender header is missing")?;
-                    let key = String::from_utf8(delivery.key.to_vec())?;
-                    append(&mut tx, &journal_key(sender, &key), &text).await?;
-                    Ok(())
-                }
-            }
-        })
-        .build()?;
+    let inbox = open_inbox(&store, accepts_poison.clone()).await?;
     let receiver = ReceiverHandler {
-        store,
+        store: store.clone(),
         accepts_poison,
     };
     let incoming = listen(args.listen).await?;
-    let shutdown = shutdown(stdin_closed)?;
     Server::builder()
         .http2_keepalive_interval(Some(KEEP_ALIVE))
         .http2_keepalive_timeout(Some(KEEP_ALIVE))
         .add_service(inbox.server())
-        .add_service(inbox.admin_server())
+        .add_service(store.admin_server())
         .add_service(MessageReceiverServer::new(receiver))
-        .serve_with_incoming_shutdown(incoming, async {
-            shutdown.await;
-            inbox.close();
-        })
+        .serve_with_incoming_shutdown(incoming, shutdown(stdin_closed)?)
         .await?;
     Ok(())
+}
+
+async fn open_inbox(store: &RedbResource, accepts_poison: Arc<AtomicBool>) -> Result<Inbox, Box<dyn Error>> {
+    let builder = Inbox::builder(store, RECEIVER).handle(TOPIC, move |delivery, mut tx| {
+        let accepts_poison = accepts_poison.clone();
+        async move {
+            let text = String::from_utf8(delivery.body.to_vec())?;
+            if text == CRASH_TEXT {
+                kill_process(getpid(), Signal::KILL)?;
+            }
+            if text.starts_with("poison") && !accepts_poison.load(Ordering::SeqCst) {
+                return Err(format!("{text} cannot be read").into());
+            }
+            let sender = delivery
+                .headers
+                .get(SENDER_HEADER)
+                .ok_or("the sender header is missing")?;
+            let key = String::from_utf8(delivery.key.to_vec())?;
+            append(&mut tx, RECEIVED, &journal_key(sender, &key), &text).await?;
+            Ok(())
+        }
+    });
+    Ok(builder.open().await?)
 }

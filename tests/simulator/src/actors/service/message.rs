@@ -1,7 +1,8 @@
 //! Messages between services.
 
-use super::{CallResponse, CallWork, StreamFrame};
+use super::{CallResponse, CallWork};
 use synod_participant_core::call_context::CallContext;
+use synod_proto::message::{Delivery, SendError};
 
 /// A message between services that use the participant library.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,27 +22,16 @@ pub enum ServiceMessage {
     CallerGone {
         number: u64,
     },
-    /// A frame on a relay stream.
-    Frame {
-        /// Stream id, assigned by the relay.
-        stream: u64,
-        /// Sequence number of the frame in its direction, starting at 0.
+    /// A relay's call to an inbox. An empty run only checks that the inbox is reachable.
+    Deliver {
+        /// The relay's id for this call.
         number: u64,
-        frame: StreamFrame,
+        run: Vec<Delivery>,
     },
-    /// Keep-alive on a relay stream.
-    StreamAlive {
-        stream: u64,
-        /// Number of frames that the sender has sent.
-        count: u64,
-        /// Whether the recipient is the inbox.
-        is_to_inbox: bool,
-    },
-    /// A relay stream has closed.
-    StreamLost {
-        stream: u64,
-        /// Whether the recipient is the inbox.
-        is_to_inbox: bool,
+    /// The response to [`Deliver`](Self::Deliver).
+    Delivered {
+        number: u64,
+        result: Result<(), SendError>,
     },
     /// Instructs the service to process its dead letters.
     ProcessDeadLetters,

@@ -10,6 +10,7 @@
 //! | `scope` | `transaction/scope.rs`, `transaction/initiator.rs`, `call/incoming.rs` |
 //! | `branch` | `transaction/branch.rs`: the guard of a local transaction |
 //! | `store` | opening a resource manager and inspecting its tables |
+//! | `rollback` | backups, restores and failovers of a database that holds only an outbox |
 //! | `disks` | nothing: it counts disk operations |
 //! | `tasks` | tokio, in virtual time |
 //! | `messages` | `outbox`, `inbox`: the process's relays and inbox |
@@ -23,6 +24,7 @@ mod message;
 mod messages;
 mod process;
 mod process_state;
+mod rollback;
 mod scope;
 mod shared_branch;
 mod store;
@@ -32,10 +34,8 @@ pub(crate) use bank::{ACCOUNT_COUNT, ACCOUNTS, BALANCE, JOURNAL};
 pub use bank::{BankHistory, CallWork, GuardUse, Leg, LegKind, SharedBankHistory, TransferPlan, journal_row};
 pub use disks::ServiceDisks;
 pub use message::ServiceMessage;
-pub(crate) use messages::{APPLIED, NOTED, PUBLISHED, TOPICS};
-pub use messages::{
-    ConsumerSetup, HandlerInvocation, MessageHistory, MessageSetup, SharedMessageHistory, StreamFrame,
-};
+pub(crate) use messages::{APPLIED, DISCARD_REASON, committed_messages};
+pub use messages::{ConsumerSetup, MessageHistory, MessageSetup, PublishedMessage, SharedMessageHistory};
 pub use process_state::CallResponse;
 pub use store::{MAX_HEALTHY_DISK_US, StoreProfile};
 
@@ -49,7 +49,8 @@ use std::cell::Cell;
 use std::fmt;
 use std::rc::Rc;
 use store::SimStore;
-use synod::resource::ResourceManager;
+use synod::resource::{ResourceError, ResourceManager};
+use synod::stores::redb::RedbResource;
 use synod_conformance::{MemoryDisk, PowerLoss};
 use synod_coordinator::log::CrashImage;
 use synod_coordinator_core::random::Random;
@@ -74,6 +75,14 @@ pub enum ServiceFault {
     ManualRollback(u64),
     /// The wall clock is skewed.
     WallClock(i64),
+    /// The database is copied, as by a dump or a standby that stops replicating. The service then publishes more
+    /// messages. Only a database without branches supports this.
+    Backup,
+    /// The service restarts on the last backup.
+    Restore,
+    /// The last backup replaces the database under the running service, as soon as a run is in flight. The service
+    /// then publishes more messages, which reuse sequence numbers.
+    Failover,
 }
 
 /// Configuration of a service.
@@ -91,7 +100,7 @@ pub struct ServiceSetup {
     pub history: SharedBankHistory,
     /// The planned power loss of the machine, if any.
     pub crash_point: Option<CrashPoint>,
-    /// Messaging configuration, if any.
+    /// Messaging configuration, if any. A service without a `store` then has a database for its outbox alone.
     pub messages: Option<MessageSetup>,
 }
 
@@ -107,6 +116,8 @@ pub struct SimService {
     setup: ServiceSetup,
     random: Random,
     disk: MemoryDisk,
+    backup: Option<MemoryDisk>,
+    is_failover_pending: bool,
     process: Option<SimServiceProcess>,
     begun_count: Rc<Cell<u64>>,
     /// Number of local transactions that have published.
@@ -142,11 +153,17 @@ impl SimService {
             drop(redb);
             setup.history.borrow_mut().disks.note(resource, &disk);
         }
+        if let (None, Some(messages)) = (setup.store, &setup.messages) {
+            let created = store::open(&disk, &VirtualClock::default(), messages.resource, true);
+            drop(created.expect("the disk is healthy"));
+        }
         let max_disk_us = setup.store.map_or(1, |(_, profile)| profile.max_disk_us);
         let mut own = Self {
             begun_count: Rc::default(),
             published_count: Rc::default(),
             disk,
+            backup: None,
+            is_failover_pending: false,
             process: None,
             is_quiescing: Rc::default(),
             crashes_on_disk_failure: false,
@@ -211,6 +228,9 @@ impl SimService {
                 }
             }
             ServiceFault::ManualRollback(pick) => self.roll_back_manually(ctx, pick),
+            ServiceFault::Backup => self.back_up(ctx),
+            ServiceFault::Restore => self.restore(ctx),
+            ServiceFault::Failover => self.is_failover_pending = true,
             // The world handles this, since it owns the clocks.
             ServiceFault::WallClock(_) => {}
         }
@@ -280,45 +300,34 @@ impl SimService {
         }
         let clock = VirtualClock::default();
         clock.set(ctx.now, ctx.wall);
-        let store = match self.setup.store {
-            None => None,
-            Some((resource, profile)) => {
-                match store::open(&self.disk, &clock, resource, profile.quick_repair) {
-                    Ok(redb) => {
-                        self.setup
-                            .history
-                            .borrow_mut()
-                            .disks
-                            .note_opened(resource, &self.disk);
-                        self.setup
-                            .history
-                            .borrow_mut()
-                            .stores
-                            .insert(resource, redb.clone());
-                        let store = SimStore::new(redb, resource, profile, &self.is_quiescing);
-                        if !ctx.databases.in_doubt(resource).is_empty() {
-                            self.count("restart with prepared branches");
-                        }
-                        store.inspect_all(ctx.databases);
-                        Some(store)
-                    }
-                    Err(_) if self.disk.has_failed() => {
-                        // A second crash, during recovery from the first.
-                        self.count("crash while opening a database");
-                        let drawn = PowerLoss::Torn(self.random.next_u64());
-                        self.lose_power(drawn);
-                        return ctx.wake_after(PLANNED_DOWN_US, START);
-                    }
-                    Err(error) => {
-                        let text = format!("service {}: cannot open its database: {error}", ctx.own.0);
-                        return ctx.databases.note_violation(text);
-                    }
-                }
+        let redb = match self.open_database(&clock).transpose() {
+            Ok(redb) => redb,
+            Err(_) if self.disk.has_failed() => {
+                // A second crash, during recovery from the first.
+                self.count("crash while opening a database");
+                let drawn = PowerLoss::Torn(self.random.next_u64());
+                self.lose_power(drawn);
+                return ctx.wake_after(PLANNED_DOWN_US, START);
+            }
+            Err(error) => {
+                let text = format!("service {}: cannot open its database: {error}", ctx.own.0);
+                return ctx.databases.note_violation(text);
             }
         };
-        let messages = self.setup.messages.as_ref().zip(self.setup.store);
-        let messages = messages.map(|(setup, (resource, _))| {
-            Messaging::new(setup, resource, &self.published_count, &self.is_quiescing)
+        let store = self.setup.store.zip(redb.clone());
+        let store = store.map(|((resource, profile), redb)| {
+            let mut history = self.setup.history.borrow_mut();
+            history.disks.note_opened(resource, &self.disk);
+            history.stores.insert(resource, redb.clone());
+            if !ctx.databases.in_doubt(resource).is_empty() {
+                history.count("restart with prepared branches");
+            }
+            let store = SimStore::new(redb, resource, profile, &self.is_quiescing);
+            store.inspect_all(ctx.databases);
+            store
+        });
+        let messages = self.setup.messages.as_ref().zip(redb).map(|(setup, redb)| {
+            Messaging::new(setup, redb, &self.disk, &self.published_count, &self.is_quiescing)
         });
         let process = SimServiceProcess::new(ctx, &self.setup, clock, store, messages);
         process.state.max_disk_us.set(self.max_disk_us);
@@ -328,6 +337,15 @@ impl SimService {
         self.process = Some(process);
         bank::begin(self);
         self.turn(ctx);
+    }
+
+    /// Opens the bank's database or, for a service that only publishes messages, one without branches.
+    fn open_database(&self, clock: &VirtualClock) -> Option<Result<RedbResource, ResourceError>> {
+        let (resource, quick_repair) = match self.setup.store {
+            Some((resource, profile)) => (resource, profile.quick_repair),
+            None => (self.setup.messages.as_ref()?.resource, true),
+        };
+        Some(store::open(&self.disk, clock, resource, quick_repair))
     }
 
     fn turn(&mut self, ctx: &mut ActorContext<'_>) {
@@ -359,6 +377,7 @@ impl SimService {
             let pause = self.random.between(1_000, 1_000_000);
             ctx.wake_after(pause, RECOVER);
         }
+        self.fail_over_if_due(ctx);
     }
 
     /// Reopens the database after a disk failure, either in the same process (F4) or after a restart.
@@ -379,6 +398,11 @@ impl SimService {
                     .databases
                     .note_violation(format!("cannot reopen a database: {error}")),
             }
+        } else if let Some(messages) = &process.state.messages
+            && let Err(error) = tasks::poll_ready(messages.store().reopen())
+        {
+            let text = format!("cannot reopen a database: {error}");
+            ctx.databases.note_violation(text);
         }
         self.turn(ctx);
     }
@@ -455,6 +479,7 @@ impl Actor for SimService {
 
     fn on_quiesce(&mut self) {
         self.is_quiescing.set(true);
+        self.is_failover_pending = false;
         self.crashes_on_disk_failure = false;
         self.max_disk_us = self.setup.store.map_or(1, |(_, profile)| profile.max_disk_us);
         if let Some(process) = &self.process {
@@ -487,6 +512,6 @@ impl Actor for SimService {
             return Some("transactions to begin");
         }
         let messages = process.state.messages.as_ref();
-        messages.and_then(|messages| messages.unfinished(&process.state))
+        messages.and_then(|messages| messages.unfinished())
     }
 }

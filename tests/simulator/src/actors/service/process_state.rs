@@ -19,7 +19,7 @@ use std::time::Duration;
 use synod_coordinator_core::random::Random;
 use synod_participant_core::call_context::CallContext;
 use synod_participant_core::session::{CallerReply, CallerRequest, RequestTicket, Session, SessionInput};
-use synod_participant_core::transaction;
+use synod_participant_core::{Timestamp, transaction};
 use synod_proto::ids::{BranchId, ClusterId, ExecutionId};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -123,6 +123,10 @@ impl ProcessState {
         self.store
             .as_ref()
             .expect("only a service with a database runs branches")
+    }
+
+    pub(super) fn now(&self) -> Timestamp {
+        Timestamp(self.clock.now())
     }
 
     /// Increments a coverage counter.

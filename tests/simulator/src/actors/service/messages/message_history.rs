@@ -1,9 +1,11 @@
-//! History of the messaging workload, which the checkers use in addition to the tables.
+//! History of the messaging workload, which the checkers use in addition to the tables. A message is named by the text
+//! form of its id.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-use synod_proto::ids::{BranchId, MessageId, Position, ResourceId, UnixMillis};
+use synod::stores::redb::RedbResource;
+use synod_proto::ids::{BranchId, ResourceId, UnixMillis};
 
 /// Scripted behavior of a message's handlers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,48 +16,64 @@ pub(super) enum HandlerBehavior {
     Locks(u32),
     /// The handler fails this many times.
     Fails(u32),
-    /// The handler panics this many times.
-    Panics(u32),
-    /// The handler hangs this many times.
-    Hangs(u32),
+    /// The handler hangs the first time.
+    Hangs,
     /// The handler fails until an operator fixes it.
     Poison,
 }
 
-/// A message that a service tried to publish, whether or not its transaction committed.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct PlannedMessage {
-    pub(super) source: ResourceId,
-    /// The branch that publishes the message, if any.
-    pub(super) branch: Option<BranchId>,
-    pub(super) behavior: HandlerBehavior,
+/// A message that a service has published, whether or not its transaction committed.
+#[derive(Clone, Debug)]
+pub struct PublishedMessage {
+    pub source: ResourceId,
+    pub topic: &'static str,
+    /// Empty if the message has no key.
+    pub key: &'static str,
+    /// Drawn while the publisher held the key's lock, so it increases in commit order within a key.
+    pub number: u64,
+    /// `None` unless the message is scheduled.
+    pub due_at: Option<UnixMillis>,
 }
 
-/// Record of a handler invocation.
-#[derive(Clone, Copy, Debug)]
-pub struct HandlerInvocation {
-    /// The database in which the message was published.
-    pub source: ResourceId,
+/// The script and the observed deliveries of a message.
+#[derive(Debug)]
+pub(super) struct MessageScript {
     /// The branch that published the message, if any.
-    pub branch: Option<BranchId>,
-    pub id: MessageId,
+    pub(super) branch: Option<BranchId>,
+    pub(super) behavior: HandlerBehavior,
+    /// The time that its first delivery carried.
+    pub(super) time: Option<UnixMillis>,
+}
+
+/// What has happened to one message at one consumer. A rollback of the sender does not undo it.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct DeliveryHistory {
+    pub(super) handler_count: u32,
+    /// An operator has fixed the cause of the handler's failures.
+    pub(super) is_fixed: bool,
+    pub(super) was_applied: bool,
+    /// A relay has tried to make it a dead letter.
+    pub was_dead: bool,
+    /// An operator has tried to discard it.
+    pub was_discarded: bool,
+    /// An operator has tried to requeue it with `force`.
+    pub was_forced: bool,
 }
 
 #[derive(Debug, Default)]
 pub struct MessageHistory {
-    pub(super) planned: BTreeMap<MessageId, PlannedMessage>,
-    /// Branches that tried to publish.
-    pub(super) branches: BTreeSet<BranchId>,
-    /// The source, key and due time of every scheduled message.
-    pub(super) scheduled: BTreeSet<(ResourceId, &'static str, UnixMillis)>,
-    /// Number of handler invocations per message and consumer.
-    pub(super) attempts: BTreeMap<(MessageId, String), u32>,
-    /// The message seen at each position, which is how an operator identifies it.
-    pub(super) positions: BTreeMap<(ResourceId, String, Position), MessageId>,
-    /// Messages whose handlers were fixed, with the consumer.
-    fixed: Vec<(MessageId, String)>,
-    /// Handler invocations since the last check.
-    pub handled: Vec<HandlerInvocation>,
+    /// The current handle of each database.
+    pub stores: BTreeMap<ResourceId, RedbResource>,
+    pub published: BTreeMap<String, PublishedMessage>,
+    pub(super) scripts: BTreeMap<String, MessageScript>,
+    /// By consumer and message.
+    pub deliveries: BTreeMap<(String, String), DeliveryHistory>,
+    /// The messages that had committed in a database when it was rolled back. Those that it lost may have been
+    /// delivered.
+    pub committed_before_rollback: BTreeSet<String>,
+    /// The messages whose handlers ran since the last check.
+    pub(super) handled: Vec<String>,
+    last_number: u64,
     /// Coverage counters.
     pub counts: BTreeMap<&'static str, u64>,
     /// Invariant violations.
@@ -70,21 +88,15 @@ impl MessageHistory {
         *self.counts.entry(what).or_default() += 1;
     }
 
-    /// Returns whether the branch tried to publish.
-    pub(super) fn has_published(&self, branch: BranchId) -> bool {
-        self.branches.contains(&branch)
+    /// Returns a number above all earlier ones.
+    pub(super) fn next_number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
     }
 
-    pub(super) fn fix_handler(&mut self, source: ResourceId, consumer: &str, position: Position) {
-        let found = self.positions.get(&(source, consumer.to_string(), position));
-        if let Some(id) = found {
-            self.fixed.push((*id, consumer.to_string()));
-        }
-    }
-
-    pub(super) fn is_fixed(&self, id: MessageId, consumer: &str) -> bool {
-        self.fixed
-            .iter()
-            .any(|(one, name)| *one == id && name == consumer)
+    pub(super) fn delivery(&mut self, consumer: &str, id: &str) -> &mut DeliveryHistory {
+        self.deliveries
+            .entry((consumer.to_owned(), id.to_owned()))
+            .or_default()
     }
 }

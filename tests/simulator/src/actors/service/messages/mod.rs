@@ -1,92 +1,99 @@
-//! A service's outbox and inbox: the real cores on the resource manager's real tables, with frames that
-//! travel over the simulated network.
+//! A service's outbox and inbox: the real cores on the resource manager's real tables, with runs that travel over the
+//! simulated network.
 //!
 //! | file | simulates |
 //! |---|---|
-//! | this one | `outbox/mod.rs`: opening, scheduled messages, the operator |
-//! | `worker` | `outbox/worker.rs`, `outbox/relay.rs`: the relay to one consumer |
-//! | `inbox` | `inbox/server.rs`: streams from relays, and delivery scheduling |
-//! | `stream` | gRPC: frames arrive in order, or the stream breaks |
+//! | this one | `outbox/relay.rs`: subscribing and polling |
+//! | `relay` | `outbox/worker.rs` and a sink: one relay of one queue |
+//! | `inbox` | `inbox`: scheduling, applying and pruning |
+//! | `operator` | an operator who resolves dead letters |
 //! | `work` | application code: publishing and handlers |
 //! | `message_history` | nothing: it records the history for the checkers |
 
 mod inbox;
 mod message_history;
-mod stream;
+mod operator;
+mod relay;
 mod work;
-mod worker;
 
-pub use message_history::{HandlerInvocation, MessageHistory, SharedMessageHistory};
-pub use stream::StreamFrame;
-pub(crate) use work::{APPLIED, NOTED, PUBLISHED, TOPICS};
+pub use message_history::{MessageHistory, PublishedMessage, SharedMessageHistory};
+pub(crate) use operator::DISCARD_REASON;
+pub(crate) use work::{APPLIED, committed_messages};
 
 use super::ServiceMessage;
 use super::process_state::ProcessState;
 use crate::actors::ActorId;
 use crate::actors::databases::{ModelDatabases, RowState};
 use crate::schedule::Micros;
-use futures::FutureExt as _;
+use futures::channel::oneshot;
 use inbox::SimInbox;
-use std::cell::{Cell, RefCell};
+use relay::SimRelay;
+use std::cell::{Cell, RefCell, RefMut};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::rc::Rc;
 use std::time::Duration;
-use synod::outbox::simulation::{AdminAction, AdminOperation, SimulatedOutbox};
-use synod::outbox::store::QueueFilter;
-use synod::stores::redb::{RedbResource, RedbTransaction};
+use synod::outbox::SendError;
+use synod::outbox::store::{OutboxStore as _, Queue};
+use synod::resource::ResourceError;
+use synod::stores::redb::RedbResource;
+use synod_conformance::MemoryDisk;
 use synod_participant_core::relay::RelayOptions;
-use synod_proto::ids::{BranchId, Position, ResourceId};
-use worker::SimConsumerWorker;
+use synod_proto::ids::ResourceId;
+use work::TOPICS;
 
-/// Retry delay after opening the outbox or a database operation has failed.
-const RETRY_US: Micros = 200_000;
+/// As in the library. Also the retry delay of a failed subscription.
+const POLL_INTERVAL_US: Micros = 200_000;
 
-/// Maximum sleep until a scheduled message is due, as in the library.
-const MAX_DUE_SLEEP: Duration = Duration::from_secs(1);
-
-/// Maximum number of dead letters that an operator processes at a time.
-const MAX_DEAD_LETTERS: usize = 16;
-
-/// Configuration of a consumer of a service's messages.
+/// Configuration of a consumer of a service's messages. It subscribes to every topic.
 #[derive(Clone, Debug)]
 pub struct ConsumerSetup {
     /// Name of the consumer and of its inbox.
     pub name: String,
     pub to: ActorId,
-    pub topics: Vec<&'static str>,
-    /// Timeouts and retry limits of its relay.
     pub options: RelayOptions,
+    /// Time limit for a response from the inbox.
+    pub timeout_us: Micros,
+    /// Number of relays per queue. They share one lease, as if each believed that it held it.
+    pub relay_count: usize,
 }
 
 /// Messaging configuration of a service.
 #[derive(Clone, Debug)]
 pub struct MessageSetup {
     pub name: String,
+    /// The id of its database.
+    pub resource: ResourceId,
     /// The consumers of the messages that the service publishes.
     pub consumers: Vec<ConsumerSetup>,
     /// Number of local transactions that publish, and the maximum delay before each.
     pub local: (u64, Micros),
     /// Share of messages whose handler fails temporarily or permanently, in parts per million.
     pub poison_ppm: u64,
+    /// How long its inbox keeps deduplication rows; `None` keeps them forever.
+    pub retention: Option<Micros>,
     pub history: SharedMessageHistory,
 }
 
 /// The outbox and inbox of one run of a process.
 pub(super) struct Messaging {
     setup: MessageSetup,
-    resource: ResourceId,
+    /// A failover replaces both.
+    store: RefCell<RedbResource>,
+    disk: RefCell<MemoryDisk>,
+    has_failed_over: Cell<bool>,
     /// Counted across all runs of the service.
     begun_count: Rc<Cell<u64>>,
     is_quiescing: Rc<Cell<bool>>,
-    outbox: RefCell<Option<Rc<SimulatedOutbox<RedbResource>>>>,
-    workers: RefCell<BTreeMap<String, Rc<SimConsumerWorker>>>,
+    /// Empty until the consumers have subscribed.
+    relays: RefCell<Vec<Rc<SimRelay>>>,
+    /// The relays' calls that await a response.
+    calls: RefCell<BTreeMap<u64, oneshot::Sender<Result<(), SendError>>>>,
     inbox: SimInbox,
-    /// Time of the next check for scheduled messages.
-    next_due_check_at: Cell<Micros>,
-    is_numbering: Cell<bool>,
-    /// Cached description of the rows left in the tables; cleared by any activity.
-    left_in_store: Cell<Option<Option<&'static str>>>,
+    is_polling: Cell<bool>,
+    /// The disk's operation count when the outbox was found empty. Polls are skipped until it changes, to save time.
+    empty_at: Cell<Option<u64>>,
+    is_operator_busy: Cell<bool>,
 }
 
 impl fmt::Debug for Messaging {
@@ -100,123 +107,100 @@ impl fmt::Debug for Messaging {
 impl Messaging {
     pub(super) fn new(
         setup: &MessageSetup,
-        resource: ResourceId,
+        store: RedbResource,
+        disk: &MemoryDisk,
         begun_count: &Rc<Cell<u64>>,
         is_quiescing: &Rc<Cell<bool>>,
     ) -> Rc<Self> {
+        let mut history = setup.history.borrow_mut();
+        history.stores.insert(setup.resource, store.clone());
         Rc::new(Self {
             setup: setup.clone(),
-            resource,
+            store: RefCell::new(store),
+            disk: RefCell::new(disk.clone()),
+            has_failed_over: Cell::new(false),
             begun_count: begun_count.clone(),
             is_quiescing: is_quiescing.clone(),
-            outbox: RefCell::default(),
-            workers: RefCell::default(),
-            inbox: SimInbox::new(&setup.name),
-            next_due_check_at: Cell::new(0),
-            is_numbering: Cell::new(false),
-            left_in_store: Cell::new(None),
+            relays: RefCell::default(),
+            calls: RefCell::default(),
+            inbox: SimInbox::default(),
+            is_polling: Cell::new(false),
+            empty_at: Cell::new(None),
+            is_operator_busy: Cell::new(false),
         })
     }
 
-    fn count(&self, what: &'static str) {
-        self.setup.history.borrow_mut().count(what);
+    pub(super) fn store(&self) -> RedbResource {
+        self.store.borrow().clone()
     }
 
-    /// Opens the outbox and starts publishing.
+    /// Switches to another database without notifying the relays.
+    pub(super) fn set_store(&self, store: RedbResource, disk: &MemoryDisk) {
+        self.history().stores.insert(self.setup.resource, store.clone());
+        self.has_failed_over.set(true);
+        self.store.replace(store);
+        self.disk.replace(disk.clone());
+        self.empty_at.set(None);
+    }
+
+    pub(super) fn history(&self) -> RefMut<'_, MessageHistory> {
+        self.setup.history.borrow_mut()
+    }
+
+    pub(super) fn count(&self, what: &'static str) {
+        self.history().count(what);
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        !self.relays.borrow().is_empty()
+    }
+
+    /// Returns whether a run is in flight.
+    pub(super) fn is_sending(&self) -> bool {
+        self.relays.borrow().iter().any(|relay| relay.is_sending())
+    }
+
+    /// Subscribes the consumers, starts their relays, and starts publishing.
     pub(super) fn begin(self: &Rc<Self>, process: &Rc<ProcessState>) {
-        let (own, task_process) = (self.clone(), process.clone());
-        process.spawn(async move {
-            while own.open(&task_process).await.is_none() {
-                task_process.clock.sleep(RETRY_US).await;
+        self.spawn(process, async |own, process| {
+            let queues: Vec<Queue> = own.queues().map(|(_, queue)| queue).collect();
+            process.disk_latency().await;
+            while own.store().outbox_tables().subscribe(&queues).await.is_err() {
+                process.clock.sleep(POLL_INTERVAL_US).await;
             }
-            work::publish_locally(&own, &task_process).await;
+            for (consumer, queue) in own.queues() {
+                let relays = (0..consumer.relay_count).map(|_| SimRelay::new(&process, consumer, &queue));
+                own.relays.borrow_mut().extend(relays);
+            }
+            own.publish_periodically(&process).await;
         });
     }
 
-    async fn open(&self, process: &ProcessState) -> Option<()> {
-        let store = &process.store.as_ref()?.redb;
-        process.disk_latency().await;
-        let named = self.setup.consumers.iter().map(|one| {
-            let topics = one.topics.iter().map(ToString::to_string).collect();
-            (one.name.clone(), topics)
-        });
-        let outbox = Rc::new(SimulatedOutbox::open(store, named.collect()).await.ok()?);
-        let mut workers = BTreeMap::new();
-        for consumer in &self.setup.consumers {
-            let seed = process.random(synod_coordinator_core::random::Random::next_u64);
-            let begun = outbox.relay(&consumer.name, consumer.options.clone(), seed).await;
-            let Ok(begun) = begun else {
-                outbox.tables().close();
-                return None;
-            };
-            workers.insert(consumer.name.clone(), SimConsumerWorker::new(consumer, begun));
-        }
-        *self.workers.borrow_mut() = workers;
-        *self.outbox.borrow_mut() = Some(outbox);
-        Some(())
-    }
-
-    fn workers(&self) -> Vec<Rc<SimConsumerWorker>> {
-        self.workers.borrow().values().cloned().collect()
+    /// Starts an additional local transaction that publishes.
+    pub(super) fn publish_now(self: &Rc<Self>, process: &Rc<ProcessState>) {
+        self.spawn(process, async |own, process| own.publish_locally(&process).await);
     }
 
     /// Makes all progress that is possible now.
     pub(super) fn pump(self: &Rc<Self>, process: &Rc<ProcessState>) {
-        self.left_in_store.set(None);
         self.inbox.pump(self, process);
-        let Some(outbox) = self.outbox.borrow().clone() else {
-            return;
-        };
-        for worker in self.workers() {
-            worker.pump(self, process, &outbox);
+        for relay in self.relays.borrow().iter() {
+            relay.pump(self, process);
         }
-        self.number(process, &outbox);
-    }
-
-    /// Assigns positions to messages when some may have become visible or a scheduled one is due.
-    fn number(self: &Rc<Self>, process: &Rc<ProcessState>, outbox: &Rc<SimulatedOutbox<RedbResource>>) {
-        let is_published = outbox.tables().published().now_or_never().is_some();
-        if self.is_numbering.get() || !is_published && self.next_due_check_at.get() > process.clock.now() {
-            return;
+        if self.is_open() && !self.is_known_empty() && !self.is_polling.replace(true) {
+            self.spawn(process, async |own, process| {
+                process.clock.sleep(POLL_INTERVAL_US).await;
+                // The next poll retries.
+                let _is_done = own.poll(&process).await;
+                own.is_polling.set(false);
+            });
         }
-        self.is_numbering.set(true);
-        let (own, task_process, outbox) = (self.clone(), process.clone(), outbox.clone());
-        process.spawn(async move {
-            let wait = match outbox.tables().assign_positions().await {
-                Ok(numbered) => {
-                    if numbered.has_new {
-                        own.workers().iter().for_each(|worker| worker.on_published());
-                    }
-                    if numbered.next_due == Some(Duration::ZERO) {
-                        own.count("scheduled message released");
-                        task_process.disk_latency().await;
-                    }
-                    let due = numbered.next_due.map(|due| due.min(MAX_DUE_SLEEP).as_micros());
-                    due.map(|due| Micros::try_from(due).expect("short"))
-                }
-                Err(_) => {
-                    task_process.clock.sleep(RETRY_US).await;
-                    Some(0)
-                }
-            };
-            own.next_due_check_at
-                .set(wait.map_or(Micros::MAX, |wait| task_process.clock.now() + wait));
-            own.is_numbering.set(false);
-        });
     }
 
     pub(super) fn next_timeout(&self) -> Option<Micros> {
-        let outbox = self.outbox.borrow();
-        let due = Some(self.next_due_check_at.get()).filter(|at| {
-            // A running numbering task reschedules the check when it finishes.
-            outbox.is_some() && !self.is_numbering.get() && *at < Micros::MAX
-        });
-        let workers = self.workers.borrow();
-        let workers = workers.values().filter_map(|worker| worker.next_timeout()).min();
-        due.into_iter()
-            .chain(workers)
-            .chain(self.inbox.next_timeout())
-            .min()
+        let relays = self.relays.borrow();
+        let timeouts = relays.iter().filter_map(|relay| relay.next_timeout());
+        timeouts.chain(self.inbox.next_timeout()).min().map(|at| at.0)
     }
 
     pub(super) fn on_message(
@@ -226,53 +210,10 @@ impl Messaging {
         message: ServiceMessage,
     ) {
         match message {
-            ServiceMessage::Frame {
-                stream,
-                number,
-                frame: StreamFrame::ToInbox(frame),
-            } => self.inbox.on_frame(self, process, from, (stream, number), frame),
-            ServiceMessage::Frame {
-                stream,
-                number,
-                frame: StreamFrame::ToRelay(frame),
-            } => {
-                let workers = self.workers();
-                let worker = workers.iter().find(|worker| worker.owns_stream(stream));
-                match worker {
-                    Some(worker) => worker.on_frame(self, process, (stream, number), frame),
-                    None => process.send(
-                        from,
-                        ServiceMessage::StreamLost {
-                            stream,
-                            is_to_inbox: true,
-                        },
-                    ),
-                }
-            }
-            ServiceMessage::StreamAlive {
-                stream,
-                count,
-                is_to_inbox: true,
-            } => self.inbox.on_alive(process, (from, stream), count),
-            ServiceMessage::StreamAlive {
-                stream,
-                count,
-                is_to_inbox: false,
-            } => {
-                for worker in self.workers().iter().filter(|worker| worker.owns_stream(stream)) {
-                    worker.on_alive(process, count);
-                }
-            }
-            ServiceMessage::StreamLost {
-                stream,
-                is_to_inbox: true,
-            } => self.inbox.on_lost(self, process, from, stream),
-            ServiceMessage::StreamLost {
-                stream,
-                is_to_inbox: false,
-            } => {
-                for worker in self.workers().iter().filter(|worker| worker.owns_stream(stream)) {
-                    worker.lose_stream(self, process);
+            ServiceMessage::Deliver { number, run } => self.inbox.on_run(self, process, (from, number), run),
+            ServiceMessage::Delivered { number, result } => {
+                if let Some(call) = self.calls.borrow_mut().remove(&number) {
+                    let _has_timed_out = call.send(result);
                 }
             }
             ServiceMessage::ProcessDeadLetters => self.process_dead_letters(process),
@@ -282,123 +223,42 @@ impl Messaging {
         }
     }
 
-    /// Acts as an operator that requeues or discards the dead letters.
-    fn process_dead_letters(self: &Rc<Self>, process: &Rc<ProcessState>) {
-        let Some(outbox) = self.outbox.borrow().clone() else {
-            return;
-        };
-        for worker in self.workers() {
-            let (own, task_process, outbox) = (self.clone(), process.clone(), outbox.clone());
-            process.spawn(async move {
-                let dead = QueueFilter {
-                    is_dead: true,
-                    max_count: MAX_DEAD_LETTERS,
-                    ..QueueFilter::default()
-                };
-                let letters = outbox.tables().find(worker.consumer(), &dead).await;
-                for letter in letters.map_or(Vec::new(), |page| page.rows) {
-                    let requeues = task_process.happens(500_000);
-                    if requeues && task_process.happens(700_000) {
-                        // Fix the cause of the handler's failure first.
-                        let mut history = own.setup.history.borrow_mut();
-                        history.fix_handler(own.resource, worker.consumer(), letter.position);
-                    }
-                    let operation = AdminOperation {
-                        filter: QueueFilter {
-                            after: Position(letter.position.0 - 1),
-                            id: Some(letter.message.id),
-                            max_count: 1,
-                            ..dead.clone()
-                        },
-                        action: if requeues {
-                            AdminAction::Requeue
-                        } else {
-                            AdminAction::Discard
-                        },
-                        author: "an operator".to_owned(),
-                        reason: "review".to_owned(),
-                    };
-                    task_process.disk_latency().await;
-                    match worker.operate(&task_process, &operation).await {
-                        Ok(0) => {}
-                        Ok(_) if requeues => own.count("dead letter requeued"),
-                        Ok(_) => own.count("dead letter discarded"),
-                        Err(_) => own.count("operator call failed"),
-                    }
-                }
-            });
-        }
-    }
-
-    /// Occasionally publishes a message in a branch.
-    pub(super) async fn publish_in_branch(
-        &self,
-        process: &ProcessState,
-        tx: &mut RedbTransaction,
-        branch: BranchId,
-    ) -> Result<(), String> {
-        let Some(outbox) = self.outbox.borrow().clone() else {
-            return Ok(());
-        };
-        work::publish_in_branch(self, process, &outbox, tx, branch).await
-    }
-
     /// Describes what remains to be published, delivered or deleted, if anything.
-    pub(super) fn unfinished(&self, process: &ProcessState) -> Option<&'static str> {
-        let is_begun_out = self.is_quiescing.get() || self.begun_count.get() >= self.setup.local.0;
-        if !is_begun_out {
-            return Some("messages to publish");
+    pub(super) fn unfinished(&self) -> Option<&'static str> {
+        if !self.is_quiescing.get() && self.begun_count.get() < self.setup.local.0 {
+            Some("messages to publish")
+        } else if !self.inbox.is_idle() {
+            Some("messages to apply")
+        } else if !self.relays.borrow().iter().all(|relay| relay.is_drained()) {
+            Some("messages to deliver")
+        } else {
+            (!self.is_known_empty()).then_some("outbox rows")
         }
-        if self.outbox.borrow().is_none() {
-            return Some("an outbox to open");
-        }
-        if !self.inbox.is_quiescent() {
-            return Some("messages to apply");
-        }
-        if let Some(left) = self
-            .workers
-            .borrow()
-            .values()
-            .find_map(|worker| worker.unfinished())
-        {
-            return Some(left);
-        }
-        if let Some(known) = self.left_in_store.get() {
-            return known;
-        }
-        let found = Self::find_leftover_rows(process);
-        self.left_in_store.set(Some(found));
-        found
-    }
-
-    fn find_leftover_rows(process: &ProcessState) -> Option<&'static str> {
-        let store = process
-            .store
-            .as_ref()
-            .expect("a service with an outbox has a database");
-        let is_empty = |table: &str| {
-            let page = store
-                .redb
-                .snapshot()
-                .and_then(|snapshot| snapshot.scan_page(table, [], None, 1));
-            page.is_ok_and(|page| page.is_empty())
-        };
-        let tables = [("synod:outbox", "outbox rows"), ("synod:inbox", "inbox rows")];
-        let left = tables.into_iter().find(|(table, _)| !is_empty(table));
-        left.map(|(_, what)| what)
     }
 
     /// Checks that no message is delivered before the branch that published it has committed (H2).
     pub(super) fn check(&self, databases: &mut ModelDatabases) {
-        let mut history = self.setup.history.borrow_mut();
-        for HandlerInvocation { source, branch, id } in std::mem::take(&mut history.handled) {
-            let state = branch.and_then(|branch| databases.state(source, branch));
-            if branch.is_some() && state != Some(RowState::Committed) {
-                let text = format!("message {id} was delivered, but its branch {branch:?} is {state:?}");
-                history.violations.push(text);
+        let mut history = self.history();
+        for id in std::mem::take(&mut history.handled) {
+            let source = history.published[&id].source;
+            if let Some(branch) = history.scripts[&id].branch {
+                let state = databases.state(source, branch);
+                if state != Some(RowState::Committed) {
+                    let text = format!("message {id} was delivered, but its branch {branch} is {state:?}");
+                    history.violations.push(text);
+                }
             }
-            let in_doubt = databases.in_doubt(source);
-            if in_doubt.iter().any(|(branch, _)| history.has_published(*branch)) {
+            let has_published = |branch| {
+                history
+                    .scripts
+                    .values()
+                    .any(|script| script.branch == Some(branch))
+            };
+            if databases
+                .in_doubt(source)
+                .iter()
+                .any(|(branch, _)| has_published(*branch))
+            {
                 history.count("message delivered while an in-doubt branch withheld others");
             }
         }
@@ -409,11 +269,60 @@ impl Messaging {
 
     /// Counts the operations that a crash interrupted.
     pub(super) fn count_interrupted(&self) {
-        if self.workers().iter().any(|worker| worker.has_unwritten()) {
-            self.count("relay crashed before persisting an acknowledgement");
+        if self.is_sending() {
+            self.count("relay crashed with a run in flight");
         }
         if self.inbox.has_unacknowledged() {
             self.count("consumer crashed between commit and acknowledgement");
         }
+    }
+
+    async fn poll(&self, process: &ProcessState) -> Result<(), ResourceError> {
+        let store = self.store();
+        if store
+            .snapshot()?
+            .scan_page("synod:outbox", [], None, 1)?
+            .is_empty()
+        {
+            self.empty_at.set(Some(self.disk.borrow().operation_count()));
+            return Ok(());
+        }
+        let (tables, name) = (store.outbox_tables(), &self.setup.name);
+        let queues: Vec<Queue> = self.queues().map(|(_, queue)| queue).collect();
+        tables.claim(name, &queues, Duration::from_secs(4)).await?;
+        let ready = tables.poll(name).await?;
+        for relay in self
+            .relays
+            .borrow()
+            .iter()
+            .filter(|relay| ready.contains(&relay.queue))
+        {
+            relay.on_ready(process);
+        }
+        Ok(())
+    }
+
+    fn is_known_empty(&self) -> bool {
+        self.empty_at.get() == Some(self.disk.borrow().operation_count())
+    }
+
+    fn queues(&self) -> impl Iterator<Item = (&ConsumerSetup, Queue)> {
+        self.setup.consumers.iter().flat_map(|consumer| {
+            TOPICS.map(|topic| {
+                let queue = Queue {
+                    consumer: consumer.name.clone(),
+                    topic: topic.to_owned(),
+                };
+                (consumer, queue)
+            })
+        })
+    }
+
+    fn spawn<F: Future<Output = ()> + 'static>(
+        self: &Rc<Self>,
+        process: &Rc<ProcessState>,
+        task: impl FnOnce(Rc<Self>, Rc<ProcessState>) -> F,
+    ) {
+        process.spawn(task(self.clone(), process.clone()));
     }
 }

@@ -1,0 +1,171 @@
+use super::*;
+
+fn message(headers: &[(&str, &[u8])]) -> BrokerMessage {
+    BrokerMessage {
+        origin: "events".into(),
+        headers: headers
+            .iter()
+            .map(|&(name, value)| (name.into(), value.into()))
+            .collect(),
+        body: Some(Bytes::new()),
+        placeholder_id: "placeholder".into(),
+        ..BrokerMessage::default()
+    }
+}
+
+fn decoded(message: BrokerMessage) -> Delivery {
+    decode("ce_", message, |_| true)
+}
+
+fn pairs<'a>(headers: impl IntoIterator<Item = (&'a String, &'a String)>) -> Vec<(&'a str, &'a str)> {
+    headers
+        .into_iter()
+        .map(|(name, value)| (&**name, &**value))
+        .collect()
+}
+
+fn delivery(key: &'static [u8]) -> Delivery {
+    Delivery {
+        source: "urn:synod:1".into(),
+        id: "7".into(),
+        topic: "orders.placed".into(),
+        key: key.into(),
+        time: Some(UnixMillis(1_700_000_000_120)),
+        attempt: 1,
+        ..Delivery::default()
+    }
+}
+
+#[test]
+fn attributes_are_string_headers() {
+    let headers = encode("ce-", &delivery(b"alice"));
+    assert_eq!(
+        pairs(headers.iter().map(|(name, value)| (name, value))),
+        [
+            ("ce-specversion", "1.0"),
+            ("ce-id", "7"),
+            ("ce-source", "urn:synod:1"),
+            ("ce-type", "orders.placed"),
+            ("ce-time", "2023-11-14T22:13:20.120Z"),
+            ("ce-partitionkey", "alice"),
+        ]
+    );
+}
+
+#[test]
+fn delivery_survives_a_round_trip_with_any_key() {
+    for key in [&b"alice"[..], b"", b"\0\0\0\x07", b"\xff\xfe"] {
+        let mut received = message(&[("id", b"7")]);
+        let attributes = encode("ce_", &delivery(key)).into_iter();
+        received
+            .headers
+            .extend(attributes.map(|(name, value)| (name, value.into())));
+        assert_eq!(decoded(received), delivery(key));
+    }
+}
+
+#[test]
+fn id_is_the_first_that_is_present_and_the_source_defaults_to_the_origin() {
+    for (headers, id) in [
+        (&[("ce_id", &b"a"[..]), ("id", b"b")][..], "a"),
+        (&[("ce_id", b""), ("id", b"b")], "b"),
+        (&[("id", b"b"), ("id", b"last")], "last"),
+        (&[], "c"),
+    ] {
+        let delivery = decoded(BrokerMessage {
+            fallback_id: Some("c".into()),
+            ..message(headers)
+        });
+        assert_eq!((&*delivery.source, &*delivery.id), ("events", id));
+        assert!(!delivery.headers.contains_key(DEFECT_HEADER));
+    }
+}
+
+#[test]
+fn unusable_identity_is_a_defect_and_keeps_its_headers() {
+    let long = [b'x'; 256];
+    for (headers, cause) in [
+        (&[][..], "has no id"),
+        (&[("ce_id", &long[..])], "id has 256 bytes"),
+        (&[("ce_id", b"a\0")], "id is not UTF-8 text without NUL"),
+        (&[("id", b"\xff")], "id is not UTF-8"),
+        (&[("ce_id", b"a"), ("ce_source", &long)], "source has 256 bytes"),
+    ] {
+        let delivery = decoded(message(headers));
+        assert_eq!((&*delivery.source, &*delivery.id), ("events", "placeholder"));
+        assert!(delivery.headers[DEFECT_HEADER].contains(cause), "{delivery:?}");
+        assert_eq!(delivery.headers.len(), headers.len() + 1, "{delivery:?}");
+    }
+}
+
+#[test]
+fn overlong_key_is_a_defect_and_is_kept_in_a_header() {
+    let key = "k".repeat(513);
+    let delivery = decoded(BrokerMessage {
+        key: Some(key.clone().into()),
+        ..message(&[("id", b"a")])
+    });
+    assert_eq!((&*delivery.id, delivery.key.len()), ("a", 512));
+    assert_eq!(delivery.headers[KEY_HEADER], key);
+    assert!(delivery.headers[DEFECT_HEADER].contains("key has 513 bytes"));
+}
+
+#[test]
+fn time_is_rfc_3339_or_absent() {
+    for (text, time) in [
+        ("1970-01-01T01:00:01.2345+01:00", Some(UnixMillis(1234))),
+        ("0001-01-01T00:00:00Z", None),
+        ("2023-11-14T22:13:20", None),
+        ("yesterday", None),
+    ] {
+        let delivery = decoded(message(&[("id", b"a"), ("ce_time", text.as_bytes())]));
+        assert_eq!(delivery.time, time, "{text}");
+        assert_eq!(delivery.headers.contains_key("ce_time"), time.is_none());
+    }
+    assert_eq!(decoded(message(&[("id", b"a")])).time, None);
+}
+
+#[test]
+fn foreign_headers_are_kept_but_not_trusted() {
+    let headers: [(_, &[u8]); 4] = [
+        ("id", b"a"),
+        ("synod-defect", b"x"),
+        ("raw", b"\xff"),
+        ("a\0", b"b"),
+    ];
+    let delivery = decoded(BrokerMessage {
+        body: None,
+        ..message(&headers)
+    });
+    assert_eq!(
+        pairs(&delivery.headers),
+        [
+            ("a\u{fffd}", "b"),
+            ("raw-bin", "/w=="),
+            ("synod-tombstone", "true"),
+            ("x-synod-defect", "x"),
+        ]
+    );
+}
+
+#[test]
+fn topic_is_the_origin_unless_the_message_is_from_an_outbox() {
+    for (source, event_type, handlers, topic) in [
+        ("urn:synod:1", "placed", &["placed", "events"][..], "placed"),
+        ("urn:synod:1", "placed", &["events"], "events"),
+        ("urn:synod:1", "placed", &[], "placed"),
+        ("urn:synod:1", "", &[], "events"),
+        ("urn:synod:1", "a\0", &[], "events"),
+        ("shop", "placed", &["placed", "events"], "events"),
+        ("shop", "placed", &["placed"], "events"),
+    ] {
+        let received = message(&[
+            ("id", b"a"),
+            ("ce_source", source.as_bytes()),
+            ("ce_type", event_type.as_bytes()),
+        ]);
+        let delivery = decode("ce_", received, |topic| handlers.contains(&topic));
+        assert_eq!(delivery.topic, topic);
+        assert_eq!(delivery.headers.contains_key("ce_type"), topic != event_type);
+    }
+}

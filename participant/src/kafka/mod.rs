@@ -1,0 +1,100 @@
+//! Apache Kafka as a sink of the [outbox](crate::outbox) and a source of the [inbox](crate::inbox). Either side works
+//! without the other.
+//!
+//! ```no_run
+//! use synod::inbox::Inbox;
+//! use synod::kafka::{ClientConfig, KafkaSink, KafkaSource};
+//! use synod::outbox::{Consumer, Outbox};
+//! # use synod::stores::redb::RedbResource;
+//!
+//! # async fn run(orders: RedbResource, billing: RedbResource) -> Result<(), synod::BoxError> {
+//! let mut config = ClientConfig::new();
+//! config.set("bootstrap.servers", "localhost:9092");
+//!
+//! // In the service that publishes.
+//! let kafka = Consumer::new("kafka", KafkaSink::new(&config)?).topic("orders.placed");
+//! let outbox = Outbox::builder(&orders).consumer(kafka).open().await?;
+//! tokio::spawn(outbox.relay().run());
+//!
+//! // In the service that consumes.
+//! let inbox = Inbox::builder(&billing, "billing")
+//!     .handle("orders.placed", async |delivery, mut tx| {
+//!         tx.put_u64("invoices", &delivery.id, 1).await?;
+//!         Ok(())
+//!     })
+//!     .open()
+//!     .await?;
+//! let source = KafkaSource::open(&config, &inbox, &["orders.placed"]).await?;
+//! tokio::spawn(source.run());
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! Create the topics first; Synod never does. The feature `kafka` builds librdkafka, which needs make, gcc and g++.
+//!
+//! # Guarantees
+//! - **Outbound: at least once.** A message leaves the outbox when all in-sync replicas have it. Duplicates have the
+//!   same id. The first occurrences of a key's messages are in order, but a duplicate may arrive late. A key goes to
+//!   the partition that Java's producer would choose.
+//! - **Inbound: exactly once**, in order per topic and key. A message whose handler fails is parked in the inbox's
+//!   database with the later messages of its key, and is retried from there, so its partition continues. An offset is
+//!   committed only when every earlier message of the partition is applied or parked.
+//!
+//! # Records
+//! Records are CloudEvents in binary mode. The record's key and value are the message's key and body.
+//!
+//! | header | the sink writes | if the source does not find it |
+//! |---|---|---|
+//! | `ce_id` | the message id | it uses `id` |
+//! | `id` | the same, for consumers of Debezium's outbox router | without either, the message is a dead letter |
+//! | `ce_source` | [`Delivery::source`](crate::outbox::Delivery::source) | it uses the Kafka topic |
+//! | `ce_type` | the message's topic | it uses the Kafka topic |
+//! | `ce_time` | [`Delivery::time`](crate::outbox::Delivery::time) | the deduplication row is kept forever by default |
+//! | `ce_partitionkey` | the key, or `ce_partitionkeybase64` if it is not text | the record's key takes precedence anyway |
+//! | `ce_specversion` | `1.0` | |
+//!
+//! Other headers, such as `content-type`, pass unchanged. The source passes a value that is not UTF-8 in base64 under the
+//! name `NAME-bin`, and a tombstone as an empty body with the header `synod-tombstone`.
+//!
+//! A message from a Synod outbox goes to the handler for its topic if there is one. Any other message goes to the handler
+//! for the Kafka topic, with `ce_type` among its headers, so that a key keeps its order across types.
+//!
+//! # Settings
+//! [`ClientConfig`] takes [librdkafka's settings], including those for TLS and SASL. TLS and SCRAM need OpenSSL: add
+//! `rdkafka = { version = "0.40", features = ["ssl"] }` to your dependencies (`gssapi` for Kerberos).
+//!
+//! Some of librdkafka's defaults lose messages, so Synod sets these, and rejects other values:
+//!
+//! | client | setting | reason |
+//! |---|---|---|
+//! | sink | `acks=all`, `enable.idempotence=true`, `delivery.report.only.error=false`, no `transactional.id` | only a stored message is reported as delivered |
+//! | sink | `max.in.flight=1` | with more, a rejected message can be reported as delivered |
+//! | sink | `partitioner=murmur2_random` | Java's partitioner |
+//! | sink | `message.timeout.ms=15000` | the relay learns the cause of a failure before its own timeout |
+//! | source | `enable.auto.offset.store=false`, `enable.auto.commit=true` | only processed messages are committed |
+//! | source | `auto.offset.reset=earliest` | a new partition is read from its start |
+//! | source | `isolation.level=read_committed` | aborted Kafka transactions have no effect |
+//! | both | `allow.auto.create.topics=false` | a misspelled topic is an error |
+//!
+//! `linger.ms` defaults to 0, because a key has one message in flight, and `group.id` defaults to the inbox's name.
+//!
+//! # Limitations
+//! - Kafka acknowledges before it syncs, so durability comes from replication. The sink warns at startup if a topic has
+//!   fewer than 2 replicas or a `min.insync.replicas` below 2, or is compacted.
+//! - Adding partitions to a topic moves keys, which breaks their order.
+//! - If a broker loses the tail of a log, or a topic is re-created, a group's offset may be ahead of new messages, which
+//!   are then skipped. Stop the consumers and rewind the group; the inbox ignores the duplicates.
+//! - A message whose handler crashes the whole process is redelivered forever, because Kafka counts no attempts.
+//! - Kafka cannot be a participant of a two-phase commit: KIP-939 is unfinished in Kafka 4.4. Publish to the outbox in
+//!   one of the transaction's branches instead.
+//!
+//! [librdkafka's settings]: https://github.com/confluentinc/librdkafka/blob/master/CONFIGURATION.md
+
+mod client;
+mod settings;
+mod sink;
+mod source;
+
+pub use rdkafka::{self, ClientConfig};
+pub use sink::KafkaSink;
+pub use source::KafkaSource;

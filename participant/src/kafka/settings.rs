@@ -1,0 +1,79 @@
+//! The client settings that the guarantees depend on. The module's documentation gives the reasons.
+
+use rdkafka::ClientConfig;
+
+/// A setting's names and its accepted values, with all their aliases. The first of each is the one that is set.
+type ForcedSetting = (&'static [&'static str], &'static [&'static str]);
+
+const TRUE: &[&str] = &["true", "t", "1"];
+const FALSE: &[&str] = &["false", "f", "0"];
+
+const PRODUCER: &[ForcedSetting] = &[
+    (&["acks", "request.required.acks"], &["all", "-1"]),
+    (&["enable.idempotence"], TRUE),
+    (&["delivery.report.only.error"], FALSE),
+    (
+        &["max.in.flight", "max.in.flight.requests.per.connection"],
+        &["1"],
+    ),
+    (&["partitioner"], &["murmur2_random"]),
+    (&["message.timeout.ms", "delivery.timeout.ms"], &["15000"]),
+    (&["allow.auto.create.topics"], FALSE),
+];
+
+const CONSUMER: &[ForcedSetting] = &[
+    (&["enable.auto.offset.store"], FALSE),
+    (&["enable.auto.commit"], TRUE),
+    (&["auto.offset.reset"], &["earliest", "smallest", "beginning"]),
+    (&["isolation.level"], &["read_committed"]),
+    (&["allow.auto.create.topics"], FALSE),
+];
+
+pub(super) fn producer_config(config: &ClientConfig) -> Result<ClientConfig, String> {
+    if config.get("transactional.id").is_some() {
+        return Err("the Kafka setting `transactional.id` is not supported; remove it".into());
+    }
+    let mut config = with_forced(config, PRODUCER)?;
+    if config
+        .get("linger.ms")
+        .or(config.get("queue.buffering.max.ms"))
+        .is_none()
+    {
+        config.set("linger.ms", "0");
+    }
+    Ok(config)
+}
+
+pub(super) fn consumer_config(config: &ClientConfig, default_group: &str) -> Result<ClientConfig, String> {
+    let mut config = with_forced(config, CONSUMER)?;
+    if config.get("group.id").is_none() {
+        config.set("group.id", default_group);
+    }
+    Ok(config)
+}
+
+fn with_forced(config: &ClientConfig, settings: &[ForcedSetting]) -> Result<ClientConfig, String> {
+    if config
+        .get("bootstrap.servers")
+        .or(config.get("metadata.broker.list"))
+        .is_none()
+    {
+        return Err("the Kafka setting `bootstrap.servers` is missing; set it to HOST:PORT".into());
+    }
+    let given = config.config_map();
+    let mut forced = config.clone();
+    for (names, values) in settings {
+        for (&name, &value) in &given {
+            // librdkafka accepts a per-topic setting with or without this prefix.
+            let is_forced = names.contains(&name.strip_prefix("topic.").unwrap_or(name));
+            if is_forced && !values.iter().any(|accepted| accepted.eq_ignore_ascii_case(value)) {
+                return Err(format!(
+                    "the Kafka setting `{name}` is `{value}`, but Synod's guarantees require `{}`; remove it",
+                    values[0]
+                ));
+            }
+        }
+        forced.set(names[0], values[0]);
+    }
+    Ok(forced)
+}

@@ -1,0 +1,237 @@
+//! Writes an outbox's messages to Kafka.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use rdkafka::ClientConfig;
+use rdkafka::admin::{AdminClient, AdminOptions, ConfigResource, ResourceSpecifier};
+use rdkafka::error::RDKafkaErrorCode;
+use rdkafka::message::{Header, OwnedHeaders};
+use rdkafka::producer::{FutureProducer, FutureRecord, Producer as _};
+
+use super::client::{KafkaClient, LastError, METADATA_TIMEOUT, TopicError, fetch_replica_count, lock};
+use super::settings::producer_config;
+use crate::cloudevents;
+use crate::error::BoxError;
+use crate::outbox::{Delivery, OutboxError, SendError, SendErrorKind, Sink};
+
+/// A [`Sink`] that writes each message to the Kafka topic of the same name. See the [module](super) for its guarantees.
+///
+/// While the cluster is unreachable, or the topic is missing or forbidden, messages wait in the outbox and `synod outbox
+/// status` shows the cause. A message that Kafka rejects, such as one above the topic's `max.message.bytes`, uses up its
+/// attempts and becomes a dead letter.
+pub struct KafkaSink {
+    topic_template: String,
+    batching: Producer,
+    /// Sends each message in a batch of its own.
+    unbatched: Producer,
+    /// The Kafka topics whose durability has been checked.
+    checked_topics: Mutex<BTreeSet<String>>,
+}
+
+impl KafkaSink {
+    /// Creates a sink. It connects in the background, so the cluster need not be reachable.
+    ///
+    /// # Errors
+    /// [`OutboxError::Invalid`] if a setting is invalid or overrides a [required one](super#settings).
+    pub fn new(config: &ClientConfig) -> Result<Self, OutboxError> {
+        let config = producer_config(config).map_err(OutboxError::Invalid)?;
+        let mut unbatched = config.clone();
+        unbatched.set("batch.num.messages", "1");
+        let sink = Self {
+            topic_template: "{topic}".into(),
+            batching: Producer::new(config),
+            unbatched: Producer::new(unbatched),
+            checked_topics: Mutex::default(),
+        };
+        sink.batching.client().map_err(OutboxError::Invalid)?;
+        Ok(sink)
+    }
+
+    /// Sets the name of the Kafka topic, in which `{topic}` stands for the message's topic. Debezium's outbox router
+    /// uses `outbox.event.{topic}`. Messages of different topics have no order, even in one Kafka topic.
+    #[must_use]
+    pub fn topic_template(mut self, template: impl Into<String>) -> Self {
+        self.topic_template = template.into();
+        self
+    }
+
+    /// Returns the producer's settings, including those that Synod has added.
+    #[must_use]
+    pub fn producer_config(&self) -> &ClientConfig {
+        &self.batching.config
+    }
+
+    fn kafka_topic(&self, topic: &str) -> String {
+        self.topic_template.replace("{topic}", topic)
+    }
+}
+
+impl Sink for KafkaSink {
+    async fn send(&self, run: Vec<Delivery>) -> Result<(), SendError> {
+        // One at a time, because Kafka stores the later messages of a key even after one has failed.
+        for (index, message) in run.iter().enumerate() {
+            let topic = self.kafka_topic(&message.topic);
+            let sent = match self.batching.send(&topic, message).await {
+                // Kafka rejects a batch as a whole, so another message may be the cause.
+                Err(error) if error.kind == SendErrorKind::Rejected => {
+                    self.unbatched.send(&topic, message).await
+                }
+                sent => sent,
+            };
+            sent.map_err(|error| error.after(index))?;
+        }
+        Ok(())
+    }
+
+    async fn ready(&self, topic: &str) -> Result<(), BoxError> {
+        let topic = self.kafka_topic(topic);
+        let (client, name) = (self.batching.client()?, topic.clone());
+        let fetched =
+            tokio::task::spawn_blocking(move || fetch_replica_count(client.client(), &name)).await?;
+        let replica_count = fetched.map_err(|error| match error {
+            TopicError::Unusable(reason) => reason,
+            TopicError::Unavailable(reason) => self.batching.last_error.explain(reason),
+        })?;
+        self.batching.last_error.clear();
+        if lock(&self.checked_topics).insert(topic.clone()) {
+            tokio::spawn(warn_unless_durable(
+                self.batching.config.clone(),
+                topic,
+                replica_count,
+            ));
+        }
+        Ok(())
+    }
+
+    fn max_concurrent_runs(&self) -> usize {
+        1024
+    }
+}
+
+impl fmt::Debug for KafkaSink {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("KafkaSink")
+            .field("topic_template", &self.topic_template)
+            .finish_non_exhaustive()
+    }
+}
+
+type ProducerClient = Arc<KafkaClient<FutureProducer<LastError>>>;
+
+/// A producer that is created on first use, and again after a fatal error.
+struct Producer {
+    config: ClientConfig,
+    client: Mutex<Option<ProducerClient>>,
+    last_error: LastError,
+}
+
+impl Producer {
+    fn new(config: ClientConfig) -> Self {
+        Self {
+            config,
+            client: Mutex::default(),
+            last_error: LastError::default(),
+        }
+    }
+
+    fn client(&self) -> Result<ProducerClient, String> {
+        let mut current = lock(&self.client);
+        if let Some(client) = &*current {
+            let Some((_, cause)) = client.client().fatal_error() else {
+                return Ok(client.clone());
+            };
+            tracing::warn!(%cause, "replacing the Kafka producer after a fatal error");
+        }
+        Ok(current
+            .insert(KafkaClient::new(&self.config, &self.last_error)?)
+            .clone())
+    }
+
+    async fn send(&self, topic: &str, message: &Delivery) -> Result<(), SendError> {
+        let client = self.client().map_err(SendError::unavailable)?;
+        // The record's timestamp is left to the client: retention would delete an old message at once.
+        let mut record = FutureRecord::<[u8], [u8]>::to(topic)
+            .payload(&message.body)
+            .headers(headers(message));
+        record.key = Some(&message.key[..]).filter(|key| !key.is_empty());
+        match client.send(record, Duration::ZERO).await {
+            Ok(stored) if stored.offset >= 0 => Ok(()),
+            // librdkafka reports this when it only infers that the message was stored, and it can be wrong.
+            Ok(_) => Err(SendError::unavailable(format!(
+                "Kafka returned no offset in the topic `{topic}`, so the message may not be stored"
+            ))),
+            Err((error, _)) if error.rdkafka_error_code().is_some_and(is_rejection) => {
+                Err(SendError::rejected(format!(
+                    "Kafka rejected a message of {} bytes for the topic `{topic}`: {error}",
+                    message.byte_count()
+                )))
+            }
+            Err((error, _)) => Err(SendError::unavailable(
+                (self.last_error).explain(format_args!("cannot write to the Kafka topic `{topic}`: {error}")),
+            )),
+        }
+    }
+}
+
+fn headers(message: &Delivery) -> OwnedHeaders {
+    let attributes = cloudevents::encode("ce_", message);
+    let mut headers = OwnedHeaders::new_with_capacity(message.headers.len() + attributes.len() + 1);
+    let own = message.headers.iter().map(|(name, value)| (name.as_str(), value));
+    let attributes = attributes.iter().map(|(name, value)| (name.as_str(), value));
+    for (key, value) in own.chain(attributes).chain([("id", &message.id)]) {
+        let value = Some(value);
+        headers = headers.insert(Header { key, value });
+    }
+    headers
+}
+
+/// Returns whether an error is caused by the content of a batch.
+fn is_rejection(code: RDKafkaErrorCode) -> bool {
+    use RDKafkaErrorCode::{InvalidMessage, InvalidRecord, MessageBatchTooLarge, MessageSizeTooLarge};
+    matches!(
+        code,
+        InvalidMessage | InvalidRecord | MessageBatchTooLarge | MessageSizeTooLarge
+    )
+}
+
+async fn warn_unless_durable(config: ClientConfig, topic: String, replica_count: usize) {
+    // Kafka caps `min.insync.replicas` at the replica count, so both must be checked.
+    if replica_count < 2 {
+        tracing::warn!(
+            topic,
+            "the Kafka topic has only one replica, so a broker failure can lose delivered messages; use 3 replicas"
+        );
+    }
+    let settings = fetch_topic_settings(&config, &topic).await;
+    let setting = |name| settings.as_ref()?.get(name)?.value.as_deref();
+    match setting("min.insync.replicas").and_then(|count| count.parse::<u32>().ok()) {
+        Some(2..) => {}
+        Some(_) => tracing::warn!(
+            topic,
+            "the Kafka topic's `min.insync.replicas` is 1, so a broker failure can lose delivered messages; set it to 2"
+        ),
+        // Without the permission, the request succeeds and returns no settings.
+        None => tracing::warn!(
+            topic,
+            "cannot read the Kafka topic's `min.insync.replicas`; check that it is at least 2, or allow `DescribeConfigs`"
+        ),
+    }
+    if setting("cleanup.policy").is_some_and(|policy| policy.contains("compact")) {
+        tracing::warn!(
+            topic,
+            "the Kafka topic is compacted, so a consumer may see only the last message of a key; set `cleanup.policy=delete`"
+        );
+    }
+}
+
+async fn fetch_topic_settings(config: &ClientConfig, topic: &str) -> Option<ConfigResource> {
+    let admin = KafkaClient::<AdminClient<LastError>>::new(config, &LastError::default()).ok()?;
+    let options = AdminOptions::new().request_timeout(Some(METADATA_TIMEOUT));
+    let described = admin
+        .describe_configs(&[ResourceSpecifier::Topic(topic)], &options)
+        .await;
+    described.ok()?.pop()?.ok()
+}

@@ -1,0 +1,87 @@
+//! RabbitMQ as a sink of the [outbox](crate::outbox) and a source of the [inbox](crate::inbox), over AMQP 0-9-1. Either
+//! side works without the other.
+//!
+//! ```no_run
+//! use synod::inbox::Inbox;
+//! use synod::outbox::{Consumer, Outbox};
+//! use synod::rabbitmq::{ConnectOptions, RabbitMqSink, RabbitMqSource};
+//! # use synod::stores::redb::RedbResource;
+//!
+//! # async fn run(orders: RedbResource, billing: RedbResource) -> Result<(), synod::BoxError> {
+//! let options = ConnectOptions::new("amqp://guest:guest@localhost")?;
+//!
+//! // In the service that publishes. The routing key is the topic.
+//! let rabbitmq = Consumer::new("rabbitmq", RabbitMqSink::new(&options, "events")).topic("orders.placed");
+//! let outbox = Outbox::builder(&orders).consumer(rabbitmq).open().await?;
+//! tokio::spawn(outbox.relay().run());
+//!
+//! // In the service that consumes.
+//! let inbox = Inbox::builder(&billing, "billing")
+//!     .handle("orders.placed", async |delivery, mut tx| {
+//!         tx.put_u64("invoices", &delivery.id, 1).await?;
+//!         Ok(())
+//!     })
+//!     .open()
+//!     .await?;
+//! let source = RabbitMqSource::open(&options, &inbox, "billing").await?;
+//! tokio::spawn(source.run());
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! # Queues
+//! Declare the exchange, the queue and the binding first; Synod never does. It cannot read policies either, so check the
+//! queue's settings yourself:
+//!
+//! | setting | reason |
+//! |---|---|
+//! | `x-queue-type=quorum` | **Only quorum queues are durable.** Classic queues and streams confirm a message before they sync it. |
+//! | `x-single-active-consumer=true` | **Order requires a quorum queue with a single active consumer.** Otherwise the instances of a service receive a key's messages concurrently. |
+//! | `x-overflow=reject-publish`, if there is a length limit | A full queue then leaves messages in the outbox. By default it drops its oldest ones, and so does a quorum queue with `reject-publish-dlx`. |
+//! | `x-dead-letter-exchange` | A quorum queue drops a message after 20 deliveries, and every lost connection counts for all prefetched messages. Keep this limit: without one, redelivered messages lose their order. |
+//!
+//! # Guarantees
+//! - **Outbound: at least once.** Messages are persistent and mandatory. One leaves the outbox when the broker has
+//!   confirmed it without returning it. Duplicates have the same id. The first occurrences of a key's messages are in
+//!   order, but a duplicate may arrive late.
+//! - **Inbound: exactly once**, in order per topic and key. A message is acknowledged after its handler's transaction
+//!   has committed. If the handler fails, the message is parked in the inbox's database with the later messages of its
+//!   key, and is retried from there, so the queue continues. The source never rejects or requeues a message, and waits
+//!   while its database is down. It parks a message that was already delivered five times without running the handler,
+//!   so that one that crashes the process becomes a dead letter before the queue drops it and its neighbors.
+//!
+//! # Messages
+//! Messages are CloudEvents in binary mode, with string headers and an unchanged body.
+//!
+//! | header | the sink writes | if the source does not find it |
+//! |---|---|---|
+//! | `ce-id` | the message id, also as the property `message_id` | it uses the header `id`, then that property; without any, the message is a dead letter |
+//! | `ce-source` | [`Delivery::source`](crate::outbox::Delivery::source) | it uses the queue's name |
+//! | `ce-type` | the topic, also as the property `type` | it uses the queue's name |
+//! | `ce-time` | [`Delivery::time`](crate::outbox::Delivery::time) | the deduplication row is kept forever by default |
+//! | `ce-partitionkey` | the key, or `ce-partitionkeybase64` if it is not text | the message has no order |
+//! | `ce-specversion` | `1.0` | |
+//!
+//! The header `content-type` travels as the property of that name, and other headers pass unchanged.
+//!
+//! A message from a Synod outbox goes to the handler for its topic if there is one. Any other message goes to the handler
+//! for the queue's name, so that a key keeps its order across types. Its header values are converted to text, and it gets
+//! the headers `routing-key`, `type`, `content-encoding`, `correlation-id`, `reply-to`, `user-id` and `app-id`.
+//!
+//! lapin cannot decode a message whose routing key, header names or string properties are not UTF-8. Such a message
+//! breaks the source's connection until the queue's delivery limit moves it to the dead-letter exchange. Meanwhile the
+//! source prefetches only one message, so that no other reaches the limit.
+//!
+//! # TLS and authentication
+//! [`ConnectOptions`] takes lapin's URI and settings. For `amqps`, enable one of lapin's TLS backends in your own
+//! dependencies: `lapin = "4.13"` selects rustls. Without a backend, connecting fails.
+
+mod connection;
+mod sink;
+mod source;
+mod wire;
+
+pub use connection::ConnectOptions;
+pub use lapin;
+pub use sink::RabbitMqSink;
+pub use source::RabbitMqSource;

@@ -1,0 +1,184 @@
+//! Consumes a queue into an inbox.
+
+use std::fmt;
+use std::io;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicQosOptions, QueueDeclareOptions};
+use lapin::protocol::constants::REPLY_SUCCESS;
+use lapin::types::FieldTable;
+use lapin::{Channel, Consumer};
+use tokio::runtime::Handle;
+
+use super::connection::{ConnectOptions, is_configuration_error, short_string, with_timeout};
+use super::wire;
+use crate::inbox::{Inbox, InboxError, Intake};
+
+/// Larger batches share more commits, but a crash counts against the delivery limit of every prefetched message.
+const MAX_BATCH_COUNT: u16 = 128;
+
+/// Lets the next batch arrive while one is applied.
+const PREFETCH_COUNT: u16 = 2 * MAX_BATCH_COUNT;
+
+/// A message that was delivered this often is parked without running its handler, because it or a neighbor may be
+/// crashing the process. A quorum queue drops a message after 20 deliveries by default.
+const MAX_DELIVERY_COUNT: i64 = 5;
+
+/// After this many subscriptions in a row have ended without an acknowledgement, the source prefetches one message at a
+/// time, until it has passed those that it had prefetched. One of them may be breaking the connection, which counts
+/// against the delivery limit of all.
+const MAX_FRUITLESS_SUBSCRIPTIONS: u32 = 3;
+
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
+
+/// A consumer that passes the messages of a queue to an [`Inbox`]. See the [module](super) for its guarantees. Run one in
+/// each instance of a service.
+#[must_use = "a source consumes only while `run` is polled"]
+pub struct RabbitMqSource {
+    options: ConnectOptions,
+    queue: String,
+    inbox: Inbox,
+    intake: Intake,
+}
+
+/// A consumer that closes its channel when it is dropped.
+///
+/// lapin would cancel it first. The queue's next active consumer could then receive later messages before this one's
+/// unacknowledged messages are requeued.
+struct Subscription {
+    channel: Channel,
+    consumer: Consumer,
+}
+
+/// See [`MAX_FRUITLESS_SUBSCRIPTIONS`].
+#[derive(Default)]
+struct Progress {
+    fruitless_count: u32,
+    /// Number of messages that are still to be fetched one at a time.
+    single_count: u16,
+}
+
+impl RabbitMqSource {
+    /// Creates a source and checks its queue. If the broker is unreachable, it logs a warning and succeeds, so that a
+    /// service can start during an outage.
+    ///
+    /// # Errors
+    /// [`InboxError::Invalid`] if authentication fails or the queue is missing. Also fails if [`Inbox::intake`] does.
+    pub async fn open(options: &ConnectOptions, inbox: &Inbox, queue: &str) -> Result<Self, InboxError> {
+        match with_timeout(check_queue(options, queue)).await {
+            Ok(()) => {}
+            Err(error) if is_configuration_error(&error) => {
+                return Err(InboxError::Invalid(options.explain(&error)));
+            }
+            Err(error) => tracing::warn!(queue, error = options.explain(&error), "cannot check the queue"),
+        }
+        Ok(Self {
+            options: options.clone(),
+            queue: queue.to_owned(),
+            inbox: inbox.clone(),
+            intake: inbox.intake().await?,
+        })
+    }
+
+    /// Consumes until the future is dropped, which returns the unacknowledged messages to the queue. Errors are logged
+    /// and retried.
+    pub async fn run(self) {
+        let mut progress = Progress::default();
+        loop {
+            if let Err(error) = self.consume(&mut progress).await {
+                let (queue, error) = (&self.queue, self.options.explain(&error));
+                tracing::warn!(queue, error, "cannot consume; reconnecting");
+            }
+            tokio::time::sleep(RECONNECT_DELAY).await;
+        }
+    }
+
+    /// Never rejects or requeues a message, which would break the order and count against the delivery limit.
+    async fn consume(&self, progress: &mut Progress) -> lapin::Result<()> {
+        if progress.fruitless_count >= MAX_FRUITLESS_SUBSCRIPTIONS {
+            progress.single_count = PREFETCH_COUNT;
+        }
+        let prefetch_count = if progress.single_count > 0 {
+            1
+        } else {
+            PREFETCH_COUNT
+        };
+        let mut subscription = with_timeout(self.subscribe(prefetch_count)).await?;
+        progress.fruitless_count = progress.fruitless_count.saturating_add(1);
+        let mut batches = (&mut subscription.consumer).ready_chunks(MAX_BATCH_COUNT.into());
+        while let Some(batch) = batches.next().await {
+            let batch = batch.into_iter().collect::<lapin::Result<Vec<_>>>()?;
+            let last_tag = batch[batch.len() - 1].delivery_tag;
+            let is_suspect =
+                (batch.iter()).any(|message| wire::delivery_count(message) >= MAX_DELIVERY_COUNT);
+            let decode = |message| wire::decode(message, &self.queue, |topic| self.inbox.has_handler(topic));
+            let deliveries = batch.into_iter().map(decode).collect();
+            if is_suspect {
+                self.intake.park(deliveries).await;
+            } else {
+                self.intake.accept(deliveries).await;
+            }
+            with_timeout(
+                subscription
+                    .channel
+                    .basic_ack(last_tag, BasicAckOptions { multiple: true }),
+            )
+            .await?;
+            progress.fruitless_count = 0;
+            progress.single_count = progress.single_count.saturating_sub(1);
+            if prefetch_count == 1 && progress.single_count == 0 {
+                // A consumer's prefetch count cannot be changed.
+                return Ok(());
+            }
+        }
+        Err(io::Error::other("the broker cancelled the consumer; check whether the queue was deleted").into())
+    }
+
+    async fn subscribe(&self, prefetch_count: u16) -> lapin::Result<Subscription> {
+        // The connection stays open for as long as its channel.
+        let channel = self.options.connect().await?.create_channel().await?;
+        channel
+            .basic_qos(prefetch_count, BasicQosOptions::default())
+            .await?;
+        let (queue, options) = (short_string(&self.queue)?, BasicConsumeOptions::default());
+        let consumer = channel
+            .basic_consume(queue, "".into(), options, FieldTable::default())
+            .await?;
+        Ok(Subscription { channel, consumer })
+    }
+}
+
+impl fmt::Debug for RabbitMqSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RabbitMqSource")
+            .field("options", &self.options)
+            .field("queue", &self.queue)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        let (channel, consumer) = (self.channel.clone(), self.consumer.clone());
+        if let Ok(runtime) = Handle::try_current() {
+            runtime.spawn(async move {
+                with_timeout(channel.close(REPLY_SUCCESS, "OK".into())).await.ok();
+                drop(consumer);
+            });
+        }
+    }
+}
+
+async fn check_queue(options: &ConnectOptions, queue: &str) -> lapin::Result<()> {
+    let queue = short_string(queue)?;
+    let channel = options.connect().await?.create_channel().await?;
+    let passive = QueueDeclareOptions {
+        passive: true,
+        ..QueueDeclareOptions::default()
+    };
+    channel
+        .queue_declare(queue, passive, FieldTable::default())
+        .await?;
+    Ok(())
+}

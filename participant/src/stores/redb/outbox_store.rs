@@ -1,0 +1,271 @@
+//! The outbox's [storage contract](crate::outbox::store) on a redb file.
+//!
+//! A published message is a write intent until its transaction commits. The writer then assigns its sequence numbers, so
+//! they are in commit order.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use synod_proto::codec;
+use synod_proto::ids::{MessageId, UnixMillis};
+
+use super::format::AccessError;
+use super::outbox::leases::RelayLeases;
+use super::outbox::tables::{self, MessageRow, QueueReader, RowState};
+use super::outbox::write::{self, PUBLICATIONS, Publication};
+use super::system_tables::{audit_log, millis};
+use super::{RedbResource, RedbTransaction};
+use crate::outbox::store::{
+    AdminChange, AuditRecord, Failure, INBOX_PREFIX, MessageFilter, OutboxStore, OutboxTables, Queue,
+    QueueStatus, QueuedMessage, ReadRequest, RowId, Settlement, Side, StoredMessage, lock_name, source_of,
+};
+use crate::outbox::{DeadLetterPolicy, Delivery, DueTime, Message, PublishError};
+use crate::resource::{ResourceError, ResourceManager};
+
+impl OutboxStore for RedbResource {
+    fn outbox_tables(&self) -> Arc<dyn OutboxTables> {
+        Arc::new(RedbOutboxTables(self.clone()))
+    }
+
+    async fn publish(
+        &self,
+        tx: &mut RedbTransaction,
+        id: MessageId,
+        message: Message,
+    ) -> Result<(), PublishError> {
+        if !tx.belongs_to(&self.inner) {
+            let text = "the local transaction belongs to a different store than the outbox";
+            return Err(PublishError::Invalid(text.into()));
+        }
+        let queues = tables::subscriptions_to(self.snapshot()?.tx(), &message.topic);
+        let mut queues = queues.map_err(ResourceError::from)?;
+        queues.retain(|queue| !queue.consumer.starts_with(INBOX_PREFIX));
+        if queues.is_empty() {
+            return Err(PublishError::NoRoute { topic: message.topic });
+        }
+        if !message.key.is_empty() {
+            tx.lock_system_row(PUBLICATIONS, &lock_name(&message.topic, &message.key))
+                .await?;
+        }
+        let source = source_of(self.identity(None).await?.resource);
+        let publication = encode_publication(queues, source, id, message, self.inner.core.now());
+        // Intents are applied in key order, which must be the order of publication.
+        let intent_key = [&(tx.intent_count() as u64).to_be_bytes()[..], &id.0].concat();
+        Ok(tx.put_system_row(PUBLICATIONS, &intent_key, publication).await?)
+    }
+}
+
+/// Encodes a [`Publication`] for the queues, of which there is at least one.
+fn encode_publication(
+    queues: Vec<Queue>,
+    source: String,
+    id: MessageId,
+    message: Message,
+    now: UnixMillis,
+) -> Bytes {
+    let due_at = message.due.map(|due| match due {
+        DueTime::After(delay) => now.plus(millis(delay)),
+        DueTime::At(at) => at,
+    });
+    let delivery = Delivery {
+        source,
+        id: id.to_string(),
+        key: message.key,
+        headers: message.headers,
+        body: message.body,
+        time: due_at.max(Some(now)),
+        ..Delivery::default()
+    };
+    let (row, content) = write::split(&queues[0], delivery);
+    let rows = queues.into_iter().map(|queue| MessageRow {
+        consumer: queue.consumer,
+        state: due_at.map_or(RowState::Ready, |due_at| RowState::Scheduled { due_at }),
+        ..row.clone()
+    });
+    codec::encode(&Publication {
+        rows: rows.collect(),
+        content: &codec::encode(&content),
+    })
+}
+
+struct RedbOutboxTables(RedbResource);
+
+impl RedbOutboxTables {
+    /// Runs a query on a snapshot, with the current time.
+    async fn query<T: Send + 'static>(
+        &self,
+        query: impl FnOnce(&QueueReader, UnixMillis) -> Result<T, AccessError> + Send + 'static,
+    ) -> Result<T, ResourceError> {
+        let now = self.0.inner.core.now();
+        self.0
+            .read(move |snapshot| Ok(query(&QueueReader::for_reading(snapshot.tx())?, now)?))
+            .await
+    }
+
+    fn leases(&self) -> std::sync::MutexGuard<'_, RelayLeases> {
+        let leases = self.0.inner.leases.lock();
+        leases.expect("no code panics while holding the lease lock")
+    }
+}
+
+#[tonic::async_trait]
+impl OutboxTables for RedbOutboxTables {
+    async fn subscribe(&self, queues: &[Queue]) -> Result<(), ResourceError> {
+        let mut missing = Vec::new();
+        {
+            let snapshot = self.0.snapshot()?;
+            let tables = QueueReader::for_reading(snapshot.tx())?;
+            for queue in queues {
+                if !tables.is_subscribed(queue)? {
+                    missing.push(queue.clone());
+                }
+            }
+        }
+        if missing.is_empty() {
+            return Ok(());
+        }
+        self.0
+            .write_system_tables(move |tx, _| write::subscribe(tx, &missing))
+            .await
+    }
+
+    async fn claim(
+        &self,
+        relay: &str,
+        queues: &[Queue],
+        ttl: Duration,
+    ) -> Result<BTreeSet<Queue>, ResourceError> {
+        // The snapshot is taken under the lock, so that no lease outlives its subscription.
+        let mut leases = self.leases();
+        let snapshot = self.0.snapshot()?;
+        let tables = QueueReader::for_reading(snapshot.tx())?;
+        let now = self.0.inner.core.now();
+        let mut claimed = BTreeSet::new();
+        for queue in queues {
+            if tables.is_subscribed(queue)? && leases.claim(queue, relay, millis(ttl), now) {
+                claimed.insert(queue.clone());
+            }
+        }
+        Ok(claimed)
+    }
+
+    async fn resign(&self, relay: &str) -> Result<(), ResourceError> {
+        self.leases().resign(relay);
+        Ok(())
+    }
+
+    async fn report(&self, queue: &Queue, error: &str) -> Result<(), ResourceError> {
+        self.leases().report(queue, error);
+        Ok(())
+    }
+
+    async fn poll(&self, relay: &str) -> Result<BTreeSet<Queue>, ResourceError> {
+        let queues = self.leases().queues_of(relay);
+        let polling = self.query(move |tables, now| {
+            let (mut ready, mut due) = (BTreeSet::new(), Vec::new());
+            for queue in queues {
+                if tables.due(&queue, now)?.next().is_some() {
+                    due.push(queue);
+                } else if tables.has_ready_row(&queue, now)? {
+                    ready.insert(queue);
+                }
+            }
+            Ok((ready, due))
+        });
+        let (mut ready, due) = polling.await?;
+        for queue in due {
+            ready.insert(queue.clone());
+            self.0
+                .write_system_tables(move |tx, now| write::release_due(tx, &queue, now))
+                .await?;
+        }
+        Ok(ready)
+    }
+
+    async fn read(&self, queue: &Queue, request: &ReadRequest) -> Result<Vec<QueuedMessage>, ResourceError> {
+        let (queue, request) = (queue.clone(), request.clone());
+        self.query(move |tables, now| tables.read(&queue, &request, now))
+            .await
+    }
+
+    async fn settle(&self, queue: &Queue, settlement: &Settlement) -> Result<(), ResourceError> {
+        let (queue, settlement) = (queue.clone(), settlement.clone());
+        self.0
+            .write_system_tables(move |tx, now| write::settle(tx, &queue, settlement, now))
+            .await
+    }
+
+    async fn park(
+        &self,
+        queue: &Queue,
+        messages: &[(Delivery, Option<Failure>)],
+    ) -> Result<(), ResourceError> {
+        let (queue, messages) = (queue.clone(), messages.to_vec());
+        self.0
+            .write_system_tables(move |tx, now| write::park(tx, &queue, messages, now))
+            .await
+    }
+
+    async fn parked_keys(
+        &self,
+        queue: &Queue,
+        keys: &[Bytes],
+        policy: DeadLetterPolicy,
+    ) -> Result<BTreeSet<Bytes>, ResourceError> {
+        let (queue, keys) = (queue.clone(), keys.to_vec());
+        let searching = self.query(move |tables, _| {
+            let mut parked = BTreeSet::new();
+            for key in keys {
+                if tables.holds_key(&queue, &key, policy)? {
+                    parked.insert(key);
+                }
+            }
+            Ok(parked)
+        });
+        searching.await
+    }
+
+    async fn status(&self) -> Result<Vec<QueueStatus>, ResourceError> {
+        let mut queues = self.query(|tables, now| tables.status(now)).await?;
+        let (leases, now) = (self.leases(), self.0.inner.core.now());
+        for status in queues.iter_mut().filter(|status| status.is_subscribed) {
+            leases.describe(status, now);
+        }
+        Ok(queues)
+    }
+
+    async fn list(&self, side: Side, filter: &MessageFilter) -> Result<Vec<StoredMessage>, ResourceError> {
+        let filter = filter.clone();
+        self.query(move |tables, _| tables.list(side, &filter)).await
+    }
+
+    async fn content(&self, row: &RowId) -> Result<Option<Delivery>, ResourceError> {
+        let id = row.clone();
+        self.query(move |tables, _| tables.find(&id)?.map(|row| tables.delivery(row)).transpose())
+            .await
+    }
+
+    async fn change(&self, change: &AdminChange, audit_record: &str) -> Result<u64, ResourceError> {
+        let (request, audit_record) = (change.clone(), audit_record.to_owned());
+        let writing = self
+            .0
+            .write_system_tables(move |tx, now| write::change(tx, &request, &audit_record, now));
+        let changed_count = writing.await?;
+        if let AdminChange::Unsubscribe(queue) = change {
+            self.leases().remove(queue);
+        }
+        Ok(changed_count)
+    }
+
+    async fn audit_log(
+        &self,
+        before: Option<u64>,
+        max_count: usize,
+    ) -> Result<Vec<AuditRecord>, ResourceError> {
+        self.0
+            .read(move |snapshot| Ok(audit_log(snapshot.tx(), before, max_count)?))
+            .await
+    }
+}

@@ -1,0 +1,149 @@
+//! Statements on the outbox and inbox tables, composed from fragments that carry their bind parameters.
+
+use std::time::Duration;
+
+use synod_proto::ids::UnixMillis;
+
+use super::SqlValue;
+use crate::outbox::store::{Failure, Queue, ReadRequest, RowId};
+
+/// The end of the year 9999, the last time that every database can store. Later times are stored as this one.
+const MAX_TIME: UnixMillis = UnixMillis(253_402_300_799_999);
+
+/// Keeps the current time plus or minus a duration within the range of every database.
+const MAX_DURATION: Duration = Duration::from_secs(1000 * 365 * 24 * 60 * 60);
+
+/// A statement or a part of one, with a value for each `?`. It is prepared if it has values, and is otherwise run
+/// as a script.
+#[derive(Clone, Debug, Default)]
+pub(in crate::stores) struct Statement {
+    pub(in crate::stores) sql: String,
+    pub(in crate::stores) values: Vec<SqlValue>,
+}
+
+/// Builds a [`Statement`] from a template, in which each `?` stands for a value or for another statement.
+macro_rules! statement {
+    ($template:expr $(, $part:expr)* $(,)?) => {
+        $crate::stores::sql::Statement::compose(&$template, vec![$($part.into()),*])
+    };
+}
+pub(in crate::stores) use statement;
+
+impl Statement {
+    pub(in crate::stores) fn compose(template: &str, parts: Vec<Self>) -> Self {
+        debug_assert_eq!(template.matches('?').count(), parts.len(), "{template}");
+        let (mut composed, mut parts) = (Self::default(), parts.into_iter());
+        for text in template.split('?') {
+            composed.sql.push_str(text);
+            if let Some(part) = parts.next() {
+                composed.sql.push_str(&part.sql);
+                composed.values.extend(part.values);
+            }
+        }
+        composed
+    }
+
+    pub(in crate::stores) fn join(separator: &str, parts: impl IntoIterator<Item = Self>) -> Self {
+        let parts: Vec<_> = parts.into_iter().collect();
+        Self::compose(&vec!["?"; parts.len()].join(separator), parts)
+    }
+}
+
+impl<T: Into<SqlValue>> From<T> for Statement {
+    fn from(value: T) -> Self {
+        Self {
+            sql: "?".to_owned(),
+            values: vec![value.into()],
+        }
+    }
+}
+
+/// The parts of the outbox's and inbox's statements that differ between databases. A list of statements is run in
+/// order on one connection, and its result is that of the last one.
+///
+/// The tables swing between empty and very large, so their statistics are usually wrong. Each statement is
+/// therefore written so that only one index can serve it.
+pub(in crate::stores) trait MessageSql: Sync {
+    /// Returns the expression for the server's time, in whole milliseconds.
+    fn now(&self) -> Statement;
+
+    /// Returns the expression for the start of 1970 in UTC.
+    fn epoch(&self) -> Statement;
+
+    /// Adds a number of milliseconds to a timestamp.
+    fn add_ms(&self, timestamp: Statement, ms: Statement) -> Statement;
+
+    /// Converts a timestamp to milliseconds since the Unix epoch.
+    fn unix_ms(&self, timestamp: Statement) -> Statement;
+
+    /// Returns the table reference that forces the named index, in databases that have index hints.
+    fn indexed(&self, table: &str, index: &str) -> Statement;
+
+    /// Returns a condition that looks up each value in an index on the column. `values` is not empty.
+    fn is_any(&self, column: &str, values: Vec<SqlValue>) -> Statement;
+
+    /// Returns a condition that the columns equal one of the rows, which are not empty.
+    fn is_among(&self, columns: &str, rows: Vec<Vec<SqlValue>>) -> Statement;
+
+    /// Returns a derived table with the column `item`. `values` is not empty, and may be repeated in the table.
+    fn items(&self, values: Vec<SqlValue>) -> Statement;
+
+    /// Returns a `DELETE` whose condition selects rows by primary key, and that locks no other rows.
+    fn delete(&self, table: &str, condition: Statement) -> Statement;
+
+    /// Returns the query of [`read`](crate::outbox::store::OutboxTables::read), in any row order. `is_candidate`
+    /// selects the rows that may be sent unless their key is blocked.
+    fn read(
+        &self,
+        queue: &Queue,
+        request: &ReadRequest,
+        is_candidate: Statement,
+        columns: Statement,
+    ) -> Statement;
+
+    /// Atomically replaces scheduled rows by unscheduled copies, numbered in order of due time.
+    fn release(&self, condition: Statement) -> Vec<Statement>;
+
+    /// Records the failures of those rows that meet the condition.
+    fn record_failures(&self, failed: &[(RowId, Failure)], condition: Statement) -> Vec<Statement>;
+
+    /// Runs `change` and `others` in one transaction that never waits for the client, and selects the number of
+    /// rows that `change` matched.
+    fn count_changes(&self, change: Statement, others: [Statement; 2]) -> Vec<Statement>;
+
+    /// Deletes the deduplication rows of an inbox that a query has just returned, if they still meet the condition.
+    /// `selection` is that query from `FROM` on, and `rows` holds the source and id of each row.
+    fn delete_dedup_rows(
+        &self,
+        inbox: &str,
+        selection: Statement,
+        rows: Vec<[SqlValue; 2]>,
+        condition: Statement,
+    ) -> Vec<Statement>;
+
+    /// Converts milliseconds since the Unix epoch to a timestamp. See [`time_value`] for null.
+    fn timestamp(&self, unix_ms: Statement) -> Statement {
+        self.add_ms(self.epoch(), statement!("nullif(?, -1)", unix_ms))
+    }
+
+    /// Returns the timestamp that lies a number of milliseconds ahead. See [`duration_value`] for null.
+    fn after(&self, ms: Statement) -> Statement {
+        self.add_ms(self.now(), statement!("nullif(?, -1)", ms))
+    }
+}
+
+/// Returns the parameter for [`MessageSql::timestamp`], where -1 stands for null.
+pub(in crate::stores) fn time_value(time: Option<UnixMillis>) -> i64 {
+    time.map_or(-1, |time| time.min(MAX_TIME).0.cast_signed())
+}
+
+/// Returns the parameter for [`MessageSql::after`], where -1 stands for null.
+pub(in crate::stores) fn duration_value(duration: Option<Duration>) -> i64 {
+    let ms = |duration: Duration| duration.min(MAX_DURATION).as_micros().div_ceil(1000);
+    duration.map_or(-1, |duration| i64::try_from(ms(duration)).unwrap_or(i64::MAX))
+}
+
+/// Wraps a condition so that the planner cannot use it to choose an index.
+pub(in crate::stores) fn unindexed(condition: Statement) -> Statement {
+    statement!("coalesce(?, FALSE)", condition)
+}

@@ -1,0 +1,176 @@
+//! Pruning of deduplication rows, and messages that arrive after it.
+
+use std::time::Duration;
+
+use synod::UnixMillis;
+use synod::inbox::store::{InboxStore, Retention};
+use synod::inbox::{Delivery, InboxBuilder};
+use synod::outbox::{SendErrorKind, Sink};
+use synod::stores::redb::RedbResource;
+use tokio::time::sleep;
+
+use super::support::{
+    Counts, Receiver, SECOND, Sender, delivery, list, memory, now, options, requeue, wait_for_counts,
+};
+use crate::redb_support::row_count;
+
+const RETENTION: Duration = Duration::from_secs(4);
+
+fn short_retention(builder: InboxBuilder<RedbResource>) -> InboxBuilder<RedbResource> {
+    builder.retention(RETENTION)
+}
+
+fn timed(body: &str, time: UnixMillis) -> Delivery {
+    Delivery {
+        time: Some(time),
+        ..delivery("a", body)
+    }
+}
+
+async fn wait_for_pruning(billing: &Receiver) {
+    sleep(2 * RETENTION).await;
+    assert_eq!(
+        ["synod:inbox", "synod:inbox_time"].map(|table| row_count(&billing.store, table)),
+        [0, 0]
+    );
+}
+
+async fn assert_before_horizon(orders: &Sender) {
+    wait_for_counts(&orders.admin, Counts::dead(1)).await;
+    let reason = list(&orders.admin).await.remove(0).reason;
+    assert!(
+        reason.contains("horizon") && reason.contains("requeue --force"),
+        "{reason}"
+    );
+}
+
+/// T13.
+#[tokio::test(start_paused = true)]
+async fn t13_dead_letter_requeued_after_the_horizon_is_applied_only_by_force() {
+    let billing = Receiver::open(&memory(), short_retention).await;
+    let (orders, _relay) = Sender::start(billing.consumer().max_attempts(1)).await;
+    orders.publish("a", "poison").await;
+    orders.publish("b", "1").await;
+    wait_for_pruning(&billing).await;
+    billing.repair();
+    assert_eq!(requeue(&orders.admin, false).await, 1);
+    assert_before_horizon(&orders).await;
+    assert_eq!(billing.effects("a"), "");
+
+    assert_eq!(requeue(&orders.admin, true).await, 1);
+    orders.wait_until_empty().await;
+    assert_eq!(billing.effects("a"), "poison");
+    let record = orders.admin.audit_log(None, 1).await.unwrap().remove(0);
+    assert!(record.text.contains("force-requeued"), "{record:?}");
+}
+
+/// T13: a forced message's row is kept for the whole retention, although the message is older than that.
+#[tokio::test(start_paused = true)]
+async fn t13_forced_message_is_still_deduplicated() {
+    let billing = Receiver::open(&memory(), short_retention).await;
+    let forced = Delivery {
+        is_forced: true,
+        ..timed("1", UnixMillis(1))
+    };
+    billing.inbox.send(vec![forced.clone()]).await.unwrap();
+    sleep(RETENTION - SECOND).await;
+    billing.inbox.send(vec![forced]).await.unwrap();
+    assert_eq!(billing.effects("a"), "1");
+    wait_for_pruning(&billing).await;
+}
+
+/// T11, T13: the copy holds a message that was delivered since, and reuses the sequence number of another.
+#[tokio::test(start_paused = true)]
+async fn t13_restored_sender_resumes_and_repeats_no_effect() {
+    let directory = tempfile::tempdir().unwrap();
+    let billing = Receiver::open(&memory(), short_retention).await;
+    let backup = directory.path().join("backup");
+    let orders = Sender::open(&options().open(&backup).unwrap(), &[billing.consumer()]).await;
+    orders.publish("a", "old").await;
+    orders.store.close().await.unwrap();
+    let restore_and_publish = async |body: &str| {
+        let path = directory.path().join(body);
+        std::fs::copy(&backup, &path).unwrap();
+        let orders = Sender::open(&options().open(path).unwrap(), &[billing.consumer()]).await;
+        orders.publish("b", body).await;
+        (orders.relay(), orders)
+    };
+    for body in ["1", "2"] {
+        let (_relay, orders) = restore_and_publish(body).await;
+        orders.wait_until_empty().await;
+    }
+    wait_for_pruning(&billing).await;
+    let (_relay, orders) = restore_and_publish("3").await;
+    assert_before_horizon(&orders).await;
+    assert_eq!([billing.effects("a"), billing.effects("b")], ["old", "1 2 3"]);
+}
+
+/// T13: the horizon rises only past the rows that were pruned, so a late message that is newer than those is applied.
+#[tokio::test(start_paused = true)]
+async fn t13_horizon_is_just_after_the_newest_pruned_row() {
+    let billing = Receiver::open(&memory(), short_retention).await;
+    let time = now();
+    billing.inbox.send(vec![timed("1", time)]).await.unwrap();
+    wait_for_pruning(&billing).await;
+    let run = vec![timed("2", time.plus(1)), timed("1", time), timed("3", now())];
+    let error = billing.inbox.send(run).await.unwrap_err();
+    assert_eq!((error.kind, error.delivered_count), (SendErrorKind::Permanent, 1));
+    assert_eq!(billing.effects("a"), "1 2");
+}
+
+/// T13: the row is pruned after a duplicate has begun to wait for its lock.
+#[tokio::test(start_paused = true)]
+async fn t13_delivery_that_waited_for_a_pruned_row_sees_the_horizon() {
+    let billing = Receiver::start().await;
+    let (store, old) = (&billing.store, timed("1", UnixMillis(1)));
+    billing.inbox.send(vec![old.clone()]).await.unwrap();
+    let (holder, _) = store.begin_deliveries("billing", &[&old], SECOND).await.unwrap();
+    let pruning = async {
+        sleep(SECOND).await;
+        let retention = Retention {
+            timed: RETENTION,
+            untimed: None,
+        };
+        assert_eq!(store.prune("mail", retention).await.unwrap(), 0);
+        assert_eq!(store.prune("billing", retention).await.unwrap(), 1);
+        drop(holder);
+    };
+    let (sent, ()) = tokio::join!(billing.inbox.send(vec![old.clone()]), pruning);
+    assert_eq!(
+        (sent.unwrap_err().kind, &*billing.effects("a")),
+        (SendErrorKind::Permanent, "1")
+    );
+}
+
+/// T13: they never raise the horizon.
+#[tokio::test(start_paused = true)]
+async fn t13_untimed_rows_are_kept_unless_they_have_their_own_retention() {
+    let keeping = Receiver::open(&memory(), short_retention).await;
+    let pruning = Receiver::open(&memory(), |builder| builder.untimed_retention(RETENTION)).await;
+    for (billing, expected) in [(keeping, "1 old"), (pruning, "1 1 old")] {
+        for pause in [RETENTION / 2, 2 * RETENTION] {
+            billing.inbox.send(vec![delivery("a", "1")]).await.unwrap();
+            sleep(pause).await;
+        }
+        let run = vec![delivery("a", "1"), timed("old", UnixMillis(1))];
+        billing.inbox.send(run).await.unwrap();
+        assert_eq!(billing.effects("a"), expected);
+    }
+}
+
+/// H16: more rows expire at once than one transaction deletes.
+#[tokio::test(start_paused = true)]
+async fn h16_pruning_continues_until_no_expired_row_is_left() {
+    let billing = Receiver::open(&memory(), short_retention).await;
+    let messages = Vec::from_iter((0..1_100).map(|number| timed(&number.to_string(), UnixMillis(number))));
+    let messages = Vec::from_iter(&messages);
+    let (tx, _) = billing
+        .store
+        .begin_deliveries("billing", &messages, SECOND)
+        .await
+        .unwrap();
+    tx.commit().await.unwrap();
+    // Only one round of pruning starts within this time.
+    sleep(RETENTION - SECOND).await;
+    assert_eq!(row_count(&billing.store, "synod:inbox"), 0);
+}

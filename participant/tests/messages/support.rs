@@ -1,0 +1,333 @@
+//! A publishing service, sinks and inboxes that record their effects, and stores that follow tokio's clock.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock, Mutex};
+use std::time::Duration;
+
+use synod::inbox::{Inbox, InboxBuilder, InboxTransaction};
+use synod::outbox::{
+    Admin, Consumer, Delivery, Message, MessageFilter, Outbox, QueueStatus, SendError, Sink, StoredMessage,
+};
+use synod::stores::redb::{RedbOptions, RedbResource};
+use synod::{BoxError, UnixMillis};
+use tokio::time::{Instant, sleep};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::redb_support::{in_memory, row};
+
+pub(crate) const TOPIC: &str = "orders.placed";
+pub(super) const OTHER_TOPIC: &str = "orders.rejected";
+
+pub(super) const SECOND: Duration = Duration::from_secs(1);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
+const MAX_BACKOFF: Duration = Duration::from_millis(100);
+
+/// Returns a wall-clock time that advances with tokio's clock.
+pub(super) fn now() -> UnixMillis {
+    static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+    // Another test's clock, which set the origin, may be ahead of this one.
+    let elapsed = Instant::now() + 3600 * SECOND - *ORIGIN;
+    UnixMillis(elapsed.as_millis().try_into().unwrap())
+}
+
+pub(super) fn options() -> RedbOptions {
+    RedbOptions::default().inline().clock(now)
+}
+
+pub(crate) fn memory() -> RedbResource {
+    in_memory(options())
+}
+
+pub(crate) async fn eventually(what: &str, mut is_reached: impl AsyncFnMut() -> bool) {
+    let deadline = Instant::now() + 50 * SECOND;
+    while !is_reached().await {
+        assert!(Instant::now() < deadline, "never reached: {what}");
+        sleep(Duration::from_millis(10)).await;
+    }
+}
+
+/// Returns `"1 2 … last"`.
+pub(super) fn numbers(last: usize) -> String {
+    Vec::from_iter((1..=last).map(|number| number.to_string())).join(" ")
+}
+
+pub(super) fn message(key: &str, body: impl std::fmt::Display) -> Message {
+    Message::new(TOPIC, key, body.to_string())
+}
+
+/// Returns a message from another producer, whose id is its key and body.
+pub(super) fn delivery(key: &str, body: &str) -> Delivery {
+    Delivery {
+        source: "shop".into(),
+        id: format!("{key}/{body}"),
+        topic: TOPIC.into(),
+        key: key.to_owned().into(),
+        body: body.to_owned().into(),
+        attempt: 1,
+        ..Delivery::default()
+    }
+}
+
+/// Returns a consumer of [`TOPIC`] with a short backoff.
+pub(super) fn consumer(name: &str, sink: impl Sink) -> Consumer {
+    Consumer::new(name, sink)
+        .topic(TOPIC)
+        .backoff(INITIAL_BACKOFF, MAX_BACKOFF)
+}
+
+/// A service with an outbox.
+#[derive(Clone)]
+pub(super) struct Sender {
+    pub(super) store: RedbResource,
+    pub(super) outbox: Outbox<RedbResource>,
+    pub(super) admin: Admin,
+}
+
+impl Sender {
+    pub(super) async fn open(store: &RedbResource, consumers: &[Consumer]) -> Self {
+        Self::try_open(store, consumers).await.unwrap()
+    }
+
+    pub(super) async fn try_open(store: &RedbResource, consumers: &[Consumer]) -> Result<Self, BoxError> {
+        let mut builder = Outbox::builder(store);
+        for consumer in consumers {
+            builder = builder.consumer(consumer.clone());
+        }
+        Ok(Self {
+            store: store.clone(),
+            outbox: builder.open().await?,
+            admin: Admin::outbox(store),
+        })
+    }
+
+    /// Opens an outbox in a new store, and starts its relay.
+    pub(super) async fn start(consumer: Consumer) -> (Self, RelayTask) {
+        let sender = Self::open(&memory(), &[consumer]).await;
+        let relay = sender.relay();
+        (sender, relay)
+    }
+
+    pub(super) fn relay(&self) -> RelayTask {
+        RelayTask(AbortOnDropHandle::new(tokio::spawn(self.outbox.relay().run())))
+    }
+
+    /// Returns the message's id.
+    pub(super) async fn publish(&self, key: &str, body: &str) -> String {
+        self.publish_all(vec![message(key, body)]).await.remove(0)
+    }
+
+    /// Publishes in one transaction, and returns the ids.
+    pub(super) async fn publish_all(&self, messages: Vec<Message>) -> Vec<String> {
+        let mut tx = self.store.begin_local().unwrap();
+        let mut ids = Vec::new();
+        for message in messages {
+            ids.push(self.outbox.publish(&mut tx, message).await.unwrap().to_string());
+        }
+        tx.commit().await.unwrap();
+        ids
+    }
+
+    /// Returns the status of the first queue.
+    pub(super) async fn status(&self) -> QueueStatus {
+        self.admin.status().await.unwrap().remove(0)
+    }
+
+    /// Waits until no message is left, and checks that no index entry is.
+    pub(super) async fn wait_until_empty(&self) {
+        wait_for_counts(&self.admin, Counts::default()).await;
+        assert_no_messages(&self.store);
+    }
+}
+
+pub(super) fn assert_no_messages(store: &RedbResource) {
+    for suffix in ["", "_content", "_key", "_head", "_due", "_parked"] {
+        let table = format!("synod:outbox{suffix}");
+        assert_eq!(store.snapshot().unwrap().scan(&table, "").unwrap(), [], "{table}");
+    }
+}
+
+/// A running relay, which stops when this is dropped.
+pub(super) struct RelayTask(AbortOnDropHandle<std::convert::Infallible>);
+
+impl RelayTask {
+    pub(super) async fn kill(self) {
+        self.0.abort();
+        assert!(self.0.await.is_err_and(|error| error.is_cancelled()));
+        // Lets the workers end and the leases be released.
+        sleep(Duration::from_millis(1)).await;
+    }
+}
+
+/// The numbers of stored messages in all queues.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Counts {
+    pub(super) pending: u64,
+    pub(super) scheduled: u64,
+    pub(super) dead: u64,
+}
+
+impl Counts {
+    pub(super) fn pending(pending: u64) -> Self {
+        Self::default().and_pending(pending)
+    }
+
+    pub(super) fn dead(dead: u64) -> Self {
+        Self {
+            dead,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn and_pending(self, pending: u64) -> Self {
+        Self { pending, ..self }
+    }
+
+    /// Returns `None` if the store has failed.
+    pub(super) async fn of(admin: &Admin) -> Option<Self> {
+        let mut counts = Self::default();
+        for queue in admin.status().await.ok()? {
+            counts.pending += queue.pending_count;
+            counts.scheduled += queue.scheduled_count;
+            counts.dead += queue.dead_count;
+        }
+        Some(counts)
+    }
+}
+
+pub(super) async fn wait_for_counts(admin: &Admin, counts: Counts) {
+    eventually(&format!("{counts:?}"), async || {
+        Counts::of(admin).await == Some(counts)
+    })
+    .await;
+}
+
+pub(super) async fn list(admin: &Admin) -> Vec<StoredMessage> {
+    admin.list(&MessageFilter::default()).await.unwrap()
+}
+
+/// Requeues all dead letters, and returns their number.
+pub(super) async fn requeue(admin: &Admin, force: bool) -> u64 {
+    let all = MessageFilter::default();
+    admin.requeue(&all, force, "ops", "repaired").await.unwrap()
+}
+
+type Script = dyn Fn(&Delivery) -> Result<(), SendError> + Send + Sync;
+
+/// A sink that decides on each message with a closure, and records its calls.
+#[derive(Clone)]
+pub(super) struct RecordingSink {
+    script: Arc<Script>,
+    attempts: Arc<Mutex<Vec<(Delivery, bool)>>>,
+}
+
+impl RecordingSink {
+    pub(super) fn new(script: impl Fn(&Delivery) -> Result<(), SendError> + Send + Sync + 'static) -> Self {
+        Self {
+            script: Arc::new(script),
+            attempts: Arc::default(),
+        }
+    }
+
+    pub(super) fn accepting() -> Self {
+        Self::new(|_| Ok(()))
+    }
+
+    /// Returns every attempt, and whether it succeeded.
+    pub(super) fn attempts(&self) -> Vec<(Delivery, bool)> {
+        self.attempts.lock().unwrap().clone()
+    }
+
+    /// Returns the delivered bodies of a key, with duplicates.
+    pub(super) fn delivered(&self, key: &str) -> String {
+        let mut attempts = self.attempts();
+        attempts.retain(|(message, is_delivered)| *is_delivered && message.key == key);
+        let bodies = attempts
+            .iter()
+            .map(|(message, _)| String::from_utf8_lossy(&message.body));
+        Vec::from_iter(bodies).join(" ")
+    }
+}
+
+impl Sink for RecordingSink {
+    async fn send(&self, run: Vec<Delivery>) -> Result<(), SendError> {
+        for (index, message) in run.into_iter().enumerate() {
+            let result = (self.script)(&message);
+            self.attempts.lock().unwrap().push((message, result.is_ok()));
+            result.map_err(|error| error.after(index))?;
+        }
+        Ok(())
+    }
+}
+
+/// The handlers' effect: appends the body to its key's list.
+pub(crate) async fn append(
+    tx: &mut InboxTransaction<RedbResource>,
+    key: &[u8],
+    body: &[u8],
+) -> Result<(), BoxError> {
+    let list = match tx.get_for_update("effects", key).await? {
+        Some(list) => [&list[..], b" ", body].concat(),
+        None => body.to_vec(),
+    };
+    Ok(tx.put("effects", key, list).await?)
+}
+
+pub(crate) fn effects(store: &RedbResource, key: &str) -> String {
+    row(store, "effects", key).unwrap_or_default()
+}
+
+pub(super) async fn wait_for_effects(store: &RedbResource, key: &str, expected: &str) {
+    let what = format!("the effects `{expected}` of the key `{key}`");
+    eventually(&what, async || effects(store, key) == expected).await;
+}
+
+/// A service whose handler appends every message, and then fails for the body `poison` until it is repaired.
+pub(super) struct Receiver {
+    pub(super) store: RedbResource,
+    pub(super) inbox: Inbox,
+    is_repaired: Arc<AtomicBool>,
+}
+
+impl Receiver {
+    pub(super) async fn start() -> Self {
+        Self::open(&memory(), |builder| builder).await
+    }
+
+    pub(super) async fn open(
+        store: &RedbResource,
+        configure: fn(InboxBuilder<RedbResource>) -> InboxBuilder<RedbResource>,
+    ) -> Self {
+        let is_repaired = Arc::new(AtomicBool::new(false));
+        let flag = is_repaired.clone();
+        let builder = Inbox::builder(store, "billing")
+            .backoff(INITIAL_BACKOFF, MAX_BACKOFF)
+            .handle(TOPIC, move |message, mut tx| {
+                let is_poison = message.body == "poison" && !flag.load(Ordering::SeqCst);
+                async move {
+                    append(&mut tx, &message.key, &message.body).await?;
+                    if is_poison { Err("poisoned".into()) } else { Ok(()) }
+                }
+            });
+        Self {
+            store: store.clone(),
+            inbox: configure(builder).open().await.unwrap(),
+            is_repaired,
+        }
+    }
+
+    pub(super) fn consumer(&self) -> Consumer {
+        consumer("billing", self.inbox.clone())
+    }
+
+    pub(super) fn repair(&self) {
+        self.is_repaired.store(true, Ordering::SeqCst);
+    }
+
+    pub(super) fn effects(&self, key: &str) -> String {
+        effects(&self.store, key)
+    }
+
+    pub(super) async fn wait_for(&self, key: &str, expected: &str) {
+        wait_for_effects(&self.store, key, expected).await;
+    }
+}

@@ -1,0 +1,253 @@
+//! `synod outbox` and `synod inbox` with `--database`. The output that does not depend on the database is tested
+//! in `tests/processes`.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use synod::inbox::store::{InboxStore, Retention};
+use synod::inbox::{Delivery, Inbox};
+use synod::outbox::{Consumer, Message, Outbox, SendError, Sink, sink_fn};
+use synod::stores::mariadb::MariaDbOptions;
+use synod::stores::postgres::PostgresOptions;
+use synod::{BoxError, UnixMillis};
+use synod_conformance::PrivateServer;
+use synod_processes::eventually;
+use synod_processes::process::{command, run};
+
+const TOPIC: &str = "orders";
+
+/// Runs `synod` on one database.
+struct Cli<'a> {
+    url: &'a str,
+    options: &'a [&'a str],
+}
+
+impl Cli<'_> {
+    /// Asserts the exit code, and returns stdout and stderr. `line` is split at spaces.
+    async fn run(&self, line: &str, code: i32) -> (String, String) {
+        let mut synod = command("synod");
+        synod
+            .args(line.split(' '))
+            .args(["--database", self.url])
+            .args(self.options);
+        // The flag takes precedence.
+        synod.env("SYNOD_SERVICE", "127.0.0.1:1");
+        let output = run(synod).await;
+        let [stdout, stderr] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+        assert_eq!(output.status.code(), Some(code), "{line}: {stdout}{stderr}");
+        (stdout, stderr)
+    }
+
+    async fn change(&self, line: &str, code: i32) -> (String, String) {
+        self.run(&format!("{line} --author ann --reason checked"), code)
+            .await
+    }
+
+    /// Returns the named array of a command's JSON output.
+    async fn rows(&self, line: &str, name: &str) -> Vec<Value> {
+        let (stdout, _) = self.run(&format!("{line} --json"), 0).await;
+        let output: Value = serde_json::from_str(&stdout).unwrap();
+        output[name].as_array().unwrap().clone()
+    }
+
+    /// Returns the text of the newest audit record.
+    async fn last_audit_record(&self) -> Value {
+        self.rows("inbox audit --count 1", "records").await[0]["text"].take()
+    }
+}
+
+struct UnreachableSink;
+
+impl Sink for UnreachableSink {
+    async fn send(&self, _: Vec<Delivery>) -> Result<(), SendError> {
+        unreachable!("the sink is never ready")
+    }
+
+    async fn ready(&self, _: &str) -> Result<(), BoxError> {
+        Err("wrong password".into())
+    }
+}
+
+/// J7: three services share a database. The status shows each queue as it is, whichever process relays it.
+async fn check_outbox<S: InboxStore>(
+    cli: &Cli<'_>,
+    store: &S,
+    publish: impl AsyncFn(&Outbox<S>, Message) -> String,
+) {
+    let open = async |consumer: Consumer| {
+        let builder = Outbox::builder(store).consumer(consumer.topic(TOPIC));
+        builder.open().await.unwrap()
+    };
+    let accepting = || sink_fn(async |_| Ok(()));
+    let failing = open(Consumer::new("billing", UnreachableSink)).await;
+    let healthy = open(Consumer::new("mail", accepting())).await;
+    let _stopped = open(Consumer::new("search", accepting())).await;
+    // One of the two relays of `mail` stands by.
+    let relays = [&failing, &healthy, &healthy].map(|outbox| tokio::spawn(outbox.relay().run()));
+    let waiting = publish(&healthy, Message::new(TOPIC, "a", "now")).await;
+    let later = Message::new(TOPIC, "a", "later").delay(Duration::from_secs(3600));
+    let later = publish(&healthy, later).await;
+
+    let expected = [
+        json!(["billing", true, 1, 1, "wrong password"]),
+        json!(["mail", true, 0, 1, null]),
+        json!(["search", false, 1, 1, null]),
+    ];
+    eventually("the status shows all three queues", async || {
+        let queues = cli.rows("outbox status", "queues").await;
+        let summaries = queues.iter().map(|queue| {
+            let counts = ["pending_count", "scheduled_count"].map(|field| &queue[field]);
+            json!([
+                queue["consumer"],
+                queue["relay"].is_string(),
+                counts[0],
+                counts[1],
+                queue["relay_error"]
+            ])
+        });
+        summaries.eq(expected.clone()).then_some(())
+    })
+    .await;
+    let (status, _) = cli.run("outbox status", 0).await;
+    assert_eq!(
+        status.lines().skip(4).collect::<Vec<_>>(),
+        [
+            "billing, orders: relay error: wrong password",
+            "search, orders: no relay is running; the messages are kept until one starts",
+        ]
+    );
+
+    assert_eq!(cli.run(&format!("outbox show {waiting}"), 0).await.0, "now\n");
+    let (_, error) = cli.change(&format!("outbox discard {waiting}"), 1).await;
+    assert!(error.contains("specify its consumer"), "{error}");
+    cli.change(&format!("outbox discard {waiting} --consumer billing"), 0)
+        .await;
+    let (cancelled, _) = cli.change(&format!("outbox cancel {later}"), 0).await;
+    assert_eq!(cancelled, format!("cancelled message {later} for 3 consumers\n"));
+    let (_, error) = cli.change("outbox unsubscribe mail --yes", 1).await;
+    assert!(error.contains("is delivering `orders` to `mail`"), "{error}");
+    let (unsubscribed, _) = cli.change("outbox unsubscribe search --yes", 0).await;
+    assert_eq!(
+        unsubscribed,
+        "unsubscribed `search` from all its topics, and deleted 1 message\n"
+    );
+    assert_eq!(cli.rows("outbox list", "messages").await, [Value::Null; 0]);
+    for relay in relays {
+        relay.abort();
+    }
+}
+
+/// T13: messages from before the horizon are parked as dead letters, and applied only by force. Two of them
+/// have the same id.
+async fn check_inbox<S: InboxStore>(cli: &Cli<'_>, store: &S) {
+    let applied_count = Arc::new(AtomicU32::new(0));
+    let counter = applied_count.clone();
+    let builder = Inbox::builder(store, "ledger").handle(TOPIC, move |_, _| {
+        counter.fetch_add(1, Ordering::SeqCst);
+        async { Ok(()) }
+    });
+    let inbox = builder.open().await.unwrap();
+    let intake = inbox.intake().await.unwrap();
+    let message = |source: &str, time| Delivery {
+        source: source.to_owned(),
+        id: "7".to_owned(),
+        topic: TOPIC.to_owned(),
+        time: Some(UnixMillis(time)),
+        attempt: 1,
+        ..Delivery::default()
+    };
+    intake.accept(vec![message("first", 2_000)]).await;
+    let retention = Retention {
+        timed: Duration::from_secs(3600),
+        untimed: None,
+    };
+    store.prune("ledger", retention).await.unwrap();
+    for source in ["shop", "warehouse"] {
+        intake.accept(vec![message(source, 1_000)]).await;
+    }
+    let dead_letters = async || {
+        cli.rows("inbox list --state dead --consumer ledger", "messages")
+            .await
+    };
+    let dead = dead_letters().await;
+    assert_eq!(dead.len(), 2, "{dead:?}");
+    assert_eq!(dead[0]["consumer"], "ledger");
+    assert!(
+        dead[0]["reason"].as_str().unwrap().contains("horizon"),
+        "{dead:?}"
+    );
+    let queues = cli.rows("inbox status", "queues").await;
+    assert_eq!((queues.len(), &queues[0]["dead_count"]), (1, &json!(2)));
+    assert_eq!(cli.rows("outbox list", "messages").await, [Value::Null; 0]);
+
+    for line in ["inbox discard 7", "inbox requeue 7 --force"] {
+        let (_, error) = cli.change(line, 1).await;
+        assert!(error.contains("different messages have the id 7"), "{error}");
+    }
+    let (_, warning) = cli.change("inbox requeue --all --consumer ledger", 0).await;
+    assert_eq!(warning, "");
+    eventually("both are dead letters again", async || {
+        (dead_letters().await.len() == 2).then_some(())
+    })
+    .await;
+
+    let force = format!("inbox requeue 7 --force --sequence {}", dead[1]["sequence"]);
+    let (_, warning) = cli.change(&force, 0).await;
+    assert!(warning.contains("possible duplicate"), "{warning}");
+    assert_eq!(
+        cli.last_audit_record().await,
+        "ann force-requeued message 7 from warehouse (dead for inbox `ledger`): checked"
+    );
+    eventually("the forced message is applied", async || {
+        (cli.rows("inbox list", "messages").await.len() == 1).then_some(())
+    })
+    .await;
+    assert_eq!(cli.change("inbox discard 7", 0).await.0, "discarded message 7\n");
+    assert_eq!(applied_count.load(Ordering::SeqCst), 2);
+}
+
+macro_rules! check_both_sides {
+    ($cli:expr, $store:expr) => {
+        check_outbox(&$cli, &$store, async |outbox, message| {
+            let mut tx = $store.pool().begin().await.unwrap();
+            let id = outbox.publish(&mut tx, message).await.unwrap();
+            tx.commit().await.unwrap();
+            id.to_string()
+        })
+        .await;
+        check_inbox(&$cli, &$store).await;
+    };
+}
+
+/// The server has no two-phase commit settings, and the tables have their own schema.
+#[tokio::test]
+async fn j7_operator_manages_messages_in_postgres() {
+    let server = PrivateServer::postgres().unwrap();
+    server.stop().unwrap();
+    server.start_with(&[("max_prepared_transactions", "0")]).unwrap();
+    let url = &server.create_database("shop").unwrap();
+    crate::database_cli::sql(url, "CREATE SCHEMA messages").await;
+    let store = PostgresOptions::default()
+        .schema("messages")
+        .open(url)
+        .await
+        .unwrap();
+    let (_, error) = Cli { url, options: &[] }.run("outbox status", 1).await;
+    assert!(error.contains("there is no table `synod_resource`"), "{error}");
+    let cli = Cli {
+        url,
+        options: &["--schema", "messages"],
+    };
+    check_both_sides!(cli, store);
+}
+
+#[tokio::test]
+async fn j7_operator_manages_messages_in_mariadb() {
+    let server = PrivateServer::mariadb().unwrap();
+    let url = &server.create_database("shop").unwrap();
+    let store = MariaDbOptions::default().open(url).await.unwrap();
+    let cli = Cli { url, options: &[] };
+    check_both_sides!(cli, store);
+}

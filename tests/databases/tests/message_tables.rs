@@ -1,0 +1,486 @@
+//! The storage contracts of the outbox and the inbox, called directly on both SQL databases.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use sqlx::AssertSqlSafe;
+use synod::inbox::store::{DedupState, InboxStore, Retention};
+use synod::outbox::DeadLetterPolicy::{self, HoldKey, Skip};
+use synod::outbox::store::{
+    AdminChange, Failure, MAX_READ_BYTES, OutboxTables, QueuedMessage, ReadRequest, RowId, Settlement, Side,
+};
+use synod::outbox::{Delivery, Message, MessageFilter, MessageState, PublishError, Queue};
+use synod::resource::{BranchContext, RetryAdvice};
+use synod::stores::mariadb::MariaDbResource;
+use synod::stores::postgres::{Isolation, PostgresResource};
+use synod::{MessageId, UnixMillis};
+use synod_processes::eventually;
+
+use crate::{CLUSTER_ID, branch};
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+/// Runs all checks on one database. `$reuse_sequences` restarts the numbering of an empty outbox.
+macro_rules! check_contract {
+    ($store:expr, $reuse_sequences:expr) => {{
+        let store = $store;
+        let fixture = Fixture::new(&store).await;
+        fixture
+            .check_delete_after_sequence_reuse(async || {
+                let reuse = sqlx::raw_sql(AssertSqlSafe($reuse_sequences));
+                reuse.execute(store.pool()).await.unwrap();
+            })
+            .await;
+        fixture.check_leases().await;
+        fixture.check_blocked_keys().await;
+        fixture.check_scheduled_order().await;
+        fixture.check_parking().await;
+        check_deduplication(&store).await;
+        check_horizon_after_concurrent_pruning(&store, "committed").await;
+        check_horizon_after_concurrent_pruning(
+            &store.clone().isolation(Isolation::RepeatableRead),
+            "repeatable",
+        )
+        .await;
+    }};
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn postgres_keeps_the_storage_contracts() {
+    let url = crate::postgres::SERVER.create_database("message_tables").unwrap();
+    let store = PostgresResource::open(&url).await.unwrap();
+    check_contract!(store, "ALTER SEQUENCE synod_outbox_sequence_seq RESTART");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn mariadb_keeps_the_storage_contracts() {
+    let url = crate::mariadb::SERVER.create_database("message_tables").unwrap();
+    let store = MariaDbResource::open(&url).await.unwrap();
+    check_contract!(store, "ALTER TABLE synod_outbox AUTO_INCREMENT = 1");
+}
+
+struct Fixture<S> {
+    store: S,
+    tables: Arc<dyn OutboxTables>,
+}
+
+impl<S: InboxStore> Fixture<S> {
+    async fn new(store: &S) -> Self {
+        store.identity(Some(CLUSTER_ID)).await.unwrap();
+        let (store, tables) = (store.clone(), store.outbox_tables());
+        let queues = ["reused", "blocked", "scheduled", "other"].map(queue);
+        for _ in 0..2 {
+            tables.subscribe(&queues).await.unwrap();
+        }
+        Self { store, tables }
+    }
+
+    async fn check_delete_after_sequence_reuse(&self, reuse_sequences: impl AsyncFn()) {
+        let (tables, queue) = (&self.tables, queue("reused"));
+        self.publish([Message::new("reused", "k", "old")]).await;
+        let old = self.read(&queue, HoldKey).await[0].row_id();
+        self.settle(&queue, &[&old], &[]).await;
+        reuse_sequences().await;
+        self.publish([Message::new("reused", "k", "new")]).await;
+        let new = self.read(&queue, HoldKey).await;
+        assert_eq!(new[0].sequence, old.sequence);
+        self.settle(&queue, &[&old], &[(&old, None)]).await;
+        assert_eq!(self.read(&queue, HoldKey).await, new);
+        assert_eq!(tables.content(&old).await.unwrap(), None);
+        assert_eq!(
+            tables.content(&new[0].row_id()).await.unwrap().as_ref(),
+            Some(&new[0].delivery)
+        );
+
+        // Names differ by letter case and by trailing spaces.
+        let context = branch(HOUR / 60);
+        let mut tx = self.store.begin(&context).await.unwrap();
+        for topic in ["Reused", "reused "] {
+            let published = self
+                .store
+                .publish(&mut tx, MessageId([0; 16]), Message::new(topic, "k", ""))
+                .await;
+            assert!(
+                matches!(published, Err(PublishError::NoRoute { .. })),
+                "{published:?}"
+            );
+        }
+        drop(tx);
+
+        assert_eq!(self.change(AdminChange::Unsubscribe(queue.clone())).await, 1);
+        let status = tables.status().await.unwrap();
+        let status = status.iter().find(|status| status.queue == queue).unwrap();
+        assert_eq!((status.is_subscribed, status.pending_count), (false, 1));
+    }
+
+    async fn check_leases(&self) {
+        let (tables, queues) = (&self.tables, ["blocked", "reused"].map(queue));
+        let subscribed = BTreeSet::from([queue("blocked")]);
+        assert_eq!(tables.claim("a", &queues, HOUR).await.unwrap(), subscribed);
+        assert_eq!(tables.claim("b", &queues, HOUR).await.unwrap(), BTreeSet::new());
+        tables.report(&queues[0], "no\0 ␀0 sink").await.unwrap();
+        let status = tables.status().await.unwrap().remove(0);
+        assert_eq!(
+            (status.relay.as_deref(), &*status.relay_error),
+            (Some("a"), "no\0 ␀0 sink")
+        );
+        tables.claim("a", &queues, Duration::ZERO).await.unwrap();
+        assert_eq!(tables.claim("b", &queues, HOUR).await.unwrap(), subscribed);
+        tables.resign("a").await.unwrap();
+        assert_eq!(tables.claim("a", &queues, HOUR).await.unwrap(), BTreeSet::new());
+        tables.resign("b").await.unwrap();
+        assert_eq!(tables.claim("a", &queues, HOUR).await.unwrap(), subscribed);
+    }
+
+    /// The rows lie next to that of a publisher in doubt, which must not delay any call.
+    async fn check_blocked_keys(&self) {
+        let (tables, queue) = (&self.tables, queue("blocked"));
+        let messages = [
+            ("a", "a1"),
+            ("b", "b1"),
+            ("", "n1"),
+            ("a", "a2"),
+            ("b", "b2"),
+            ("", "n2"),
+            ("a", "a3"),
+        ];
+        self.publish(messages.map(|(key, body)| Message::new("blocked", key, body)))
+            .await;
+        let in_doubt = self.prepare([Message::new("blocked", "c", "c1")]).await;
+        let all = self.read(&queue, HoldKey).await;
+        assert_eq!(bodies(&all), "a1 b1 n1 a2 b2 n2 a3");
+        let rows: Vec<_> = all.iter().map(QueuedMessage::row_id).collect();
+        let request = ReadRequest {
+            max_count: 2,
+            policy: HoldKey,
+            excluded_keys: vec!["a".into(), "z".into()],
+            excluded_rows: vec![rows[1].clone(), rows[2].clone()],
+        };
+        assert_eq!(bodies(&tables.read(&queue, &request).await.unwrap()), "b2 n2");
+
+        let failed = [
+            (&rows[1], Some(HOUR)),
+            (&rows[2], None),
+            (&rows[3], None),
+            (&rows[5], Some(Duration::ZERO)),
+        ];
+        self.settle(&queue, &[], &failed).await;
+        // A dead letter ignores a further failure.
+        self.settle(&queue, &[], &[(&rows[3], Some(Duration::ZERO))])
+            .await;
+        let sendable = self.read(&queue, HoldKey).await;
+        assert_eq!(bodies(&sendable), "a1 n2");
+        assert_eq!((sendable[1].delivery.attempt, sendable[1].failed_count), (4, 2));
+        assert_eq!(bodies(&self.read(&queue, Skip).await), "a1 n2 a3");
+        let status = tables.status().await.unwrap().remove(0);
+        assert_eq!(
+            (status.pending_count, status.scheduled_count, status.dead_count),
+            (5, 0, 2)
+        );
+        assert_eq!(
+            status.first_failure,
+            Some((rows[1].id.clone(), failure(None).reason))
+        );
+        assert!(status.oldest_pending_age.unwrap() < HOUR);
+        let dead = MessageFilter {
+            state: Some(MessageState::Dead),
+            after: rows[2].sequence,
+            ..MessageFilter::default()
+        };
+        let dead = tables.list(Side::Outbox, &dead).await.unwrap();
+        let dead: Vec<_> = dead
+            .iter()
+            .map(|row| (&row.id, row.body_bytes, row.attempt_count, row.time))
+            .collect();
+        assert_eq!(dead, [(&rows[3].id, 2, 3, all[3].delivery.time)]);
+
+        assert_eq!(tables.poll("a").await.unwrap(), BTreeSet::from([queue.clone()]));
+        self.settle(&queue, &[&rows[0], &rows[4], &rows[5], &rows[6]], &[])
+            .await;
+        assert_eq!(tables.poll("a").await.unwrap(), BTreeSet::new());
+        let (requeued, force) = (rows[3..].to_vec(), true);
+        assert_eq!(
+            self.change(AdminChange::Requeue {
+                rows: requeued,
+                force
+            })
+            .await,
+            1
+        );
+        let state = MessageState::Dead;
+        assert_eq!(self.change(AdminChange::Delete { rows, state }).await, 1);
+        let mut forced = all[3].clone();
+        forced.delivery.is_forced = true;
+        assert_eq!(self.read(&queue, HoldKey).await, [forced]);
+        self.store.commit(&in_doubt.branch, 0).await.unwrap();
+        assert_eq!(bodies(&self.read(&queue, HoldKey).await), "a2 c1");
+
+        let newest = tables.audit_log(None, 2).await.unwrap();
+        assert_eq!(
+            tables.audit_log(Some(newest[0].number), 1).await.unwrap(),
+            newest[1..]
+        );
+        assert_eq!(newest[0].text, "ann's change?");
+        assert!(newest[0].recorded_at.0.abs_diff(in_doubt.deadline.0) < 3_000_000);
+    }
+
+    async fn check_scheduled_order(&self) {
+        let (tables, queue) = (&self.tables, queue("scheduled"));
+        let message = |body: &'static str| Message::new("scheduled", "k", body);
+        let at = |body, ms| message(body).deliver_at(UnixMillis(ms));
+        let far = UnixMillis(253_370_764_799_999);
+        let later = message("later").delay(HOUR);
+        self.publish([
+            at("3", 20),
+            at("far", far.0),
+            later,
+            at("1", 10),
+            message("0"),
+            at("2", 10),
+        ])
+        .await;
+        let in_doubt = self
+            .prepare([Message::new("other", "k", "").deliver_at(UnixMillis(0))])
+            .await;
+        let filter = MessageFilter {
+            topic: Some("scheduled".into()),
+            state: Some(MessageState::Scheduled),
+            ..MessageFilter::default()
+        };
+        let scheduled = tables.list(Side::Outbox, &filter).await.unwrap();
+        assert_eq!(scheduled[1].time, Some(far));
+        assert_eq!(bodies(&self.read(&queue, HoldKey).await), "0");
+
+        tables
+            .claim("s", &[queue.clone(), self::queue("other")], HOUR)
+            .await
+            .unwrap();
+        let (first, second) = tokio::join!(tables.poll("s"), tables.poll("s"));
+        assert_eq!(
+            [first.unwrap(), second.unwrap()],
+            [(); 2].map(|()| BTreeSet::from([queue.clone()]))
+        );
+        let released = self.read(&queue, HoldKey).await;
+        assert_eq!(bodies(&released), "0 1 2 3");
+        assert_eq!(released[3].delivery.time, scheduled[0].time);
+        assert!(
+            scheduled[0].time > Some(UnixMillis(20)),
+            "the time is not before the publication"
+        );
+        let rows = scheduled
+            .into_iter()
+            .map(|row| RowId {
+                sequence: row.sequence,
+                id: row.id,
+            })
+            .collect();
+        let state = MessageState::Scheduled;
+        assert_eq!(self.change(AdminChange::Delete { rows, state }).await, 2);
+        self.store.abort(&in_doubt.branch).await.unwrap();
+    }
+
+    async fn check_parking(&self) {
+        let tables = &self.tables;
+        let queue = Queue {
+            consumer: "inbox:ledger".into(),
+            topic: "foreign".into(),
+        };
+        let parked = |id: &str, key: &'static str, body_bytes| Delivery {
+            key: key.into(),
+            headers: [("a\0".into(), "\"\0␀".into())].into(),
+            body: vec![0; body_bytes].into(),
+            ..delivery(id, None)
+        };
+        let mut messages = vec![(parked("dead", "d", 0), Some(failure(None)))];
+        messages.extend((0..20).map(|number| (parked(&format!("{number}\0"), "k", 0), None)));
+        messages
+            .extend([("large", MAX_READ_BYTES), ("last", 1)].map(|(id, size)| (parked(id, "k", size), None)));
+        tables
+            .park(&queue, &[&messages[..3], &messages[..3]].concat())
+            .await
+            .unwrap();
+        tables.park(&queue, &messages).await.unwrap();
+        let read = self.read(&queue, HoldKey).await;
+        let expected = messages[1..22].iter().map(|(message, _)| message);
+        assert!(
+            read.iter().map(|row| &row.delivery).eq(expected),
+            "{} messages",
+            read.len()
+        );
+        assert_eq!(
+            tables
+                .list(Side::Inbox, &MessageFilter::default())
+                .await
+                .unwrap()
+                .len(),
+            23
+        );
+        let keys = ["d".into(), "k".into(), "z".into()];
+        for (policy, expected) in [(HoldKey, &keys[..2]), (Skip, &keys[1..2])] {
+            assert_eq!(
+                Vec::from_iter(tables.parked_keys(&queue, &keys, policy).await.unwrap()),
+                expected
+            );
+        }
+    }
+
+    /// Leaves the messages' branch in doubt.
+    async fn prepare(&self, messages: impl IntoIterator<Item = Message>) -> BranchContext {
+        let context = branch(HOUR / 60);
+        let mut tx = self.store.begin(&context).await.unwrap();
+        for message in messages {
+            let id = MessageId(fastrand::u128(..).to_le_bytes());
+            self.store.publish(&mut tx, id, message).await.unwrap();
+        }
+        self.store.prepare(&context, tx).await.unwrap();
+        context
+    }
+
+    async fn publish(&self, messages: impl IntoIterator<Item = Message>) {
+        let context = self.prepare(messages).await;
+        self.store.commit(&context.branch, 0).await.unwrap();
+    }
+
+    async fn read(&self, queue: &Queue, policy: DeadLetterPolicy) -> Vec<QueuedMessage> {
+        let request = ReadRequest {
+            max_count: 1024,
+            policy,
+            excluded_keys: Vec::new(),
+            excluded_rows: Vec::new(),
+        };
+        self.tables.read(queue, &request).await.unwrap()
+    }
+
+    async fn settle(&self, queue: &Queue, delivered: &[&RowId], failed: &[(&RowId, Option<Duration>)]) {
+        let settlement = Settlement {
+            delivered: delivered.iter().copied().cloned().collect(),
+            failed: Vec::from_iter(
+                failed
+                    .iter()
+                    .map(|&(row, retry_after)| (row.clone(), failure(retry_after))),
+            ),
+        };
+        self.tables.settle(queue, &settlement).await.unwrap();
+    }
+
+    async fn change(&self, change: AdminChange) -> u64 {
+        self.tables.change(&change, "ann's change?").await.unwrap()
+    }
+}
+
+async fn check_deduplication<S: InboxStore>(store: &S) {
+    let forced = Delivery {
+        is_forced: true,
+        ..delivery("forced", Some(5))
+    };
+    let all = [
+        delivery("a\0", Some(10)),
+        delivery("a?", Some(20)),
+        delivery("untimed", None),
+        forced,
+    ];
+    let state = |is_new: [bool; 4], horizon| DedupState {
+        is_new: is_new.into(),
+        horizon: UnixMillis(horizon),
+    };
+    drop(
+        store
+            .begin_deliveries("ledger", &all.each_ref(), HOUR)
+            .await
+            .unwrap(),
+    );
+    assert_eq!(apply(store, "ledger", &all[1..2]).await.is_new, [true]);
+    assert_eq!(
+        apply(store, "ledger", &all).await,
+        state([true, false, true, true], 0)
+    );
+    assert_eq!(apply(store, "Ledger", &all).await, state([true; 4], 0));
+    assert_eq!(store.prune("ledger", retention(None)).await.unwrap(), 2);
+    assert_eq!(apply(store, "Ledger", &all).await, state([false; 4], 0));
+    eventually("the untimed row is pruned", async || {
+        (store
+            .prune("ledger", retention(Some(Duration::ZERO)))
+            .await
+            .unwrap()
+            == 1)
+            .then_some(())
+    })
+    .await;
+    assert_eq!(
+        apply(store, "ledger", &all).await,
+        state([true, true, true, false], 21)
+    );
+}
+
+/// T13: a row is pruned while a transaction waits to insert it. The transaction must see the new horizon, or fail.
+async fn check_horizon_after_concurrent_pruning<S: InboxStore>(store: &S, inbox: &str) {
+    // The first round creates the horizon, and the second one raises it.
+    for time in [10, 20] {
+        let all = ["a", "b"].map(|id| delivery(&format!("{id}{time}"), Some(time)));
+        let both = all.each_ref();
+        apply(store, inbox, &all[1..]).await;
+        let blocker = store.begin_deliveries(inbox, &both[..1], HOUR).await.unwrap();
+        let pruning = async {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            assert_eq!(store.prune(inbox, retention(None)).await.unwrap(), 1);
+            drop(blocker);
+        };
+        match tokio::join!(store.begin_deliveries(inbox, &both, HOUR), pruning).0 {
+            Ok((_, found)) => assert_eq!(
+                (found.is_new, found.horizon),
+                (vec![true; 2], UnixMillis(time + 1))
+            ),
+            Err(error) => assert_eq!(error.retry_advice(), RetryAdvice::RetryTransaction, "{error}"),
+        }
+    }
+}
+
+/// Commits the deliveries as if their handlers had done nothing.
+async fn apply<S: InboxStore>(store: &S, inbox: &str, deliveries: &[Delivery]) -> DedupState {
+    let deliveries = Vec::from_iter(deliveries);
+    let (mut tx, found) = store.begin_deliveries(inbox, &deliveries, HOUR).await.unwrap();
+    for _ in found.is_new.iter().filter(|&&is_new| is_new).skip(1) {
+        S::between_deliveries(&mut tx).await.unwrap();
+    }
+    S::commit_deliveries(tx).await.unwrap();
+    found
+}
+
+fn queue(topic: &str) -> Queue {
+    Queue {
+        consumer: "billing".into(),
+        topic: topic.into(),
+    }
+}
+
+fn delivery(id: &str, time: Option<u64>) -> Delivery {
+    Delivery {
+        source: "warehouse".into(),
+        id: id.into(),
+        topic: "foreign".into(),
+        time: time.map(UnixMillis),
+        attempt: 1,
+        ..Delivery::default()
+    }
+}
+
+fn failure(retry_after: Option<Duration>) -> Failure {
+    Failure {
+        attempt_count: 3,
+        failed_count: 2,
+        reason: "it's \0 broken?".into(),
+        retry_after,
+    }
+}
+
+fn retention(untimed: Option<Duration>) -> Retention {
+    Retention { timed: HOUR, untimed }
+}
+
+fn bodies(messages: &[QueuedMessage]) -> String {
+    let bodies = messages
+        .iter()
+        .map(|message| String::from_utf8_lossy(&message.delivery.body));
+    Vec::from_iter(bodies).join(" ")
+}

@@ -1,0 +1,58 @@
+//! The types and SQL with which the message tests run against PostgreSQL.
+
+#[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
+#[path = "delivery.rs"]
+mod delivery;
+#[path = "failover.rs"]
+mod failover;
+#[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
+#[path = "faults.rs"]
+mod faults;
+#[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
+#[path = "fixture.rs"]
+mod fixture;
+
+use std::sync::LazyLock;
+
+use sqlx::PgConnection as Connection;
+use synod::stores::postgres::PostgresResource as Store;
+use synod_conformance::PrivateServer;
+
+use fixture::{connect, run};
+
+static SERVER: LazyLock<PrivateServer> = LazyLock::new(|| PrivateServer::postgres().unwrap());
+
+const SERIAL: &str = "SERIAL";
+
+const RAISE_DEADLOCK: &str = "DO $$ BEGIN RAISE EXCEPTION USING ERRCODE = '40P01'; END $$";
+
+const EXCEED_STATEMENT_TIMEOUT: &str = "SET LOCAL statement_timeout = 20; SELECT pg_sleep(10)";
+
+/// Gives the role `clerk` the documented privileges.
+const GRANT: &str = "DO $$ BEGIN CREATE ROLE clerk LOGIN; EXCEPTION WHEN duplicate_object OR unique_violation THEN END $$; \
+     GRANT USAGE ON SCHEMA public TO clerk; GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO clerk; \
+     GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO clerk";
+
+/// Copies a database's tables and sequences to the new database `dump`.
+async fn dump(database: &str, dump: &str) {
+    let mut admin = connect(SERVER.url()).await;
+    for statement in [
+        format!("ALTER DATABASE {database} ALLOW_CONNECTIONS false"),
+        format!("SELECT pg_terminate_backend(pid, 30000) FROM pg_stat_activity WHERE datname = '{database}'"),
+        format!("CREATE DATABASE {dump} TEMPLATE {database}"),
+        format!("ALTER DATABASE {database} ALLOW_CONNECTIONS true"),
+    ] {
+        run(&mut admin, &statement).await.unwrap();
+    }
+}
+
+/// Replaces a database with its [`dump`], which is used up.
+async fn restore(database: &str, dump: &str) {
+    let mut admin = connect(SERVER.url()).await;
+    for statement in [
+        format!("DROP DATABASE {database} WITH (FORCE)"),
+        format!("ALTER DATABASE {dump} RENAME TO {database}"),
+    ] {
+        run(&mut admin, &statement).await.unwrap();
+    }
+}

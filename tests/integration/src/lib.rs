@@ -1,0 +1,7 @@
+//! Code that the members of `./tests/run --integration` share.
+
+pub mod kafka_broker;
+#[cfg(feature = "proof")]
+pub mod proof;
+#[cfg(feature = "rabbitmq")]
+pub mod rabbitmq_server;

@@ -1,0 +1,231 @@
+//! Drives the real relay core of one queue: its operations on the tables, and its runs over the network. This module
+//! makes no decisions.
+
+use super::work::INJECTED_FAILURE;
+use super::{ConsumerSetup, Messaging, ServiceMessage};
+use crate::actors::service::process_state::ProcessState;
+use crate::schedule::Micros;
+use futures::channel::oneshot;
+use futures::future::{Either, select};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::rc::Rc;
+use synod::outbox::store::{MessageFilter, OutboxStore as _, Queue, Side};
+use synod::outbox::{Delivery, SendError, SendErrorKind};
+use synod_coordinator_core::random::Random;
+use synod_participant_core::Timestamp;
+use synod_participant_core::relay::{Operation, Relay, RunId, Settlement};
+use synod_proto::ids::Sequence;
+
+/// Share of the runs that arrive again much later, as from a relay that was paused, in parts per million.
+const LATE_PPM: u64 = 40_000;
+const MAX_LATE_US: Micros = 10_000_000;
+
+pub(super) struct SimRelay {
+    pub(super) queue: Queue,
+    consumer: ConsumerSetup,
+    core: RefCell<Relay>,
+    /// The first message of each run in flight.
+    in_flight: RefCell<BTreeMap<RunId, String>>,
+}
+
+impl SimRelay {
+    pub(super) fn new(process: &ProcessState, consumer: &ConsumerSetup, queue: &Queue) -> Rc<Self> {
+        let seed = process.random(Random::next_u64);
+        Rc::new(Self {
+            queue: queue.clone(),
+            consumer: consumer.clone(),
+            core: RefCell::new(Relay::new(process.now(), consumer.options.clone(), seed)),
+            in_flight: RefCell::default(),
+        })
+    }
+
+    pub(super) fn is_sending(&self) -> bool {
+        !self.in_flight.borrow().is_empty()
+    }
+
+    pub(super) fn is_drained(&self) -> bool {
+        self.core.borrow().is_drained()
+    }
+
+    pub(super) fn next_timeout(&self) -> Option<Timestamp> {
+        self.core.borrow().next_timeout()
+    }
+
+    pub(super) fn on_published(&self, process: &ProcessState) {
+        self.core.borrow_mut().on_published(process.now());
+    }
+
+    pub(super) fn on_ready(&self, process: &ProcessState) {
+        self.core.borrow_mut().on_ready(process.now());
+    }
+
+    /// Starts the runs and the operation that are due.
+    pub(super) fn pump(self: &Rc<Self>, messages: &Rc<Messaging>, process: &Rc<ProcessState>) {
+        let (mut core, now) = (self.core.borrow_mut(), process.now());
+        while let Some((id, run)) = core.poll_run(now) {
+            let own = self.clone();
+            messages.spawn(process, async move |messages, process| {
+                own.send(&messages, &process, id, run).await;
+            });
+        }
+        if let Some(operation) = core.poll_operation(now) {
+            let own = self.clone();
+            messages.spawn(process, async move |messages, process| {
+                if own.perform(&messages, &process, operation).await.is_none() {
+                    own.core.borrow_mut().on_operation_failed(process.now());
+                }
+            });
+        }
+    }
+
+    async fn send(
+        &self,
+        messages: &Rc<Messaging>,
+        process: &Rc<ProcessState>,
+        id: RunId,
+        run: Vec<Delivery>,
+    ) {
+        let first = &run[0].id;
+        let is_sending_it = |other: &Rc<Self>| {
+            other.queue == self.queue && other.in_flight.borrow().values().any(|id| id == first)
+        };
+        if messages.relays.borrow().iter().any(is_sending_it) {
+            messages.count("message sent by two relays at once");
+        }
+        self.in_flight.borrow_mut().insert(id, first.clone());
+        if !messages.is_quiescing.get() && process.happens(LATE_PPM) {
+            let (to, run) = (self.consumer.to, run.clone());
+            messages.spawn(process, async move |messages, process| {
+                let delay = process.random(|random| random.between(1, MAX_LATE_US));
+                process.clock.sleep(delay).await;
+                messages.count("run arrived late");
+                let number = process.next();
+                process.send(to, ServiceMessage::Deliver { number, run });
+            });
+        }
+        let result = self.call(messages, process, run).await;
+        messages.count(match &result {
+            Ok(()) => "run delivered",
+            Err(error) if error.delivered_count > 0 => "run delivered in part",
+            Err(error) => match error.kind {
+                SendErrorKind::Unavailable => "run unavailable",
+                SendErrorKind::Interrupted => "run interrupted",
+                SendErrorKind::Rejected | SendErrorKind::Permanent => "run rejected",
+            },
+        });
+        self.in_flight.borrow_mut().remove(&id);
+        self.core.borrow_mut().on_sent(process.now(), id, result);
+    }
+
+    /// Calls the inbox. Without a response, the call times out or its connection breaks.
+    async fn call(
+        &self,
+        messages: &Messaging,
+        process: &ProcessState,
+        run: Vec<Delivery>,
+    ) -> Result<(), SendError> {
+        let (number, (responder, response)) = (process.next(), oneshot::channel());
+        messages.calls.borrow_mut().insert(number, responder);
+        process.send(self.consumer.to, ServiceMessage::Deliver { number, run });
+        let timeout = process.clock.sleep(self.consumer.timeout_us);
+        if let Either::Left((Ok(result), _)) = select(response, pin!(timeout)).await {
+            return result;
+        }
+        messages.calls.borrow_mut().remove(&number);
+        let kind = match process.happens(500_000) {
+            true => SendErrorKind::Interrupted,
+            false => SendErrorKind::Unavailable,
+        };
+        Err(SendError::new(kind, "no response"))
+    }
+
+    /// Performs an operation and reports its result to the core, unless it fails.
+    async fn perform(
+        &self,
+        messages: &Messaging,
+        process: &ProcessState,
+        operation: Operation,
+    ) -> Option<()> {
+        match operation {
+            Operation::CheckSink => {
+                self.call(messages, process, Vec::new()).await.ok()?;
+                self.core.borrow_mut().on_sink_ready();
+            }
+            Operation::Read(request) => {
+                if !request.excluded_keys.is_empty() {
+                    messages.count("read excluded keys in flight");
+                }
+                if !request.excluded_rows.is_empty() {
+                    messages.count("read skipped rows in flight");
+                }
+                let found = match messages.is_known_empty() {
+                    true => Vec::new(),
+                    false => messages
+                        .store()
+                        .outbox_tables()
+                        .read(&self.queue, &request)
+                        .await
+                        .ok()?,
+                };
+                if !found.is_empty() {
+                    // The rows can change before the relay sees them.
+                    process.disk_latency().await;
+                }
+                self.core.borrow_mut().on_read(process.now(), found);
+            }
+            Operation::Settle(settlement) => {
+                process.disk_latency().await;
+                self.inspect(messages, &settlement).await;
+                let settled = messages
+                    .store()
+                    .outbox_tables()
+                    .settle(&self.queue, &settlement)
+                    .await;
+                settled
+                    .inspect_err(|_| messages.count("settlement failed"))
+                    .ok()?;
+                process.disk_latency().await;
+                self.core.borrow_mut().on_settled(process.now());
+            }
+        }
+        Some(())
+    }
+
+    /// Records a settlement in the history, and checks that each failure is charged to the message that caused it (H9).
+    async fn inspect(&self, messages: &Messaging, settlement: &Settlement) {
+        for (row, failure) in &settlement.failed {
+            let mut history = messages.history();
+            let culprit = failure.reason.strip_prefix(INJECTED_FAILURE);
+            if let Some(culprit) = culprit.filter(|id| *id != row.id) {
+                let text = format!(
+                    "a failure was charged to the wrong message: {} for {culprit}",
+                    row.id
+                );
+                history.violations.push(text);
+            }
+            if failure.retry_after.is_none() {
+                history.count("dead letter");
+                history.delivery(&self.queue.consumer, &row.id).was_dead = true;
+            }
+        }
+        if !messages.has_failed_over.get() {
+            return;
+        }
+        for row in &settlement.delivered {
+            let filter = MessageFilter {
+                after: Sequence(row.sequence.0 - 1),
+                max_count: 1,
+                ..MessageFilter::default()
+            };
+            let found = messages.store().outbox_tables().list(Side::Outbox, &filter).await;
+            if let Ok([stored]) = found.as_deref()
+                && (stored.sequence, &stored.queue) == (row.sequence, &self.queue)
+                && stored.id != row.id
+            {
+                messages.count("settlement named a reused sequence number");
+            }
+        }
+    }
+}
