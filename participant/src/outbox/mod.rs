@@ -49,8 +49,8 @@
 //! - A subscription outlives the code that configures it, since another service or version may share the database.
 //!   Messages accumulate for it until it is [removed](Admin::unsubscribe).
 //! - In an SQL database, each read steps over the messages that wait behind a blocked key, and over deleted rows that an
-//!   old transaction keeps from being vacuumed. 100,000 blocked messages add about 250 ms to their topic's latency, and
-//!   keep half a core of the database busy.
+//!   old transaction keeps from being vacuumed. In PostgreSQL, 100,000 of either add about 250 ms to their topic's
+//!   latency, and keep up to a core busy.
 //! - A consumer's database that is restored or failed over loses the messages that it applied since. The outbox has
 //!   deleted them, and does not detect this.
 //! - A body has at most 512 KiB, a key 512 bytes, a name 249 bytes, and another producer's source or id 255 bytes.
