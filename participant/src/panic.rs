@@ -6,11 +6,9 @@ use futures::FutureExt as _;
 use synod_proto::text::truncate_text;
 
 /// Awaits a future, and returns the message of its panic as an error.
-pub(crate) async fn catch<T>(future: impl Future<Output = T>) -> Result<T, String> {
-    AssertUnwindSafe(future)
-        .catch_unwind()
-        .await
-        .map_err(payload_message)
+pub(crate) fn catch<T>(future: impl Future<Output = T>) -> impl Future<Output = Result<T, String>> {
+    let caught = AssertUnwindSafe(future).catch_unwind();
+    caught.map(|result| result.map_err(payload_message))
 }
 
 pub(crate) fn panic_message(error: tokio::task::JoinError) -> String {
@@ -19,7 +17,7 @@ pub(crate) fn panic_message(error: tokio::task::JoinError) -> String {
 }
 
 /// Extracts the message from a panic payload.
-pub(crate) fn payload_message(payload: Box<dyn std::any::Any + Send>) -> String {
+fn payload_message(payload: Box<dyn std::any::Any + Send>) -> String {
     match payload.downcast::<String>() {
         Ok(text) => truncate_text(*text),
         Err(payload) => payload

@@ -1,11 +1,9 @@
 //! The server's side of a transactional call (steps 2 and 3 of a transaction).
 
 use std::ops::Deref;
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use futures::FutureExt as _;
 use http::header::CACHE_CONTROL;
 use http::{HeaderMap, HeaderValue, Method};
 use synod_participant_core::call_context::{CallContext, ContextRejection};
@@ -13,7 +11,7 @@ use tracing::Instrument as _;
 
 use super::headers::{CONTEXT_HEADER, ResponseVotes, VOTES_HEADER, encode_votes, read_context};
 use crate::error::text::error_message;
-use crate::panic::{panic_message, payload_message};
+use crate::panic::panic_message;
 use crate::session::Participant;
 use crate::transaction::{Error, Scope, TransactionHandle};
 
@@ -147,9 +145,9 @@ impl AcceptedCall {
         failure: impl FnOnce(&T) -> Option<String>,
     ) -> (Result<T, Error>, HeaderMap) {
         let scope = self.extension.handle.scope().clone();
-        let mut result = match scope.run(AssertUnwindSafe(handler).catch_unwind()).await {
+        let mut result = match scope.run(crate::panic::catch(handler)).await {
             Ok(Ok(response)) => Ok(response),
-            Ok(Err(panic)) => Err(Error::Panicked(payload_message(panic))),
+            Ok(Err(panic)) => Err(Error::Panicked(panic)),
             Err(interrupted) => Err(interrupted),
         };
         let mut message = result.as_ref().ok().and_then(failure);

@@ -70,11 +70,14 @@ pub enum AttachError {
     Rejected(String),
 }
 
+/// Returns an error followed by its sources.
+pub(crate) fn chain<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+    std::iter::successors(Some(error), |&error| error.source())
+}
+
 /// Returns the first error of type `E` in the source chain.
-#[allow(dead_code, reason = "only optional features use it")]
 pub(crate) fn caused_by<'a, E: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a E> {
-    let mut chain = std::iter::successors(Some(error), |&error: &&'a (dyn Error + 'static)| error.source());
-    chain.find_map(|error| error.downcast_ref())
+    chain(error).find_map(|error| error.downcast_ref())
 }
 
 /// Error returned by [`Participant::outcome`](crate::Participant::outcome) when the coordinator does not

@@ -1,6 +1,6 @@
 //! The sink that delivers to an inbox in another process.
 
-use std::error::Error;
+use std::error::Error as _;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -12,8 +12,8 @@ use tokio::sync::{mpsc, oneshot};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, ConnectError, Status, Streaming};
 
-use crate::error::BoxError;
 use crate::error::text::error_message;
+use crate::error::{BoxError, caused_by};
 use crate::outbox::{Delivery, OutboxError, SendError, SendErrorKind, Sink, check_name};
 
 /// A silent consumer is detected after this interval plus [`KEEP_ALIVE_TIMEOUT`]. That is longer than for a replica,
@@ -298,8 +298,7 @@ impl RemoteInbox {
             Err(status) => status,
         };
         // A status that the server sent has no source.
-        let mut causes = std::iter::successors(status.source(), |&cause| cause.source());
-        if status.source().is_some() && !causes.any(|cause| cause.is::<ConnectError>()) {
+        if status.source().is_some() && caused_by::<ConnectError>(&status).is_none() {
             return Err(self.interrupted(&status));
         }
         let address = &self.address;

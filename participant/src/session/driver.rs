@@ -6,12 +6,9 @@ use super::resource::ErasedResource;
 use super::shared_branch::SharedBranchRegistry;
 use super::stream;
 use crate::error::AttachError;
-use crate::panic::payload_message;
 use crate::random::{random_id, random_u64};
 use crate::resource::{InDoubtBranch, ResourceError, Watermark};
-use futures::FutureExt;
 use std::collections::BTreeMap;
-use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -172,9 +169,9 @@ pub(super) fn spawn(config: SessionConfig, options: SessionOptions) -> SessionCh
         shutdown: None,
     };
     tokio::spawn(async move {
-        if let Err(panic) = AssertUnwindSafe(driver.run()).catch_unwind().await {
+        if let Err(panic) = crate::panic::catch(driver.run()).await {
             tracing::error!(
-                panic = payload_message(panic),
+                panic,
                 "the coordinator session panicked, which is a bug; restart this process, or its \
                  in-doubt branches will keep their locks"
             );
@@ -526,7 +523,7 @@ impl SessionDriver {
     fn finish(&mut self, branch: BranchId, resource: ResourceId, outcome: Outcome, proof: u64) {
         self.finishing_count += 1;
         self.spawn_store_call(resource, move |store| async move {
-            let finishing = AssertUnwindSafe(store.finish(branch, outcome, proof)).catch_unwind();
+            let finishing = crate::panic::catch(store.finish(branch, outcome, proof));
             let panicked = |_| Err("the resource manager panicked".to_owned());
             Some(SessionInput::Finished {
                 branch,
@@ -624,7 +621,7 @@ impl SessionDriver {
 }
 
 async fn list_in_doubt(resource: ResourceId, store: Arc<dyn ErasedResource>) -> Option<Vec<InDoubtBranch>> {
-    match AssertUnwindSafe(store.list()).catch_unwind().await {
+    match crate::panic::catch(store.list()).await {
         Ok(Ok(branches)) => Some(branches),
         Ok(Err(error)) => {
             tracing::warn!(%resource, %error, "failed to list the store's prepared branches; retrying");

@@ -8,7 +8,7 @@ use synod_proto::session::AbortKind;
 
 use super::Error;
 use crate::error::text::error_message;
-use crate::error::{ResourceError, RetryAdvice};
+use crate::error::{ResourceError, RetryAdvice, chain};
 
 /// An error that [`retry`](crate::retry) can classify. An error is retryable if it reports a conflict or an
 /// outage, so that the same work may succeed in a new transaction.
@@ -194,10 +194,6 @@ fn classify(error: &(dyn StdError + 'static)) -> Option<bool> {
         of::<tonic::Status>,
     ];
     known.iter().find_map(|of| of(error))
-}
-
-fn chain<'a>(error: &'a (dyn StdError + 'static)) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
-    std::iter::successors(Some(error), |&error| error.source())
 }
 
 /// Services report conflicts and outages as 503, and proxies report a dead upstream as 502.

@@ -4,11 +4,9 @@
 
 use std::any::Any;
 use std::collections::BTreeMap;
-use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use futures::FutureExt as _;
 use futures::future::{BoxFuture, join_all};
 use synod_participant_core::branch::PendingPrepare;
 use synod_participant_core::call_context::CallContext;
@@ -25,7 +23,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Error, Retryable as _};
 use crate::error::text::error_message;
-use crate::panic::payload_message;
 use crate::random::random_u64;
 use crate::resource::{BranchContext, PrepareResult, ResourceError};
 use crate::session::{Participant, WorkGuard};
@@ -343,9 +340,9 @@ impl Scope {
     }
 
     async fn prepare_one(&self, pending: PendingPrepare, tx: Box<dyn IdleBranch>) -> Result<(), Error> {
-        let mut prepared = match AssertUnwindSafe(tx.prepare()).catch_unwind().await {
+        let mut prepared = match crate::panic::catch(tx.prepare()).await {
             Ok(prepared) => prepared.map_err(Error::from),
-            Err(panic) => Err(Error::Panicked(payload_message(panic))),
+            Err(panic) => Err(Error::Panicked(panic)),
         };
         let mut state = self.state();
         let call = pending.branch().call;

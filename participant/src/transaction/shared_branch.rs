@@ -5,10 +5,8 @@
 //! `synod_participant_core::shared_branch`, decides which calls the branch admits and how it votes.
 
 use std::any::Any;
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
-use futures::FutureExt;
 use synod_participant_core::shared_branch::{CallAdmission, SharedBranchCall, SharedBranchRejection};
 use synod_participant_core::transaction::SharedBranchCalls;
 use synod_proto::ids::{BranchId, SharedBranchToken};
@@ -144,7 +142,7 @@ fn start<R: ResourceManager>(resource: Resource<R>, context: BranchContext) -> B
     tokio::spawn(async move {
         let branch = task.context.branch;
         // When the task ends, the local transaction is dropped and rolls back.
-        if AssertUnwindSafe(task.run(received)).catch_unwind().await.is_err() {
+        if crate::panic::catch(task.run(received)).await.is_err() {
             session
                 .shared_branches()
                 .abandon(branch, "the resource manager panicked");

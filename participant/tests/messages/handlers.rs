@@ -20,7 +20,7 @@ use crate::redb_support::{in_memory, row_count};
 
 #[derive(Debug, thiserror::Error)]
 #[error("cannot append")]
-struct Wrapped(#[source] BoxError);
+struct WrapperError(#[source] BoxError);
 
 #[derive(Debug)]
 struct Unprintable;
@@ -37,7 +37,7 @@ impl std::error::Error for Unprintable {}
 async fn faulty_handler(message: Delivery, mut tx: InboxTransaction<RedbResource>) -> Result<(), BoxError> {
     append(&mut tx, &message.key, &message.body)
         .await
-        .map_err(Wrapped)?;
+        .map_err(WrapperError)?;
     match &message.body[..] {
         b"error" => return Err("not today".into()),
         b"long error" => return Err("x".repeat(2 << 20).into()),

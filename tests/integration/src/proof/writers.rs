@@ -29,17 +29,17 @@ pub(super) const CONSUMER_TABLES: &str = "CREATE TABLE applied (position BIGSERI
     CREATE TABLE ledger (number BIGINT UNIQUE DEFERRABLE INITIALLY DEFERRED)";
 
 /// The kinds of transactions, with their relative frequencies.
-pub(super) const ENDINGS: [(Ending, usize); 5] = [
-    (Ending::LocalCommit, 10),
-    (Ending::LocalRollback, 2),
-    (Ending::TwoPhaseCommit, 6),
-    (Ending::Abort, 1),
-    (Ending::AbortAtPrepare, 1),
+pub(super) const ENDINGS: [(TransactionEnd, usize); 5] = [
+    (TransactionEnd::LocalCommit, 10),
+    (TransactionEnd::LocalRollback, 2),
+    (TransactionEnd::TwoPhaseCommit, 6),
+    (TransactionEnd::Abort, 1),
+    (TransactionEnd::AbortAtPrepare, 1),
 ];
 
 /// How a transaction ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Ending {
+pub(super) enum TransactionEnd {
     LocalCommit,
     LocalRollback,
     TwoPhaseCommit,
@@ -54,7 +54,7 @@ pub(super) struct Outcomes {
     /// The numbers of the messages whose transactions committed.
     pub(super) committed: BTreeSet<i64>,
     /// The number of transactions that ended as planned.
-    pub(super) counts: BTreeMap<Ending, usize>,
+    pub(super) counts: BTreeMap<TransactionEnd, usize>,
 }
 
 /// The running writers.
@@ -80,7 +80,7 @@ struct Plan {
     messages: Vec<(String, i64)>,
     /// The pauses before and after publishing, which add up to at most 2 s.
     pauses: [Duration; 2],
-    ending: Ending,
+    ending: TransactionEnd,
 }
 
 impl Writers {
@@ -118,7 +118,7 @@ impl SharedState {
         while !self.is_stopping.load(Ordering::Relaxed) {
             let plan = self.plan(&mut random);
             let ended = match plan.ending {
-                Ending::LocalCommit | Ending::LocalRollback => self.run_local(&plan).await,
+                TransactionEnd::LocalCommit | TransactionEnd::LocalRollback => self.run_local(&plan).await,
                 _ => self.run_global(&plan).await,
             };
             // A lock timeout, for example. The audit checks that the transaction's messages have no effect.
@@ -128,7 +128,10 @@ impl SharedState {
             }
             let mut outcomes = self.outcomes.lock().unwrap();
             *outcomes.counts.entry(plan.ending).or_default() += 1;
-            if matches!(plan.ending, Ending::LocalCommit | Ending::TwoPhaseCommit) {
+            if matches!(
+                plan.ending,
+                TransactionEnd::LocalCommit | TransactionEnd::TwoPhaseCommit
+            ) {
                 outcomes
                     .committed
                     .extend(plan.messages.iter().map(|(_, number)| number));
@@ -161,7 +164,7 @@ impl SharedState {
         let mut tx = self.store.pool().begin().await?;
         self.publish(&mut tx, plan).await?;
         match plan.ending {
-            Ending::LocalCommit => Ok(tx.commit().await?),
+            TransactionEnd::LocalCommit => Ok(tx.commit().await?),
             _ => Ok(tx.rollback().await?),
         }
     }
@@ -174,7 +177,7 @@ impl SharedState {
         tx.end();
 
         let mut tx = txn.begin(&self.consumer).await?;
-        let row_count: i32 = if plan.ending == Ending::AbortAtPrepare {
+        let row_count: i32 = if plan.ending == TransactionEnd::AbortAtPrepare {
             2
         } else {
             1
@@ -188,8 +191,8 @@ impl SharedState {
         tx.end();
 
         match plan.ending {
-            Ending::Abort => txn.abort("as planned").await?,
-            Ending::AbortAtPrepare => assert!(txn.commit().await.is_err()),
+            TransactionEnd::Abort => txn.abort("as planned").await?,
+            TransactionEnd::AbortAtPrepare => assert!(txn.commit().await.is_err()),
             _ => match txn.commit().await {
                 Err(synod::Error::InDoubt(in_doubt)) => drop(in_doubt.resolve().await?),
                 committed => drop(committed?),
