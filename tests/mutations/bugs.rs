@@ -105,6 +105,7 @@ bugs! {
     PeerStartNotPersisted: "L10", "a replica accepts a peer's data directory without persisting that peer's start counter", Seeds(5);
     MajorityAdmitsNewDirectory: "L10", "a data directory that was never admitted votes because a majority does not contradict it", Scenario("two-directories-wiped");
     ReadmittedBeforeApplied: "L10", "a readmitted replica votes before it has applied the slot that readmits it", Scenario("readmitted-before-catch-up");
+    IncarnationNotCompared: "L10", "a response to the handshake of a previous incarnation is applied to the current one", Scenario("hello-from-previous-incarnation");
     RestoredTakenForWiped: "L10", "a replica from before a restore makes the restored replicas reject their data directories", Scenario("restored-with-stale-replica");
     PromisesOutliveMembers: "L6", "a candidate keeps promises that it received before a replica was readmitted", Scenario("promise-from-previous-incarnation");
     MembersBeforeApplied: "L6", "a leader uses a new membership before its slot is applied", Scenario("membership-churn");

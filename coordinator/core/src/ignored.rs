@@ -13,7 +13,7 @@ pub enum IgnoreReason {
     NotWritable,
     /// The message belongs to a superseded ballot.
     StaleBallot,
-    /// A response to a request from an earlier attempt or process.
+    /// A response to a request from an earlier attempt, process or incarnation.
     StaleResponse,
     /// The slot is decided, or not in flight.
     StaleSlot,

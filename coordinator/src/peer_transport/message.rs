@@ -100,6 +100,7 @@ mod tests {
             HandshakeResult::Contradiction("older".to_owned()),
         ];
         all.extend(findings.map(|result| PeerMessage::HelloResponse {
+            incarnation: Incarnation([7; 16]),
             start: 4,
             process,
             result,
@@ -197,7 +198,7 @@ mod tests {
         let pinned = bytes
             .iter()
             .map(|(version, bytes)| (version.0, crc32c::crc32c(bytes)));
-        assert_eq!(pinned.collect::<Vec<_>>(), [(1, 3_105_599_364)]);
+        assert_eq!(pinned.collect::<Vec<_>>(), [(1, 815_339_445)]);
         let not_a_member = HandshakeResult::NotAMember("no".to_owned());
         assert_eq!(codec::encode(&not_a_member)[..], [6, 2, b'n', b'o']);
         let encode = |message| codec::encode(&message).to_vec();

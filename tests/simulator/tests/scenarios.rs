@@ -61,6 +61,11 @@ fn l10_readmitted_replica_votes_only_after_applying_readmission() -> CheckKind {
 }
 
 #[test]
+fn l10_late_hello_does_not_undo_readmission() -> CheckKind {
+    run_scenario("hello-from-previous-incarnation")
+}
+
+#[test]
 fn l6_promise_from_previous_incarnation_is_discarded() -> CheckKind {
     run_scenario("promise-from-previous-incarnation")
 }

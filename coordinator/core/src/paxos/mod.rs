@@ -217,6 +217,8 @@ pub enum PeerMessage {
         accepted_up_to: Slot,
     },
     HelloResponse {
+        /// The request's `incarnation`, so that responses from before a rejection are ignored.
+        incarnation: Incarnation,
         /// The request's `start`, so that responses to a previous process are ignored.
         start: u64,
         /// The request's `process`, so that responses to a process on a copied data directory are ignored.

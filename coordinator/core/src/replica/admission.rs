@@ -12,7 +12,7 @@ use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use synod_proto::ids::{Incarnation, ProcessNonce, ReplicaId};
+use synod_proto::ids::{Incarnation, ReplicaId};
 
 /// Whether this replica's data directory may take part in consensus.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -109,6 +109,15 @@ impl Replica {
         self.acceptor.meta().current_incarnation(self.config.incarnation)
     }
 
+    /// Returns the identity that this process presents in a handshake.
+    fn identity(&self) -> PeerIdentity {
+        PeerIdentity {
+            incarnation: self.incarnation(),
+            start: self.acceptor.meta().start,
+            process: self.process,
+        }
+    }
+
     /// Returns whether this replica was rejected and awaits admission through the log.
     pub(super) fn is_applicant(&self) -> bool {
         let is_rejected = matches!(self.admission, AdmissionState::Rejected { .. });
@@ -187,22 +196,22 @@ impl Replica {
         &mut self,
         now: Now,
         from: ReplicaId,
-        requester: (u64, ProcessNonce),
+        requester: PeerIdentity,
         (result, promised): (HandshakeResult, Ballot),
         acknowledged: PeerAck,
         effects: &mut Effects<Unsynced>,
     ) {
-        let meta = self.acceptor.meta();
-        if requester != (meta.start, self.process) {
+        if requester != self.identity() {
             return self.ignore(IgnoreReason::StaleResponse);
         }
         if matches!(self.admission, AdmissionState::Rejected { .. }) {
             if let HandshakeResult::AwaitsReadmission | HandshakeResult::AwaitsAdmission = result {
                 self.is_newcomer = result == HandshakeResult::AwaitsAdmission;
             }
-            // Any other response is to a `Hello` sent before the rejection.
+            // Only the log can end a rejection, so any other response changes nothing.
             return self.ignore(IgnoreReason::StaleResponse);
         }
+        let meta = self.acceptor.meta();
         let PeerAck { ballot, slot } = acknowledged;
         let has_lost = meta.promised < ballot || meta.accepted_up_to < slot;
         let contradiction = match result {
@@ -334,12 +343,7 @@ impl Replica {
         self.admission = AdmissionState::Admitted;
         effects.notice(Notice::Admitted);
         if !self.has_broken_log() {
-            let seen = PeerIdentity {
-                incarnation: self.incarnation(),
-                start: self.acceptor.meta().start,
-                process: self.process,
-            };
-            self.acceptor.note_peer(self.config.replica, seen);
+            self.acceptor.note_peer(self.config.replica, self.identity());
         }
     }
 

@@ -19,6 +19,9 @@
 //! response counts only if it echoes both the counter *and* the nonce of the requester. The peer must persist
 //! both; otherwise, after a restart, it would trust any process with that counter.
 //!
+//! A response must also echo the current incarnation. A process whose directory is rejected takes a new
+//! incarnation but keeps its counter and nonce, and an earlier `Hello` can arrive after its readmission.
+//!
 //! # Concurrent processes
 //!
 //! If the data directory of a running replica is copied and started, the copy has a higher start counter than
@@ -254,6 +257,7 @@ impl Replica {
             _ => self.peers.acknowledged(from),
         };
         let response = PeerMessage::HelloResponse {
+            incarnation: identity.incarnation,
             start: identity.start,
             process: identity.process,
             result,

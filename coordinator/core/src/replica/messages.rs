@@ -70,6 +70,7 @@ impl Replica {
                 );
             }
             PeerMessage::HelloResponse {
+                incarnation,
                 start,
                 process,
                 result,
@@ -77,10 +78,15 @@ impl Replica {
                 slot,
                 promised,
             } => {
+                let requester = PeerIdentity {
+                    incarnation,
+                    start,
+                    process,
+                };
                 self.on_hello_response(
                     now,
                     from,
-                    (start, process),
+                    requester,
                     (result, promised),
                     PeerAck { ballot, slot },
                     effects,

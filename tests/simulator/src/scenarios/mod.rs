@@ -17,7 +17,7 @@ use crate::checkers::CheckKind;
 /// Runs a scenario. Fails if a checker reports a violation or the scenario's rule is broken.
 pub type Scenario = fn() -> CheckKind;
 
-pub const ALL: [(&str, Scenario); 24] = [
+pub const ALL: [(&str, Scenario); 25] = [
     ("last-record-lost", log::last_record_lost),
     ("lost-record-with-lower-value", log::lost_record_with_lower_value),
     ("each-lacks-a-record", log::each_lacks_a_record),
@@ -39,6 +39,10 @@ pub const ALL: [(&str, Scenario); 24] = [
     (
         "readmitted-before-catch-up",
         readmission::readmitted_before_catch_up,
+    ),
+    (
+        "hello-from-previous-incarnation",
+        readmission::hello_from_previous_incarnation,
     ),
     (
         "promise-from-previous-incarnation",

@@ -1,5 +1,5 @@
-//! Readmission scenarios: the votes of a replica's previous incarnation, and the point at which the new one
-//! starts voting.
+//! Readmission scenarios: the votes and handshakes of a replica's previous incarnation, and the point at
+//! which the new one starts voting.
 
 use super::log::{decided_up_to, expect_committed, fixture_with, one_branch};
 use crate::checkers::{CheckKind, require};
@@ -73,6 +73,35 @@ pub(super) fn readmitted_before_catch_up() -> CheckKind {
         format!("scenario precondition failed: replica {wiped} has already learned of its readmission")
     })?;
     world.run_for(HANDSHAKES_US)?;
+    converge_after(&mut world, 1_000_000)
+}
+
+/// L10: the `Hello` of a wiped data directory reaches one peer only after the log has readmitted the replica.
+/// That peer contradicts the previous incarnation, which must not affect the new one.
+pub(super) fn hello_from_previous_incarnation() -> CheckKind {
+    let (mut world, leader, [wiped, other]) = fixture_with(17, |_| {})?;
+    let late_us = 4 * HANDSHAKES_US;
+    let late_at = world.now() + late_us;
+    world.on_fault(Fault::StallLink(wiped, other, late_us))?;
+    // Restart it before it is rejected, so that its start counter exceeds that of the lost data directory.
+    // Otherwise the readmission raises the counter, which alone makes the late response stale.
+    world.on_fault(Fault::StallLink(wiped, leader, HANDSHAKES_US))?;
+    world.on_fault(Fault::Wipe(wiped))?;
+    world.run_for(HANDSHAKES_US / 2)?;
+    world.on_fault(Fault::Crash(wiped, UnsyncedWrite::Kept))?;
+    world.on_fault(Fault::Start(wiped))?;
+    world.wait_until(HANDSHAKES_US, "the replica is rejected", |world| {
+        is_rejected(world, wiped)
+    })?;
+    world.run_for(HANDSHAKES_US)?;
+    world.on_fault(Fault::Admit(wiped))?;
+    world.wait_until(HANDSHAKES_US, "the replica learns of its readmission", |world| {
+        matches!(admission(world, wiped), Some(AdmissionState::Pending { .. }))
+    })?;
+    world.run_until(late_at)?;
+    world.wait_until(HANDSHAKES_US, "the new incarnation votes", |world| {
+        is_admitted(world, wiped)
+    })?;
     converge_after(&mut world, 1_000_000)
 }
 

@@ -117,6 +117,7 @@ fn any_message(random: &mut Random, bench: &ReplicaFixture) -> PeerMessage {
             accepted_up_to: up_to,
         },
         1 => PeerMessage::HelloResponse {
+            incarnation: INCARNATION,
             start: any_number(random),
             process: ProcessNonce(random.between(1, 3)),
             result: HandshakeResult::Consistent,

@@ -7,11 +7,17 @@ const PEER_PROCESS: ProcessNonce = ProcessNonce(2);
 
 /// Returns a peer's response to replica 1's `Hello`.
 fn response(start: u64, contradiction: Option<String>) -> PeerMessage {
-    response_to(PROCESS, start, contradiction)
+    response_to(1, start, PROCESS, contradiction)
 }
 
-fn response_to(process: ProcessNonce, start: u64, contradiction: Option<String>) -> PeerMessage {
+fn response_to(
+    directory: u8,
+    start: u64,
+    process: ProcessNonce,
+    contradiction: Option<String>,
+) -> PeerMessage {
     PeerMessage::HelloResponse {
+        incarnation: Incarnation([directory; 16]),
         start,
         process,
         result: contradiction.map_or(HandshakeResult::Consistent, HandshakeResult::Contradiction),
@@ -24,6 +30,7 @@ fn response_to(process: ProcessNonce, start: u64, contradiction: Option<String>)
 /// Returns a `Consistent` response that reports what this data directory acknowledged to the peer.
 fn response_with_acks(ballot: Ballot, slot: Slot) -> PeerMessage {
     PeerMessage::HelloResponse {
+        incarnation: INCARNATION,
         start: 1,
         process: PROCESS,
         result: HandshakeResult::Consistent,
@@ -42,9 +49,9 @@ fn pending(consistent: &[u8], blocked_by: &[u8]) -> AdmissionState {
 }
 
 /// Returns replica 1's output for the first `Hello` from replica 2 that it rejects.
-fn contradicted(start: u64, process: ProcessNonce, text: &str) -> StepOutput {
+fn contradicted(directory: u8, start: u64, process: ProcessNonce, text: &str) -> StepOutput {
     StepOutput {
-        gated: vec![to(2, response_to(process, start, Some(text.into())))],
+        gated: vec![to(2, response_to(directory, start, process, Some(text.into())))],
         notices: vec![Notice::PeerContradicted {
             contradiction: text.into(),
         }],
@@ -67,14 +74,14 @@ fn peer_identity_is_synced_before_the_response() {
     meta.peers.insert(ReplicaId(2), seen(2, 4, PEER_PROCESS));
     let expected = StepOutput {
         batch: writes(meta),
-        gated: vec![to(2, response_to(PEER_PROCESS, 4, None))],
+        gated: vec![to(2, response_to(2, 4, PEER_PROCESS, None))],
         ..StepOutput::default()
     };
     assert_eq!(out, expected);
     let again = bench.receive(2, hello(2, 4, PEER_PROCESS));
     assert_eq!(
         again,
-        StepOutput::gated(vec![to(2, response_to(PEER_PROCESS, 4, None))]),
+        StepOutput::gated(vec![to(2, response_to(2, 4, PEER_PROCESS, None))]),
         "a duplicate causes no write"
     );
 }
@@ -91,7 +98,7 @@ fn a12_wiped_directory_is_rejected() {
         Incarnation([2; 16])
     );
     let out = bench.receive(2, hello(3, 9, PEER_PROCESS));
-    assert_eq!(out, contradicted(9, PEER_PROCESS, &text));
+    assert_eq!(out, contradicted(3, 9, PEER_PROCESS, &text));
 }
 
 /// An older copy of a data directory is detected by its start counter.
@@ -101,7 +108,7 @@ fn rolled_back_directory_is_rejected() {
     let text = "replica 2 has start counter 0, but replica 1 has seen 1: the data directory was rolled back \
          to an older copy";
     let out = bench.receive(2, hello(2, 0, PEER_PROCESS));
-    assert_eq!(out, contradicted(0, PEER_PROCESS, text));
+    assert_eq!(out, contradicted(2, 0, PEER_PROCESS, text));
 }
 
 /// A start counter identifies one process, because it is synced before any message is sent. A second process
@@ -117,22 +124,22 @@ fn l10_second_process_with_the_same_start_is_rejected() {
          directory, or it was rolled back to an older copy";
     assert_eq!(
         bench.receive(2, copy.clone()),
-        contradicted(4, ProcessNonce(0xfeed), text)
+        contradicted(2, 4, ProcessNonce(0xfeed), text)
     );
     let again = StepOutput {
         notices: vec![],
-        ..contradicted(4, ProcessNonce(0xfeed), text)
+        ..contradicted(2, 4, ProcessNonce(0xfeed), text)
     };
     assert_eq!(bench.receive(2, copy), again);
     assert_eq!(
         bench.receive(2, hello(2, 4, PEER_PROCESS)).gated,
-        vec![to(2, response_to(PEER_PROCESS, 4, None))],
+        vec![to(2, response_to(2, 4, PEER_PROCESS, None))],
         "the first process is still accepted"
     );
     let next = hello(2, 5, ProcessNonce(3));
     assert_eq!(
         bench.receive(2, next).gated,
-        vec![to(2, response_to(ProcessNonce(3), 5, None))],
+        vec![to(2, response_to(2, 5, ProcessNonce(3), None))],
         "a higher start counter is a new process"
     );
 }
@@ -161,7 +168,7 @@ fn l10_peer_identity_survives_a_restart() {
 fn l10_response_to_another_process_is_ignored() {
     let (mut bench, _) = ReplicaFixture::started(3, admitted_before(), vec![]);
     for contradiction in [None, Some("rolled back".into())] {
-        let late = response_to(ProcessNonce(0xfeed), 2, contradiction);
+        let late = response_to(1, 2, ProcessNonce(0xfeed), contradiction);
         assert_eq!(bench.receive(2, late), StepOutput::default());
         assert_eq!(bench.replica.ignored(), &[IgnoreReason::StaleResponse]);
         assert_eq!(
@@ -182,6 +189,7 @@ fn handshake_reports_what_the_peer_acknowledged() {
     let own = bench.serve_after(1);
     let out = bench.receive(2, hello(2, 2, PEER_PROCESS));
     let response = PeerMessage::HelloResponse {
+        incarnation: Incarnation([2; 16]),
         start: 2,
         process: PEER_PROCESS,
         result: HandshakeResult::Consistent,
@@ -227,7 +235,7 @@ fn l10_rejection_survives_a_restart() {
     let meta = out.batch.expect("the rejection is persisted").meta;
     let (mut bench, _) = ReplicaFixture::started(3, disk_with(meta), vec![]);
     for peer in [2, 3] {
-        bench.receive(peer, response(2, None));
+        bench.respond_to_hello(peer, HandshakeResult::Consistent);
     }
     let admission = bench.replica.status().admission;
     assert!(
@@ -248,7 +256,7 @@ fn l10_rejected_copy_stays_rejected_after_its_start_counter_catches_up() {
         assert!(meta.was_rejected(ReplicaId(1)));
         let (mut bench, _) = ReplicaFixture::started(3, disk_with(meta), vec![]);
         for peer in [2, 3] {
-            bench.receive(peer, response(start + 1, None));
+            bench.respond_to_hello(peer, HandshakeResult::Consistent);
         }
         let admission = bench.replica.status().admission;
         assert!(
@@ -289,6 +297,7 @@ fn l10_copy_of_a_running_replica_must_wait() {
     bench.step(connect(2, PEER_PROCESS));
     bench.step(connect(2, COPY));
     let blocked = PeerMessage::HelloResponse {
+        incarnation: Incarnation([2; 16]),
         start: 2,
         process: COPY,
         result: HandshakeResult::DuplicateProcess,
@@ -335,7 +344,7 @@ fn l10_successor_is_admitted_once_the_old_connection_closes() {
         "the handshake must come first"
     );
     let admitted = bench.receive(2, hello_of_copy());
-    assert_eq!(admitted.gated, vec![to(2, response_to(COPY, 2, None))]);
+    assert_eq!(admitted.gated, vec![to(2, response_to(2, 2, COPY, None))]);
     assert_eq!(bench.step(message_from(2, COPY, vote)).gated.len(), 1);
 }
 
@@ -443,8 +452,8 @@ fn l10_a_new_directory_waits_for_every_replica() {
 fn a_rejected_directory_stays_rejected_and_learns() {
     let (mut bench, _) = ReplicaFixture::started(3, RecoveredState::default(), vec![]);
     bench.receive(2, response(1, Some("wiped".into())));
-    bench.receive(3, response(1, None));
-    bench.receive(2, response(1, None));
+    bench.respond_to_hello(3, HandshakeResult::Consistent);
+    bench.respond_to_hello(2, HandshakeResult::Consistent);
     let contradiction = "wiped".into();
     let admission = bench.replica.status().admission;
     assert_eq!(admission, AdmissionState::Rejected { contradiction });

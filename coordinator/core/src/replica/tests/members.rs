@@ -182,21 +182,19 @@ fn l10_lagging_peer_catches_up_before_the_handshake() {
 #[test]
 fn l10_a_readmitted_replica_counts_from_its_slot_on() {
     let (mut bench, _) = ReplicaFixture::started(3, RecoveredState::default(), vec![]);
-    let response = |start, handshake_result, promised| PeerMessage::HelloResponse {
-        start,
+    bench.respond_to_hello(2, HandshakeResult::Contradiction("wiped".into()));
+    let renewed = bench.meta().renewed.expect("a new incarnation");
+    let confirmation = |promised| PeerMessage::HelloResponse {
+        incarnation: renewed,
+        start: 1,
         process: PROCESS,
-        result: handshake_result,
+        result: HandshakeResult::Consistent,
         ballot: Ballot::ZERO,
         slot: Slot::ZERO,
         promised,
     };
-    bench.receive(
-        2,
-        response(1, HandshakeResult::Contradiction("wiped".into()), Ballot::ZERO),
-    );
-    let renewed = bench.meta().renewed.expect("a new incarnation");
-    assert!(bench.replica.status().is_applicant && renewed != Incarnation([1; 16]));
-    bench.receive(2, response(1, HandshakeResult::Consistent, Ballot::ZERO));
+    assert!(bench.replica.status().is_applicant && renewed != INCARNATION);
+    bench.receive(2, confirmation(Ballot::ZERO));
     assert!(
         matches!(bench.replica.status().admission, AdmissionState::Rejected { .. }),
         "no peer can admit it"
@@ -204,13 +202,13 @@ fn l10_a_readmitted_replica_counts_from_its_slot_on() {
 
     let out = bench.receive(2, learn(1, vec![readmit(1, renewed)]));
     assert_eq!(claims(&out), [AdmissionClaim::Admitted(Slot(1)); 2]);
-    bench.receive(2, response(1, HandshakeResult::Consistent, ballot(6, 2)));
+    bench.receive(2, confirmation(ballot(6, 2)));
     assert_ne!(
         bench.replica.status().admission,
         AdmissionState::Admitted,
         "one other replica is not a quorum"
     );
-    let admitted = bench.receive(3, response(1, HandshakeResult::Consistent, ballot(4, 2)));
+    let admitted = bench.receive(3, confirmation(ballot(4, 2)));
     assert_eq!(admitted.notices, vec![Notice::Admitted]);
     assert_eq!(bench.meta().promised, ballot(6, 2));
 
@@ -218,8 +216,41 @@ fn l10_a_readmitted_replica_counts_from_its_slot_on() {
     let recovered = disk_with(bench.meta());
     let records = vec![accepted(1, Ballot::DECIDED, readmit(1, renewed))];
     let (mut bench, _) = ReplicaFixture::started(3, recovered, records);
-    let admitted = bench.receive(2, hello_response(2, HandshakeResult::Consistent));
+    let admitted = bench.respond_to_hello(2, HandshakeResult::Consistent);
     assert_eq!(admitted.notices, [Notice::Admitted]);
+}
+
+/// A process keeps its start counter and nonce when it takes a new incarnation. No response to the previous
+/// one applies to the new one, before or after peers confirm it. (Regression: a late contradiction rejected
+/// the readmitted data directory, which left a cluster of two voters without a quorum.)
+#[test]
+fn l10_response_to_a_previous_incarnation_is_ignored() {
+    let (mut bench, _) = ReplicaFixture::started(3, RecoveredState::default(), vec![]);
+    bench.respond_to_hello(2, HandshakeResult::Contradiction("wiped".into()));
+    let renewed = bench.meta().renewed.expect("a new incarnation");
+    bench.receive(2, learn(1, vec![readmit(1, renewed)]));
+    let assert_ignored = |bench: &mut ReplicaFixture| {
+        let before = (bench.replica.status().admission, bench.meta());
+        for result in [
+            HandshakeResult::Contradiction("the log admitted another data directory".into()),
+            HandshakeResult::NotAMember("removed".into()),
+            HandshakeResult::Consistent,
+            HandshakeResult::DuplicateProcess,
+            HandshakeResult::StartCounterBehind(7),
+            HandshakeResult::AwaitsReadmission,
+            HandshakeResult::AwaitsAdmission,
+        ] {
+            let late = hello_response(1, result.clone());
+            assert_eq!(bench.receive(3, late), StepOutput::default(), "{result:?}");
+            assert_eq!(bench.replica.ignored(), &[IgnoreReason::StaleResponse]);
+            assert_eq!((bench.replica.status().admission, bench.meta()), before);
+        }
+    };
+    bench.respond_to_hello(2, HandshakeResult::Consistent);
+    assert_ignored(&mut bench);
+    let admitted = bench.respond_to_hello(3, HandshakeResult::Consistent);
+    assert_eq!(admitted.notices, [Notice::Admitted]);
+    assert_ignored(&mut bench);
 }
 
 /// No late response stops a rejected replica from reapplying: neither one to an older `Hello`, nor one that
@@ -232,7 +263,7 @@ fn l10_a_rejected_replica_applies_until_the_log_admits_it() {
     bench.receive(2, response(HandshakeResult::Contradiction("wiped".into())));
     bench.receive(3, response(HandshakeResult::Contradiction("wiped".into())));
     assert_eq!(claims(&bench.wait(200_000)), [AdmissionClaim::Rejected]);
-    bench.receive(3, response(HandshakeResult::AwaitsReadmission));
+    bench.respond_to_hello(3, HandshakeResult::AwaitsReadmission);
     assert_eq!(claims(&bench.wait(200_000)), [AdmissionClaim::Rejected]);
 }
 

@@ -55,6 +55,9 @@ use synod_proto::version::ProtocolVersion;
 /// Initial wall clock of every replica in these tests.
 const WALL: UnixMillis = UnixMillis(1_767_225_600_000);
 
+/// Incarnation with which replica 1's data directory was created.
+const INCARNATION: Incarnation = Incarnation([1; 16]);
+
 /// Process nonce of replica 1.
 const PROCESS: ProcessNonce = ProcessNonce(1);
 
@@ -150,11 +153,7 @@ impl ReplicaFixture {
         values: Vec<AcceptedValue>,
         newest_version: ProtocolVersion,
     ) -> (Self, StepOutput) {
-        let mut config = Config::new(
-            ReplicaId(1),
-            (1..=count).map(ReplicaId).collect(),
-            Incarnation([1; 16]),
-        );
+        let mut config = Config::new(ReplicaId(1), (1..=count).map(ReplicaId).collect(), INCARNATION);
         config.newest_version = newest_version;
         let now = Now {
             monotonic: Timestamp(1_000_000),
@@ -171,9 +170,8 @@ impl ReplicaFixture {
     /// Starts replica 1 of `count` and has all peers confirm it.
     fn admitted(count: u8, recovered: RecoveredState, values: Vec<AcceptedValue>) -> Self {
         let (mut bench, _) = Self::started(count, recovered, values);
-        let start = bench.replica.acceptor.meta().start;
         for peer in 2..=count {
-            bench.receive(peer, hello_response(start, HandshakeResult::Consistent));
+            bench.respond_to_hello(peer, HandshakeResult::Consistent);
         }
         assert_eq!(bench.replica.status().admission, AdmissionState::Admitted);
         bench
@@ -194,6 +192,21 @@ impl ReplicaFixture {
             _ => ProcessNonce(u64::from(from)),
         };
         self.step(message_from(from, process, message))
+    }
+
+    /// Delivers a peer's response to the `Hello` of the current incarnation and start.
+    fn respond_to_hello(&mut self, from: u8, result: HandshakeResult) -> StepOutput {
+        let meta = self.replica.acceptor.meta();
+        let response = PeerMessage::HelloResponse {
+            incarnation: meta.current_incarnation(INCARNATION),
+            start: meta.start,
+            process: PROCESS,
+            result,
+            ballot: Ballot::ZERO,
+            slot: Slot::ZERO,
+            promised: Ballot::ZERO,
+        };
+        self.receive(from, response)
     }
 
     /// Advances the clocks and ticks the replica.
@@ -352,6 +365,7 @@ fn hello(directory: u8, start: u64, process: ProcessNonce) -> PeerMessage {
 /// Returns the handshake response of a peer to which this process has acknowledged nothing.
 fn hello_response(start: u64, result: HandshakeResult) -> PeerMessage {
     PeerMessage::HelloResponse {
+        incarnation: INCARNATION,
         start,
         process: PROCESS,
         result,

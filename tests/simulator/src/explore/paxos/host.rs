@@ -207,12 +207,18 @@ impl PaxosHost {
             | PeerMessage::PreVoteResponse { .. }
             | PeerMessage::HeartbeatResponse { .. } => {}
             PeerMessage::Heartbeat { .. } if !output.is_heartbeat => {}
-            PeerMessage::Hello { start, process, .. } => {
+            PeerMessage::Hello {
+                incarnation,
+                start,
+                process,
+                ..
+            } => {
                 output.inputs.push_back(ReplicaInput::Envelope(Envelope {
                     from: envelope.to,
                     process: process_of(envelope.to),
                     to: envelope.from,
                     message: PeerMessage::HelloResponse {
+                        incarnation,
                         start,
                         process,
                         result: HandshakeResult::Consistent,
