@@ -29,6 +29,17 @@ unpack_package() (
     dpkg-deb --extract "$download"/*.deb "$2"
 )
 
+# install_from_conda_forge DIRECTORY PACKAGE...
+install_from_conda_forge() {
+    local prefix=$1
+    shift
+    [ ! -e "$prefix/installed" ] || return 0
+    command -v micromamba >/dev/null || die "micromamba not found; it is needed to install $* from conda-forge"
+    rm -rf "$prefix"
+    micromamba create --yes --quiet --prefix "$prefix" --channel conda-forge "$@"
+    touch "$prefix/installed"
+}
+
 install_compiler() {
     command -v cargo >/dev/null || die "cargo not found; install Rust 1.95 or later"
     # Compiles and links a program, because Debian's gcc package does not include the C library's headers.
@@ -87,6 +98,18 @@ EOF
     java -cp "$KAFKA_LIBS/*" kafka.Kafka --version 2>/dev/null || die "cannot run Kafka $version; it needs Java 17 or later in PATH"
 }
 
+# Debian packages only MariaDB. Puts no server in PATH, but lists the directory of each version in `mysql_prefixes`.
+install_mysql() {
+    local version prefix
+    mysql_prefixes=()
+    for version in 8.4.2 9.6.0; do
+        prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/mysql-$version")
+        install_from_conda_forge "$prefix" "mysql-server=$version" "mysql-client=$version"
+        "$prefix/bin/mysqld" --version || die "cannot run mysqld in $prefix; delete the directory to install it again"
+        mysql_prefixes+=("$prefix")
+    done
+}
+
 install_nginx() {
     local unpacked
     unpacked=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/nginx")
@@ -110,12 +133,7 @@ install_pgbouncer() {
 install_rabbitmq() {
     local version=4.2.5 prefix
     prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/rabbitmq-$version")
-    if [ ! -e "$prefix/installed" ]; then
-        command -v micromamba >/dev/null || die "micromamba not found; it is needed to install RabbitMQ from conda-forge"
-        rm -rf "$prefix"
-        micromamba create --yes --quiet --prefix "$prefix" --channel conda-forge "rabbitmq-server=$version"
-        touch "$prefix/installed"
-    fi
+    install_from_conda_forge "$prefix" "rabbitmq-server=$version"
     PATH=$prefix/lib/rabbitmq/sbin:$prefix/lib/erlang/bin:$PATH:$prefix/bin
     command -v rabbitmq-server >/dev/null || die "no rabbitmq-server in $prefix; delete the directory to install it again"
 }

@@ -91,7 +91,7 @@ pub(crate) struct RunOptions {
         hide_env_values = true
     )]
     pub(crate) orders_db: Option<String>,
-    /// Store inventory in an existing, empty MariaDB database: mysql://user:password@host/database
+    /// Store inventory in an existing, empty MySQL or MariaDB database: mysql://user:password@host/database
     #[arg(
         long,
         value_name = "URL",
@@ -187,7 +187,7 @@ pub(crate) enum ChildRole {
     #[cfg(feature = "databases")]
     #[command(hide = true)]
     OrdersSqlService(OrdersArgs),
-    /// Run the inventory service on MariaDB
+    /// Run the inventory service on MySQL or MariaDB
     #[cfg(feature = "databases")]
     #[command(hide = true)]
     InventorySqlService(ParticipantArgs),

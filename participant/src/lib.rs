@@ -14,7 +14,7 @@
 //! | `axum` | the module `axum`: a layer and an extractor for HTTP servers |
 //! | `reqwest` | `TransactionHandle::send`, for HTTP clients |
 //! | `grpc` | the module `grpc`, for tonic clients and servers, and the delivery of messages to an inbox over gRPC |
-//! | `postgres`, `mysql` | `stores::postgres` and `stores::mariadb` |
+//! | `postgres`, `mysql` | `stores::postgres` and `stores::mysql` |
 //! | `kafka` | the module `kafka`: an outbox sink and an inbox source for Apache Kafka |
 //! | `anyhow` | [`Retryable`] for `anyhow::Error` |
 //! | `testing` | the module `testing`: an in-process coordinator |
@@ -74,13 +74,17 @@
 //! rejected repeatedly, it becomes a [dead letter](recipes#dead-letters) and waits for an operator. Messaging
 //! does not need a coordinator.
 //!
+//! # Work that cannot prepare
+//! A call to a payment provider or another external system joins a transaction as a [step](steps): it is tried
+//! during the transaction, and then confirmed or cancelled (TCC), or compensated as in a saga.
+//!
 //! # Locks
 //! [`locks`] provides distributed locks, leader election and a small key-value store for shared
 //! configuration.
 //!
 //! # Supported databases
 //! [`stores::redb`] is embedded. The `postgres` and `mysql` features enable `stores::postgres` for PostgreSQL
-//! and `stores::mariadb` for MariaDB. To support another database, implement [`resource::ResourceManager`].
+//! and `stores::mysql` for MySQL and MariaDB. To support another database, implement [`resource::ResourceManager`].
 //! The trait's documentation specifies the contract and has a complete example, and the `synod-conformance`
 //! crate tests an implementation against it, with a crash between every two steps.
 //!
@@ -153,6 +157,9 @@ pub mod call;
 // Messaging. The inbox is a sink, and parks messages in the outbox's tables.
 pub mod inbox;
 pub mod outbox;
+
+// TCC and saga steps, which are confirmed and cancelled through the outbox.
+pub mod steps;
 
 // Message brokers.
 #[cfg(any(feature = "kafka", feature = "rabbitmq"))]

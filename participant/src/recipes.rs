@@ -157,10 +157,10 @@
 //! The deadline is also how long rows stay locked if the initiator crashes. Services with shared branches may
 //! need a longer [idle timeout](crate::ParticipantBuilder::shared_branch_idle_timeout) too.
 //!
-//! A workflow that waits for people or external systems does not fit in one transaction. Store its state in a
-//! row, and run each step as a separate transaction, local or global, that publishes the message for the next
-//! step. Use a delayed message as a timeout. Each step runs exactly once, in order per key. To undo a step,
-//! write a compensating step.
+//! A short call to an external system can be a [step](crate::steps) of the transaction, but a workflow that waits for
+//! people does not fit in one. Store its state in a row, and run each stage as a separate transaction, local or global,
+//! that publishes the message for the next stage. Use a delayed message as a timeout. Each stage runs exactly once, in
+//! order per key. To undo a stage, write another that compensates it.
 //! ```no_run
 //! use std::time::Duration;
 //! use synod::inbox::{Inbox, InboxError};

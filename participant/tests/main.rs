@@ -26,5 +26,6 @@ mod rejections;
 mod retry;
 mod server_support;
 mod shared_branches;
+mod steps;
 mod support;
 mod transactions;

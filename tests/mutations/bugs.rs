@@ -176,4 +176,14 @@ bugs! {
     RetryOvertaken: "H10", "a message that waits for a retry does not block later messages with its key", Seeds(40);
     DeletedBySequenceAlone: "H18", "a relay deletes whichever row has the sequence number of a delivered message", Seeds(100);
     LateWorkPrepared: "C3", "work is prepared after its branch was rolled back", Scenario("late-work-in-a-store");
+    // Steps.
+    FailedTryIgnored: "T4", "a transaction commits although the try of a required step has failed", Seeds(100);
+    StepNumberReused: "T2", "the steps of one branch have the same id", Seeds(100);
+    MissingIntentConfirmed: "B22", "a branch confirms a step whose intent a canceller has taken", Seeds(400);
+    LockedIntentTaken: "B22", "a step is cancelled although its in-doubt branch has locked the intent", Seeds(100);
+    OrphanedIntentKept: "B22", "the step of a crashed process is never cancelled", Seeds(100);
+    CancelledInForwardOrder: "B22", "steps are cancelled in the order of their tries", Seeds(100);
+    RunningStepOvertaken: "B22", "a step is cancelled while a later one is still running", Seeds(200);
+    InDoubtStepOvertaken: "B22", "a step is cancelled while a later one is in doubt", Seeds(200);
+    CancelsWithoutKey: "B22", "the cancels of one transaction are delivered concurrently", Seeds(100);
 }

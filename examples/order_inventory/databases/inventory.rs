@@ -1,10 +1,10 @@
-//! The inventory service on MariaDB: the SQL equivalent of [`inventory`](crate::services::inventory).
+//! The inventory service on MySQL or MariaDB: the SQL equivalent of [`inventory`](crate::services::inventory).
 
 use std::error::Error;
 
 use sqlx::{MySqlConnection, MySqlPool};
 use synod::grpc::status;
-use synod::stores::mariadb::MariaDbResource;
+use synod::stores::mysql::MySqlResource;
 use synod::{IncomingCall, Participant, Resource};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -59,7 +59,7 @@ async fn fill_stock(pool: &MySqlPool, items: &[StockItem]) -> sqlx::Result<()> {
 }
 
 struct InventoryService {
-    database: Resource<MariaDbResource>,
+    database: Resource<MySqlResource>,
 }
 
 #[tonic::async_trait]
@@ -94,7 +94,7 @@ pub(crate) async fn run(args: ParticipantArgs, shutdown: CancellationToken) -> R
     let participant = Participant::builder()
         .coordinators(&args.coordinators)
         .connect_lazy()?;
-    let database = MariaDbResource::open(&args.service.database.to_string_lossy()).await?;
+    let database = MySqlResource::open(&args.service.database.to_string_lossy()).await?;
     sqlx::raw_sql(TABLES).execute(database.pool()).await?;
     // Attaching also recovers the branches that a previous run left in doubt.
     let database = participant.attach(database).await?;

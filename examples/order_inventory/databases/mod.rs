@@ -9,7 +9,7 @@ use sqlx::{Connection as _, MySqlConnection, PgConnection};
 use synod::BoxError;
 use synod::outbox::Admin;
 use synod::resource::{ResourceError, ResourceManager as _};
-use synod::stores::mariadb::MariaDbResource;
+use synod::stores::mysql::MySqlResource;
 use synod::stores::postgres::PostgresResource;
 use synod_conformance::PrivateServer;
 use tokio::task::spawn_blocking;
@@ -99,7 +99,7 @@ impl Databases {
 
     pub(crate) async fn read(&self, contents: &mut DatabaseContents) -> Result<(), ResourceError> {
         let orders = PostgresResource::open(&self.orders_url).await?;
-        let inventory = MariaDbResource::open(&self.inventory_url).await?;
+        let inventory = MySqlResource::open(&self.inventory_url).await?;
         contents.in_doubt = orders.in_doubt().await?.len() + inventory.in_doubt().await?.len();
         let rows: Vec<(String, String, i64, String, i64)> =
             sqlx::query_as("SELECT id, customer, number, sku, quantity FROM orders")

@@ -8,7 +8,7 @@
 //! The checks do not inject disk faults or measure throughput, and they simulate power loss only if the
 //! harness's [`crash`](Harness::crash) discards unsynced data. A resource manager that writes to disk
 //! directly needs its own tests for those; for redb, use [`MemoryDisk`]. For a database server,
-//! [`PrivateServer`] starts a PostgreSQL or MariaDB instance that can be killed.
+//! [`PrivateServer`] starts a PostgreSQL, MySQL or MariaDB instance that can be killed.
 //!
 //! # Example
 //!

@@ -9,6 +9,7 @@
 //! | [`scope`] | 2 work, 3 prepare | one process's scope in a transaction: its calls, its branch on each database, and its reply |
 //! | [`branch`] | 3 prepare | turns a branch's prepare result into a vote |
 //! | [`shared_branch`] | 2 work, 3 prepare | branches shared by several calls and prepared at commit |
+//! | [`step`] | 2 work, 5 delivery | TCC and saga steps: their ids, and which to cancel |
 //! | [`session`] | 4 outcome, 5 delivery | the coordinator session: requests, inquiries, acknowledgements |
 //! | [`store`] | 3 prepare, 5 delivery | the results that a resource manager returns |
 //! | [`relay`] | 6 relay | decides which outbox messages are read, sent and retried |
@@ -32,6 +33,7 @@ pub mod relay;
 pub mod scope;
 pub mod session;
 pub mod shared_branch;
+pub mod step;
 pub mod store;
 pub mod transaction;
 

@@ -11,11 +11,12 @@ const TRANSIENT_POSTGRES_CODES: [&str; 13] = [
     "57P03", "57P05",
 ];
 
-/// MariaDB error codes after which a new transaction may succeed. The server returns 1402, 1613 or 1614 after
-/// it has rolled back an XA transaction.
+/// MySQL and MariaDB error codes after which a new transaction may succeed. The server returns 1402, 1613 or 1614
+/// after it has rolled back an XA transaction. MySQL has its own codes for a statement timeout (3024), `NOWAIT` (3572)
+/// and an idle timeout (4031).
 #[cfg(feature = "mysql")]
-const TRANSIENT_MARIADB_CODES: [u16; 13] = [
-    1213, 1205, 1020, 1040, 1053, 1317, 1927, 1969, 1290, 1792, 1402, 1613, 1614,
+const TRANSIENT_MYSQL_CODES: [u16; 16] = [
+    1213, 1205, 1020, 1040, 1053, 1317, 1927, 1969, 1290, 1792, 1402, 1613, 1614, 3024, 3572, 4031,
 ];
 
 /// Returns the retry advice for a database or connection error from sqlx, and `None` for other errors.
@@ -40,7 +41,7 @@ pub(crate) fn retry_advice(error: &sqlx::Error) -> Option<RetryAdvice> {
     }
     #[cfg(feature = "mysql")]
     if let Some(error) = error.try_downcast_ref::<sqlx::mysql::MySqlDatabaseError>() {
-        is_transient = TRANSIENT_MARIADB_CODES.contains(&error.number());
+        is_transient = TRANSIENT_MYSQL_CODES.contains(&error.number());
     }
     Some(if is_transient {
         RetryAdvice::RetryTransaction
@@ -64,6 +65,14 @@ pub(crate) fn is_fault_of_handler(error: &sqlx::Error) -> bool {
     // write outside the inbox's transaction, which does not begin on a read-only server.
     let codes = ["57014", "25P03", "25P04", "53200", "25006"];
     error.code().is_some_and(|code| codes.contains(&&*code))
+}
+
+/// Returns whether the error is a serialization failure, or a deadlock in MySQL.
+pub(crate) fn is_conflict(error: &sqlx::Error) -> bool {
+    let code = error
+        .as_database_error()
+        .and_then(sqlx::error::DatabaseError::code);
+    code.as_deref() == Some("40001")
 }
 
 /// If the server returned an error, the statement had no effect. After any other error, its effect is

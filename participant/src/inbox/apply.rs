@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::error::Error;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt as _};
@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::store::InboxStore;
-use super::{Delivery, InboxTransaction};
+use super::{Delivery, HandlerTransaction, KEPT_TRANSACTION};
 use crate::error::BoxError;
 use crate::error::text::error_message;
 use crate::outbox::SendError;
@@ -22,7 +22,7 @@ use crate::resource::{ResourceError, RetryAdvice};
 const SHARED_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) type Handler<S> =
-    Arc<dyn Fn(Delivery, InboxTransaction<S>) -> BoxFuture<'static, Result<(), BoxError>> + Send + Sync>;
+    Arc<dyn Fn(Delivery, HandlerTransaction<S>) -> BoxFuture<'static, Result<(), BoxError>> + Send + Sync>;
 
 /// Applies deliveries with the application's handler.
 pub(super) async fn apply_with_handler<S: InboxStore>(
@@ -77,7 +77,7 @@ pub async fn apply<S: InboxStore, Fut: Future<Output = Result<(), SendError>>>(
     inbox: &str,
     deliveries: &[&Delivery],
     timeout: Duration,
-    mut handle: impl FnMut(Delivery, InboxTransaction<S>) -> Fut,
+    mut handle: impl FnMut(Delivery, HandlerTransaction<S>) -> Fut,
 ) -> Result<(), BatchError> {
     let failed = |index, error| BatchError { index, error };
     // Two relays can send the same message at once.
@@ -103,14 +103,12 @@ pub async fn apply<S: InboxStore, Fut: Future<Output = Result<(), SendError>>>(
             continued.map_err(|error| failed(previous, classify_commit_error(&error)))?;
         }
         previous = Some(index);
-        let (handler_tx, slot) = InboxTransaction::new(tx);
-        let handled = handle(deliveries[index].clone(), handler_tx).await;
-        let returned = slot.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let (handled, returned) =
+            HandlerTransaction::lend(tx, |tx| handle(deliveries[index].clone(), tx)).await;
         handled.map_err(|error| failed(previous, error))?;
-        let kept = || SendError::rejected("the handler kept its transaction; drop it before returning");
-        tx = returned.ok_or_else(|| failed(previous, kept()))?;
+        tx = returned.ok_or_else(|| failed(previous, SendError::rejected(KEPT_TRANSACTION)))?;
     }
-    let committed = S::commit_deliveries(tx).await;
+    let committed = S::commit_local(tx).await;
     committed.map_err(|error| failed(None, classify_commit_error(&error)))
 }
 

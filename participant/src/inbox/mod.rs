@@ -58,6 +58,7 @@ mod apply;
 mod intake;
 #[doc(hidden)]
 pub mod store;
+mod transaction;
 mod worker;
 
 /// The inbox's transaction without its tasks and timers, for the simulator. Not part of the public API.
@@ -68,8 +69,7 @@ pub mod simulation {
 }
 
 use std::collections::BTreeMap;
-use std::ops::{Deref, DerefMut};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use synod_participant_core::relay::RelayOptions;
@@ -80,7 +80,6 @@ use crate::error::BoxError;
 use crate::error::text::impl_debug_as_display;
 use crate::outbox::store::OutboxTables;
 use crate::outbox::{DeadLetterPolicy, SendError, Sink, check_name};
-use crate::resource::Connection;
 use apply::Handler;
 use store::{InboxStore, Retention};
 use worker::{RunSender, TopicWorker};
@@ -88,15 +87,19 @@ use worker::{RunSender, TopicWorker};
 pub use intake::Intake;
 pub use synod_participant_core::inbox::DEFECT_HEADER;
 pub use synod_proto::message::Delivery;
+pub use transaction::HandlerTransaction;
+
+pub(crate) use transaction::KEPT_TRANSACTION;
+pub(crate) use worker::prune_forever;
 
 /// Shorter than a consumer's default timeout.
-const DEFAULT_HANDLER_TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const DEFAULT_HANDLER_TIMEOUT: Duration = Duration::from_secs(20);
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-const DEFAULT_RETENTION: Duration = DAY.saturating_mul(30);
+pub(crate) const DEFAULT_RETENTION: Duration = DAY.saturating_mul(30);
 
 /// Longer durations are shortened to this, which keeps times within the range of SQL timestamps.
-const MAX_DURATION: Duration = DAY.saturating_mul(365 * 50);
+pub(crate) const MAX_DURATION: Duration = DAY.saturating_mul(365 * 50);
 
 /// A consumer's inbox. See the [module documentation](self) for its guarantees. Cheap to clone.
 #[derive(Clone)]
@@ -201,7 +204,7 @@ impl<S: InboxStore> InboxBuilder<S> {
     /// Sets the handler of a topic. It receives the message and the local transaction for its effect.
     pub fn handle<F, Fut>(mut self, topic: impl Into<String>, handler: F) -> Self
     where
-        F: Fn(Delivery, InboxTransaction<S>) -> Fut + Send + Sync + 'static,
+        F: Fn(Delivery, HandlerTransaction<S>) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<(), BoxError>> + Send + 'static,
     {
         let handler: Handler<S> = Arc::new(move |delivery, tx| Box::pin(handler(delivery, tx)));
@@ -209,8 +212,8 @@ impl<S: InboxStore> InboxBuilder<S> {
         self
     }
 
-    /// Sets how long a handler may run before it is cancelled and counts as failed. Defaults to 20 s. In PostgreSQL and
-    /// MariaDB, its transaction is terminated a few seconds later even if the process is paused.
+    /// Sets how long a handler may run before it is cancelled and counts as failed. Defaults to 20 s. In PostgreSQL,
+    /// MySQL and MariaDB, its transaction is terminated a few seconds later even if the process is paused.
     pub fn handler_timeout(mut self, timeout: Duration) -> Self {
         self.handler_timeout = timeout.min(MAX_DURATION);
         self
@@ -294,50 +297,4 @@ pub enum InboxError {
     /// The database returned an error.
     #[error(transparent)]
     Resource(#[from] crate::resource::ResourceError),
-}
-
-/// A handler's local transaction, which dereferences to the store's connection. The inbox commits it after the handler
-/// has returned and dropped it. It is owned, because the handler runs in its own task.
-pub struct InboxTransaction<S: InboxStore> {
-    tx: Option<S::Local>,
-    slot: TransactionSlot<S>,
-}
-
-type TransactionSlot<S> = Arc<Mutex<Option<<S as InboxStore>::Local>>>;
-
-impl<S: InboxStore> InboxTransaction<S> {
-    fn new(tx: S::Local) -> (Self, TransactionSlot<S>) {
-        let slot = TransactionSlot::<S>::default();
-        let handler_tx = Self {
-            tx: Some(tx),
-            slot: slot.clone(),
-        };
-        (handler_tx, slot)
-    }
-}
-
-impl<S: InboxStore> std::fmt::Debug for InboxTransaction<S> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("InboxTransaction")
-    }
-}
-
-impl<S: InboxStore> Deref for InboxTransaction<S> {
-    type Target = Connection<S>;
-
-    fn deref(&self) -> &Connection<S> {
-        self.tx.as_deref().expect("held until drop")
-    }
-}
-
-impl<S: InboxStore> DerefMut for InboxTransaction<S> {
-    fn deref_mut(&mut self) -> &mut Connection<S> {
-        self.tx.as_deref_mut().expect("held until drop")
-    }
-}
-
-impl<S: InboxStore> Drop for InboxTransaction<S> {
-    fn drop(&mut self) {
-        *self.slot.lock().unwrap_or_else(PoisonError::into_inner) = self.tx.take();
-    }
 }

@@ -23,6 +23,15 @@ pub trait InboxStore: OutboxStore {
     /// A local transaction outside any global one. Rolls back when dropped.
     type Local: DerefMut<Target = Connection<Self>> + Send + 'static;
 
+    /// Begins a local transaction. After `timeout`, the database or another process may roll it back.
+    ///
+    /// # Errors
+    /// No transaction was begun.
+    fn begin_local_within(
+        &self,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<Self::Local, ResourceError>> + Send;
+
     /// Begins the local transaction for one or more deliveries with distinct identities, and inserts their missing
     /// deduplication rows. Waits for a concurrent transaction that has inserted one of them. After `timeout`, the
     /// database or another process may roll the transaction back.
@@ -48,11 +57,11 @@ pub trait InboxStore: OutboxStore {
         async { Ok(()) }
     }
 
-    /// Commits the transaction durably, after its last handler, if it had any.
+    /// Commits a local transaction durably, after its last handler, if it had any.
     ///
     /// # Errors
     /// It may or may not have committed.
-    fn commit_deliveries(tx: Self::Local) -> impl Future<Output = Result<(), ResourceError>> + Send;
+    fn commit_local(tx: Self::Local) -> impl Future<Output = Result<(), ResourceError>> + Send;
 
     /// Deletes up to a few thousand of the oldest rows that have exceeded their retention, and returns their number.
     ///

@@ -13,6 +13,7 @@ use super::apply::{Handler, apply_with_handler};
 use super::store::{InboxStore, Retention};
 use crate::clock::Clock;
 use crate::outbox::SendError;
+use crate::resource::ResourceError;
 
 /// Bounds on the interval between two rounds of pruning, which is otherwise half the retention.
 const MIN_PRUNE_INTERVAL: Duration = Duration::from_millis(50);
@@ -86,18 +87,27 @@ impl<S: InboxStore> TopicWorker<S> {
     }
 }
 
-/// Prunes an inbox's deduplication rows forever. Every process of the consumer does this, which is harmless.
+/// Prunes an inbox's deduplication rows forever.
 pub(super) async fn prune<S: InboxStore>(store: S, inbox: String, retention: Retention) {
     let shortest = retention.timed.min(retention.untimed.unwrap_or(Duration::MAX));
-    let interval = (shortest / 2).clamp(MIN_PRUNE_INTERVAL, MAX_PRUNE_INTERVAL);
+    prune_forever(&inbox, shortest, || store.prune(&inbox, retention)).await;
+}
+
+/// Periodically calls `prune` until it finds no rows to delete. Every process of a service does this, which is harmless.
+pub(crate) async fn prune_forever<Fut: Future<Output = Result<u64, ResourceError>>>(
+    name: &str,
+    retention: Duration,
+    prune: impl Fn() -> Fut,
+) {
+    let interval = (retention / 2).clamp(MIN_PRUNE_INTERVAL, MAX_PRUNE_INTERVAL);
     loop {
         tokio::time::sleep(interval).await;
         loop {
-            match store.prune(&inbox, retention).await {
+            match prune().await {
                 Ok(0) => break,
                 Ok(_) => tokio::time::sleep(MIN_PRUNE_INTERVAL).await,
                 Err(error) => {
-                    tracing::warn!(inbox, %error, "cannot prune the inbox's deduplication rows; retrying later");
+                    tracing::warn!(name, %error, "cannot prune deduplication rows; retrying later");
                     break;
                 }
             }

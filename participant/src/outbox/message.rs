@@ -12,6 +12,7 @@ use synod_proto::message::header_bytes;
 
 use crate::error::text::impl_debug_as_display;
 use crate::resource::ResourceError;
+use crate::transaction::Retryable;
 
 /// The end of the year 9998. SQL timestamps and RFC 3339 end a year later.
 const MAX_DUE_TIME: UnixMillis = UnixMillis(253_370_764_799_999);
@@ -180,4 +181,10 @@ pub enum PublishError {
     /// The database returned an error. Roll the local transaction back, and see [`ResourceError::retry_advice`].
     #[error("cannot write the message: {0}")]
     Resource(#[from] ResourceError),
+}
+
+impl Retryable for PublishError {
+    fn is_retryable(&self) -> bool {
+        matches!(self, Self::Resource(error) if error.is_retryable())
+    }
 }

@@ -3,7 +3,7 @@
 //! settings.
 //!
 //! # Quick start
-//! With the feature `postgres` and an existing pool. For MariaDB, use the feature `mysql` and `MariaDbOptions`.
+//! With the feature `postgres` and an existing pool. For MySQL or MariaDB, use the feature `mysql` and `MySqlOptions`.
 //! ```no_run
 //! # #[cfg(feature = "postgres")]
 //! # async fn run(pool: sqlx::PgPool) -> Result<(), synod::BoxError> {

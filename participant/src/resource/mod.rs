@@ -3,7 +3,7 @@
 //!
 //! To support a new database, implement [`ResourceManager`]. The trait's documentation specifies the
 //! contract, and the `synod-conformance` crate tests an implementation against it.
-//! [`redb`](crate::stores::redb) is the embedded store; `postgres` and `mariadb` are enabled by the
+//! [`redb`](crate::stores::redb) is the embedded store; `postgres` and `mysql` are enabled by the
 //! `postgres` and `mysql` features.
 //!
 //! The trait covers transactions only. The [outbox](crate::outbox) and [inbox](crate::inbox) are available

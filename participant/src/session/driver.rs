@@ -4,7 +4,7 @@ use super::handle::{SessionOptions, unpoisoned};
 use super::logging::NoticeLog;
 use super::resource::ErasedResource;
 use super::shared_branch::SharedBranchRegistry;
-use super::stream;
+use super::stream::{self, RequestQueue};
 use crate::error::AttachError;
 use crate::random::{random_id, random_u64};
 use crate::resource::{InDoubtBranch, ResourceError, Watermark};
@@ -20,7 +20,7 @@ use synod_proto::database::Database;
 use synod_proto::environment::{Clocks, Connector};
 use synod_proto::ids::{BranchId, ClusterId, Gtid, InstanceId, ResourceId};
 use synod_proto::limits::MAX_RESOURCES;
-use synod_proto::session::{Outcome, Rejection, SessionRequest};
+use synod_proto::session::{Outcome, Rejection};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -182,7 +182,7 @@ pub(super) fn spawn(config: SessionConfig, options: SessionOptions) -> SessionCh
 
 struct ActiveStream {
     connection: ConnectionId,
-    requests: mpsc::UnboundedSender<SessionRequest>,
+    requests: RequestQueue,
     task: JoinHandle<()>,
 }
 
@@ -249,6 +249,9 @@ impl SessionDriver {
                 self.take_command(command, &mut inputs);
             }
             self.step(&mut inputs);
+            if let Some(stream) = &mut self.stream {
+                stream.requests.flush_if_due();
+            }
         }
         self.end().await;
     }
@@ -265,9 +268,9 @@ impl SessionDriver {
             || Instant::now() + Duration::from_secs(3600),
             |next| self.shared.clocks.instant(next),
         );
-        self.shutdown
-            .as_ref()
-            .map_or(next, |shutdown| next.min(shutdown.until))
+        let flush_at = self.stream.as_ref().and_then(|stream| stream.requests.flush_at());
+        let exit_at = self.shutdown.as_ref().map(|shutdown| shutdown.until);
+        flush_at.into_iter().chain(exit_at).fold(next, Instant::min)
     }
 
     fn take_command(&mut self, command: SessionCommand, inputs: &mut Vec<SessionInput>) {
@@ -356,8 +359,8 @@ impl SessionDriver {
                 request,
             } => {
                 tracing::debug!(%address, "the leader is silent; probing another replica");
-                let probe = self.open_stream(connection, address);
-                let _is_lost = probe.requests.send(request);
+                let mut probe = self.open_stream(connection, address);
+                probe.requests.send(request);
                 self.probe = Some(probe);
             }
             SessionEffect::Disconnect { connection } => {
@@ -368,10 +371,8 @@ impl SessionDriver {
                 }
             }
             SessionEffect::Send(request) => {
-                if let Some(stream) = &self.stream {
-                    // If the stream just closed, its task reports that. Until then the request counts as
-                    // sent, which is safe.
-                    let _is_lost = stream.requests.send(request);
+                if let Some(stream) = &mut self.stream {
+                    stream.requests.send(request);
                 }
             }
             SessionEffect::Reply { ticket, reply } => {
@@ -438,7 +439,7 @@ impl SessionDriver {
     }
 
     fn open_stream(&self, connection: ConnectionId, address: String) -> ActiveStream {
-        let (requests, request_receiver) = mpsc::unbounded_channel();
+        let (requests, request_receiver) = RequestQueue::new(self.shared.instance.tag());
         let task = tokio::spawn(stream::run(
             self.connector.clone(),
             connection,

@@ -1,4 +1,4 @@
-//! The gRPC stream to one replica: connecting, batching requests without timers, and decoding responses.
+//! The gRPC stream to one replica: connecting, batching requests, and decoding responses.
 
 use crate::error::text::error_message;
 use futures::Stream;
@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use synod_participant_core::session::{ConnectionId, SessionInput};
 use synod_proto::environment::{Connector, host_and_port};
-use synod_proto::ids::RequestId;
+use synod_proto::ids::{InstanceTag, RequestId};
 use synod_proto::limits::{MAX_MESSAGE_BYTES, MAX_REPLICAS};
 use synod_proto::session::{Decision, Outcome, SessionRequest, SessionResponse};
 use synod_proto::v1::coordinator_client::CoordinatorClient;
@@ -16,6 +16,7 @@ use synod_proto::v1::session_response::Response as WireResponse;
 use synod_proto::wire::{BranchPacker, MalformedMessage};
 use synod_proto::{v1, wire};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 use tonic::transport::Endpoint;
 
 /// Timeout for establishing the TCP and HTTP/2 connection.
@@ -30,6 +31,10 @@ const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// HTTP/2 flow control window, sized for a burst of deliveries in many small messages.
 const WINDOW_BYTES: u32 = 1 << 20;
+
+/// Longest time that an acknowledgement waits for a request to travel with. Far below the time after which the
+/// leader repeats a delivery.
+const MAX_ACKNOWLEDGEMENT_DELAY: Duration = Duration::from_millis(5);
 
 /// Limits on the number of requests and the bytes in one message. A message may exceed the byte limit by one
 /// request, and must still fit the gRPC message limit.
@@ -186,6 +191,68 @@ fn read(connection: ConnectionId, wire: v1::SessionResponse, inputs: &mut Vec<Se
 /// requests time out.
 fn warn_unreadable(malformed: MalformedMessage) {
     tracing::warn!(%malformed, "cannot decode a message from the coordinator");
+}
+
+/// The sending side of a stream. Dropping it closes the stream gracefully.
+///
+/// A message costs both sides far more CPU than the requests in it, so the acknowledgements of this instance's own
+/// transactions wait for its next request. Others are sent at once, because their initiator may be waiting.
+pub(super) struct RequestQueue {
+    sender: mpsc::UnboundedSender<SessionRequest>,
+    instance: InstanceTag,
+    delayed: Vec<SessionRequest>,
+    flush_at: Option<Instant>,
+}
+
+impl RequestQueue {
+    pub(super) fn new(instance: InstanceTag) -> (Self, mpsc::UnboundedReceiver<SessionRequest>) {
+        let (sender, receiver) = mpsc::unbounded_channel();
+        let queue = Self {
+            sender,
+            instance,
+            delayed: Vec::new(),
+            flush_at: None,
+        };
+        (queue, receiver)
+    }
+
+    pub(super) fn send(&mut self, request: SessionRequest) {
+        let may_wait = matches!(
+            &request,
+            SessionRequest::Acknowledge { branch, .. } if branch.gtid.initiator() == self.instance
+        );
+        self.delayed.push(request);
+        if !may_wait {
+            self.flush();
+        } else if self.flush_at.is_none() {
+            self.flush_at = Some(Instant::now() + MAX_ACKNOWLEDGEMENT_DELAY);
+        }
+    }
+
+    /// Returns the time at which [`flush_if_due`](Self::flush_if_due) must be called.
+    pub(super) fn flush_at(&self) -> Option<Instant> {
+        self.flush_at
+    }
+
+    pub(super) fn flush_if_due(&mut self) {
+        if self.flush_at.is_some_and(|at| at <= Instant::now()) {
+            self.flush();
+        }
+    }
+
+    fn flush(&mut self) {
+        self.flush_at = None;
+        for request in self.delayed.drain(..) {
+            // If the stream just closed, its task reports that. Until then the request counts as sent, which is safe.
+            let _is_lost = self.sender.send(request);
+        }
+    }
+}
+
+impl Drop for RequestQueue {
+    fn drop(&mut self) {
+        self.flush();
+    }
 }
 
 /// A stream that combines all queued requests into one message whenever the transport is ready.

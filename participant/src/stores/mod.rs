@@ -1,10 +1,10 @@
 //! The built-in [resource managers](crate::resource::ResourceManager).
 //!
-//! [`redb`] is embedded and always available. `postgres` and `mariadb` require the features `postgres` and `mysql`. Each of
+//! [`redb`] is embedded and always available. `postgres` and `mysql` require the features `postgres` and `mysql`. Each of
 //! them also stores an [outbox](crate::outbox), an [inbox](crate::inbox) and fencing tokens.
 
 #[cfg(feature = "mysql")]
-pub mod mariadb;
+pub mod mysql;
 #[cfg(feature = "postgres")]
 pub mod postgres;
 mod rebind;

@@ -75,7 +75,7 @@ impl<R: ResourceManager> BranchTransaction<R> {
         let Self { tx, owner, pending } = self;
         match owner {
             TransactionOwner::Scope(branch) => {
-                pending.end(branch.resource.id(), Box::new(IdleTransaction { tx, branch }));
+                pending.end(Box::new(IdleTransaction { tx, branch }));
             }
             TransactionOwner::Shared(loan) => loan.give_back(tx, pending),
         }

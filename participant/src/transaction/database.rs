@@ -89,7 +89,7 @@ impl<R: ResourceManager> Resource<R> {
     }
 
     /// Prepares a branch, and hands it to the session, which obtains its outcome.
-    pub(super) async fn prepare(
+    pub(crate) async fn prepare(
         &self,
         context: &BranchContext,
         tx: R::Transaction,
@@ -113,7 +113,7 @@ impl<R: ResourceManager> Resource<R> {
     /// outside a branch. The database then rejects lower tokens for that lock, which fences off all previous
     /// holders. Use it only with exclusive locks, because holders of a shared lock have different tokens.
     ///
-    /// The call waits for other transactions that have fenced the same lock. In PostgreSQL and MariaDB, it
+    /// The call waits for other transactions that have fenced the same lock. In PostgreSQL, MySQL and MariaDB, it
     /// terminates the connection of one that has a lower token, uses the same database role and has blocked it for
     /// 300 ms, so a paused holder cannot block its successor. A prepared branch is never ended: the call waits for
     /// its outcome, up to the lock timeout.

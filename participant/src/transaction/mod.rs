@@ -7,6 +7,7 @@
 //! | `database.rs` | [`Resource`], an attached database |
 //! | `branch.rs` | [`BranchTransaction`], the guard of a local transaction |
 //! | `shared_branch.rs` | branches that are shared by several calls and prepared at commit |
+//! | `step.rs` | the try of a [step](crate::steps) |
 //! | `scope.rs` | the calls, branches and votes of one transaction in this process |
 //! | `retry.rs` | [`retry()`], which runs a transaction again after a transient failure |
 //! | `error.rs` | [`Error`] |
@@ -21,6 +22,7 @@ mod retry;
 mod retryable;
 mod scope;
 mod shared_branch;
+mod step;
 
 pub use branch::BranchTransaction;
 pub use database::Resource;
@@ -31,7 +33,6 @@ pub use handle::TransactionHandle;
 pub use initiator::{Committed, InDoubt, Transaction, TransactionOptions};
 pub use retry::{RetryOptions, retry};
 pub use retryable::Retryable;
-pub(crate) use retryable::is_retryable_http_status;
-#[cfg(feature = "reqwest")]
-pub(crate) use retryable::redact_urls;
-pub(crate) use scope::{PendingCall, Scope};
+pub(crate) use retryable::{is_retryable_http_status, redact_urls};
+pub(crate) use scope::{IdleBranch, PendingCall, Scope};
+pub(crate) use step::PendingTry;

@@ -34,7 +34,7 @@ pub(super) const ALREADY_DECIDED: &str = "the transaction was already decided wi
 pub(super) const NOT_ENDED: &str = "the local transaction was dropped without `end`";
 
 /// A local transaction that no guard holds, with its type erased. Dropping it rolls it back.
-pub(super) trait IdleBranch: Any + Send {
+pub(crate) trait IdleBranch: Any + Send {
     fn prepare(self: Box<Self>) -> BoxFuture<'static, Result<PrepareResult, ResourceError>>;
 }
 
@@ -49,11 +49,12 @@ pub(crate) struct Scope {
     interrupted: CancellationToken,
 }
 
-struct ScopeState {
-    core: TransactionScope,
+pub(super) struct ScopeState {
+    pub(super) core: TransactionScope,
     /// Details of each call and branch.
     calls: BTreeMap<CallId, CallInfo>,
-    idle: BTreeMap<ResourceId, Box<dyn IdleBranch>>,
+    /// By the branch's call id.
+    pub(super) idle: BTreeMap<CallId, Box<dyn IdleBranch>>,
     /// The shared branches that contain work of this scope.
     shared: Vec<BranchId>,
     /// The task that expires the scope. It runs from the first branch until the scope closes.
@@ -61,7 +62,7 @@ struct ScopeState {
     expiry: Option<Expiry>,
 }
 
-struct CallInfo {
+pub(super) struct CallInfo {
     target: Arc<str>,
     /// Whether the call failed in such a way that a new transaction may succeed.
     is_retryable: bool,
@@ -133,7 +134,7 @@ impl Scope {
 
     /// Locks the state. The guard is never held across an await. Poisoning is ignored, because a panic cannot
     /// leave the votes partially updated.
-    fn state(&self) -> MutexGuard<'_, ScopeState> {
+    pub(super) fn state(&self) -> MutexGuard<'_, ScopeState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -170,25 +171,16 @@ impl Scope {
     ) -> Result<(PendingBranch, BranchStart, Option<Box<dyn IdleBranch>>), Error> {
         let mut state = self.state();
         let start = state.core.begin(resource, mode, || ExecutionId(random_u64()));
-        let start = start.map_err(|rejected| match (&state.expiry, rejected) {
-            (Some(expiry), CallRejection::RolledBack) => self.expiry_error(expiry),
-            (None, CallRejection::RolledBack) => match state.retryable_failure() {
-                Some(cause) => ResourceError::RolledBack { cause }.into(),
-                None => self.rejection_error(rejected),
-            },
-            _ => self.rejection_error(rejected),
-        })?;
+        let start = start.map_err(|rejected| self.branch_rejection_error(&state, rejected))?;
         let (BranchStart::New(id) | BranchStart::Continue(id) | BranchStart::Shared(id)) = start;
         state.record_call(id.call, label.clone());
-        if state.watchdog.is_none() {
-            state.watchdog = Some(tokio::spawn(self.clone().watch()).abort_handle());
-        }
+        self.start_watchdog(&mut state);
         let pending = PendingBranch {
             scope: self.clone(),
             id,
             is_settled: false,
         };
-        Ok((pending, start, state.idle.remove(&resource)))
+        Ok((pending, start, state.idle.remove(&id.call)))
     }
 
     /// Checks that a branch may begin on this database.
@@ -249,7 +241,8 @@ impl Scope {
         let mut state = self.state();
         let discarded = state.core.discard_branch(resource);
         discarded.map_err(|rejected| self.rejection_error(rejected))?;
-        state.idle.remove(&resource);
+        let ScopeState { core, idle, .. } = &mut *state;
+        idle.retain(|&call, _| core.has_branch(call));
         Ok(())
     }
 
@@ -260,6 +253,12 @@ impl Scope {
     }
 
     // ---- expiry ----
+
+    pub(super) fn start_watchdog(self: &Arc<Self>, state: &mut ScopeState) {
+        if state.watchdog.is_none() {
+            state.watchdog = Some(tokio::spawn(self.clone().watch()).abort_handle());
+        }
+    }
 
     async fn watch(self: Arc<Self>) {
         self.expire(tokio::select! {
@@ -307,7 +306,7 @@ impl Scope {
         let prepares = state.core.close(now);
         let mut idle = state.on_closed();
         let with_transaction =
-            |pending: PendingPrepare| idle.remove(&pending.resource()).map(|tx| (pending, tx));
+            |pending: PendingPrepare| idle.remove(&pending.branch().call).map(|tx| (pending, tx));
         PrepareBatch(prepares.into_iter().filter_map(with_transaction).collect())
     }
 
@@ -437,7 +436,19 @@ impl Scope {
 
     // ---- errors ----
 
-    fn rejection_error(&self, rejected: CallRejection) -> Error {
+    /// Explains why a branch was rolled back, if that is the reason for the rejection.
+    pub(super) fn branch_rejection_error(&self, state: &ScopeState, rejected: CallRejection) -> Error {
+        match (&state.expiry, rejected) {
+            (Some(expiry), CallRejection::RolledBack) => self.expiry_error(expiry),
+            (None, CallRejection::RolledBack) => match state.retryable_failure() {
+                Some(cause) => ResourceError::RolledBack { cause }.into(),
+                None => self.rejection_error(rejected),
+            },
+            _ => self.rejection_error(rejected),
+        }
+    }
+
+    pub(super) fn rejection_error(&self, rejected: CallRejection) -> Error {
         match rejected {
             CallRejection::NoCoordinator => self.participant.check_available().err().unwrap_or_else(|| {
                 let last_seen = self.participant.session().last_seen();
@@ -469,12 +480,12 @@ impl ScopeState {
         self.calls[&failed.call].is_retryable.then_some(failed.cause.text)
     }
 
-    fn record_call(&mut self, call: CallId, target: Arc<str>) {
+    pub(super) fn record_call(&mut self, call: CallId, target: Arc<str>) {
         let is_retryable = false;
         self.calls.insert(call, CallInfo { target, is_retryable });
     }
 
-    fn record_failure(&mut self, call: CallId, is_retryable: bool) -> &CallInfo {
+    pub(super) fn record_failure(&mut self, call: CallId, is_retryable: bool) -> &CallInfo {
         let info = self
             .calls
             .get_mut(&call)
@@ -494,7 +505,7 @@ impl ScopeState {
     }
 
     /// Stops the watchdog and returns the idle local transactions.
-    fn on_closed(&mut self) -> BTreeMap<ResourceId, Box<dyn IdleBranch>> {
+    fn on_closed(&mut self) -> BTreeMap<CallId, Box<dyn IdleBranch>> {
         if let Some(watchdog) = self.watchdog.take() {
             watchdog.abort();
         }
@@ -515,11 +526,11 @@ impl PendingBranch {
     }
 
     /// Returns a dedicated branch's local transaction to the scope.
-    pub(super) fn end(mut self, resource: ResourceId, tx: Box<dyn IdleBranch>) {
+    pub(super) fn end(mut self, tx: Box<dyn IdleBranch>) {
         self.is_settled = true;
         let mut state = self.scope.state();
         if state.core.end(self.id) {
-            state.idle.insert(resource, tx);
+            state.idle.insert(self.id.call, tx);
         }
     }
 

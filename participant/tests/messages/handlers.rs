@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use synod::BoxError;
-use synod::inbox::{Delivery, Inbox, InboxTransaction};
+use synod::inbox::{Delivery, HandlerTransaction, Inbox};
 use synod::outbox::{SendError, SendErrorKind, Sink};
 use synod::stores::redb::{MAX_BRANCH_BYTES, MAX_VALUE_BYTES, RedbResource};
 use tokio::time::Instant;
@@ -34,7 +34,7 @@ impl std::fmt::Display for Unprintable {
 impl std::error::Error for Unprintable {}
 
 /// Appends the message, and then fails in the way that its body names.
-async fn faulty_handler(message: Delivery, mut tx: InboxTransaction<RedbResource>) -> Result<(), BoxError> {
+async fn faulty_handler(message: Delivery, mut tx: HandlerTransaction<RedbResource>) -> Result<(), BoxError> {
     append(&mut tx, &message.key, &message.body)
         .await
         .map_err(WrapperError)?;

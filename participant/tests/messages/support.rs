@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
-use synod::inbox::{Inbox, InboxBuilder, InboxTransaction};
+use synod::inbox::{HandlerTransaction, Inbox, InboxBuilder};
 use synod::outbox::{
     Admin, Consumer, Delivery, Message, MessageFilter, Outbox, QueueStatus, SendError, Sink, StoredMessage,
 };
@@ -261,7 +261,7 @@ impl Sink for RecordingSink {
 
 /// The handlers' effect: appends the body to its key's list.
 pub(crate) async fn append(
-    tx: &mut InboxTransaction<RedbResource>,
+    tx: &mut HandlerTransaction<RedbResource>,
     key: &[u8],
     body: &[u8],
 ) -> Result<(), BoxError> {

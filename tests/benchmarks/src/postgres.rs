@@ -75,10 +75,24 @@ struct PurchaseStats {
     per_second: f64,
     /// CPU time per purchase of this process, the coordinator and the databases, in milliseconds.
     cpu_ms: [f64; 3],
+    /// Log syncs per purchase, summed over the replicas.
+    sync_count: f64,
     /// Sorted intervals between the row locks of consecutive purchases, in milliseconds. Meaningful for
     /// purchases of a single item.
     locked_ms: Vec<f64>,
 }
+
+/// The output of `--json`. Each value is the median over the rounds.
+#[derive(serde::Serialize)]
+struct PurchaseSummary {
+    initiator_kill_release_ms: f64,
+    /// Synod's purchases per second, divided by those of two-phase commit in the same round.
+    postgres_ratio_16: Option<f64>,
+    /// The same for purchases of one item. `None` with `--quick`.
+    hot_row_ratio: Option<f64>,
+}
+
+type PurchaseRuns = BTreeMap<(Contention, UpdateMethod), Vec<PurchaseStats>>;
 
 impl BenchShop {
     async fn open(cluster: &BenchCluster, servers: &[PrivateServer; 2]) -> Result<Self, ComparisonError> {
@@ -180,21 +194,18 @@ impl BenchShop {
         load: Contention,
     ) -> Result<PurchaseStats, ComparisonError> {
         self.sell_for(WARM_UP, method, load).await?;
-        let cpu = async || {
+        let usage = async || {
             let databases = self
                 .servers
                 .map(cpu_with_children)
                 .into_iter()
                 .sum::<Result<_, _>>()?;
-            Ok::<[Duration; 3], ComparisonError>([
-                cpu_of(std::process::id())?,
-                cluster.usage().await?.cpu,
-                databases,
-            ])
+            let (client, coordinator) = (cpu_of(std::process::id())?, cluster.usage().await?);
+            Ok::<_, ComparisonError>(([client, coordinator.cpu, databases], coordinator.sync_count))
         };
-        let (cpu_before, begun) = (cpu().await?, Instant::now());
+        let ((cpu_before, syncs_before), begun) = (usage().await?, Instant::now());
         let count = self.sell_for(TIME, method, load).await?;
-        let (seconds, cpu_after) = (begun.elapsed().as_secs_f64(), cpu().await?);
+        let (seconds, (cpu_after, syncs_after)) = (begun.elapsed().as_secs_f64(), usage().await?);
         let cpu_ms =
             std::array::from_fn(|of| (cpu_after[of] - cpu_before[of]).as_secs_f64() * 1e3 / f64::from(count));
         let locked_at = take(&mut *locked_at());
@@ -204,6 +215,7 @@ impl BenchShop {
         Ok(PurchaseStats {
             per_second: f64::from(count) / seconds,
             cpu_ms,
+            sync_count: (syncs_after - syncs_before) as f64 / f64::from(count),
             locked_ms,
         })
     }
@@ -225,7 +237,7 @@ pub(crate) async fn compare(paths: &ComparisonPaths, quick: bool, json: bool) ->
     let cluster = BenchCluster::start(paths, System::Synod).await?;
     let servers = [PrivateServer::postgres()?, PrivateServer::postgres()?];
     let shop = Arc::new(BenchShop::open(&cluster, &servers).await?);
-    let mut runs = BTreeMap::<_, Vec<PurchaseStats>>::new();
+    let mut runs = PurchaseRuns::new();
     let (round_count, measured) = match quick {
         true => (QUICK_ROUND_COUNT, &SCENARIOS[..QUICK]),
         false => (ROUND_COUNT, &SCENARIOS[..]),
@@ -242,70 +254,72 @@ pub(crate) async fn compare(paths: &ComparisonPaths, quick: bool, json: bool) ->
     let release_ms = initiator_kill::measure(&binary, &cluster, servers.each_ref(), round_count).await?;
     let release_ms = Spread::of(release_ms).expect("at least one round ran");
 
-    print_purchases(&runs, quick);
-    println!("\nThe rows of a killed initiator are released after {release_ms} ms.");
+    print_purchases(&runs, Contention::ManyItems, "16 concurrent purchases");
+    print_purchases(&runs, Contention::OneItem, "16 concurrent purchases of one item");
+    println!("The rows of a killed initiator are released after {release_ms} ms.");
     if json {
-        println!(
-            "{}",
-            serde_json::json!({ "initiator_kill_release_ms": release_ms.median })
-        );
+        let summary = PurchaseSummary {
+            initiator_kill_release_ms: release_ms.median,
+            postgres_ratio_16: throughput_ratio(&runs, Contention::ManyItems),
+            hot_row_ratio: throughput_ratio(&runs, Contention::OneItem),
+        };
+        println!("{}", serde_json::to_string(&summary)?);
     }
     Ok(())
 }
 
-fn print_purchases(runs: &BTreeMap<(Contention, UpdateMethod), Vec<PurchaseStats>>, quick: bool) {
+/// Returns the median of the rounds' ratios, or `None` if this load was not measured.
+fn throughput_ratio(runs: &PurchaseRuns, load: Contention) -> Option<f64> {
+    let [bare, synod] = both_variants(runs, load)?;
+    let ratios = bare
+        .iter()
+        .zip(synod)
+        .map(|(bare, synod)| synod.per_second / bare.per_second);
+    Some(Spread::of(ratios)?.median)
+}
+
+fn both_variants(runs: &PurchaseRuns, load: Contention) -> Option<[&[PurchaseStats]; 2]> {
+    let bare = runs.get(&(load, UpdateMethod::TwoPhaseCommit))?;
+    Some([bare, runs.get(&(load, UpdateMethod::Synod))?])
+}
+
+fn print_purchases(runs: &PurchaseRuns, load: Contention, title: &str) {
+    let Some(both) = both_variants(runs, load) else {
+        return;
+    };
     let ratio = |bare, other| other / bare;
     let added = |bare, other| other - bare;
-    let per_second = |run: &PurchaseStats| run.per_second;
-    let many_items = |method| &*runs[&(Contention::ManyItems, method)];
-    let one_item = |method| &*runs[&(Contention::OneItem, method)];
-
-    println!("| 16 concurrent purchases | two-phase commit | Synod | |\n|---|--:|--:|--:|");
-    let both = [UpdateMethod::TwoPhaseCommit, UpdateMethod::Synod].map(many_items);
-    row("per second", both, per_second, "ratio", ratio);
-    row(
-        "CPU ms per purchase: client",
-        both,
-        |run| run.cpu_ms[0],
-        "difference",
-        added,
-    );
-    row(
-        "CPU ms per purchase: coordinator",
-        both,
-        |run| run.cpu_ms[1],
-        "difference",
-        added,
-    );
-    row(
-        "CPU ms per purchase: databases",
-        both,
-        |run| run.cpu_ms[2],
-        "difference",
-        added,
-    );
-    if quick {
-        return;
+    println!("| {title} | two-phase commit | Synod | |\n|---|--:|--:|--:|");
+    row("per second", both, |run| run.per_second, "ratio", ratio);
+    for (of, process) in ["client", "coordinator", "databases"].into_iter().enumerate() {
+        let name = format!("CPU ms per purchase: {process}");
+        row(&name, both, |run| run.cpu_ms[of], "difference", added);
     }
-
-    println!("\n| 16 concurrent purchases of one item | two-phase commit | Synod | |\n|---|--:|--:|--:|");
-    let both = [UpdateMethod::TwoPhaseCommit, UpdateMethod::Synod].map(one_item);
-    row("per second", both, per_second, "ratio", ratio);
-    let median = |run: &PurchaseStats| percentile(&run.locked_ms, 50);
-    row("row lock hold time in ms, median", both, median, "ratio", ratio);
-    let p99 = |run: &PurchaseStats| percentile(&run.locked_ms, 99);
-    row("row lock hold time in ms, p99", both, p99, "ratio", ratio);
+    row(
+        "log syncs per purchase",
+        both,
+        |run| run.sync_count,
+        "difference",
+        added,
+    );
+    if load == Contention::OneItem {
+        let median = |run: &PurchaseStats| percentile(&run.locked_ms, 50);
+        row("row lock hold time in ms, median", both, median, "ratio", ratio);
+        let p99 = |run: &PurchaseStats| percentile(&run.locked_ms, 99);
+        row("row lock hold time in ms, p99", both, p99, "ratio", ratio);
+    }
+    println!();
 }
 
 /// Prints a table row: one metric for both variants, and their comparison within each round.
 fn row(
     name: &str,
     both: [&[PurchaseStats]; 2],
-    metric: fn(&PurchaseStats) -> f64,
+    metric: impl Fn(&PurchaseStats) -> f64,
     label: &str,
     compare: fn(f64, f64) -> f64,
 ) {
-    let stats = both.map(|runs| runs.iter().map(metric).collect::<Vec<_>>());
+    let stats = both.map(|runs| runs.iter().map(&metric).collect::<Vec<_>>());
     let compared = stats[0]
         .iter()
         .zip(&stats[1])

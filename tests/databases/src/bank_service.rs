@@ -3,7 +3,7 @@
 
 use sqlx::{MySqlConnection, PgConnection};
 use synod::resource::ResourceManager;
-use synod::stores::mariadb::MariaDbResource;
+use synod::stores::mysql::MySqlResource;
 use synod::stores::postgres::PostgresResource;
 use synod::stores::redb::{InsertResult, RedbResource, RedbTransaction};
 use synod::{BoxError, IncomingCall, Participant, Resource};
@@ -43,7 +43,7 @@ impl BankStore for PostgresResource {
     }
 }
 
-impl BankStore for MariaDbResource {
+impl BankStore for MySqlResource {
     type Connection = MySqlConnection;
 
     async fn record_transfer(tx: &mut MySqlConnection, leg: &MoveRequest) -> Result<i64, BoxError> {
@@ -140,7 +140,7 @@ async fn main() -> Result<(), BoxError> {
     if database.starts_with("postgres:") {
         serve(&participant, PostgresResource::open(&database).await?, &listen).await
     } else if database.starts_with("mysql:") {
-        serve(&participant, MariaDbResource::open(&database).await?, &listen).await
+        serve(&participant, MySqlResource::open(&database).await?, &listen).await
     } else {
         serve(&participant, RedbResource::open(&database)?, &listen).await
     }

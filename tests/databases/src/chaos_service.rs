@@ -1,5 +1,5 @@
 //! One instance of a bank service over PostgreSQL or MariaDB that both initiates transfers and takes part in
-//! them. Usage: `chaos_service LISTEN DATABASE COORDINATORS`.
+//! them. Usage: `chaos_service LISTEN DATABASE COORDINATORS [steps]`. With `steps`, it also runs a [`Payment`].
 //!
 //! A request can name a *gate*: an address to which the service connects, and then waits until the test
 //! closes the connection. This holds a transaction at a known step without stopping the library's tasks.
@@ -13,7 +13,9 @@ use axum::routing::post;
 use axum::{Json, Router};
 use sqlx::{AssertSqlSafe, MySqlConnection, PgConnection};
 use synod::resource::ResourceManager;
-use synod::stores::mariadb::MariaDbResource;
+use synod::steps::store::StepStore;
+use synod::steps::{Step, StepContext, Steps};
+use synod::stores::mysql::MySqlResource;
 use synod::stores::postgres::PostgresResource;
 use synod::{
     BoxError, Error, IncomingCall, Participant, Resource, Transaction, TransactionHandle, TransactionOptions,
@@ -34,7 +36,7 @@ use tokio::net::{TcpListener, TcpStream};
 /// | `shared` | leg | use a shared branch |
 type Parameters = BTreeMap<String, String>;
 
-trait SqlStore: ResourceManager<Transaction: DerefMut<Target = Self::Connection>> + Clone {
+trait SqlStore: ResourceManager<Transaction: DerefMut<Target = Self::Connection>> + StepStore {
     type Connection: Send;
 
     fn run(tx: &mut Self::Connection, sql: String) -> impl Future<Output = sqlx::Result<()>> + Send;
@@ -48,7 +50,7 @@ impl SqlStore for PostgresResource {
     }
 }
 
-impl SqlStore for MariaDbResource {
+impl SqlStore for MySqlResource {
     type Connection = MySqlConnection;
 
     async fn run(tx: &mut MySqlConnection, sql: String) -> sqlx::Result<()> {
@@ -70,25 +72,37 @@ async fn main() -> Result<(), BoxError> {
         .with_writer(std::io::stderr)
         .init();
     let arguments: Vec<_> = std::env::args().skip(1).collect();
-    let [listen, database, coordinators] = &arguments[..] else {
-        return Err("usage: chaos_service LISTEN DATABASE COORDINATORS".into());
+    let [listen, database, coordinators, ..] = &arguments[..] else {
+        return Err("usage: chaos_service LISTEN DATABASE COORDINATORS [steps]".into());
     };
-    let participant = Participant::builder()
-        .coordinators(coordinators.split(','))
-        .connect_lazy()?;
+    let builder = Participant::builder().coordinators(coordinators.split(','));
+    // With a lazy connection, the first calls are rejected until the database is attached in the background.
+    let participant = match has_steps() {
+        true => builder.connect().await?,
+        false => builder.connect_lazy()?,
+    };
     match database.starts_with("postgres:") {
         true => serve(participant, PostgresResource::open(database).await?, listen).await,
-        false => serve(participant, MariaDbResource::open(database).await?, listen).await,
+        false => serve(participant, MySqlResource::open(database).await?, listen).await,
     }
 }
 
+fn has_steps() -> bool {
+    std::env::args().nth(4).is_some_and(|mode| mode == "steps")
+}
+
 async fn serve<S: SqlStore>(participant: Participant, store: S, listen: &str) -> Result<(), BoxError> {
-    let routes = Router::new()
-        .route("/leg", post(leg::<S>))
+    let database = participant.attach(store).await?;
+    let mut routes = Router::new().route("/leg", post(leg::<S>));
+    if has_steps() {
+        let steps = Steps::builder(&database, "orders").step(Payment).open().await?;
+        routes = routes.route("/step", post(pay::<S>).with_state(steps));
+    }
+    let routes = routes
         .route_layer(participant.axum_layer())
         .route("/transfer", post(transfer::<S>));
     let bank = Bank {
-        database: participant.attach(store).await?,
+        database,
         participant,
         // reqwest would reuse a silent connection, which is not the library's concern.
         http: reqwest::Client::builder()
@@ -173,6 +187,41 @@ async fn book<S: SqlStore>(bank: &Bank<S>, txn: &TransactionHandle, leg: &Parame
     wait_at(leg.get("handler_gate")).await;
     tx.end();
     Ok(())
+}
+
+/// A step whose try prints a line, and hangs if its input is `interrupted`. Its confirm and cancel always hang, which
+/// leaves them to another instance.
+struct Payment;
+
+impl Step for Payment {
+    const NAME: &str = "payment";
+    type Input = String;
+    type Output = String;
+    type Error = Error;
+
+    async fn on_try(&self, step: StepContext, name: &String) -> Result<String, Error> {
+        println!("trying {name}");
+        if name == "interrupted" {
+            std::future::pending::<()>().await;
+        }
+        Ok(step.id.to_string())
+    }
+
+    async fn on_confirm(&self, _: StepContext, _: String, _: String) -> Result<(), BoxError> {
+        std::future::pending().await
+    }
+
+    async fn on_cancel(&self, _: StepContext, _: String) -> Result<(), BoxError> {
+        std::future::pending().await
+    }
+}
+
+async fn pay<S: SqlStore>(
+    State(steps): State<Steps<S>>,
+    txn: IncomingCall,
+    name: String,
+) -> Result<(), Error> {
+    steps.run::<Payment>(&txn, &name).await.map(drop)
 }
 
 async fn wait_at(gate: Option<&String>) {

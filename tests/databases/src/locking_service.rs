@@ -7,7 +7,7 @@ use std::time::Duration;
 use sqlx::Executor;
 use synod::inbox::Inbox;
 use synod::outbox::{Consumer, Message, Outbox};
-use synod::stores::mariadb::MariaDbResource;
+use synod::stores::mysql::MySqlResource;
 use synod::stores::postgres::PostgresResource;
 use synod::{BoxError, Participant, TransactionOptions};
 
@@ -81,6 +81,6 @@ async fn main() -> Result<(), BoxError> {
     if database.starts_with("postgres:") {
         serve!(PostgresResource::open(database).await?, mode, deadline)
     } else {
-        serve!(MariaDbResource::open(database).await?, mode, deadline)
+        serve!(MySqlResource::open(database).await?, mode, deadline)
     }
 }

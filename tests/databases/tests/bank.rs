@@ -1,15 +1,16 @@
-//! Transfers money between four bank services, backed by two PostgreSQL servers, a MariaDB server and a redb
-//! file, while database servers, services and coordinator replicas are killed. The total balance is conserved
+//! Transfers money between four bank services, backed by two PostgreSQL servers, a MySQL or MariaDB server and a
+//! redb file, while database servers, services and coordinator replicas are killed. The total balance is conserved
 //! and no branch stays prepared. Each service on a database server has two instances.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use sqlx::{AssertSqlSafe, Connection as _, MySqlConnection, PgConnection};
 use synod::stores::redb::{RedbFile, RedbResource};
-use synod::{BoxError, Participant, RetryOptions};
+use synod::{BoxError, Participant, RetryOptions, Transaction, TransactionOptions};
 use synod_conformance::PrivateServer;
 use synod_processes::bank::MoveRequest;
 use synod_processes::bank::bank_client::BankClient;
@@ -20,16 +21,19 @@ use tonic::transport::{Channel, Endpoint};
 
 const OPENING_BALANCE: i64 = 1_000;
 
+/// Number of accounts in each database.
+const ACCOUNT_COUNT: usize = 250;
+
 /// Number of concurrent transfers.
 const IN_FLIGHT: usize = 12;
 
 const TABLES: &str = "CREATE TABLE accounts (name VARCHAR(40) PRIMARY KEY, balance BIGINT NOT NULL);
     CREATE TABLE transfers (name VARCHAR(40) PRIMARY KEY, account VARCHAR(40) NOT NULL, amount BIGINT NOT NULL);";
 
-struct BankNode {
+pub(crate) struct BankNode {
     /// `None` if the database is a file.
-    server: Option<PrivateServer>,
-    database: String,
+    pub(crate) server: Option<Arc<PrivateServer>>,
+    pub(crate) database: String,
     instances: Vec<BankInstance>,
 }
 
@@ -39,12 +43,8 @@ struct BankInstance {
 }
 
 impl BankNode {
-    async fn open(
-        server: Option<PrivateServer>,
-        directory: &Path,
-        accounts: usize,
-    ) -> Result<Self, BoxError> {
-        let names = (0..accounts).map(|number| format!("account-{number}"));
+    async fn open(server: Option<PrivateServer>, directory: &Path) -> Result<Self, BoxError> {
+        let names = (0..ACCOUNT_COUNT).map(|number| format!("account-{number}"));
         let database = match &server {
             None => {
                 let database = directory.join("bank.redb").display().to_string();
@@ -75,7 +75,7 @@ impl BankNode {
             process: None,
         };
         Ok(Self {
-            server,
+            server: server.map(Arc::new),
             database,
             instances: (0..instance_count).map(instance).collect(),
         })
@@ -159,11 +159,19 @@ async fn run(url: &str, text: String) -> Result<(), BoxError> {
     Ok(())
 }
 
+/// Restarts a server on another thread, so that the transfers continue.
+pub(crate) async fn restart(
+    server: &Arc<PrivateServer>,
+    settings: &'static [(&'static str, &'static str)],
+) -> Result<(), BoxError> {
+    let server = server.clone();
+    Ok(tokio::task::spawn_blocking(move || server.start_with(settings)).await??)
+}
+
 /// Runs transfers until `count` have been started. Returns the names of those that committed.
 async fn transfer(
     participant: &Participant,
     nodes: &[Vec<Channel>],
-    accounts: usize,
     numbers: &AtomicUsize,
     count: usize,
 ) -> Result<BTreeSet<String>, BoxError> {
@@ -177,14 +185,17 @@ async fn transfer(
         let moves = [(from, -1), ((from + offset) % nodes.len(), 1)].map(|(node, sign)| {
             let leg = MoveRequest {
                 transfer: format!("transfer-{number}"),
-                account: format!("account-{}", fastrand::usize(..accounts)),
+                account: format!("account-{}", fastrand::usize(..ACCOUNT_COUNT)),
                 amount: sign * fastrand::i64(1..20),
                 is_shared: false,
             };
             (&nodes[node], leg)
         });
         let amount = moves[1].1.amount;
-        let options = RetryOptions::default().max_attempts(60);
+        // On a loaded machine, a server can take a minute to restart.
+        let options = RetryOptions::default()
+            .max_attempts(300)
+            .timeout(Duration::from_secs(300));
         let done = synod::retry(participant, options, async |txn| {
             for (instances, leg) in &moves {
                 let node = &instances[fastrand::usize(..instances.len())];
@@ -206,121 +217,200 @@ async fn transfer(
     }
 }
 
-async fn bank(transfer_count: usize, kill_count: usize, accounts: usize) -> Result<(), BoxError> {
-    let seed = std::env::var("BANK_SEED").map_or_else(|_| Ok(fastrand::u64(..)), |seed| seed.parse())?;
-    println!("to replay these transfers and kills, set BANK_SEED={seed}");
-    fastrand::seed(seed);
-    let directory = tempfile::tempdir()?;
-    let path = directory.path();
-    let mut cluster = Cluster::start("bank", path).await;
+pub(crate) struct Bank {
+    pub(crate) nodes: Vec<BankNode>,
+    cluster: Cluster,
+    participant: Participant,
+    /// The names of the transfers that are known to have committed.
+    pub(crate) committed: BTreeSet<String>,
+    directory: tempfile::TempDir,
+}
+
+impl Bank {
+    /// Creates a database on each server, or a redb file for `None`.
+    pub(crate) async fn new(
+        servers: impl IntoIterator<Item = Option<PrivateServer>>,
+    ) -> Result<Self, BoxError> {
+        let seed = std::env::var("BANK_SEED").map_or_else(|_| Ok(fastrand::u64(..)), |seed| seed.parse())?;
+        println!("to replay these transfers and kills, set BANK_SEED={seed}");
+        fastrand::seed(seed);
+        let directory = tempfile::tempdir()?;
+        let cluster = Cluster::start("bank", directory.path()).await;
+        let mut nodes = Vec::new();
+        for server in servers {
+            nodes.push(BankNode::open(server, directory.path()).await?);
+        }
+        Ok(Self {
+            nodes,
+            participant: cluster.participant().await,
+            cluster,
+            committed: BTreeSet::new(),
+            directory,
+        })
+    }
+
+    /// Starts the services, runs the transfers and audits the result. The faults are numbered from 1, and are spread
+    /// evenly over the transfers.
+    pub(crate) async fn run(
+        mut self,
+        transfer_count: usize,
+        fault_count: usize,
+        mut inject: impl AsyncFnMut(&mut Self, usize) -> Result<(), BoxError>,
+    ) -> Result<(), BoxError> {
+        for (number, node) in self.nodes.iter_mut().enumerate() {
+            node.start(number, &self.cluster, self.directory.path()).await;
+        }
+        let clients: Vec<_> = self.nodes.iter().map(BankNode::clients).collect();
+        let (participant, numbers) = (self.participant.clone(), AtomicUsize::new(0));
+        let callers = (0..IN_FLIGHT).map(|_| transfer(&participant, &clients, &numbers, transfer_count));
+        let faults = async {
+            for fault in 1..=fault_count {
+                while numbers.load(Ordering::Relaxed) < fault * transfer_count / (fault_count + 1) {
+                    tokio::time::sleep(Duration::from_millis(5)).await;
+                }
+                inject(&mut self, fault).await?;
+            }
+            Ok::<_, BoxError>(())
+        };
+        let (committed, ()) = tokio::try_join!(futures::future::try_join_all(callers), faults)?;
+        self.committed.extend(committed.into_iter().flatten());
+        self.audit(transfer_count).await
+    }
+
+    /// Kills and restarts a database server, a service or the leader, in turn.
+    pub(crate) async fn kill(&mut self, kill: usize) -> Result<(), BoxError> {
+        let downtime = Duration::from_millis(fastrand::u64(0..400));
+        match kill % 3 {
+            0 => {
+                let leader = self.cluster.busy_leader().await;
+                self.cluster.kill(leader).await;
+                tokio::time::sleep(downtime).await;
+                self.cluster.start_replica(leader).await;
+            }
+            1 => {
+                let servers: Vec<_> = self.nodes.iter().flat_map(|node| &node.server).collect();
+                let server = servers[kill / 3 % servers.len()];
+                server.kill()?;
+                tokio::time::sleep(downtime).await;
+                restart(server, &[]).await?;
+            }
+            _ => {
+                let number = kill / 3 % self.nodes.len();
+                let node = &mut self.nodes[number];
+                node.kill(fastrand::usize(..node.instances.len())).await;
+                tokio::time::sleep(downtime).await;
+                node.start(number, &self.cluster, self.directory.path()).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns an undecided transfer whose branches in the first two databases are prepared.
+    pub(crate) async fn prepare_transfer(&self, name: &str) -> Transaction {
+        let options = TransactionOptions::default().deadline(Duration::from_secs(240));
+        eventually("both branches are prepared", async || {
+            let txn = self.participant.begin_with(options);
+            let account = format!("account-{}", fastrand::usize(..ACCOUNT_COUNT));
+            for (node, amount) in self.nodes.iter().zip([-1, 1]) {
+                let leg = MoveRequest {
+                    transfer: name.to_owned(),
+                    account: account.clone(),
+                    amount,
+                    is_shared: false,
+                };
+                txn.client(&node.clients()[0], BankClient::new)
+                    .r#move(leg)
+                    .await
+                    .ok()?;
+            }
+            Some(txn)
+        })
+        .await
+    }
+
+    async fn audit(&mut self, transfer_count: usize) -> Result<(), BoxError> {
+        let Self {
+            nodes,
+            cluster,
+            participant,
+            committed,
+            ..
+        } = self;
+        cluster.wait_all_delivered().await;
+        participant.shutdown().await;
+        // A branch of an aborted transaction learns the outcome through an inquiry, which takes some time.
+        eventually("no server has a prepared branch", async || {
+            for node in nodes.iter().filter(|node| node.server.is_some()) {
+                if node.read().await.ok()?.2 > 0 {
+                    return None;
+                }
+            }
+            Some(())
+        })
+        .await;
+
+        let status = cluster.status(cluster.leader().await).await;
+        assert_eq!(
+            status.unwrap().hazard_count,
+            0,
+            "no branch reports a heuristic hazard"
+        );
+
+        let (mut total, mut booked) = (0, BTreeMap::<String, Vec<i64>>::new());
+        for node in &mut *nodes {
+            for index in 0..node.instances.len() {
+                node.kill(index).await;
+            }
+            let (sum, book, _) = node.read().await?;
+            total += sum;
+            for (name, amount) in book {
+                booked.entry(name).or_default().push(amount);
+            }
+        }
+        assert_eq!(
+            total,
+            OPENING_BALANCE * i64::try_from(ACCOUNT_COUNT * nodes.len())?,
+            "the total balance is conserved"
+        );
+        for (name, amounts) in &booked {
+            assert!(
+                matches!(amounts[..], [one, other] if one == -other),
+                "{name} must have two matching legs: {amounts:?}"
+            );
+        }
+        assert!(
+            booked.keys().eq(&*committed),
+            "the databases contain exactly the transfers reported as committed"
+        );
+        assert!(
+            committed.len() > transfer_count / 2,
+            "only {} of {transfer_count} transfers committed",
+            committed.len()
+        );
+        Ok(())
+    }
+}
+
+async fn check_bank(transfer_count: usize, kill_count: usize) -> Result<(), BoxError> {
     let servers = [
         Some(PrivateServer::postgres()?),
         Some(PrivateServer::postgres()?),
-        Some(PrivateServer::mariadb()?),
+        Some(crate::start_mysql()?),
         None,
     ];
-    let mut nodes = Vec::new();
-    for (number, server) in servers.into_iter().enumerate() {
-        let mut node = BankNode::open(server, path, accounts).await?;
-        node.start(number, &cluster, path).await;
-        nodes.push(node);
-    }
-    let addresses = cluster.addresses();
-    let addresses = addresses.split(',').map(|address| format!("http://{address}"));
-    let participant = Participant::builder().coordinators(addresses).connect().await?;
-    let clients: Vec<_> = nodes.iter().map(BankNode::clients).collect();
-
-    let numbers = AtomicUsize::new(0);
-    let callers =
-        (0..IN_FLIGHT).map(|_| transfer(&participant, &clients, accounts, &numbers, transfer_count));
-    let killer = async {
-        for kill in 1..=kill_count {
-            // The kills are spread evenly over the transfers.
-            while numbers.load(Ordering::Relaxed) < kill * transfer_count / (kill_count + 1) {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-            let downtime = Duration::from_millis(fastrand::u64(0..400));
-            match kill % 3 {
-                0 => {
-                    let leader = cluster.busy_leader().await;
-                    cluster.kill(leader).await;
-                    tokio::time::sleep(downtime).await;
-                    cluster.start_replica(leader).await;
-                }
-                1 => {
-                    let server = nodes[kill / 3 % 3].server.as_ref().unwrap();
-                    server.kill()?;
-                    tokio::time::sleep(downtime).await;
-                    server.start()?;
-                }
-                _ => {
-                    let number = kill / 3 % nodes.len();
-                    let index = fastrand::usize(..nodes[number].instances.len());
-                    nodes[number].kill(index).await;
-                    tokio::time::sleep(downtime).await;
-                    nodes[number].start(number, &cluster, path).await;
-                }
-            }
-        }
-        Ok::<_, BoxError>(())
-    };
-    let (committed, killed) = tokio::join!(futures::future::try_join_all(callers), killer);
-    killed?;
-    let committed: BTreeSet<_> = committed?.into_iter().flatten().collect();
-    cluster.wait_all_delivered().await;
-    participant.shutdown().await;
-    // A branch of an aborted transaction learns the outcome through an inquiry, which takes some time.
-    eventually("no server has a prepared branch", async || {
-        for node in nodes.iter().filter(|node| node.server.is_some()) {
-            if node.read().await.ok()?.2 > 0 {
-                return None;
-            }
-        }
-        Some(())
-    })
-    .await;
-
-    let (mut total, mut booked) = (0, BTreeMap::<String, Vec<i64>>::new());
-    for node in &mut nodes {
-        for index in 0..node.instances.len() {
-            node.kill(index).await;
-        }
-        let (sum, book, _) = node.read().await?;
-        total += sum;
-        for (name, amount) in book {
-            booked.entry(name).or_default().push(amount);
-        }
-    }
-    assert_eq!(
-        total,
-        OPENING_BALANCE * i64::try_from(accounts * nodes.len())?,
-        "the total balance is conserved"
-    );
-    for (name, amounts) in &booked {
-        assert!(
-            matches!(amounts[..], [one, other] if one == -other),
-            "{name} must have two matching legs: {amounts:?}"
-        );
-    }
-    assert!(
-        booked.keys().eq(&committed),
-        "the databases contain exactly the transfers reported as committed"
-    );
-    assert!(
-        committed.len() > transfer_count / 2,
-        "only {} of {transfer_count} transfers committed",
-        committed.len()
-    );
-    Ok(())
+    Bank::new(servers)
+        .await?
+        .run(transfer_count, kill_count, Bank::kill)
+        .await
 }
 
 #[tokio::test]
 async fn total_balance_is_conserved() {
-    bank(1_500, 9, 250).await.unwrap();
+    check_bank(1_500, 9).await.unwrap();
 }
 
 /// The long variant, run by `./tests/run --long`.
 #[tokio::test]
 async fn total_balance_is_conserved_in_long_run() {
-    bank(20_000, 40, 250).await.unwrap();
+    check_bank(20_000, 40).await.unwrap();
 }

@@ -1,5 +1,5 @@
 //! Tests that an unprepared transaction cannot block others indefinitely: deadlines, fencing tokens and
-//! deadlocks. This file is a submodule of both `postgres` and `mariadb`, so each test runs against both.
+//! deadlocks. This file is a submodule of both `postgres` and `mysql`, so each test runs against both.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
@@ -38,7 +38,7 @@ async fn create_shop(server: &PrivateServer) -> String {
             "CREATE ROLE {name} LOGIN; GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO {name}; \
              GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO {name}"
         ),
-        false => format!("CREATE USER {name}; GRANT SELECT, INSERT, UPDATE, DELETE ON {name}.* TO {name}"),
+        false => format!("CREATE USER {name}; {}", crate::mysql_grant(&name, "*")),
     };
     let items = "CREATE TABLE items (name VARCHAR(40) PRIMARY KEY, count BIGINT); INSERT INTO items VALUES ('bolt', 3)";
     run(&mut connect(&url).await, &format!("{items}; {role}"))
@@ -304,7 +304,7 @@ async fn i1_prepared_branch_that_repeated_its_token_blocks_a_newer_one_after_a_r
     let server = if is_postgres() {
         PrivateServer::postgres()
     } else {
-        PrivateServer::mariadb()
+        crate::start_mysql()
     };
     let server = server.unwrap();
     let url = create_shop(&server).await;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use sqlx::{AssertSqlSafe, Connection as _, MySqlConnection, PgConnection};
 use synod::BoxError;
 use synod::resource::ResourceError;
-use synod::stores::mariadb::{MariaDbOptions, MariaDbResource};
+use synod::stores::mysql::{MySqlOptions, MySqlResource};
 use synod::stores::postgres::{PostgresOptions, PostgresResource};
 use synod_conformance::{Claims, Harness, InstanceSupport, PrivateServer, run};
 use tokio::task::block_in_place;
@@ -128,10 +128,10 @@ impl Harness for PostgresHarness {
     }
 }
 
-struct MariaDbHarness(CrashableServer);
+struct MySqlHarness(CrashableServer);
 
-impl Harness for MariaDbHarness {
-    type Store = MariaDbResource;
+impl Harness for MySqlHarness {
+    type Store = MySqlResource;
     type Database = String;
 
     fn claims(&self) -> Claims {
@@ -152,11 +152,8 @@ impl Harness for MariaDbHarness {
         Ok(url)
     }
 
-    async fn open(&self, url: &String) -> Result<MariaDbResource, ResourceError> {
-        MariaDbOptions::default()
-            .lock_timeout(LOCK_TIMEOUT)
-            .open(url)
-            .await
+    async fn open(&self, url: &String) -> Result<MySqlResource, ResourceError> {
+        MySqlOptions::default().lock_timeout(LOCK_TIMEOUT).open(url).await
     }
 
     async fn crash(&self, url: &String) -> Result<(), BoxError> {
@@ -164,8 +161,7 @@ impl Harness for MariaDbHarness {
             return Ok(());
         }
         let mut database = MySqlConnection::connect(url).await?;
-        let others =
-            "SELECT id FROM information_schema.processlist WHERE db = DATABASE() AND id <> CONNECTION_ID()";
+        let others = "SELECT CAST(id AS SIGNED) FROM information_schema.processlist WHERE db = DATABASE() AND id <> CONNECTION_ID()";
         let others: Vec<i64> = sqlx::query_scalar(others).fetch_all(&mut database).await?;
         for other in others {
             // The connection may have closed already.
@@ -195,7 +191,7 @@ impl Harness for MariaDbHarness {
         Some(failed.map(drop).map_err(ResourceError::from))
     }
 
-    async fn effect(&self, store: &MariaDbResource, item: &str) -> Result<u64, BoxError> {
+    async fn effect(&self, store: &MySqlResource, item: &str) -> Result<u64, BoxError> {
         let query = sqlx::query_scalar("SELECT count FROM items WHERE name = ?").bind(item);
         let count: Option<i64> = query.fetch_optional(store.pool()).await?;
         Ok(count.unwrap_or_default().cast_unsigned())
@@ -220,13 +216,13 @@ async fn postgres_conforms_when_killed_at_every_step() {
 
 /// E2: when a commit is retried, only the commit marker shows whether the first attempt was applied.
 #[tokio::test(flavor = "multi_thread")]
-async fn e2_mariadb_conforms() {
-    let server = CrashableServer::new(PrivateServer::mariadb(), 12);
-    run(&MariaDbHarness(server)).await.assert_passed();
+async fn e2_mysql_conforms() {
+    let server = CrashableServer::new(crate::start_mysql(), 12);
+    run(&MySqlHarness(server)).await.assert_passed();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn mariadb_conforms_when_killed_at_every_step() {
-    let server = CrashableServer::new(PrivateServer::mariadb(), 1);
-    run(&MariaDbHarness(server)).await.assert_passed();
+async fn mysql_conforms_when_killed_at_every_step() {
+    let server = CrashableServer::new(crate::start_mysql(), 1);
+    run(&MySqlHarness(server)).await.assert_passed();
 }

@@ -1,5 +1,5 @@
 //! Tests of the library's own database connections: silence, switchover, credentials and connection limits. This
-//! file is a submodule of both `postgres` and `mariadb`, so each test runs against both databases.
+//! file is a submodule of both `postgres` and `mysql`, so each test runs against both databases.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

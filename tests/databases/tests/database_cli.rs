@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use sqlx::{AssertSqlSafe, Connection as _, MySqlConnection, PgConnection, Row as _};
 use synod::resource::{BranchContext, ResourceManager};
-use synod::stores::mariadb::MariaDbResource;
+use synod::stores::mysql::MySqlResource;
 use synod::stores::postgres::{PostgresOptions, PostgresResource};
 use synod::{ClusterId, Participant, Transaction, TransactionOptions};
 use synod_conformance::PrivateServer;
@@ -199,9 +199,9 @@ async fn recover_unblocks_a_migration_on_postgres() {
 }
 
 #[tokio::test]
-async fn recover_unblocks_a_migration_on_mariadb() {
+async fn recover_unblocks_a_migration_on_mysql() {
     let waiting = "SELECT info FROM information_schema.processlist WHERE info LIKE 'ALTER%' AND time >= 1";
-    check_recipe(&PrivateServer::mariadb().unwrap(), waiting).await;
+    check_recipe(&crate::start_mysql().unwrap(), waiting).await;
 }
 
 /// T1: `recover` does not abort the transaction of a slow initiator.
@@ -322,11 +322,11 @@ async fn only_rebind_changes_the_binding_of_a_postgres_database() {
 }
 
 #[tokio::test]
-async fn only_rebind_changes_the_binding_of_a_mariadb_database() {
-    let server = PrivateServer::mariadb().unwrap();
+async fn only_rebind_changes_the_binding_of_a_mysql_database() {
+    let server = crate::start_mysql().unwrap();
     let url = server.create_database("shop").unwrap();
-    let open = async || MariaDbResource::open(&url).await.unwrap();
-    check_wrong_database_and_rebind(&url, open, async |store: &MariaDbResource| prepare_order!(store)).await;
+    let open = async || MySqlResource::open(&url).await.unwrap();
+    check_wrong_database_and_rebind(&url, open, async |store: &MySqlResource| prepare_order!(store)).await;
 }
 
 /// The service's role needs TLS and a password, cannot create tables, and keeps Synod's in their own schema.

@@ -19,7 +19,7 @@ use futures::future::{BoxFuture, join_all, poll_fn};
 use futures::{StreamExt as _, stream};
 use sqlx::{AssertSqlSafe, Connection as _, MySqlConnection, PgConnection, Row as _};
 use synod::resource::{ResourceError, ResourceManager};
-use synod::stores::mariadb::{MariaDbOptions, MariaDbResource};
+use synod::stores::mysql::{MySqlOptions, MySqlResource};
 use synod::stores::postgres::{PostgresOptions, PostgresResource};
 use synod::testing::Coordinator;
 use synod::{Error, IncomingCall, Participant, Resource, TransactionHandle, TransactionOptions};
@@ -50,8 +50,8 @@ async fn postgres_leaks_nothing_when_clients_disconnect() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn mariadb_leaks_nothing_when_clients_disconnect() {
-    disconnect_clients::<MariaDbResource>(&PrivateServer::mariadb().unwrap()).await;
+async fn mysql_leaks_nothing_when_clients_disconnect() {
+    disconnect_clients::<MySqlResource>(&crate::start_mysql().unwrap()).await;
 }
 
 async fn disconnect_clients<S: SqlStore>(server: &PrivateServer) {
@@ -126,8 +126,8 @@ async fn d11_postgres_kills_a_cancelled_statement_despite_a_broken_idle_connecti
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d11_mariadb_kills_a_cancelled_statement_despite_a_broken_idle_connection() {
-    cancel_with_broken_idle_connection::<MariaDbResource>(&PrivateServer::mariadb().unwrap()).await;
+async fn d11_mysql_kills_a_cancelled_statement_despite_a_broken_idle_connection() {
+    cancel_with_broken_idle_connection::<MySqlResource>(&crate::start_mysql().unwrap()).await;
 }
 
 /// A server that waits for a lock does not notice that its client has gone, so the pool must kill the
@@ -629,7 +629,7 @@ impl SqlStore for PostgresResource {
     }
 }
 
-impl SqlStore for MariaDbResource {
+impl SqlStore for MySqlResource {
     type Connection = MySqlConnection;
 
     const CONNECTION_ID: &str = "SELECT CONNECTION_ID()";
@@ -647,7 +647,7 @@ impl SqlStore for MariaDbResource {
     ];
 
     async fn open(url: &str) -> Result<Self, ResourceError> {
-        let options = MariaDbOptions::default().max_connections(POOL_SIZE);
+        let options = MySqlOptions::default().max_connections(POOL_SIZE);
         options.lock_timeout(DEADLINE).open(url).await
     }
 }

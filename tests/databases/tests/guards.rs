@@ -1,5 +1,5 @@
 //! Tests of the guard that `begin` returns, with a participant and a coordinator. This file is a submodule of
-//! both `postgres` and `mariadb`, so each test runs against both databases.
+//! both `postgres` and `mysql`, so each test runs against both databases.
 
 use std::error::Error as _;
 use std::sync::atomic::{AtomicU32, Ordering};

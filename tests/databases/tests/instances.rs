@@ -1,5 +1,5 @@
 //! Two instances of a service on one database, of which the one that connected last runs the branches. This
-//! file is a submodule of both `postgres` and `mariadb`.
+//! file is a submodule of both `postgres` and `mysql`.
 
 use std::time::Duration;
 
@@ -107,7 +107,11 @@ fn begin(participant: &Participant) -> Transaction {
 }
 
 /// Runs `handler` at `server` as a call of the transaction, with the real headers but no transport.
-async fn call(txn: &TransactionHandle, server: &Participant, handler: impl AsyncFnOnce(&TransactionHandle)) {
+pub(super) async fn call(
+    txn: &TransactionHandle,
+    server: &Participant,
+    handler: impl AsyncFnOnce(&TransactionHandle),
+) {
     let call = txn.start_call(&Method::POST, "the shop").unwrap();
     let accepted = server.accept_call(&Method::POST, &call.headers());
     let accepted = accepted.unwrap().unwrap();

@@ -1,21 +1,26 @@
-//! Tests of the PostgreSQL and MariaDB resource managers against real servers, which the tests start
-//! themselves.
+//! Tests of the PostgreSQL and MySQL resource managers against real servers, which the tests start themselves.
+//!
+//! The tests of the MySQL resource manager run on MariaDB, and `./tests/run --integration mysql` repeats them on MySQL.
+//! One that applies only to MariaDB has `mariadb` in its name. One that applies only to MySQL is ignored by default.
 
 mod bank;
+mod barrier;
 mod chaos;
 mod conformance;
 mod database_cli;
 mod disconnects;
 mod gateway;
-mod mariadb;
 mod message_cli;
 mod message_tables;
 mod messages;
+mod mysql;
 mod postgres;
 mod proxy;
 mod retryable_outages;
 mod safe_defaults;
 mod savepoints;
+mod shop;
+mod steps;
 mod tutorial;
 
 use std::fmt::Debug;
@@ -26,11 +31,32 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use synod::resource::BranchContext;
 use synod::{BranchId, CallId, ClusterId, ExecutionId, Gtid, UnixMillis};
+use synod_conformance::PrivateServer;
 
 pub const CLUSTER_ID: ClusterId = ClusterId([7; 16]);
 
 /// Counter for unique database names and branch ids.
 pub static COUNT: AtomicU64 = AtomicU64::new(0);
+
+fn is_mariadb() -> bool {
+    std::env::var_os("SYNOD_TEST_MYSQL").is_none()
+}
+
+/// Starts a server for the MySQL resource manager: MariaDB, or the MySQL in `PATH` if `SYNOD_TEST_MYSQL` is set.
+fn start_mysql() -> std::io::Result<PrivateServer> {
+    match is_mariadb() {
+        true => PrivateServer::mariadb(),
+        false => PrivateServer::mysql(),
+    }
+}
+
+/// Returns the SQL that gives a user the documented privileges on `tables`. Each server executes its own comment.
+fn mysql_grant(user: &str, tables: &str) -> String {
+    format!(
+        "GRANT /*M! USAGE */ /*!80400 XA_RECOVER_ADMIN, REPLICATION CLIENT */ ON *.* TO {user}; \
+         GRANT SELECT, INSERT, UPDATE, DELETE ON {tables} TO {user}"
+    )
+}
 
 /// Returns a branch of a new transaction whose deadline is `left` from now.
 pub fn branch(left: Duration) -> BranchContext {

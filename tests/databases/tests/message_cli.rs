@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use synod::inbox::store::{InboxStore, Retention};
 use synod::inbox::{Delivery, Inbox};
 use synod::outbox::{Consumer, Message, Outbox, SendError, Sink, sink_fn};
-use synod::stores::mariadb::MariaDbOptions;
+use synod::stores::mysql::MySqlOptions;
 use synod::stores::postgres::PostgresOptions;
 use synod::{BoxError, UnixMillis};
 use synod_conformance::PrivateServer;
@@ -244,10 +244,10 @@ async fn j7_operator_manages_messages_in_postgres() {
 }
 
 #[tokio::test]
-async fn j7_operator_manages_messages_in_mariadb() {
-    let server = PrivateServer::mariadb().unwrap();
+async fn j7_operator_manages_messages_in_mysql() {
+    let server = crate::start_mysql().unwrap();
     let url = &server.create_database("shop").unwrap();
-    let store = MariaDbOptions::default().open(url).await.unwrap();
+    let store = MySqlOptions::default().open(url).await.unwrap();
     let cli = Cli { url, options: &[] };
     check_both_sides!(cli, store);
 }

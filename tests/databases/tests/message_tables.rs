@@ -12,7 +12,7 @@ use synod::outbox::store::{
 };
 use synod::outbox::{Delivery, Message, MessageFilter, MessageState, PublishError, Queue};
 use synod::resource::{BranchContext, RetryAdvice};
-use synod::stores::mariadb::MariaDbResource;
+use synod::stores::mysql::MySqlResource;
 use synod::stores::postgres::{Isolation, PostgresResource};
 use synod::{MessageId, UnixMillis};
 use synod_processes::eventually;
@@ -54,9 +54,9 @@ async fn postgres_keeps_the_storage_contracts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn mariadb_keeps_the_storage_contracts() {
-    let url = crate::mariadb::SERVER.create_database("message_tables").unwrap();
-    let store = MariaDbResource::open(&url).await.unwrap();
+async fn mysql_keeps_the_storage_contracts() {
+    let url = crate::mysql::SERVER.create_database("message_tables").unwrap();
+    let store = MySqlResource::open(&url).await.unwrap();
     check_contract!(store, "ALTER TABLE synod_outbox AUTO_INCREMENT = 1");
 }
 
@@ -443,7 +443,7 @@ async fn apply<S: InboxStore>(store: &S, inbox: &str, deliveries: &[Delivery]) -
     for _ in found.is_new.iter().filter(|&&is_new| is_new).skip(1) {
         S::between_deliveries(&mut tx).await.unwrap();
     }
-    S::commit_deliveries(tx).await.unwrap();
+    S::commit_local(tx).await.unwrap();
     found
 }
 

@@ -2,7 +2,7 @@
 
 use sqlx::AssertSqlSafe;
 use synod::resource::ResourceManager;
-use synod::stores::mariadb::MariaDbOptions;
+use synod::stores::mysql::MySqlOptions;
 use synod::stores::postgres::PostgresOptions;
 use synod::testing::Coordinator;
 use synod::{Error, Retryable as _, Transaction};
@@ -23,10 +23,10 @@ async fn postgres_outage_is_retryable_on_every_path() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn mariadb_outage_is_retryable_on_every_path() {
-    let server = PrivateServer::mariadb().unwrap();
+async fn mysql_outage_is_retryable_on_every_path() {
+    let server = crate::start_mysql().unwrap();
     let url = server.create_database("outage").unwrap();
-    let store = MariaDbOptions::default().open(&url).await.unwrap();
+    let store = MySqlOptions::default().open(&url).await.unwrap();
     check_every_path(&server, store, async |tx| {
         sqlx::raw_sql(AssertSqlSafe("SELECT 1"))
             .execute(&mut **tx)

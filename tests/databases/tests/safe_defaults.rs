@@ -7,7 +7,7 @@ use sqlx::{AssertSqlSafe, Connection as _, MySqlConnection, PgConnection, Row as
 use synod::outbox::store::OutboxStore;
 use synod::outbox::{Admin, Consumer, Message, Outbox, sink_fn};
 use synod::resource::{Connection, ResourceManager};
-use synod::stores::mariadb::MariaDbResource;
+use synod::stores::mysql::MySqlResource;
 use synod::stores::postgres::PostgresResource;
 use synod_conformance::PrivateServer;
 use synod_processes::cluster::{Cluster, REPLICAS};
@@ -40,7 +40,9 @@ async fn warnings(work: impl Future) -> String {
     let mut text = String::new();
     file.rewind().unwrap();
     file.read_to_string(&mut text).unwrap();
-    text
+    // On a loaded machine, sqlx warns about slow statements.
+    let lines = text.split_inclusive('\n');
+    lines.filter(|line| !line.contains("sqlx::query")).collect()
 }
 
 /// Commits a branch that publishes a message, and waits until the relay has delivered it. This writes to the
@@ -73,7 +75,7 @@ async fn commit_and_relay<S: OutboxStore>(store: &S) {
 }
 
 /// Returns the warnings that attaching the database logs. Opening it logs none, because an outbox is not affected.
-async fn attach_warnings<S: ResourceManager>(open: impl Future<Output = S>) -> String {
+pub(crate) async fn attach_warnings<S: ResourceManager>(open: impl Future<Output = S>) -> String {
     let mut store = None;
     assert_eq!(warnings(async { store = Some(open.await) }).await, "");
     warnings(async { store.unwrap().identity(Some(CLUSTER_ID)).await.unwrap() }).await
@@ -95,7 +97,7 @@ async fn warnings_after_a_minute(store: &impl ResourceManager) -> String {
     text
 }
 
-fn assert_mentions(text: &str, expected: &[&str]) {
+pub(crate) fn assert_mentions(text: &str, expected: &[&str]) {
     for expected in expected {
         assert!(text.contains(expected), "`{expected}` is missing in: {text}");
     }
@@ -112,15 +114,19 @@ async fn postgres_works_under_a_publication_for_all_tables() {
 }
 
 #[tokio::test]
-async fn mariadb_works_with_required_primary_keys_and_safe_updates() {
-    let server = PrivateServer::mariadb().unwrap();
+async fn mysql_works_with_required_primary_keys_and_safe_updates() {
+    let server = crate::start_mysql().unwrap();
     let url = server.create_database("shop").unwrap();
     let mut admin = MySqlConnection::connect(&url).await.unwrap();
+    let require_keys = match crate::is_mariadb() {
+        true => "innodb_force_primary_key",
+        false => "sql_require_primary_key",
+    };
     run!(
         &mut admin,
-        "SET GLOBAL innodb_force_primary_key = 1, GLOBAL sql_safe_updates = 1"
+        format!("SET GLOBAL {require_keys} = 1, GLOBAL sql_safe_updates = 1")
     );
-    commit_and_relay(&MariaDbResource::open(&url).await.unwrap()).await;
+    commit_and_relay(&MySqlResource::open(&url).await.unwrap()).await;
 }
 
 /// The backup predates a transaction that has committed in one database and is still prepared in the other.
@@ -241,11 +247,11 @@ async fn postgres_warns_about_unsafe_objects_and_foreign_branches() {
 }
 
 #[tokio::test]
-async fn mariadb_warns_about_unsafe_tables_and_foreign_branches() {
-    let server = PrivateServer::mariadb().unwrap();
+async fn mysql_warns_about_unsafe_tables_and_foreign_branches() {
+    let server = crate::start_mysql().unwrap();
     let url = server.create_database("shop").unwrap();
     let mut admin = MySqlConnection::connect(&url).await.unwrap();
-    let open = async || MariaDbResource::open(&url).await.unwrap();
+    let open = async || MySqlResource::open(&url).await.unwrap();
     assert_eq!(attach_warnings(open()).await, "");
     run!(
         &mut admin,
@@ -267,9 +273,9 @@ async fn mariadb_warns_about_unsafe_tables_and_foreign_branches() {
 /// An Atomikos instance with a numeric name would otherwise take some of Synod's branches for its own.
 #[tokio::test]
 async fn xa_qualifier_does_not_begin_with_a_hex_digit() {
-    let server = PrivateServer::mariadb().unwrap();
+    let server = crate::start_mysql().unwrap();
     let url = server.create_database("shop").unwrap();
-    let store = MariaDbResource::open(&url).await.unwrap();
+    let store = MySqlResource::open(&url).await.unwrap();
     store.identity(Some(CLUSTER_ID)).await.unwrap();
     let context = branch(Duration::from_secs(60));
     let tx = store.begin(&context).await.unwrap();

@@ -38,7 +38,10 @@ async fn http_services_build_without_grpc_and_match_the_transcript() {
         }
     }
 
-    let binaries = build(&page).await;
+    let sources = blocks(&page, "rust");
+    let sources =
+        sources.filter_map(|source| Some((source.lines().next()?.strip_prefix("// src/")?, source)));
+    let binaries = build("tutorial", dependencies, sources).await;
     run_psql_script(server.url(), blocks(&page, "sql").next().unwrap()).await;
     let _inventory = start(&binaries.join("inventory"), &inventory).await;
     let _orders = start(&binaries.join("orders"), &orders).await;
@@ -51,29 +54,30 @@ async fn http_services_build_without_grpc_and_match_the_transcript() {
     assert_eq!(replayed.join("\n"), transcript);
 }
 
-fn blocks<'page>(page: &'page str, language: &str) -> impl Iterator<Item = &'page str> {
+pub(crate) fn blocks<'page>(page: &'page str, language: &str) -> impl Iterator<Item = &'page str> {
     let fenced = page.split("\n```").skip(1).step_by(2);
     fenced.filter_map(move |block| block.strip_prefix(language)?.strip_prefix('\n'))
 }
 
-/// Builds the tutorial's crate, and returns the directory of its binaries. The compiled dependencies are kept
-/// between runs.
-async fn build(page: &str) -> PathBuf {
+/// Builds a crate outside the workspace from files under `src`, and returns the directory of its binaries. The
+/// compiled dependencies are kept between runs.
+pub(crate) async fn build(
+    directory: &str,
+    dependencies: &str,
+    sources: impl IntoIterator<Item = (&str, &str)>,
+) -> PathBuf {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let project = Path::new(env!("CARGO_TARGET_TMPDIR")).join("tutorial");
+    let project = Path::new(env!("CARGO_TARGET_TMPDIR")).join(directory);
     let _is_first_run = fs::remove_dir_all(project.join("src"));
     fs::create_dir_all(project.join("src/bin")).unwrap();
-    let dependencies = blocks(page, "toml").next().unwrap();
     let dependencies = dependencies.replace("../synod", root.to_str().unwrap());
     // `[workspace]` keeps the crate out of the workspace that contains its directory.
     let manifest = format!("[workspace]\n[package]\nname = \"shop\"\nedition = \"2024\"\n{dependencies}\n");
     fs::write(project.join("Cargo.toml"), manifest).unwrap();
     // With the workspace's versions, every dependency has already been downloaded.
     fs::copy(root.join("Cargo.lock"), project.join("Cargo.lock")).unwrap();
-    for source in blocks(page, "rust") {
-        if let Some(name) = source.lines().next().unwrap().strip_prefix("// src/") {
-            fs::write(project.join("src").join(name), source).unwrap();
-        }
+    for (name, source) in sources {
+        fs::write(project.join("src").join(name), source).unwrap();
     }
     let output = Command::new(env!("CARGO"))
         .args(["build", "--offline", "--quiet", "--target-dir=target"])
@@ -114,7 +118,7 @@ async fn start(binary: &Path, port: &ReservedPort) -> ChildProcess {
 }
 
 /// Returns what a `curl` command of the transcript prints.
-async fn curl(line: &str) -> String {
+pub(crate) async fn curl(line: &str) -> String {
     let client = reqwest::Client::new();
     let (options, url) = line.rsplit_once(' ').unwrap();
     let request = match options.split_once("--json ") {

@@ -35,7 +35,8 @@ pub(crate) fn test_names(source: &str) -> Vec<&str> {
     for line in source.lines().map(str::trim) {
         if line.starts_with("#[") || line.starts_with("//") {
             is_test |= line.starts_with("#[test]") || line.starts_with("#[tokio::test");
-            is_ignored |= line.starts_with("#[ignore");
+            // `./tests/run --integration` runs the tests that need MySQL.
+            is_ignored |= line.starts_with("#[ignore") && !line.contains("needs MySQL");
             continue;
         }
         if is_test && !is_ignored {

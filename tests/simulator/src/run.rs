@@ -187,7 +187,7 @@ impl RunSpec {
         };
         let mut sizes = WorkloadSizes::draw(seed);
         if is_table_full {
-            (sizes.bank, sizes.has_messages) = (0, false);
+            (sizes.bank, sizes.has_messages, sizes.has_steps) = (0, false, false);
         }
         let mut machines = stream(seed, b"mach\0\0");
         if machines.between(0, 3) == 0 {

@@ -5,7 +5,7 @@ use synod_simulator::trace::TraceDetail;
 
 fn spec(seed: u64) -> RunSpec {
     let mut spec = RunSpec::new(seed, TraceDetail::Hash);
-    spec.sizes.has_messages = true;
+    (spec.sizes.has_messages, spec.sizes.has_steps) = (true, false);
     spec
 }
 

@@ -92,6 +92,11 @@ fn t9_branch_returning_after_watermark_receives_commit() -> CheckKind {
 }
 
 #[test]
+fn t9_steps_are_finished_after_outage_longer_than_lag() -> CheckKind {
+    run_scenario("steps-return-after-watermark")
+}
+
+#[test]
 fn t9_commit_is_reported_after_outage_longer_than_lag() -> CheckKind {
     run_scenario("commit-retried-after-long-outage")
 }

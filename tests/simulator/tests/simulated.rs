@@ -14,4 +14,5 @@ mod reordering;
 mod scenarios;
 mod scripted;
 mod sim_cli;
+mod steps;
 mod transactions;

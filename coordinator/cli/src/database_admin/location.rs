@@ -5,7 +5,7 @@ use clap::error::{ContextKind, ContextValue};
 use std::fmt;
 use std::path::Path;
 use synod::resource::ResourceError;
-use synod::stores::mariadb::{MariaDbOptions, MariaDbResource};
+use synod::stores::mysql::{MySqlOptions, MySqlResource};
 use synod::stores::postgres::{PostgresOptions, PostgresResource};
 use synod::stores::redb::{RedbFile, RedbResource};
 
@@ -14,7 +14,7 @@ use synod::stores::redb::{RedbFile, RedbResource};
 pub(crate) struct LocationArgs {
     /// The service's database, with the service's role: a `postgres://` or `mysql://` URL, or the redb file of
     /// a stopped service. For TLS, add `?sslmode=verify-full` (PostgreSQL) or `?ssl-mode=verify_identity`
-    /// (MariaDB), and `&ssl-ca=FILE` for a private certificate authority.
+    /// (MySQL, MariaDB), and `&ssl-ca=FILE` for a private certificate authority.
     #[arg(value_name = "URL", env = "SYNOD_DATABASE_URL", hide_env_values = true)]
     database: String,
     /// The PostgreSQL schema of Synod's tables [default: the first in the role's `search_path`].
@@ -24,13 +24,13 @@ pub(crate) struct LocationArgs {
 
 pub(super) enum Location<'a> {
     Postgres(PostgresOptions, &'a str),
-    MariaDb(MariaDbOptions, &'a str),
+    MySql(MySqlOptions, &'a str),
     Redb(&'a Path),
 }
 
 pub(crate) enum Store {
     Postgres(PostgresResource),
-    MariaDb(MariaDbResource),
+    MySql(MySqlResource),
     Redb(RedbResource),
 }
 
@@ -59,8 +59,8 @@ impl LocationArgs {
                 Ok(Location::Postgres(options, database))
             }
             (_, Some(_)) => Err(usage("`--schema` applies only to a `postgres://` URL")),
-            (Some("mysql" | "mariadb"), None) => Ok(Location::MariaDb(
-                MariaDbOptions::default().max_connections(1),
+            (Some("mysql" | "mariadb"), None) => Ok(Location::MySql(
+                MySqlOptions::default().max_connections(1),
                 database,
             )),
             (None, None) if Path::new(database).is_file() => Ok(Location::Redb(Path::new(database))),
@@ -82,7 +82,7 @@ impl Location<'_> {
     pub(super) async fn open(self) -> Result<Store, ResourceError> {
         Ok(match self {
             Self::Postgres(options, url) => Store::Postgres(options.open_existing(url).await?),
-            Self::MariaDb(options, url) => Store::MariaDb(options.open_existing(url).await?),
+            Self::MySql(options, url) => Store::MySql(options.open_existing(url).await?),
             Self::Redb(path) => {
                 drop(RedbFile::open(path)?.snapshot()?);
                 Store::Redb(RedbResource::open(path)?)

@@ -95,7 +95,7 @@ async fn in_doubt(args: &InDoubtArgs) -> Result<ExitKind, CliError> {
             }
         }
         Location::Postgres(options, url) => PreparedBranches::of(&options.open_existing(url).await?).await?,
-        Location::MariaDb(options, url) => PreparedBranches::of(&options.open_existing(url).await?).await?,
+        Location::MySql(options, url) => PreparedBranches::of(&options.open_existing(url).await?).await?,
     };
     prepared.show(args.json)
 }
@@ -103,7 +103,7 @@ async fn in_doubt(args: &InDoubtArgs) -> Result<ExitKind, CliError> {
 async fn rebind(args: &RebindArgs) -> Result<ExitKind, CliError> {
     match args.location.open().await? {
         Store::Postgres(store) => store.rebind(args.request(&store).await?).await?,
-        Store::MariaDb(store) => store.rebind(args.request(&store).await?).await?,
+        Store::MySql(store) => store.rebind(args.request(&store).await?).await?,
         Store::Redb(store) => store.rebind(args.request(&store).await?).await?,
     }
     output::print(&format!("the database is now bound to coordinator {}\n", args.to))?;
@@ -113,9 +113,9 @@ async fn rebind(args: &RebindArgs) -> Result<ExitKind, CliError> {
 fn schema(args: &LocationArgs) -> Result<ExitKind, CliError> {
     output::print(&match args.parse()? {
         Location::Postgres(options, _) => options.ddl(),
-        Location::MariaDb(options, _) => options.ddl(),
+        Location::MySql(options, _) => options.ddl(),
         Location::Redb(_) => {
-            let text = "a redb file has no DDL; specify a PostgreSQL or MariaDB URL";
+            let text = "a redb file has no DDL; specify a PostgreSQL, MySQL or MariaDB URL";
             return Err(CliError::new(ExitKind::Usage, text));
         }
     })?;

@@ -32,7 +32,7 @@ pub(super) async fn run(args: &RecoverArgs) -> Result<ExitKind, CliError> {
     let opened = timeout_at(until, args.location.parse()?.open()).await;
     match opened.map_err(|_| no_response(args))?? {
         Store::Postgres(store) => recover(args, store, until).await,
-        Store::MariaDb(store) => recover(args, store, until).await,
+        Store::MySql(store) => recover(args, store, until).await,
         Store::Redb(store) => recover(args, store, until).await,
     }
 }

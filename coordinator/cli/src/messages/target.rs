@@ -23,7 +23,7 @@ use tonic::{Code, Response, Status};
 // variable.
 #[derive(clap::Args)]
 pub(crate) struct TargetArgs {
-    /// The service's PostgreSQL or MariaDB database, as for `synod database` [env: SYNOD_DATABASE_URL].
+    /// The service's PostgreSQL, MySQL or MariaDB database, as for `synod database` [env: SYNOD_DATABASE_URL].
     #[arg(long, value_name = "URL")]
     database: Option<String>,
     /// The PostgreSQL schema of Synod's tables [default: the first in the role's `search_path`].
@@ -93,7 +93,7 @@ impl TargetArgs {
                 Backend::connect(address, timeout).await?
             }
             _ => {
-                let text = "specify `--database URL` for PostgreSQL or MariaDB, or `--service ADDR` for redb; or set \
+                let text = "specify `--database URL` for a database server, or `--service ADDR` for redb; or set \
                             exactly one of SYNOD_DATABASE_URL and SYNOD_SERVICE";
                 return Err(usage(text.to_owned()));
             }
@@ -119,7 +119,7 @@ impl Backend {
         let store = location.open().await?;
         let service = match &store {
             Store::Postgres(store) => AdminService::new(store),
-            Store::MariaDb(store) => AdminService::new(store),
+            Store::MySql(store) => AdminService::new(store),
             Store::Redb(store) => AdminService::new(store),
         };
         let _store = Box::new(store);
@@ -196,7 +196,7 @@ impl Target {
                  of the service that owns the messages"
             ),
             Err(_) => format!(
-                "the service at {address} has no admin service; for PostgreSQL or MariaDB use `--database URL`, \
+                "the service at {address} has no admin service; for PostgreSQL, MySQL or MariaDB use `--database URL`, \
                  and for redb add `admin_server()` to the service's gRPC server"
             ),
         }

@@ -1,4 +1,4 @@
-//! PostgreSQL and MariaDB test servers, started from locally installed binaries.
+//! PostgreSQL, MySQL and MariaDB test servers, started from locally installed binaries.
 
 #[cfg(test)]
 mod tests;
@@ -10,7 +10,7 @@ use std::io::{self, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::os::unix::fs::{MetadataExt, chown};
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -53,13 +53,13 @@ exec 3<&0
 exec "$@" 3<&- </dev/null
 "#;
 
-/// A PostgreSQL or MariaDB server owned by one test, with its data in a temporary directory.
+/// A PostgreSQL, MySQL or MariaDB server owned by one test, with its data in a temporary directory.
 ///
 /// ```no_run
 /// use synod_conformance::PrivateServer;
 ///
 /// # fn main() -> std::io::Result<()> {
-/// let server = PrivateServer::postgres()?; // Or `mariadb()`. Takes about a second.
+/// let server = PrivateServer::postgres()?; // Or `mysql()` or `mariadb()`. Takes a few seconds.
 /// let url = server.create_database("orders")?;
 /// // … connect to `url` and run transactions …
 /// server.kill()?;
@@ -105,7 +105,7 @@ impl PrivateServer {
         // Some packages of other versions do not include the client.
         let psql = find_binary("psql", [postgres.with_file_name(""), newest], "postgresql")?;
 
-        let environment = ServerEnvironment::new("postgres")?;
+        let environment = ServerEnvironment::new(Some("postgres"))?;
         let (data, address) = (environment.data(), free_address()?);
         let (ip, port) = (address.ip(), address.port());
         let mut initdb = environment.command(postgres.with_file_name("initdb"));
@@ -160,9 +160,7 @@ impl PrivateServer {
         let install = find_binary("mariadb-install-db", search_path(), PACKAGES)?;
         let mariadb = find_binary("mariadb", search_path(), PACKAGES)?;
 
-        let environment = ServerEnvironment::new("mysql")?;
-        let address = free_address()?;
-        let (ip, port) = (address.ip(), address.port());
+        let environment = ServerEnvironment::new(Some("mysql"))?;
         let data = format!("--datadir={}", environment.data());
         // The default writes 96 MB at startup.
         let log_size = "--innodb_log_file_size=16M";
@@ -170,10 +168,62 @@ impl PrivateServer {
         install.args(["--no-defaults", &data, log_size, "--force", "--skip-test-db"]);
         run(install.arg("--auth-root-authentication-method=normal"))?;
 
-        let server = [
-            &*mariadbd.to_string_lossy(),
+        Self::start_mysql_compatible(environment, &mariadbd, &[&data, log_size], &mariadb)
+    }
+
+    /// Starts a new MySQL server that allows 200 connections. The superuser `root` needs no password. The binary log
+    /// is enabled, and TLS is not.
+    ///
+    /// `mysqld` must be in `PATH`, with the client `mysql` beside it. The conda-forge packages are `mysql-server` and
+    /// `mysql-client`.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if MySQL is not installed or fails to start.
+    pub fn mysql() -> io::Result<Self> {
+        // MariaDB installs a link named `mysqld`.
+        let is_mysql = |file: &PathBuf| fs::canonicalize(file).is_ok_and(|file| file.ends_with("mysqld"));
+        let mut files = search_path().map(|directory| directory.join("mysqld"));
+        let missing = || io::Error::new(io::ErrorKind::NotFound, "MySQL's mysqld is not in PATH");
+        let mysqld = files.find(is_mysql).ok_or_else(missing)?;
+
+        let environment = ServerEnvironment::new(None)?;
+        let options = [
+            &format!("--datadir={}", environment.data()),
+            // Has no effect unless the test runs as root. Another account may be unable to read the installation.
+            "--user=root",
+            "--collation-server=utf8mb4_0900_ai_ci",
+            "--auto_generate_certs=OFF",
+            "--mysqlx=OFF",
+            // The defaults take 250 MB more memory, and write 100 MB more at startup.
+            "--performance_schema=OFF",
+            "--innodb_redo_log_capacity=32M",
+            "--innodb_doublewrite_pages=4",
+        ];
+        let script = environment.directory.path().join("init.sql");
+        fs::write(&script, "RENAME USER root@localhost TO root@'%';\n")?;
+        let mut install = environment.command(&mysqld);
+        install.args([
             "--no-defaults",
-            &data,
+            "--initialize-insecure",
+            "--character-set-server=utf8mb4",
+        ]);
+        install.args(options).arg("--innodb_flush_method=nosync");
+        run(install.arg("--init-file").arg(script))?;
+        Self::start_mysql_compatible(environment, &mysqld, &options, &mysqld.with_file_name("mysql"))
+    }
+
+    fn start_mysql_compatible(
+        environment: ServerEnvironment,
+        server: &Path,
+        options: &[&str],
+        client: &Path,
+    ) -> io::Result<Self> {
+        let address = free_address()?;
+        let (ip, port) = (address.ip(), address.port());
+        let server = [
+            &*server.to_string_lossy(),
+            "--no-defaults",
             &format!("--bind-address={ip}"),
             &format!("--port={port}"),
             &format!("--socket={}.socket", environment.data()),
@@ -182,10 +232,9 @@ impl PrivateServer {
             "--character-set-server=utf8mb4",
             "--max_connections=200",
             "--innodb_buffer_pool_size=32M",
-            log_size,
         ];
         let client = [
-            &*mariadb.to_string_lossy(),
+            &*client.to_string_lossy(),
             "--no-defaults",
             &format!("--host={ip}"),
             &format!("--port={port}"),
@@ -194,7 +243,11 @@ impl PrivateServer {
         ];
         let server = Self {
             url: format!("mysql://root@{address}"),
-            server: server.map(String::from).into(),
+            server: server
+                .iter()
+                .chain(options)
+                .map(|&word| word.to_owned())
+                .collect(),
             client: client.map(String::from).into(),
             stop_signal: "TERM",
             process: Mutex::default(),
@@ -331,9 +384,9 @@ struct ServerEnvironment {
 }
 
 impl ServerEnvironment {
-    /// Neither server runs as root. Under root, uses the account created by the server's package, or else
-    /// `nobody`.
-    fn new(account: &str) -> io::Result<Self> {
+    /// `account` is for a server that does not run as root. Under root, uses that account, which the server's
+    /// package creates, or else `nobody`.
+    fn new(account: Option<&str>) -> io::Result<Self> {
         let directory = tempfile::Builder::new().prefix("synod-").tempdir()?;
         let is_root = fs::metadata(&directory)?.uid() == 0;
         let accounts = fs::read_to_string("/etc/passwd")?;
@@ -344,11 +397,8 @@ impl ServerEnvironment {
             let mut ids = line.split(':').skip(1).map(|id| id.parse().ok());
             Some((ids.next()??, ids.next()??))
         };
-        let account = if is_root {
-            ids_of(account).or_else(|| ids_of("nobody"))
-        } else {
-            None
-        };
+        let account = account.filter(|_| is_root);
+        let account = account.and_then(|account| ids_of(account).or_else(|| ids_of("nobody")));
         if let Some((user, group)) = account {
             chown(&directory, Some(user), Some(group))?;
         }

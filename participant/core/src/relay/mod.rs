@@ -64,6 +64,9 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_millis(128);
 const LINGER_PER_MESSAGE: Duration = Duration::from_millis(1);
 const MAX_LINGER: Duration = Duration::from_millis(40);
 
+/// Limits the pause after a slow read. A read also seems slow if the process or the database was paused.
+const MAX_READ_PAUSE: Duration = Duration::from_secs(5);
+
 /// The backoff after a failed [`Operation`].
 const INITIAL_OPERATION_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_OPERATION_BACKOFF: Duration = Duration::from_secs(2);
@@ -326,7 +329,7 @@ impl Relay {
             // A read is slow if it steps over many blocked or deleted rows. Spend at most half the time on that.
             let others = u32::try_from(messages.len().saturating_sub(1)).unwrap_or(u32::MAX);
             let linger = LINGER_PER_MESSAGE.saturating_mul(others).min(MAX_LINGER);
-            self.pause_reads(now, now.duration_since(started_at).max(linger));
+            self.pause_reads(now, now.duration_since(started_at).clamp(linger, MAX_READ_PAUSE));
         }
         if messages.is_empty() {
             self.poll_interval = self.poll_interval.saturating_mul(2);

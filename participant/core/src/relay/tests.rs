@@ -428,3 +428,17 @@ fn h9_only_the_poison_message_is_dead_lettered() {
     let relay_crashes = |ids: &[u64], _| (!crashes(ids)).then_some(Ok(()));
     assert_eq!(relay_all(relay_crashes).0, [30]);
 }
+
+#[test]
+fn process_that_was_paused_during_a_read_does_not_stall_for_as_long_again() {
+    let mut driver = Driver::warm(RelayOptions::default());
+    driver.relay.on_ready(driver.now);
+    assert!(matches!(driver.operation(), Operation::Read(_)));
+    let resumed_at = driver.now.plus_duration(Duration::from_secs(3_600));
+    driver.relay.on_read(resumed_at, vec![]);
+    driver.relay.on_ready(resumed_at);
+    assert_eq!(
+        driver.relay.next_timeout(),
+        Some(resumed_at.plus_duration(MAX_READ_PAUSE))
+    );
+}

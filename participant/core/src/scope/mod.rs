@@ -9,11 +9,18 @@
 //!               |  <--begin--  |
 //!               `--roll_back---+--> RolledBack (a vote to abort)
 //! ```
-//! Invariant: a branch is a pending call in the vote set from `begin` until it votes. A branch that is lost on
-//! any path therefore prevents the commit.
+//! The scope's [steps](crate::step) on a database have a second branch, which the application never holds:
+//!
+//! ```text
+//!   begin_step --> Reserved --end_step--> Idle --close--> prepared --on_vote--> voted
+//!                     `--close--> discarded
+//! ```
+//! Invariant: a branch is a pending call in the vote set from `begin` or `begin_step` until it votes, and so is a try
+//! until it ends. A branch or try that is lost on any path therefore prevents the commit.
 
 use crate::branch::{LocalVote, PendingPrepare, may_prepare};
 use crate::call_context::CallContext;
+use crate::step::StepId;
 use crate::transaction::{
     AbortSubmission, CallRejection, CallVotes, SharedBranchCalls, VoteIgnoreReason, VoteSet,
 };
@@ -34,7 +41,7 @@ pub struct TransactionScope {
     pub votes: VoteSet,
     /// The incoming call; `None` at the initiator.
     incoming: Option<CallExecution>,
-    branches: BTreeMap<ResourceId, LocalBranch>,
+    branches: BTreeMap<(ResourceId, BranchContent), LocalBranch>,
     /// Whether the work has finished, so that no call or branch can be added.
     is_closed: bool,
 }
@@ -60,18 +67,30 @@ pub enum BranchMode {
     Shared,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum BranchContent {
+    /// The application's statements.
+    Work,
+    /// The confirmations of steps.
+    Steps,
+}
+
 #[derive(Clone, Copy, Debug)]
 struct LocalBranch {
     /// For a shared branch, the id of the most recent call on it.
     id: BranchId,
     mode: BranchMode,
     state: LocalBranchState,
+    /// Number of steps that have begun in it.
+    step_count: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LocalBranchState {
     /// The application holds the guard, or is waiting for it.
     InUse,
+    /// A step branch in which no try has succeeded yet.
+    Reserved,
     Idle,
     RolledBack,
 }
@@ -85,6 +104,14 @@ pub enum BranchStart {
     Continue(BranchId),
     /// Run a call with this id in the transaction's shared branch.
     Shared(BranchId),
+}
+
+/// A step whose try is in progress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StepStart {
+    pub id: StepId,
+    /// Stands for the try in the vote set.
+    pub call: CallId,
 }
 
 impl TransactionScope {
@@ -132,6 +159,12 @@ impl TransactionScope {
             .is_empty()
     }
 
+    /// Returns whether the branch with this call id is part of the scope.
+    #[must_use]
+    pub fn has_branch(&self, call: CallId) -> bool {
+        self.branches.values().any(|branch| branch.id.call == call)
+    }
+
     // ---- step 2: work ----
 
     /// Registers an outgoing call to another service.
@@ -162,7 +195,8 @@ impl TransactionScope {
         if self.is_closed {
             return Err(CallRejection::Closed);
         }
-        let (id, start) = match self.branches.get(&resource).copied() {
+        let key = (resource, BranchContent::Work);
+        let (id, start) = match self.branches.get(&key).copied() {
             Some(known) if known.state == LocalBranchState::InUse => return Err(CallRejection::InUse),
             Some(known) if known.state == LocalBranchState::RolledBack => {
                 return Err(CallRejection::RolledBack);
@@ -184,8 +218,8 @@ impl TransactionScope {
             BranchStart::New(_) | BranchStart::Continue(_) => BranchMode::Dedicated,
             BranchStart::Shared(_) => BranchMode::Shared,
         };
-        let state = LocalBranchState::InUse;
-        self.branches.insert(resource, LocalBranch { id, mode, state });
+        self.branches
+            .insert(key, LocalBranch::new(id, mode, LocalBranchState::InUse));
         Ok(start)
     }
 
@@ -211,6 +245,71 @@ impl TransactionScope {
         self.end(id) && self.votes.on_reply(id.call, reply).is_ok()
     }
 
+    /// Registers a step's try, which must be followed by [`end_step`](Self::end_step) or
+    /// [`fail_step`](Self::fail_step). `fresh` must return a freshly random id.
+    ///
+    /// # Errors
+    ///
+    /// See [`CallRejection`].
+    pub fn begin_step(
+        &mut self,
+        resource: ResourceId,
+        fresh: impl FnOnce() -> ExecutionId,
+    ) -> Result<StepStart, CallRejection> {
+        if self.is_closed {
+            return Err(CallRejection::Closed);
+        }
+        let key = (resource, BranchContent::Steps);
+        let mut branch = match self.branches.get(&key) {
+            Some(known) if known.state == LocalBranchState::RolledBack => {
+                return Err(CallRejection::RolledBack);
+            }
+            Some(known) => *known,
+            None => LocalBranch::new(
+                self.next_branch(fresh)?,
+                BranchMode::Dedicated,
+                LocalBranchState::Reserved,
+            ),
+        };
+        branch.step_count += 1;
+        self.branches.insert(key, branch);
+        let id = StepId {
+            branch: branch.id,
+            number: branch.step_count,
+        };
+        Ok(StepStart {
+            id,
+            call: self.votes.call()?,
+        })
+    }
+
+    /// Records a successful try. Its branch now votes for it, so the driver must confirm the step when it prepares
+    /// that branch.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CallRejection`] if the scope is closed or the branch has voted to abort. The step must then be
+    /// cancelled.
+    pub fn end_step(&mut self, step: StepStart) -> Result<(), CallRejection> {
+        if self.is_closed {
+            return Err(CallRejection::Closed);
+        }
+        let mut branches = self.branches.values_mut();
+        let branch = branches.find(|branch| branch.id == step.id.branch && branch.is_unvoted());
+        let branch = branch.ok_or(CallRejection::RolledBack)?;
+        self.votes.discard(step.call).map_err(|_| CallRejection::Closed)?;
+        branch.state = LocalBranchState::Idle;
+        Ok(())
+    }
+
+    /// Records a try that failed, or whose result is unknown. If the step is required, that prevents the commit.
+    pub fn fail_step(&mut self, step: StepStart, cause: &str, is_required: bool) {
+        let _has_failed_already = match is_required {
+            true => self.votes.on_failure(step.call, cause),
+            false => self.discard(step.call),
+        };
+    }
+
     /// Votes to abort for a branch that could not begin or whose guard was dropped. Does nothing if the
     /// branch has already voted.
     pub fn roll_back(&mut self, id: BranchId, cause: &str) {
@@ -232,7 +331,7 @@ impl TransactionScope {
         if self.is_closed {
             return Err(VoteIgnoreReason::Closed);
         }
-        if self.branches.values().any(|branch| branch.id.call == call) {
+        if self.has_branch(call) {
             return Err(VoteIgnoreReason::UnknownCall);
         }
         self.votes.discard(call)
@@ -245,13 +344,14 @@ impl TransactionScope {
     ///
     /// Returns [`CallRejection`] if the scope is closed, or the branch is in use or shared.
     pub fn discard_branch(&mut self, resource: ResourceId) -> Result<(), CallRejection> {
-        match self.branches.get(&resource).copied() {
+        let key = (resource, BranchContent::Work);
+        match self.branches.get(&key).copied() {
             _ if self.is_closed => Err(CallRejection::Closed),
             None => Ok(()),
             Some(branch) if branch.state == LocalBranchState::InUse => Err(CallRejection::InUse),
             Some(branch) if branch.mode == BranchMode::Shared => Err(CallRejection::Shared),
             Some(branch) => {
-                self.branches.remove(&resource);
+                self.branches.remove(&key);
                 self.votes
                     .discard(branch.id.call)
                     .map_err(|_| CallRejection::Closed)
@@ -272,6 +372,10 @@ impl TransactionScope {
             return Vec::new();
         }
         self.roll_back_where(|branch| branch.state == LocalBranchState::InUse, STILL_IN_USE);
+        let is_empty = |_: &_, branch: &mut LocalBranch| branch.state == LocalBranchState::Reserved;
+        for (_, branch) in self.branches.extract_if(.., is_empty) {
+            let _is_aborted_already = self.votes.discard(branch.id.call);
+        }
         let unvoted = self.select(LocalBranch::is_unvoted);
         self.votes
             .fail_pending(|call| unvoted.iter().all(|(id, _)| id.call != call));
@@ -368,15 +472,15 @@ impl TransactionScope {
     fn select(&self, filter: impl Fn(&LocalBranch) -> bool) -> Vec<(BranchId, ResourceId)> {
         let selected = self.branches.iter().filter(|(_, branch)| filter(branch));
         selected
-            .map(|(resource, branch)| (branch.id, *resource))
+            .map(|((resource, _), branch)| (branch.id, *resource))
             .collect()
     }
 
     fn roll_back_where(&mut self, filter: impl Fn(&LocalBranch) -> bool, cause: &str) {
-        for (id, resource) in self.select(|branch| branch.is_unvoted() && filter(branch)) {
-            self.branches
-                .entry(resource)
-                .and_modify(|branch| branch.state = LocalBranchState::RolledBack);
+        let branches = self.branches.iter_mut();
+        for (&(resource, _), branch) in branches.filter(|(_, branch)| branch.is_unvoted() && filter(branch)) {
+            branch.state = LocalBranchState::RolledBack;
+            let id = branch.id;
             let voted = LocalVote::to_abort(id, resource, cause.into());
             let _is_aborted_already = self.votes.on_reply(id.call, CallVotes::from_vote(voted, None));
         }
@@ -384,11 +488,20 @@ impl TransactionScope {
 }
 
 impl LocalBranch {
+    const fn new(id: BranchId, mode: BranchMode, state: LocalBranchState) -> Self {
+        Self {
+            id,
+            mode,
+            state,
+            step_count: 0,
+        }
+    }
+
     /// Returns whether the branch is still a pending call. An idle shared branch votes at the coordinator's
     /// request instead.
     fn is_unvoted(&self) -> bool {
         match self.state {
-            LocalBranchState::InUse => true,
+            LocalBranchState::InUse | LocalBranchState::Reserved => true,
             LocalBranchState::Idle => self.mode == BranchMode::Dedicated,
             LocalBranchState::RolledBack => false,
         }

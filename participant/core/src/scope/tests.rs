@@ -410,6 +410,127 @@ fn branch_beyond_the_limit_prevents_the_commit() {
     );
 }
 
+/// Begins a step and leaves its try in progress.
+fn trying(scope: &mut TransactionScope, resource: ResourceId) -> StepStart {
+    scope.begin_step(resource, || FRESH).unwrap()
+}
+
+/// Begins a step whose try succeeds.
+fn tried(scope: &mut TransactionScope, resource: ResourceId) -> StepId {
+    let step = trying(scope, resource);
+    assert_eq!(scope.end_step(step), Ok(()));
+    step.id
+}
+
+/// T2, T3: the steps on one database are numbered within one branch, which is independent of the application's.
+#[test]
+fn steps_on_a_database_share_a_branch_of_their_own() {
+    let mut scope = handler();
+    let (first, second) = (trying(&mut scope, ORDERS), trying(&mut scope, ORDERS));
+    assert!(!scope.is_in_use());
+    assert_eq!([scope.end_step(second), scope.end_step(first)], [Ok(()); 2]);
+    idle(&mut scope, ORDERS);
+    assert_eq!(scope.discard_branch(ORDERS), Ok(()));
+    let work = in_use(&mut scope, ORDERS);
+    let (third, other) = (tried(&mut scope, ORDERS), tried(&mut scope, STOCK));
+    assert!(scope.end(work));
+
+    let branch = first.id.branch;
+    assert_eq!((branch.call, branch.execution), (CALL, EXECUTION));
+    assert_eq!(
+        [first.id, second.id, third],
+        [1, 2, 3].map(|number| StepId { branch, number })
+    );
+    assert_eq!((other.branch.execution, other.number), (FRESH, 1));
+    assert_eq!(scope.discard(branch.call), Err(VoteIgnoreReason::UnknownCall));
+    assert_eq!(close_and_vote(&mut scope, NOW), [work, branch, other.branch]);
+    let reply = scope.take_votes().unwrap();
+    let expected = [
+        named(work, ORDERS),
+        named(branch, ORDERS),
+        named(other.branch, STOCK),
+    ];
+    assert_eq!(
+        (BTreeSet::from_iter(reply.branches), reply.failure),
+        (BTreeSet::from(expected), None)
+    );
+}
+
+/// T4: a required try that has failed prevents the commit, and so does any try that is still in progress.
+#[test]
+fn failed_or_unfinished_try_prevents_the_commit() {
+    for (failure, cause) in [
+        (Some("declined"), "declined"),
+        (None, "the call did not complete"),
+    ] {
+        let mut scope = handler();
+        idle(&mut scope, ORDERS);
+        let step = trying(&mut scope, ORDERS);
+        if let Some(text) = failure {
+            scope.fail_step(step, text, true);
+        }
+        tried(&mut scope, ORDERS);
+        assert_eq!(close_and_vote(&mut scope, NOW), []);
+        // Too late to exclude it.
+        scope.fail_step(step, "dropped", false);
+        assert_eq!(
+            scope.take_votes(),
+            failed_reply(AbortCause::new(AbortKind::RollbackOnly, cause))
+        );
+    }
+}
+
+/// A branch without a successful try is not prepared, and the number of a failed step is not reused.
+#[test]
+fn failed_optional_try_is_excluded() {
+    let mut scope = handler();
+    let declined = trying(&mut scope, ORDERS);
+    scope.fail_step(declined, "declined", false);
+
+    let mut alone = scope.clone();
+    assert_eq!(close_and_vote(&mut alone, NOW), []);
+    let read_only = vec![(CALL, EXECUTION)];
+    assert_eq!(
+        alone.take_votes(),
+        Some(CallVotes {
+            read_only,
+            ..empty_reply()
+        })
+    );
+
+    let branch = declined.id.branch;
+    assert_eq!(tried(&mut scope, ORDERS), StepId { branch, number: 2 });
+    assert_eq!(close_and_vote(&mut scope, NOW), [branch]);
+    let branches = vec![named(branch, ORDERS)];
+    assert_eq!(
+        scope.take_votes(),
+        Some(CallVotes {
+            branches,
+            ..empty_reply()
+        })
+    );
+}
+
+/// A try that succeeds after its scope has expired or closed is rejected, so that the driver cancels it.
+#[test]
+fn late_try_joins_no_branch() {
+    let endings: [(fn(&mut TransactionScope), _); 4] = [
+        (|scope| scope.roll_back_all("expired"), CallRejection::RolledBack),
+        (|scope| drop(scope.close(NOW)), CallRejection::Closed),
+        (|scope| scope.fail("no"), CallRejection::Closed),
+        (|scope| drop(scope.abort(None)), CallRejection::Closed),
+    ];
+    for (end, rejection) in endings {
+        let mut scope = handler();
+        let step = trying(&mut scope, ORDERS);
+        end(&mut scope);
+        assert_eq!(scope.end_step(step), Err(rejection));
+        assert_eq!(scope.begin_step(ORDERS, || FRESH), Err(rejection));
+        assert_eq!(close_and_vote(&mut scope, NOW), []);
+        assert!(scope.take_votes().unwrap().failure.is_some());
+    }
+}
+
 /// An operation of the application or the driver. An index selects a database, or one of the live guards.
 #[derive(Clone, Debug)]
 enum ScopeStep {

@@ -5,6 +5,7 @@ mod fake;
 
 use super::driver::BIND_RETRY_DELAY;
 use super::handle::{SessionHandle, SessionOptions};
+use super::stream::RequestQueue;
 use crate::error::{AttachError, ConnectError};
 use crate::resource::{BranchContext, FinishResult, InDoubtBranch, Watermark};
 use fake::{CLUSTER_ID, FakeReplica, FakeStore, RESOURCE, branch, database, decide, gtid, within};
@@ -12,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use synod_participant_core::session::{RequestError, SessionConfig};
 use synod_proto::environment::{Connector, WallClock};
-use synod_proto::ids::{BranchId, ClusterId, ExecutionId, RequestId, UnixMillis};
+use synod_proto::ids::{BranchId, ClusterId, ExecutionId, Gtid, InstanceTag, RequestId, UnixMillis};
 use synod_proto::session::{
     AbortCause, AbortKind, Decision, InquiryResult, Outcome, Rejection, SessionRequest, SessionResponse,
     TransactionStatus,
@@ -160,6 +161,41 @@ async fn requests_are_batched_without_timers() {
     }
     let spent = stream.message_count() - message_count;
     assert!(spent < 10, "{spent} messages for 100 requests submitted at once");
+}
+
+/// The acknowledgement of an instance's own transaction leaves with its next request, or when the stream closes.
+#[test]
+fn own_acknowledgement_waits_for_the_next_request() {
+    let instance = InstanceTag(7);
+    let own = acknowledge(BranchId {
+        gtid: Gtid::for_initiator(UnixMillis(1_000), instance, 0, 0),
+        ..branch(1)
+    });
+    let (mut queue, mut receiver) = RequestQueue::new(instance);
+    let mut sent = || Vec::from_iter(std::iter::from_fn(|| receiver.try_recv().ok()));
+    queue.send(own.clone());
+    assert_eq!(sent(), []);
+    queue.send(acknowledge(branch(2)));
+    assert_eq!(
+        (sent(), queue.flush_at()),
+        (vec![own.clone(), acknowledge(branch(2))], None)
+    );
+    queue.send(own.clone());
+    drop(queue);
+    assert_eq!(sent(), [own]);
+}
+
+#[tokio::test]
+async fn own_acknowledgement_is_sent_if_no_request_follows() {
+    let mut fake = FakeReplica::start().await;
+    let store = FakeStore::new();
+    let (session, mut stream) = serving(&mut fake, &store).await;
+    let own = BranchId {
+        gtid: session.new_gtid(session.now()),
+        ..branch(1)
+    };
+    stream.send(deliver(own, Outcome::Committed)).await;
+    assert_eq!(stream.request().await, acknowledge(own));
 }
 
 /// T1, T7: if the stream breaks while a proposal is pending, the same request is sent to the next leader.

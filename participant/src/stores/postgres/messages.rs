@@ -54,10 +54,13 @@ const KEEP_OPEN: &str = "DECLARE synod_open CURSOR WITH HOLD FOR SELECT (current
 /// The SQLSTATE for a cursor that does not exist.
 const NO_CURSOR: &str = "34000";
 
-fn map_ended_transaction(error: sqlx::Error) -> ResourceError {
+/// The SQLSTATE for a write that the [`GUARD`] prevented.
+const READ_ONLY: &str = "25006";
+
+pub(super) fn map_ended_transaction(error: sqlx::Error) -> ResourceError {
     let code = error.as_database_error().and_then(|error| error.code());
     match code.as_deref() {
-        Some(NO_CURSOR) => ResourceError::Invalid(
+        Some(NO_CURSOR | READ_ONLY) => ResourceError::Invalid(
             "the handler ended its local transaction with COMMIT or ROLLBACK; use a nested `begin`".into(),
         ),
         _ => error.into(),
@@ -132,6 +135,23 @@ impl OutboxStore for PostgresResource {
 }
 
 impl PostgresResource {
+    /// Begins a local transaction that the application's code can neither commit nor continue after a rollback.
+    async fn begin_guarded(
+        &self,
+        timeout: Duration,
+    ) -> Result<PooledConnection<PgConnection>, ResourceError> {
+        let left_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+        let (reset, begin) = (self.inner.reset_sql, self.begin_sql("READ WRITE", left_ms));
+        let text = format!("BEGIN; {reset}; {GUARD}; COMMIT; {begin}; {KEEP_OPEN}");
+        let connections = &self.inner.sql_store.connections;
+        let (connection, is_read_only) =
+            with_timeout(connections.begin(self.quota, |_| text.clone())).await?;
+        if is_read_only.value().map(SqlValue::text) == Some("on") {
+            return Err(ResourceError::Unavailable("the server is read-only".into()));
+        }
+        Ok(connection)
+    }
+
     /// Inserts the missing deduplication rows, and then reads the horizon.
     async fn deduplicate(
         &self,
@@ -155,6 +175,29 @@ impl PostgresResource {
             dedup_time_sql(&PostgresMessageSql, statement!("unix_ms"), is_current),
             unnest(rows.collect())
         );
+        let tables = &self.inner.sql_store.tables;
+        let inserted = tables.run(connection, &insert.sql, insert.values).await?;
+        let horizon = self.read_horizon(connection, inbox).await?;
+        let inserted: Vec<[SqlValue; 2]> = inserted.into_arrays().collect();
+        let inserted: BTreeSet<_> = inserted
+            .iter()
+            .map(|[source, id]| (id.text(), source.text()))
+            .collect();
+        let is_new = deliveries
+            .iter()
+            .map(|delivery| inserted.contains(&(&*delivery.id, &*delivery.source)));
+        Ok(DedupState {
+            is_new: is_new.collect(),
+            horizon,
+        })
+    }
+
+    /// Reads the latest committed horizon, after the transaction has inserted its rows.
+    pub(super) async fn read_horizon(
+        &self,
+        connection: &mut PooledConnection<PgConnection>,
+        inbox: &str,
+    ) -> Result<UnixMillis, sqlx::Error> {
         let mut select = statement!("SELECT ?", horizon_sql(&PostgresMessageSql, inbox.into()));
         if self.isolation > Isolation::ReadCommitted {
             // The snapshot is older than the new rows. If the horizon has changed since, this insert fails with a
@@ -166,25 +209,18 @@ impl PostgresResource {
             );
         }
         let tables = &self.inner.sql_store.tables;
-        let inserted = tables.run(connection, &insert.sql, insert.values).await?;
         let horizon = tables.run(connection, &select.sql, select.values).await?;
-        let inserted: Vec<[SqlValue; 2]> = inserted.into_arrays().collect();
-        let inserted: BTreeSet<_> = inserted
-            .iter()
-            .map(|[source, id]| (id.text(), source.text()))
-            .collect();
-        let is_new = deliveries
-            .iter()
-            .map(|delivery| inserted.contains(&(&*delivery.id, &*delivery.source)));
-        Ok(DedupState {
-            is_new: is_new.collect(),
-            horizon: UnixMillis(horizon.value().map_or(0, SqlValue::integer)),
-        })
+        Ok(UnixMillis(horizon.value().map_or(0, SqlValue::integer)))
     }
 }
 
 impl InboxStore for PostgresResource {
     type Local = PostgresTransaction;
+
+    async fn begin_local_within(&self, timeout: Duration) -> Result<PostgresTransaction, ResourceError> {
+        let connection = self.begin_guarded(timeout).await?;
+        Ok(PostgresTransaction::new(connection, self.inner.clone(), None))
+    }
 
     async fn begin_deliveries(
         &self,
@@ -192,14 +228,7 @@ impl InboxStore for PostgresResource {
         deliveries: &[&Delivery],
         timeout: Duration,
     ) -> Result<(PostgresTransaction, DedupState), ResourceError> {
-        let left_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-        let (reset, begin) = (self.inner.reset_sql, self.begin_sql("READ WRITE", left_ms));
-        let text = format!("BEGIN; {reset}; {GUARD}; COMMIT; {begin}; {KEEP_OPEN}");
-        let connections = &self.inner.sql_store.connections;
-        let (mut connection, is_read_only) = with_timeout(connections.begin(|_| text.clone())).await?;
-        if is_read_only.value().map(SqlValue::text) == Some("on") {
-            return Err(ResourceError::Unavailable("the server is read-only".into()));
-        }
+        let mut connection = self.begin_guarded(timeout).await?;
         match with_timeout(self.deduplicate(&mut connection, inbox, deliveries)).await {
             Ok(found) => Ok((
                 PostgresTransaction::new(connection, self.inner.clone(), None),
@@ -217,7 +246,7 @@ impl InboxStore for PostgresResource {
         prune(&*self.inner.sql_store, inbox, retention).await
     }
 
-    async fn commit_deliveries(tx: PostgresTransaction) -> Result<(), ResourceError> {
+    async fn commit_local(tx: PostgresTransaction) -> Result<(), ResourceError> {
         // After a failed statement `CLOSE` fails, while `COMMIT` would roll back and report success.
         let commit = format!("CLOSE synod_open; COMMIT; {UNGUARD}; {RESET_ROLE}");
         let mut connection = tx.into_connection();

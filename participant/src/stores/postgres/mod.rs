@@ -38,9 +38,9 @@
 //! before that role is changed.
 //!
 //! Each process opens up to [`PostgresOptions::max_connections`] connections for branches and inbox handlers, two
-//! for phase 2, six for relays and pruning, and those of the pool: 50 with the defaults. The server's `max_connections` must
-//! exceed the total for all processes. A prepared branch needs no connection, but counts against
-//! `max_prepared_transactions` until its outcome is known. During a coordinator failover, every request may
+//! for phase 2, two for steps, six for relays and pruning, and those of the pool: 52 with the defaults. The server's
+//! `max_connections` must exceed the total for all processes. A prepared branch needs no connection, but counts
+//! against `max_prepared_transactions` until its outcome is known. During a coordinator failover, every request may
 //! leave a prepared branch, so allow for half a second of requests from all services. If the server requires
 //! TLS, enable one of sqlx's `tls-rustls-…` features.
 //!
@@ -145,13 +145,18 @@
 //! A database is bound to the first coordinator it is attached to. To move it to another one, stop all
 //! processes of the service and run `synod database rebind URL`, as the operations guide describes. A copy
 //! that will run alongside the original needs a new resource id before any service opens it: roll back its
-//! prepared branches, and run `UPDATE synod_resource SET id = '', cluster_id = ''`.
+//! prepared branches, and run `UPDATE synod_resource SET id = '', cluster_id = ''`. Also empty its `synod_outbox` and
+//! `synod_step_intent`, or it will repeat the original's messages and cancel its steps.
 
 mod admin;
+mod barrier;
 mod message_sql;
 mod messages;
+mod options;
+mod phase_one;
 mod phase_two;
 mod preflight;
+mod steps;
 mod termination;
 mod transaction;
 
@@ -159,202 +164,21 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use futures::future::BoxFuture;
-use sqlx::postgres::PgConnectOptions;
 use sqlx::{PgConnection, PgPool};
 use synod_proto::ids::{BranchId, ClusterId, Gtid};
 
 use crate::resource::{
     BranchContext, BranchState, FinishResult, InDoubtBranch, PrepareResult, ResourceError, ResourceIdentity,
-    ResourceManager, RetryAdvice, Watermark,
+    ResourceManager, Watermark,
 };
 use crate::spawn_on_drop::spawn_on_drop;
 use crate::stores::Rebind;
-use crate::stores::sql::{self, BranchName, ConnectionPool, SqlConnection as _, SqlStore};
+use crate::stores::sql::{self, SqlStore};
+use phase_one::{RESET_ROLE, SET_BRANCH_OPEN, rollback_sql};
 
 pub use crate::stores::sql::Isolation;
+pub use options::PostgresOptions;
 pub use transaction::PostgresTransaction;
-
-/// Options for opening a [`PostgresResource`].
-#[derive(Clone, Debug)]
-pub struct PostgresOptions {
-    name: Option<String>,
-    /// Set by [`open_existing`](Self::open_existing).
-    must_exist: bool,
-    schema: Option<String>,
-    max_connections: u32,
-    acquire_timeout: Duration,
-    after_connect: sql::AfterConnect<PgConnection>,
-    lock_timeout: Duration,
-}
-
-impl Default for PostgresOptions {
-    fn default() -> Self {
-        Self {
-            name: None,
-            must_exist: false,
-            schema: None,
-            max_connections: 32,
-            acquire_timeout: sql::DEFAULT_ACQUIRE_TIMEOUT,
-            after_connect: sql::AfterConnect::default(),
-            lock_timeout: Duration::from_secs(5),
-        }
-    }
-}
-
-impl PostgresOptions {
-    /// Sets the database's [display name](ResourceManager::name). Defaults to its name on the server.
-    #[must_use]
-    pub fn name(mut self, name: impl Into<String>) -> Self {
-        self.name = Some(name.into());
-        self
-    }
-
-    /// Sets the schema for the `synod_*` tables. The schema must already exist. Defaults to the first schema
-    /// in the role's `search_path`.
-    #[must_use]
-    pub fn schema(mut self, schema: impl Into<String>) -> Self {
-        self.schema = Some(schema.into());
-        self
-    }
-
-    /// Sets the maximum number of branches that run concurrently in this process, each on its own connection.
-    /// A branch keeps its connection until it is prepared, and further branches wait. Defaults to 32.
-    #[must_use]
-    pub fn max_connections(mut self, count: u32) -> Self {
-        self.max_connections = count.max(1);
-        self
-    }
-
-    /// Sets how long a branch waits for a free connection before it fails with a retryable error. Defaults to
-    /// 5 s. See [Connection limits](crate::recipes#connection-limits).
-    #[must_use]
-    pub fn acquire_timeout(mut self, timeout: Duration) -> Self {
-        self.acquire_timeout = timeout;
-        self
-    }
-
-    /// Sets a callback that runs on each new connection for branches and system tables, and on those of the pool
-    /// that [`open`](Self::open) creates. If it fails, the connection is closed and the error is returned.
-    ///
-    /// With a callback, session settings are no longer reset before each branch, so branches must use `SET LOCAL`.
-    /// The callback must not change the role, because every branch ends by restoring the login role.
-    /// ```
-    /// use synod::stores::postgres::PostgresOptions;
-    ///
-    /// let options = PostgresOptions::default().after_connect(|connection| {
-    ///     Box::pin(async move { sqlx::query("SET search_path = shop").execute(connection).await.map(drop) })
-    /// });
-    /// ```
-    #[must_use]
-    pub fn after_connect(
-        mut self,
-        callback: impl Fn(&mut PgConnection) -> BoxFuture<'_, Result<(), sqlx::Error>> + Send + Sync + 'static,
-    ) -> Self {
-        let callback = Arc::new(callback);
-        self.after_connect = sql::AfterConnect::new(move |connection: &mut PgConnection| {
-            let callback = callback.clone();
-            Box::pin(async move {
-                let role = || "SELECT current_user::text".to_owned();
-                let before = connection.run_script(role()).await?;
-                callback(connection).await?;
-                if connection.run_script(role()).await?.rows != before.rows {
-                    let text =
-                        "`after_connect` changed the role; use `SET LOCAL ROLE` in each branch instead";
-                    return Err(sqlx::Error::Configuration(text.into()));
-                }
-                Ok(())
-            })
-        });
-        self
-    }
-
-    /// Sets the maximum wait for a single lock. Defaults to 5 s.
-    #[must_use]
-    pub fn lock_timeout(mut self, lock_timeout: Duration) -> Self {
-        self.lock_timeout = lock_timeout;
-        self
-    }
-
-    /// Opens the database at `url` (`postgres://user:password@host:port/database`), and creates or migrates
-    /// the `synod_*` tables.
-    ///
-    /// # Errors
-    /// - [`ResourceError::Unavailable`] if the server is unavailable.
-    /// - [`ResourceError::Invalid`] if the server or role is unsuitable. The message says what to change.
-    pub async fn open(self, url: &str) -> Result<PostgresResource, ResourceError> {
-        let options: PgConnectOptions = sql::parse_url(url, ["postgres", "postgresql"])?;
-        let pool = self.after_connect.pool_options().connect_lazy_with(options);
-        self.open_pool(&pool).await
-    }
-
-    /// Opens the database of an existing pool. Branches use separate connections created from the pool's
-    /// connect options; these do not count against the pool's limit and run [`after_connect`](Self::after_connect)
-    /// instead of the pool's hook.
-    ///
-    /// # Errors
-    /// Same as [`open`](Self::open).
-    pub async fn open_pool(self, pool: &PgPool) -> Result<PostgresResource, ResourceError> {
-        let options = pool.connect_options();
-        let connector = || sql::Connector::new(pool, &self.after_connect);
-        let name = self.name.clone();
-        let name = name.unwrap_or_else(|| {
-            options
-                .get_database()
-                .unwrap_or(options.get_username())
-                .to_owned()
-        });
-        let lock_timeout_ms = u64::try_from(self.lock_timeout.as_millis()).unwrap_or(u64::MAX);
-        let session_sql_with = |text: &str| sql::SessionSql {
-            init: format!("{text} {}", termination::connection_id_sql()),
-            is_running: termination::is_running_sql,
-            kill: termination::kill_sql,
-        };
-        // Run the checks first: the query from `vote_sql` cannot be prepared on an old server or behind a
-        // pooler.
-        let probing = ConnectionPool::new(connector(), session_sql_with(""), 1, self.acquire_timeout);
-        let (tables, identity) = preflight::open(&probing, &self).await?;
-        let deadline_settings = termination::DeadlineSettings::read(&mut *probing.acquire().await?).await?;
-        let session_sql = session_sql_with(&vote_sql());
-        let connections = ConnectionPool::new(
-            connector(),
-            session_sql,
-            self.max_connections as usize,
-            self.acquire_timeout,
-        );
-        let messaging_connections = ConnectionPool::new(
-            connector(),
-            session_sql_with(message_sql::SESSION_SETTINGS),
-            sql::MESSAGING_CONNECTIONS,
-            self.acquire_timeout,
-        );
-        Ok(PostgresResource {
-            inner: Arc::new(PostgresInner {
-                pool: pool.clone(),
-                // `RESET ALL` would undo the callback's settings.
-                reset_sql: match self.after_connect.is_set() {
-                    true => "RESET synchronous_commit",
-                    false => "RESET ALL",
-                },
-                name,
-                deadline_settings,
-                lock_timeout_ms,
-                sql_store: SqlStore::new(
-                    connections,
-                    messaging_connections,
-                    tables,
-                    &messages::DIALECT,
-                    identity,
-                    preflight::recheck(self.max_connections),
-                ),
-                foreign: sql::ForeignBranches::default(),
-                branches: Mutex::default(),
-                options: self,
-            }),
-            isolation: Isolation::default(),
-        })
-    }
-}
 
 /// Resource manager for a PostgreSQL database. See the [module documentation](self) for requirements and
 /// guarantees. Cheap to clone.
@@ -362,6 +186,7 @@ impl PostgresOptions {
 pub struct PostgresResource {
     inner: Arc<PostgresInner>,
     isolation: Isolation,
+    quota: sql::Quota,
 }
 
 impl std::fmt::Debug for PostgresResource {
@@ -407,109 +232,6 @@ impl PostgresInner {
             branches.remove(branch);
         }
     }
-
-    async fn prepare(
-        &self,
-        context: &BranchContext,
-        mut tx: PostgresTransaction,
-    ) -> Result<PrepareResult, ResourceError> {
-        let branch = context.branch;
-        let left = Duration::from_millis(self.sql_store.admit(context)?);
-        // A statement whose future was dropped may still be running, and must not keep the branch's locks
-        // beyond the deadline. `flush` waits for it, and sends nothing on an idle connection.
-        let flushed = tokio::time::timeout(left, tx.pooled().flush()).await;
-        flushed.map_err(|_| ResourceError::DeadlineExceeded)??;
-        match self.branches().get_mut(&branch) {
-            Some(stage @ PgBranchPhase::Working) => *stage = PgBranchPhase::Preparing,
-            _ => return Err(ResourceError::Aborted { branch }),
-        }
-        let BranchName { global, branch: rest } =
-            BranchName::new(self.sql_store.identity().resource, context);
-        let name = format!("{global}_{rest}");
-        let mut connection = tx.into_connection();
-        let marker = self
-            .sql_store
-            .tables
-            .sql(&sql::insert_marker_sql(&messages::DIALECT, branch));
-        let result = sql::with_timeout(connection.run_script(prepare_sql(&marker, &name))).await;
-        let prepared = match result {
-            Ok(_) => {
-                connection.recycle();
-                self.branches().insert(branch, PgBranchPhase::Prepared(name));
-                return Ok(PrepareResult::Durable { proof: 0 });
-            }
-            Err(error) if message_contains(&error, READ_ONLY) => Ok(PrepareResult::ReadOnly),
-            // Close the connection: later statements may have changed state that `RESET` does not restore.
-            Err(error) if message_contains(&error, ENDED) => {
-                self.branches().remove(&branch);
-                let text =
-                    "the branch ended its local transaction with COMMIT or ROLLBACK; use a nested `begin`";
-                return Err(ResourceError::Invalid(text.to_owned()));
-            }
-            // User code ran `DEALLOCATE ALL` on this connection, so close it.
-            Err(error) if message_contains(&error, "synod_vote") => {
-                self.branches().remove(&branch);
-                return Err(ResourceError::Driver {
-                    retry_advice: RetryAdvice::RetryTransaction,
-                    source: error.into(),
-                });
-            }
-            Err(error @ sqlx::Error::Database(_)) => Err(error.into()),
-            Err(error) => {
-                // The branch may have been prepared. If so, `in_doubt` lists it and it is aborted.
-                self.branches().remove(&branch);
-                connection.discard(&error);
-                return Err(error.into());
-            }
-        };
-        self.branches().remove(&branch);
-        tokio::spawn(connection.roll_back(rollback_sql()));
-        prepared
-    }
-}
-
-/// Sets a transaction-local flag, so that the vote query detects if user code ended the transaction.
-const SET_BRANCH_OPEN: &str = "SET LOCAL synod.branch = 'open'";
-
-const READ_ONLY: &str = "synod: read only";
-const ENDED: &str = "synod: ended";
-
-/// Restores the login role, which `RESET ALL` does not do.
-const RESET_ROLE: &str = "RESET SESSION AUTHORIZATION; RESET ROLE";
-
-/// Returns the SQL that defines the vote query. Each connection prepares it once, because parsing it takes
-/// longer than running it.
-///
-/// `PREPARE TRANSACTION` reports success without preparing anything if a statement has failed or user code
-/// has ended the transaction. The vote query runs first and fails in both cases. It also fails for a
-/// transaction that has no id, and is therefore read-only. A serializable
-/// transaction is never read-only, because its reads are valid only if it commits.
-fn vote_sql() -> String {
-    format!(
-        "PREPARE synod_vote AS SELECT CASE WHEN coalesce(current_setting('synod.branch', true), '') = '' \
-         THEN (current_setting('server_version') || ' {ENDED}')::bigint \
-         WHEN pg_current_xact_id_if_assigned() IS NULL AND current_setting('transaction_isolation') <> 'serializable' \
-         THEN (current_setting('server_version') || ' {READ_ONLY}')::bigint \
-         ELSE 0 END;"
-    )
-}
-
-/// Returns the SQL that prepares a branch. It restores the login role first, because only the role that
-/// prepares a branch can finish it.
-fn prepare_sql(marker: &str, name: &str) -> String {
-    format!("EXECUTE synod_vote; {RESET_ROLE}; {marker}; PREPARE TRANSACTION '{name}'")
-}
-
-/// Returns the SQL that rolls back and restores the login role. A rollback alone would not undo a role that
-/// user code set after its own `COMMIT`.
-fn rollback_sql() -> String {
-    format!("ROLLBACK; {RESET_ROLE}")
-}
-
-fn message_contains(error: &sqlx::Error, text: &str) -> bool {
-    error
-        .as_database_error()
-        .is_some_and(|error| error.message().contains(text))
 }
 
 impl PostgresResource {
@@ -576,7 +298,7 @@ impl ResourceManager for PostgresResource {
         let left_ms = self.inner.sql_store.admit(context)?;
         // An earlier branch's settings persist on the connection, even if it was rolled back after being
         // prepared.
-        let beginning = self.inner.sql_store.connections.begin(|_| {
+        let beginning = self.inner.sql_store.connections.begin(self.quota, |_| {
             let begin = self.begin_sql("", sql::remaining_ms(context));
             format!("{}; {begin}; {SET_BRANCH_OPEN}", self.inner.reset_sql)
         });

@@ -28,10 +28,14 @@ const APPLIED_NAME: &str = "synod:inbox";
 const TIMES_NAME: &str = "synod:inbox_time";
 const APPLIED: ByteTable = TableDefinition::new(APPLIED_NAME);
 const TIMES: ByteTable = TableDefinition::new(TIMES_NAME);
-const HORIZONS: ByteTable = TableDefinition::new("synod:inbox_horizon");
+pub(super) const HORIZONS: ByteTable = TableDefinition::new("synod:inbox_horizon");
 
 impl InboxStore for RedbResource {
     type Local = LocalTransaction;
+
+    async fn begin_local_within(&self, _timeout: Duration) -> Result<LocalTransaction, ResourceError> {
+        self.begin_local()
+    }
 
     async fn begin_deliveries(
         &self,
@@ -67,7 +71,7 @@ impl InboxStore for RedbResource {
         tx.check_open()
     }
 
-    async fn commit_deliveries(tx: LocalTransaction) -> Result<(), ResourceError> {
+    async fn commit_local(tx: LocalTransaction) -> Result<(), ResourceError> {
         tx.commit().await
     }
 
@@ -100,7 +104,7 @@ fn dedup_state(snapshot: &Snapshot, inbox: &str, keys: &[Bytes]) -> Result<Dedup
     })
 }
 
-fn horizon(
+pub(super) fn horizon(
     horizons: &impl ReadableTable<&'static [u8], &'static [u8]>,
     inbox: &str,
 ) -> Result<UnixMillis, AccessError> {

@@ -45,6 +45,30 @@ impl RedbTransaction {
         self.lock_checked(key).await
     }
 
+    /// Locks a row in a system table, unless another transaction holds the lock.
+    pub(super) fn lock_system_row_if_free(
+        &mut self,
+        table: &'static str,
+        key: &[u8],
+    ) -> Result<Option<LockKey>, ResourceError> {
+        self.check_open()?;
+        let key = LockKey {
+            table: table.into(),
+            key: Bytes::copy_from_slice(key),
+        };
+        let mut state = self.store.core.state();
+        if !state.is_active(self.owner) {
+            drop(state);
+            return Err(self.end_error());
+        }
+        if state.request_lock(self.owner, &key).0 != LockRequestResult::Granted {
+            state.withdraw(self.owner);
+            return Ok(None);
+        }
+        self.intents.entry(key.clone()).or_insert(WriteIntent::Lock);
+        Ok(Some(key))
+    }
+
     /// Locks and reads a row in a system table.
     pub(super) async fn get_system_row(
         &mut self,

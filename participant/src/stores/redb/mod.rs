@@ -39,6 +39,7 @@
 
 #[cfg(feature = "grpc")]
 mod admin;
+mod barrier;
 mod file;
 mod format;
 mod inbox;
@@ -51,6 +52,7 @@ mod outbox_store;
 mod rows;
 mod snapshot;
 mod state;
+mod steps;
 mod system_tables;
 mod transaction;
 mod writer;

@@ -12,7 +12,7 @@ const MAX_AUDIT_RECORDS: u64 = 10_000;
 /// Returns the statements that make space for an audit record and append it.
 pub(super) fn append_sql(sql: &dyn MessageSql, text: &str) -> [Statement; 2] {
     [
-        // MariaDB cannot read the table from which it deletes, except in a derived table.
+        // MySQL cannot read the table from which it deletes, except in a derived table.
         statement!(
             "DELETE FROM synod_audit_log WHERE number <= \
              (SELECT newest - ? FROM (SELECT max(number) AS newest FROM synod_audit_log) AS found)",

@@ -5,14 +5,14 @@ use synod_proto::ids::{BranchId, CallId, ClusterId, ExecutionId, Gtid, ResourceI
 
 use crate::resource::BranchContext;
 
-/// The name of a prepared branch. It has two parts of at most 64 characters each, as MariaDB requires. They
+/// The name of a prepared branch. It has two parts of at most 64 characters each, as XA requires. They
 /// contain only letters, digits and `_`, so they need no escaping in SQL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::stores) struct BranchName {
     /// `synod_`, a prefix of the resource id, and the gtid. The resource id is included because a server
     /// lists the branches of all its databases.
     pub(in crate::stores) global: String,
-    /// `x`, call id, execution id and deadline. MariaDB appends the id of the connection that prepared the
+    /// `x`, call id, execution id and deadline. An XA branch appends the id of the connection that prepared the
     /// branch. The first character is fixed because Atomikos rolls back every old branch whose qualifier
     /// begins with its own name.
     pub(in crate::stores) branch: String,

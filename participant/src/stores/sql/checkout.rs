@@ -28,6 +28,7 @@ pub(super) struct IdleConnection<C> {
     pub(super) id: u64,
     pub(super) since: Instant,
     pub(super) check_at: Instant,
+    pub(super) has_marker_statement: bool,
 }
 
 /// What a connection is acquired for.
@@ -182,6 +183,7 @@ where
             id,
             since: now,
             check_at: now,
+            has_marker_statement: false,
         };
         self.state().refusal = None;
         let mut connection = self.lend(&mut self.state(), new, purpose);

@@ -3,7 +3,7 @@
 
 use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid};
 
-use super::{Dialect, SqlValue, SystemDatabase};
+use super::{SqlValue, SystemDatabase};
 use crate::resource::{ResourceError, Watermark};
 
 /// Maximum number of transactions whose markers one statement deletes.
@@ -15,7 +15,8 @@ fn values(branch: BranchId) -> [SqlValue; 3] {
 }
 
 /// Returns the statement that inserts a branch's commit marker.
-pub(in crate::stores) fn insert_marker_sql(dialect: &Dialect, branch: BranchId) -> String {
+#[cfg(feature = "mysql")]
+pub(in crate::stores) fn insert_marker_sql(dialect: &super::Dialect, branch: BranchId) -> String {
     dialect.fill("INSERT INTO synod_branch VALUES (?, ?, ?)", &values(branch))
 }
 

@@ -17,7 +17,7 @@ pub(in crate::stores) struct ForeignBranches {
 
 #[derive(Debug, Default)]
 struct ForeignBranchesState {
-    /// MariaDB does not report when a transaction was prepared.
+    /// `XA RECOVER` does not report when a transaction was prepared.
     first_listed_at: BTreeMap<String, Instant>,
     warned_at: Option<Instant>,
 }

@@ -88,7 +88,11 @@ pub(in crate::stores) async fn prune(
     Ok(deleted_count)
 }
 
-fn raise_horizon_sql(database: &dyn SystemDatabase, inbox: &str, horizon: UnixMillis) -> Vec<Statement> {
+pub(super) fn raise_horizon_sql(
+    database: &dyn SystemDatabase,
+    inbox: &str,
+    horizon: UnixMillis,
+) -> Vec<Statement> {
     let (insert, if_absent) = database.dialect().insert_if_absent;
     let horizon = || {
         database

@@ -2,6 +2,7 @@
 //! databases, with `?` placeholders.
 
 mod audit_log;
+mod barrier;
 mod branch_name;
 mod checkout;
 mod commit_marker;
@@ -17,11 +18,15 @@ mod probe;
 mod rebind;
 mod server_check;
 mod statement;
+mod steps;
 mod tables;
 mod termination;
 
+pub(super) use barrier::{barrier_row, prune_barrier, state_name};
 pub(super) use branch_name::BranchName;
-pub(super) use commit_marker::{committed, forget, has_commit_marker, insert_marker_sql};
+#[cfg(feature = "mysql")]
+pub(super) use commit_marker::insert_marker_sql;
+pub(super) use commit_marker::{committed, forget, has_commit_marker};
 pub(super) use connection::run_verified;
 pub(crate) use connection::{QueryResult, SqlConnection, SqlValue};
 pub(super) use connector::{AfterConnect, Connector};
@@ -32,12 +37,15 @@ pub(super) use outbox::SqlOutboxTables;
 pub(super) use outbox_rows::{MESSAGE_COLUMNS, in_queue, is_on_side, published_values};
 #[cfg(feature = "postgres")]
 pub(super) use pool::timeout_error;
-pub(super) use pool::{ConnectionPool, DEFAULT_ACQUIRE_TIMEOUT, PooledConnection, SessionSql, with_timeout};
+pub(super) use pool::{
+    ConnectionPool, DEFAULT_ACQUIRE_TIMEOUT, PooledConnection, Quota, SessionSql, with_timeout,
+};
 pub(super) use rebind::rebind;
 pub(super) use server_check::{CheckSettings, ServerAccess};
 #[cfg(feature = "postgres")]
 pub(super) use statement::unindexed;
 pub(super) use statement::{MessageSql, Statement, duration_value, statement, time_value};
+pub(super) use steps::{insert_intent, list_intents, take_intent};
 pub(crate) use tables::SystemTables;
 pub(super) use tables::{ddl, record_restore_count};
 pub(super) use termination::termination_delay_ms;

@@ -20,7 +20,7 @@ use crate::outbox::store::{
 use crate::outbox::{DeadLetterPolicy, Delivery};
 use crate::resource::ResourceError;
 
-/// Maximum number of rows that one statement names. MariaDB allows 65,535 parameters.
+/// Maximum number of rows that one statement names. MySQL allows 65,535 parameters.
 pub(super) const MAX_STATEMENT_ROWS: usize = 1024;
 
 /// Maximum number of messages that one statement parks. Each count is a separate prepared statement.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use sqlx::{Connection, Database};
 use sqlx_core::transaction::TransactionManager;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{AcquireError, Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use super::checkout::{IdleConnection, PoolState, Purpose};
@@ -21,6 +21,9 @@ use crate::resource::ResourceError;
 /// Number of connections reserved for phase 2. Active branches may hold all the others while waiting for a
 /// lock that only a commit or rollback releases. They are kept open, because the server may refuse new ones.
 pub(super) const RESERVED_CONNECTIONS: usize = 2;
+
+/// Number of connections that [`Quota::Steps`] adds to the pool's limit.
+const STEP_CONNECTIONS: usize = 2;
 
 /// Default time that a branch waits for a free connection. Same as the default lock timeout, because both waits
 /// can be part of a deadlock that no server detects.
@@ -64,6 +67,16 @@ pub(in crate::stores) struct SessionSql {
     pub(in crate::stores) kill: fn(u64) -> String,
 }
 
+/// The connection limit that applies to a transaction.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(in crate::stores) enum Quota {
+    #[default]
+    Application,
+    /// May exceed the application's limit. A step's branch begins while its transaction holds row locks, for which all
+    /// the application's connections may be waiting.
+    Steps,
+}
+
 pub(in crate::stores) struct ConnectionPool<C: Connection> {
     pub(super) connector: Connector<C>,
     pub(super) session_sql: SessionSql,
@@ -77,6 +90,7 @@ pub(in crate::stores) struct ConnectionPool<C: Connection> {
     pub(super) queue: tokio::sync::Mutex<()>,
     working: Arc<Semaphore>,
     finishing: Arc<Semaphore>,
+    steps: Arc<Semaphore>,
     pub(super) acquire_timeout: Duration,
 }
 
@@ -101,7 +115,7 @@ fn is_lost(error: &sqlx::Error) -> bool {
     let Some(error) = error.as_database_error() else {
         return true;
     };
-    // PostgreSQL terminates connections with 57P01 to 57P05. MariaDB reports 08S01 on shutdown and 70100 for
+    // PostgreSQL terminates connections with 57P01 to 57P05. MySQL and MariaDB report 08S01 on shutdown and 70100 for
     // a killed connection.
     let code = error.code().unwrap_or_default();
     ["57P", "08", "70100"].iter().any(|lost| code.starts_with(lost))
@@ -127,6 +141,7 @@ where
             queue: tokio::sync::Mutex::default(),
             working: Arc::new(Semaphore::new(max_connections)),
             finishing: Arc::new(Semaphore::new(RESERVED_CONNECTIONS)),
+            steps: Arc::new(Semaphore::new(STEP_CONNECTIONS)),
             acquire_timeout,
         })
     }
@@ -142,6 +157,7 @@ where
     /// if an idle one turns out to be broken.
     pub(in crate::stores) async fn begin(
         self: &Arc<Self>,
+        quota: Quota,
         text: impl Fn(u64) -> String,
     ) -> Result<(PooledConnection<C>, QueryResult), ResourceError> {
         if !std::mem::replace(&mut self.state().keeps_reserve, true) {
@@ -149,8 +165,7 @@ where
         }
         loop {
             let since = Instant::now();
-            let permit =
-                tokio::time::timeout(self.acquire_timeout, self.working.clone().acquire_owned()).await;
+            let permit = tokio::time::timeout(self.acquire_timeout, self.permit(quota)).await;
             let permit = permit.map_err(|_| ResourceError::AcquireTimeout {
                 waited: self.acquire_timeout,
             })?;
@@ -170,6 +185,14 @@ where
                     }
                 }
             }
+        }
+    }
+
+    async fn permit(&self, quota: Quota) -> Result<OwnedSemaphorePermit, AcquireError> {
+        tokio::select! {
+            biased;
+            permit = self.working.clone().acquire_owned() => permit,
+            permit = self.steps.clone().acquire_owned(), if quota == Quota::Steps => permit,
         }
     }
 
@@ -214,6 +237,7 @@ where
             is_silent: false,
             access: ServerAccess::ReadWrite,
             check_at: idle.check_at,
+            has_marker_statement: idle.has_marker_statement,
             purpose: Some(purpose),
             connections: self.clone(),
             permit: None,
@@ -274,6 +298,8 @@ pub(in crate::stores) struct PooledConnection<C: Connection> {
     pub(super) access: ServerAccess,
     /// When the server must be checked again.
     check_at: Instant,
+    /// Whether the store has prepared its statement for commit markers on this connection.
+    pub(in crate::stores) has_marker_statement: bool,
     /// `None` once the connection is pinned or returned.
     purpose: Option<Purpose>,
     connections: Arc<ConnectionPool<C>>,
@@ -306,7 +332,8 @@ where
             || (Box::pin(self.check()).await.is_ok() && self.access == ServerAccess::ReadWrite)
     }
 
-    pub(super) async fn check(&mut self) -> Result<(), sqlx::Error> {
+    /// Checks the server now.
+    pub(in crate::stores) async fn check(&mut self) -> Result<(), sqlx::Error> {
         let pool = self.connections.clone();
         if let Some(check) = pool.server_check.get() {
             let (connection, probe) = self.split();
@@ -353,6 +380,7 @@ where
             id: self.id,
             since: Instant::now(),
             check_at: self.check_at,
+            has_marker_statement: self.has_marker_statement,
         }));
     }
 

@@ -74,7 +74,7 @@ where
         let (mut after, mut count) = (Instant::now(), 0);
         while count < SILENT_PROBE_COUNT {
             self.probe.suspects().insert(id);
-            // An abandoned login would count against MariaDB's `max_connect_errors`.
+            // An abandoned login would count against MySQL's `max_connect_errors`.
             let result = spawn_on_drop(self.clone().probe_after(after)).await;
             after = result.started_at;
             match result.is_running.get(&id) {

@@ -65,7 +65,7 @@ impl SystemTables {
         migrations: &[&str],
     ) -> Result<(), ResourceError> {
         let open_error = |error: sqlx::Error| {
-            // PostgreSQL's SQLSTATE for a missing privilege, or MariaDB's message for one.
+            // PostgreSQL's SQLSTATE for a missing privilege, or MySQL's message for one.
             let is_denied = error.as_database_error().is_some_and(|error| {
                 error.code().as_deref() == Some("42501") || error.message().contains("denied")
             });

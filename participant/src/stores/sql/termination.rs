@@ -20,7 +20,7 @@ const GRACE_MS: u64 = 2_000;
 const DEADLINE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long `fence` waits before it ends an older holder's transaction. Well below the shortest lock timeout of
-/// MariaDB, which is 1 s.
+/// MySQL and MariaDB, which is 1 s.
 const FENCE_CHECK_INTERVAL: Duration = Duration::from_millis(300);
 
 /// A check is idempotent and takes no locks, so a slow one is repeated on another connection.

@@ -51,7 +51,7 @@ impl Deployment {
         let mut this = Self {
             databases: [
                 BankDatabase::create(PrivateServer::postgres()?, accounts.clone()).await?,
-                BankDatabase::create(PrivateServer::mariadb()?, accounts.clone()).await?,
+                BankDatabase::create(crate::start_mysql()?, accounts.clone()).await?,
             ],
             cluster: Cluster::new("chaos", directory),
             network: Network::default(),

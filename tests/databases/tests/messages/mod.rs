@@ -1,7 +1,7 @@
 //! Tests of the outbox and the inbox between two databases, over loopback gRPC. `fixture.rs`, `delivery.rs` and
-//! `faults.rs` are submodules of both `postgres` and `mariadb`, so their tests run against both databases.
+//! `faults.rs` are submodules of both `postgres` and `mysql`, so their tests run against both databases.
 
-mod mariadb;
+mod mysql;
 mod postgres;
 mod quick_start;
 

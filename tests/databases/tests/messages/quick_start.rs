@@ -6,7 +6,7 @@ use std::time::Duration;
 use sqlx::{MySqlPool, PgPool};
 use synod::BoxError;
 use synod::outbox::{Consumer, Message, Outbox, sink_fn};
-use synod::stores::mariadb::MariaDbOptions;
+use synod::stores::mysql::MySqlOptions;
 use synod::stores::postgres::PostgresOptions;
 use synod_conformance::PrivateServer;
 
@@ -57,7 +57,7 @@ async fn postgres_needs_no_prepared_transactions() -> Result<(), BoxError> {
 }
 
 #[tokio::test]
-async fn mariadb_needs_only_a_pool() -> Result<(), BoxError> {
-    let url = super::mariadb::SERVER.create_database("quick_start")?;
-    quick_start!(MariaDbOptions, MySqlPool::connect(&url).await?)
+async fn mysql_needs_only_a_pool() -> Result<(), BoxError> {
+    let url = super::mysql::SERVER.create_database("quick_start")?;
+    quick_start!(MySqlOptions, MySqlPool::connect(&url).await?)
 }

@@ -20,6 +20,9 @@ mod participant;
 mod pooler;
 mod servers;
 mod stale_id;
+#[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
+#[path = "../steps/cases.rs"]
+mod steps;
 mod work;
 
 use std::sync::LazyLock;

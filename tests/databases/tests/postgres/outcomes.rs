@@ -6,7 +6,7 @@ use synod::resource::{FinishResult, ResourceManager as _, Watermark};
 use synod::stores::postgres::PostgresResource;
 use synod_conformance::PrivateServer;
 
-use super::{PostgresShop, SELL, SERVER, connect, open, run, text};
+use super::{PostgresShop, SELL, SERVER, connect, dialect, open, run, text};
 use crate::{branch, retry_until_ok};
 
 fn detail(effect: FinishResult) -> String {
@@ -136,6 +136,30 @@ async fn outcomes_are_applied_in_read_only_database() {
     retry_until_ok(async || shop.store.commit(&second, 0).await).await;
     assert_eq!(shop.count_of("bolt").await, "2");
     assert_eq!(shop.count_of("nut").await, "1");
+}
+
+/// `VACUUM FULL` waits for a prepared branch, and everything else that needs the table then waits behind it.
+#[tokio::test(flavor = "multi_thread")]
+async fn new_process_commits_while_vacuum_full_waits_for_the_markers() {
+    let mut shop = PostgresShop::new(&SERVER).await;
+    let (branch, proof) = shop.prepared(SELL).await;
+    let mut operator = connect(&shop.url).await;
+    let recovering = async {
+        retry_until_ok(
+            async || match &*text(&mut shop.admin, dialect::COUNT_BLOCKED).await {
+                "0" => Err("the vacuum is not waiting yet"),
+                _ => Ok(()),
+            },
+        )
+        .await;
+        let restarted = open(&shop.url).await.unwrap();
+        assert_eq!(
+            restarted.commit(&branch, proof).await.unwrap(),
+            FinishResult::Applied
+        );
+    };
+    let (vacuumed, ()) = tokio::join!(run(&mut operator, "VACUUM FULL synod_branch"), recovering);
+    vacuumed.unwrap();
 }
 
 /// D2, D3: a prepared branch survives a crash and the promotion of a standby.

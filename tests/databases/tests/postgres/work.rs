@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use synod::Retryable as _;
-use synod::resource::{PrepareResult, ResourceError, ResourceManager as _, RetryAdvice};
+use synod::resource::{FinishResult, PrepareResult, ResourceError, ResourceManager as _, RetryAdvice};
 use synod::stores::postgres::Isolation;
 
 use synod_conformance::PrivateServer;
@@ -79,6 +79,30 @@ async fn session_settings_are_reset_after_branch() {
     }
 }
 
+/// D4: the login role owns the prepared branch, and its marker is found, whatever the work has set.
+#[tokio::test(flavor = "multi_thread")]
+async fn d4_branch_is_prepared_regardless_of_its_role_and_settings() {
+    let mut shop = PostgresShop::new(&SERVER).await;
+    let owner = "SELECT owner FROM pg_prepared_xacts WHERE database = current_database()";
+    for set in [
+        "SET ROLE pg_monitor",
+        "SET LOCAL ROLE pg_monitor",
+        "SET SESSION AUTHORIZATION pg_monitor; SET ROLE pg_read_all_stats",
+        "SET SESSION AUTHORIZATION pg_monitor; SET LOCAL SESSION AUTHORIZATION postgres",
+        "SET search_path = nowhere; SET standard_conforming_strings = off",
+    ] {
+        let (branch, proof) = shop.prepared(&format!("{SELL}; {set}")).await;
+        assert_eq!(text(&mut shop.admin, owner).await, "postgres", "{set}");
+        for expected in [FinishResult::Applied, FinishResult::AlreadyApplied] {
+            assert_eq!(
+                shop.store.commit(&branch, proof).await.unwrap(),
+                expected,
+                "{set}"
+            );
+        }
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn connection_is_closed_after_deallocate_all() {
     let shop = PostgresShop::new(&SERVER).await;
@@ -124,15 +148,22 @@ async fn d5_unpreparable_transaction_reports_reason() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn branch_without_writes_or_locks_is_read_only() {
-    let shop = PostgresShop::new(&SERVER).await;
+    let mut shop = PostgresShop::new(&SERVER).await;
     for work in [
         "SELECT * FROM items",
+        "SET TRANSACTION READ ONLY; SELECT * FROM items",
+        "SET ROLE pg_monitor",
         "UPDATE items SET count = 0 WHERE name = 'nut'",
         "INSERT INTO items VALUES ('bolt', 9) ON CONFLICT DO NOTHING",
     ] {
         let (_, vote) = shop.branch(work).await;
         assert!(matches!(vote, Ok(PrepareResult::ReadOnly)), "{work}: {vote:?}");
     }
+    // Even a marker that is rolled back would extend the table.
+    assert_eq!(
+        text(&mut shop.admin, "pg_relation_size('synod_branch')").await,
+        "0"
+    );
     for lock in ["UPDATE", "NO KEY UPDATE", "SHARE", "KEY SHARE"] {
         let (branch, _) = shop.prepared(&format!("SELECT * FROM items FOR {lock}")).await;
         if lock != "KEY SHARE" {

@@ -9,6 +9,7 @@ pub mod lock_client;
 pub mod observer;
 pub mod operator;
 pub mod participant;
+pub mod provider;
 pub mod service;
 
 use crate::schedule::Micros;

@@ -5,12 +5,13 @@
 //! checker can compare what a transaction did with what it was asked to do (T4, T5), count its effects (T2)
 //! and verify that money is conserved.
 
-use super::{Workload, messages};
+use super::{Workload, messages, steps};
 use crate::actors::ActorId;
 use crate::actors::operator::OperatorActor;
 use crate::actors::service::{
     ACCOUNT_COUNT, ACCOUNTS, BALANCE, BankHistory, JOURNAL, Leg, LegKind, MAX_HEALTHY_DISK_US, ServiceFault,
-    ServiceSetup, SharedBankHistory, SharedMessageHistory, SimService, StoreProfile, journal_row,
+    ServiceSetup, SharedBankHistory, SharedMessageHistory, SharedStepHistory, SimService, StoreProfile,
+    journal_row,
 };
 use crate::checkers::{CheckKind, Violation, require};
 use crate::faults::{self, Fault};
@@ -102,6 +103,8 @@ pub struct BankWorkload {
     script: Option<BankScript>,
     /// History of the services' messages, if they send any.
     pub(super) messages: Option<SharedMessageHistory>,
+    /// The provider and the history of the services' steps, if they run any.
+    pub(super) steps: Option<(ActorId, SharedStepHistory)>,
 }
 
 /// Fixed parameters of a bank in a scripted run.
@@ -126,6 +129,7 @@ impl BankWorkload {
             history: SharedBankHistory::default(),
             script: None,
             messages: None,
+            steps: None,
         }
     }
 
@@ -212,7 +216,11 @@ impl Workload for BankWorkload {
                     .messages
                     .as_ref()
                     .map(|history| messages::setup_of(self.seed, number, &banks, history)),
+                steps: None,
             };
+            if let Some((provider, history)) = &self.steps {
+                steps::enable(&mut setup, *provider, history);
+            }
             if let Some(script) = self.script {
                 script.apply(number, &mut setup);
             }

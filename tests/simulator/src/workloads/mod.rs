@@ -7,6 +7,7 @@ pub mod locks;
 pub mod messages;
 pub mod observer;
 pub mod scripted;
+pub mod steps;
 
 use crate::checkers::CheckKind;
 use crate::checkers::coverage::CoveragePoint;
@@ -68,6 +69,9 @@ pub struct WorkloadSizes {
     pub bank: u32,
     /// Whether the bank's services send each other messages.
     pub has_messages: bool,
+    /// Whether they also run steps, which requires messages.
+    #[serde(default)]
+    pub has_steps: bool,
     /// Number of services that contend for locks.
     pub locks: u32,
     /// Number of instances that share one scripted database, or 0 for no such database.
@@ -81,6 +85,7 @@ impl WorkloadSizes {
         Self {
             bank: bank::draw_size(seed),
             has_messages: messages::are_drawn(seed),
+            has_steps: messages::are_drawn(seed) && steps::are_drawn(seed),
             locks: locks::draw_size(seed),
             instances: instances::draw_size(seed),
         }
@@ -95,9 +100,15 @@ pub fn for_run(draw: &RunSpec) -> Vec<Box<dyn Workload>> {
     let messages = sizes
         .has_messages
         .then(|| messages::MessagingWorkload::between(&mut bank, first_of_bank));
+    let steps = sizes
+        .has_steps
+        .then(|| steps::StepWorkload::within(&mut bank, first_of_bank));
     let mut all: Vec<Box<dyn Workload>> = vec![Box::new(scripted::ScriptedWorkload::new(draw))];
     if sizes.bank > 0 {
         all.push(Box::new(bank));
+    }
+    if let Some(steps) = steps {
+        all.push(Box::new(steps));
     }
     all.push(Box::new(observer::ObserverWorkload));
     if let Some(messages) = messages {
@@ -117,6 +128,7 @@ pub fn required() -> impl Iterator<Item = CoveragePoint> {
     let groups = [
         ("bank", bank::REQUIRED),
         ("messages", messages::REQUIRED),
+        ("steps", steps::REQUIRED),
         ("locks", locks::REQUIRED),
         ("routing", instances::REQUIRED),
     ];

@@ -83,6 +83,29 @@ CREATE TABLE synod_inbox_horizon (
     horizon TIMESTAMPTZ(3) NOT NULL
 );
 
+-- Steps that have begun, and are neither confirmed nor cancelled.
+CREATE TABLE synod_step_intent (
+    id TEXT COLLATE "C" PRIMARY KEY,
+    sequence BIGSERIAL NOT NULL,
+    topic TEXT COLLATE "C" NOT NULL,
+    -- The transaction's deadline, in milliseconds since the Unix epoch.
+    deadline_ms BIGINT NOT NULL,
+    -- The body of the cancel message.
+    cancel BYTEA NOT NULL
+);
+CREATE INDEX ON synod_step_intent (topic, sequence);
+
+-- The steps that a provider has seen. A barrier is stored as 'barrier:NAME', also in the table of horizons.
+CREATE TABLE synod_barrier (
+    barrier TEXT COLLATE "C" NOT NULL,
+    id TEXT COLLATE "C" NOT NULL,
+    -- 'tried', 'confirmed' or 'cancelled'. Empty until the first request has been handled.
+    state TEXT NOT NULL,
+    -- The result of the try, as JSON.
+    output BYTEA NOT NULL,
+    PRIMARY KEY (barrier, id)
+);
+
 -- The highest fencing token seen for each lock.
 CREATE TABLE synod_fence (
     name BYTEA PRIMARY KEY,

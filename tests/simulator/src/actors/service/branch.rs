@@ -29,9 +29,9 @@ enum SimOwner {
 
 /// The local transaction of a dedicated branch while no guard holds it.
 pub(super) struct SimIdleBranch {
-    tx: Box<RedbTransaction>,
-    context: BranchContext,
-    work: SimWorkGuard,
+    pub(super) tx: Box<RedbTransaction>,
+    pub(super) context: BranchContext,
+    pub(super) work: SimWorkGuard,
 }
 
 /// Votes to abort when it is dropped, unless the guard was returned.

@@ -2,6 +2,7 @@
 
 use super::{CallResponse, CallWork};
 use synod_participant_core::call_context::CallContext;
+use synod_participant_core::step::StepId;
 use synod_proto::message::{Delivery, SendError};
 
 /// A message between services that use the participant library.
@@ -22,7 +23,7 @@ pub enum ServiceMessage {
     CallerGone {
         number: u64,
     },
-    /// A relay's call to an inbox. An empty run only checks that the inbox is reachable.
+    /// A relay's call to an inbox or the provider. An empty run only checks that the receiver is reachable.
     Deliver {
         /// The relay's id for this call.
         number: u64,
@@ -35,4 +36,13 @@ pub enum ServiceMessage {
     },
     /// Instructs the service to process its dead letters.
     ProcessDeadLetters,
+    /// A step's try, sent to the provider.
+    Try {
+        id: StepId,
+    },
+    /// The response to [`Try`](Self::Try).
+    Tried {
+        id: StepId,
+        is_accepted: bool,
+    },
 }

@@ -14,6 +14,7 @@
 //! | `disks` | nothing: it counts disk operations |
 //! | `tasks` | tokio, in virtual time |
 //! | `messages` | `outbox`, `inbox`: the process's relays and inbox |
+//! | `steps` | `steps`: tries, step branches and the canceller |
 //! | `bank` | application code |
 
 mod bank;
@@ -27,6 +28,7 @@ mod process_state;
 mod rollback;
 mod scope;
 mod shared_branch;
+mod steps;
 mod store;
 mod tasks;
 
@@ -34,9 +36,11 @@ pub(crate) use bank::{ACCOUNT_COUNT, ACCOUNTS, BALANCE, JOURNAL};
 pub use bank::{BankHistory, CallWork, GuardUse, Leg, LegKind, SharedBankHistory, TransferPlan, journal_row};
 pub use disks::ServiceDisks;
 pub use message::ServiceMessage;
-pub(crate) use messages::{APPLIED, DISCARD_REASON, committed_messages};
+pub(crate) use messages::{APPLIED, DISCARD_REASON, TOPICS, committed_messages};
 pub use messages::{ConsumerSetup, MessageHistory, MessageSetup, PublishedMessage, SharedMessageHistory};
 pub use process_state::CallResponse;
+pub(crate) use steps::STEP_TOPIC;
+pub use steps::{ReceivedPhase, SharedStepHistory, StepHistory, StepRecord, StepSetup};
 pub use store::{MAX_HEALTHY_DISK_US, StoreProfile};
 
 use super::{Actor, ActorContext, ActorId, ActorMessage};
@@ -102,6 +106,8 @@ pub struct ServiceSetup {
     pub crash_point: Option<CrashPoint>,
     /// Messaging configuration, if any. A service without a `store` then has a database for its outbox alone.
     pub messages: Option<MessageSetup>,
+    /// Step configuration, if any. Steps need a `store` and `messages`.
+    pub steps: Option<StepSetup>,
 }
 
 /// Timer tokens of the service itself; higher than that of its process.
@@ -452,6 +458,7 @@ impl Actor for SimService {
             } => bank::serve(process, from, number, &context, work),
             ServiceMessage::Response { number, response } => process.on_call_response(number, response),
             ServiceMessage::CallerGone { number } => process.state.on_caller_gone(from, number),
+            ServiceMessage::Tried { id, is_accepted } => process.state.own_steps().on_tried(id, is_accepted),
             message => {
                 if let Some(messages) = &process.state.messages {
                     messages.on_message(&process.state, from, message);
@@ -511,7 +518,8 @@ impl Actor for SimService {
         if !self.is_quiescing.get() && self.begun_count.get() < self.setup.transactions.0 {
             return Some("transactions to begin");
         }
-        let messages = process.state.messages.as_ref();
-        messages.and_then(|messages| messages.unfinished())
+        let (messages, steps) = (process.state.messages.as_ref(), process.state.steps.as_ref());
+        let unfinished = messages.and_then(|messages| messages.unfinished());
+        unfinished.or_else(|| steps?.unfinished())
     }
 }

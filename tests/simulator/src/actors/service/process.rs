@@ -147,6 +147,9 @@ impl SimServiceProcess {
             if let Some(messages) = &self.state.messages {
                 messages.pump(&self.state);
             }
+            if let Some(steps) = &self.state.steps {
+                steps.pump(&self.state);
+            }
             let TaskActions {
                 inputs,
                 messages_to_send,

@@ -4,6 +4,7 @@
 use super::messages::Messaging;
 use super::process::{PendingCalls, to_service};
 use super::shared_branch::SimSharedBranches;
+use super::steps::SimSteps;
 use super::store::{MAX_HEALTHY_DISK_US, SimStore};
 use super::tasks::VirtualClock;
 use super::{CallWork, ServiceMessage, SharedBankHistory};
@@ -48,6 +49,7 @@ pub(super) struct ProcessState {
     pub(super) core: RefCell<Session>,
     pub(super) store: Option<SimStore>,
     pub(super) messages: Option<Rc<Messaging>>,
+    pub(super) steps: Option<SimSteps>,
     pub(super) history: SharedBankHistory,
     pub(super) cluster_id: Cell<Option<ClusterId>>,
     pub(super) is_attached: Cell<bool>,
@@ -102,6 +104,7 @@ impl ProcessState {
             core: RefCell::new(core),
             store,
             messages,
+            steps: setup.steps.as_ref().map(SimSteps::new),
             history: setup.history.clone(),
             cluster_id: Cell::new(None),
             is_attached: Cell::new(false),
@@ -123,6 +126,10 @@ impl ProcessState {
         self.store
             .as_ref()
             .expect("only a service with a database runs branches")
+    }
+
+    pub(super) fn own_steps(&self) -> &SimSteps {
+        self.steps.as_ref().expect("the service has steps")
     }
 
     pub(super) fn now(&self) -> Timestamp {

@@ -3,11 +3,12 @@
 
 use super::branch::SimIdleBranch;
 use super::process_state::{CallResponse, ProcessState, SimWorkGuard};
+use super::steps::SimStepBranch;
 use super::{CallWork, ServiceMessage};
 use crate::actors::ActorId;
 use crate::schedule::Micros;
 use futures::channel::{mpsc, oneshot};
-use futures::future::{Either, select};
+use futures::future::{Either, OptionFuture, join, select};
 use futures::{FutureExt, StreamExt};
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
@@ -18,6 +19,7 @@ use synod_coordinator_core::random::Random;
 use synod_participant_core::call_context::CallContext;
 use synod_participant_core::scope::TransactionScope;
 use synod_participant_core::session::{CallerRequest, RequestError};
+use synod_participant_core::step::StepId;
 use synod_participant_core::transaction::{AbortSubmission, CommitSubmission};
 use synod_proto::ids::{BranchId, CallId, ClusterId, Gtid, UnixMillis};
 use synod_proto::session::{AbortCause, Decision};
@@ -41,6 +43,9 @@ pub(super) struct SimScope {
     pub(super) idle: Cell<Option<SimIdleBranch>>,
     /// The shared branch, if it contains work of this scope.
     pub(super) shared: Cell<Option<BranchId>>,
+    /// The steps that have begun, and the branch of those whose try has succeeded.
+    pub(super) steps: RefCell<Vec<StepId>>,
+    pub(super) step_branch: Cell<Option<SimStepBranch>>,
     has_expired: Cell<bool>,
     /// Cancels the work that [`run`](Self::run) is running.
     interrupt: Cell<Option<oneshot::Sender<()>>>,
@@ -81,12 +86,14 @@ impl SimScope {
             part: RefCell::new(part),
             idle: Cell::new(None),
             shared: Cell::new(None),
+            steps: RefCell::default(),
+            step_branch: Cell::new(None),
             has_expired: Cell::new(false),
             interrupt: Cell::new(None),
         })
     }
 
-    fn remaining_us(&self) -> Micros {
+    pub(super) fn remaining_us(&self) -> Micros {
         self.deadline
             .0
             .saturating_sub(self.state.clock.wall().0)
@@ -169,6 +176,11 @@ impl SimScope {
     /// Checks that a branch, or a call on a shared branch, may begin.
     pub(super) fn admit(&self, branch: BranchId) -> Result<BranchContext, String> {
         self.state.history.borrow_mut().note_begun(branch);
+        self.context_of(branch)
+    }
+
+    /// Returns a branch's context, if the transaction still accepts work.
+    pub(super) fn context_of(&self, branch: BranchId) -> Result<BranchContext, String> {
         if self.has_expired.get() || self.state.core.borrow().is_decided(self.gtid) {
             return Err("the transaction has expired or is already decided".to_string());
         }
@@ -221,6 +233,7 @@ impl SimScope {
             let _work_is_over = interrupt.send(());
         }
         part.roll_back_all(cause);
+        self.step_branch.take();
         if self.idle.take().is_some() {
             self.state.count("idle branch expired");
         }
@@ -241,15 +254,26 @@ impl SimScope {
 
     // ---- step 3: prepare ----
 
-    /// Closes the scope after successful work, and prepares its branch. Returns the scope's first failure, if
+    /// Closes the scope after successful work, and prepares its branches. Returns the scope's first failure, if
     /// any. The future must not be dropped.
     pub(super) async fn close_and_prepare(&self) -> Result<(), String> {
         if self.part.borrow().is_in_use() {
             self.state.count("guard alive at close");
         }
-        let pending = self.part.borrow_mut().close(self.state.clock.wall()).pop();
-        if let Some((pending, idle)) = pending.zip(self.idle.take()) {
-            let voted = idle.prepare(&self.state, pending).await;
+        let mut prepares = self.part.borrow_mut().close(self.state.clock.wall());
+        if let Some(steps) = &self.state.steps {
+            steps.on_closed(self, &prepares);
+        }
+        let steps = self.step_branch.take().and_then(|branch| {
+            let index = prepares
+                .iter()
+                .position(|pending| pending.branch() == branch.id())?;
+            Some(branch.prepare(&self.state, prepares.remove(index)))
+        });
+        let work = prepares.pop().zip(self.idle.take());
+        let work = work.map(|(pending, idle)| idle.prepare(&self.state, pending));
+        let (work, steps) = join(OptionFuture::from(work), OptionFuture::from(steps)).await;
+        for voted in work.into_iter().chain(steps) {
             let instance = self.state.core.borrow().instance();
             let _is_first = self.part.borrow_mut().on_vote(voted, instance);
         }
@@ -296,6 +320,7 @@ impl SimScope {
     fn fail(&self, cause: &str) {
         self.part.borrow_mut().fail(cause);
         self.idle.take();
+        self.step_branch.take();
         if let Some(branch) = self.shared.take() {
             self.state
                 .shared_branches
@@ -322,6 +347,7 @@ impl SimScope {
     /// Rolls back the local work and builds the abort request, if one is needed.
     pub(super) fn abort(&self, cause: Option<AbortCause>) -> Option<AbortSubmission> {
         self.idle.take();
+        self.step_branch.take();
         self.part.borrow_mut().abort(cause)
     }
 

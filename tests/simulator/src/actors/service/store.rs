@@ -39,7 +39,7 @@ pub(super) struct SimStore {
     /// Branches that are temporarily reported as unknown, and until when.
     hidden: RefCell<BTreeMap<BranchId, u64>>,
     /// Set once faults have stopped.
-    is_quiescing: Rc<Cell<bool>>,
+    pub(super) is_quiescing: Rc<Cell<bool>>,
     /// Branches modified since the last inspection.
     touched: RefCell<Vec<TouchedBranch>>,
 }

@@ -12,7 +12,7 @@ use crate::actors::ActorId;
 use crate::actors::dead_letter_operator::DeadLetterOperator;
 use crate::actors::service::{
     APPLIED, ConsumerSetup, DISCARD_REASON, MessageHistory, MessageSetup, ServiceFault, SharedMessageHistory,
-    committed_messages,
+    TOPICS, committed_messages,
 };
 use crate::checkers::{CheckKind, Violation, require};
 use crate::faults::{Fault, FaultSchedule};
@@ -99,7 +99,7 @@ pub struct MessagingWorkload {
 
 impl MessagingWorkload {
     /// Enables messaging between a bank's services, the first of which has the id `first`.
-    pub(super) fn between(bank: &mut BankWorkload, first: u32) -> Self {
+    pub(crate) fn between(bank: &mut BankWorkload, first: u32) -> Self {
         let history = SharedMessageHistory::default();
         bank.messages = Some(history.clone());
         Self {
@@ -141,6 +141,7 @@ pub(super) fn setup_of(
     let consumers = consumers_of(number, count).map(|(consumer, policy)| ConsumerSetup {
         name: name_of(consumer),
         to: banks[consumer as usize].0,
+        topics: &TOPICS,
         options: RelayOptions {
             max_attempts: random_u32(&mut random, 2, 6),
             policy,
@@ -150,6 +151,7 @@ pub(super) fn setup_of(
         },
         timeout_us: random.between(1_000_000, 4_000_000),
         relay_count: pick(&mut random, &[1, 1, 1, 2]),
+        may_discard: true,
     });
     let poison_ppm = match random.between(0, 2) {
         0 => 0,

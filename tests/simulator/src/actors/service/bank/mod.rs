@@ -6,6 +6,7 @@ use super::branch::SimBranchGuard;
 use super::process::SimServiceProcess;
 use super::process_state::{CallResponse, ProcessState};
 use super::scope::{CallRetryPolicy, SimScope, WorkResult};
+use super::steps::run_some_steps;
 use super::{ServiceDisks, ServiceMessage, SimService, tasks};
 use crate::actors::ActorId;
 use crate::rng::{pick, random_index};
@@ -363,6 +364,7 @@ async fn do_work(scope: &Rc<SimScope>, work: &CallWork) -> Result<(), String> {
         true => BranchMode::Shared,
         false => BranchMode::Dedicated,
     };
+    run_some_steps(scope).await?;
     if work.guard_use == GuardUse::DiscardFirst {
         deposit_and_discard(scope, work.leg).await?;
     }
@@ -420,8 +422,9 @@ fn release(scope: &Rc<SimScope>, guard: SimBranchGuard, guard_use: GuardUse) {
     }
 }
 
-/// Makes a call's nested calls, and returns its result.
+/// Runs a call's remaining steps and its nested calls, and returns its result.
 async fn call_nested(scope: &Rc<SimScope>, work: &CallWork) -> Result<(), String> {
+    run_some_steps(scope).await?;
     for (to, nested_calls, is_discarded) in &work.nested_calls {
         let (call, result) = scope
             .call(*to, nested_calls, draw_retry_policy(&scope.state))

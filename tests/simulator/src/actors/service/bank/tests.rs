@@ -23,6 +23,7 @@ fn money_is_conserved_when_optional_calls_are_discarded() {
         history: SharedBankHistory::default(),
         crash_point: None,
         messages: None,
+        steps: None,
     };
     let mut random = Random::new(7_100_268);
     let mut optional_shared_count = 0;

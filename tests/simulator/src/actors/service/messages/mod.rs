@@ -18,7 +18,7 @@ mod work;
 
 pub use message_history::{MessageHistory, PublishedMessage, SharedMessageHistory};
 pub(crate) use operator::DISCARD_REASON;
-pub(crate) use work::{APPLIED, committed_messages};
+pub(crate) use work::{APPLIED, TOPICS, committed_messages};
 
 use super::ServiceMessage;
 use super::process_state::ProcessState;
@@ -40,22 +40,24 @@ use synod::stores::redb::RedbResource;
 use synod_conformance::MemoryDisk;
 use synod_participant_core::relay::RelayOptions;
 use synod_proto::ids::ResourceId;
-use work::TOPICS;
 
 /// As in the library. Also the retry delay of a failed subscription.
 const POLL_INTERVAL_US: Micros = 200_000;
 
-/// Configuration of a consumer of a service's messages. It subscribes to every topic.
+/// Configuration of a consumer of a service's messages.
 #[derive(Clone, Debug)]
 pub struct ConsumerSetup {
     /// Name of the consumer and of its inbox.
     pub name: String,
     pub to: ActorId,
+    pub topics: &'static [&'static str],
     pub options: RelayOptions,
     /// Time limit for a response from the inbox.
     pub timeout_us: Micros,
     /// Number of relays per queue. They share one lease, as if each believed that it held it.
     pub relay_count: usize,
+    /// Whether the operator may discard its dead letters.
+    pub may_discard: bool,
 }
 
 /// Messaging configuration of a service.
@@ -219,7 +221,9 @@ impl Messaging {
             ServiceMessage::ProcessDeadLetters => self.process_dead_letters(process),
             ServiceMessage::Request { .. }
             | ServiceMessage::Response { .. }
-            | ServiceMessage::CallerGone { .. } => {}
+            | ServiceMessage::CallerGone { .. }
+            | ServiceMessage::Try { .. }
+            | ServiceMessage::Tried { .. } => {}
         }
     }
 
@@ -308,7 +312,7 @@ impl Messaging {
 
     fn queues(&self) -> impl Iterator<Item = (&ConsumerSetup, Queue)> {
         self.setup.consumers.iter().flat_map(|consumer| {
-            TOPICS.map(|topic| {
+            consumer.topics.iter().map(move |&topic| {
                 let queue = Queue {
                     consumer: consumer.name.clone(),
                     topic: topic.to_owned(),

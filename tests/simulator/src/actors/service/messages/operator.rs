@@ -37,8 +37,10 @@ impl Messaging {
     async fn resolve(&self, process: &ProcessState, letter: StoredMessage) {
         let admin = Admin::outbox(&self.store());
         let (id, consumer) = (letter.id, letter.queue.consumer);
+        let mut consumers = self.setup.consumers.iter();
+        let may_discard = consumers.any(|setup| setup.name == consumer && setup.may_discard);
         // The history is updated first, because a call that fails may have taken effect.
-        let (result, action) = if process.happens(350_000) {
+        let (result, action) = if may_discard && process.happens(350_000) {
             self.history().delivery(&consumer, &id).was_discarded = true;
             let reason = format!("{DISCARD_REASON} {consumer} {id}");
             let discarded = admin.discard(&id, Some(&consumer), AUTHOR, &reason).await;

@@ -9,7 +9,7 @@ use crate::clocks::true_wall;
 use crate::rng::{pick, random_u32};
 use crate::schedule::Micros;
 use std::collections::BTreeSet;
-use synod::inbox::{Delivery, InboxTransaction, simulation};
+use synod::inbox::{Delivery, HandlerTransaction, simulation};
 use synod::outbox::store::{OutboxStore as _, source_of};
 use synod::outbox::{Message, PublishError, SendError};
 use synod::resource::ResourceError;
@@ -25,7 +25,7 @@ const PUBLISHED: &str = "messages_published";
 pub(crate) const APPLIED: &str = "messages_applied";
 
 /// Branches publish to the first topic, and local transactions mostly to the second.
-pub(super) const TOPICS: [&str; 2] = ["moved", "noted"];
+pub(crate) const TOPICS: [&str; 2] = ["moved", "noted"];
 
 /// Few keys, so that messages often share one. The empty key has no order.
 const KEYS: [&str; 4] = ["a", "a", "b", ""];
@@ -169,7 +169,7 @@ impl Messaging {
         &self,
         process: &ProcessState,
         delivery: Delivery,
-        mut tx: InboxTransaction<RedbResource>,
+        mut tx: HandlerTransaction<RedbResource>,
     ) -> Result<(), SendError> {
         let Some(behavior) = self.check_delivery(&delivery) else {
             let text = format!("a delivery differs from every published message: {delivery:?}");

@@ -1,0 +1,92 @@
+//! The stock, on MySQL or MariaDB. A reservation joins its caller's transaction, so there is no code to undo it. Do not
+//! expose this service to the public: the transaction context is not authenticated.
+//!
+//! Environment: `LISTEN`, `DATABASE_URL`, `COORDINATORS`.
+
+use axum::extract::{Path, State};
+use axum::response::{IntoResponse, Response};
+use axum::{Json, Router, http::StatusCode, routing::get, routing::post};
+use serde::Deserialize;
+use synod::stores::mysql::MySqlResource;
+use synod::{BoxError, IncomingCall, Participant, Resource, Retryable};
+use tokio::signal::unix::{SignalKind, signal};
+
+/// One statement, so that only the instance that creates the table fills it.
+const SCHEMA: &str = "
+    CREATE TABLE IF NOT EXISTS stock (sku VARCHAR(64) COLLATE utf8mb4_bin PRIMARY KEY, available INT NOT NULL)
+    SELECT 'bolt' AS sku, 10 AS available UNION ALL SELECT 'nut', 1000";
+
+type Db = Resource<MySqlResource>;
+
+#[derive(Deserialize)]
+struct Reservation {
+    sku: String,
+    quantity: u32,
+}
+
+#[tokio::main]
+pub(crate) async fn main() -> Result<(), BoxError> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    let env = |name| std::env::var(name).map_err(|error| format!("{name}: {error}"));
+
+    let store = MySqlResource::open(&env("DATABASE_URL")?).await?;
+    let participant = Participant::builder().coordinators(env("COORDINATORS")?.split(',')).connect_lazy()?;
+    // Attach first: it finishes the branches of a crashed process, whose locks could block a schema change.
+    let db = participant.attach(store.clone()).await?;
+    sqlx::raw_sql(SCHEMA).execute(store.pool()).await?;
+
+    let routes = Router::new()
+        .route("/reservations", post(reserve).route_layer(participant.axum_layer()))
+        .route("/stock/{sku}", get(show));
+    let mut sigterm = signal(SignalKind::terminate())?;
+    let listener = tokio::net::TcpListener::bind(env("LISTEN")?).await?;
+    let server = axum::serve(listener, routes.with_state(db));
+    server.with_graceful_shutdown(async move { _ = sigterm.recv().await }).await?;
+    participant.shutdown().await;
+    Ok(())
+}
+
+/// On success, the layer prepares the branch, and the row stays locked until the transaction's outcome arrives.
+async fn reserve(State(db): State<Db>, txn: IncomingCall, Json(item): Json<Reservation>) -> Result<(), AppError> {
+    let Reservation { sku, quantity } = item;
+    let mut tx = txn.begin(&db).await?;
+    let update = sqlx::query("UPDATE stock SET available = available - ? WHERE sku = ? AND available >= ?");
+    let updated = update.bind(quantity).bind(&sku).bind(quantity).execute(&mut *tx).await?;
+    if updated.rows_affected() == 0 {
+        return Err(AppError::OutOfStock); // Dropping `tx` without `end` is a vote to abort.
+    }
+    tx.end();
+    tracing::info!(sku, quantity, gtid = %txn.gtid(), "reserved stock");
+    Ok(())
+}
+
+async fn show(State(db): State<Db>, Path(sku): Path<String>) -> Result<Json<i32>, AppError> {
+    let select = sqlx::query_scalar("SELECT available FROM stock WHERE sku = ?").bind(sku);
+    Ok(Json(select.fetch_optional(db.manager().pool()).await?.unwrap_or(0)))
+}
+
+#[derive(Debug, thiserror::Error)]
+enum AppError {
+    #[error("out of stock")]
+    OutOfStock,
+    #[error(transparent)]
+    Database(#[from] sqlx::Error),
+    #[error(transparent)]
+    Transaction(#[from] synod::Error),
+}
+
+impl IntoResponse for AppError {
+    fn into_response(self) -> Response {
+        // 503 asks the caller to run the whole transaction again.
+        let status = match &self {
+            Self::OutOfStock => StatusCode::UNPROCESSABLE_ENTITY,
+            Self::Database(error) if error.is_retryable() => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Transaction(error) if error.is_retryable() => StatusCode::SERVICE_UNAVAILABLE,
+            _ => StatusCode::INTERNAL_SERVER_ERROR,
+        };
+        if status.is_server_error() {
+            tracing::warn!(error = %self, "a request failed");
+        }
+        (status, self.to_string()).into_response()
+    }
+}

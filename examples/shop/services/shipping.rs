@@ -1,0 +1,97 @@
+//! Creates a shipment for each `orders.placed` event, on PostgreSQL. Events arrive at least once, and the inbox applies
+//! each exactly once. It needs no coordinator.
+//!
+//! Environment: `LISTEN`, `DATABASE_URL`.
+
+use axum::extract::{Path, State};
+use axum::{Json, Router, http::StatusCode, routing::get, routing::post};
+use serde::{Deserialize, Serialize};
+use sqlx::PgPool;
+use synod::inbox::{Delivery, HandlerTransaction, Inbox};
+use synod::outbox::{SendErrorKind, Sink};
+use synod::stores::postgres::PostgresResource;
+use synod::{BoxError, UnixMillis};
+use tokio::signal::unix::{SignalKind, signal};
+
+const SCHEMA: &str = "
+    SELECT pg_advisory_xact_lock(1); -- Another instance may be starting too.
+    CREATE TABLE IF NOT EXISTS shipments (
+        number BIGSERIAL PRIMARY KEY,
+        order_id TEXT NOT NULL,
+        sku TEXT NOT NULL,
+        quantity INT NOT NULL
+    );
+    CREATE INDEX IF NOT EXISTS shipments_order_id ON shipments (order_id)";
+
+/// The fields of a [`Delivery`] that the sender passes on.
+#[derive(Deserialize)]
+struct Event {
+    source: String,
+    id: String,
+    topic: String,
+    time: Option<UnixMillis>,
+    is_forced: bool,
+    body: String,
+}
+
+#[derive(Deserialize)]
+struct Order {
+    id: String,
+    sku: String,
+    quantity: i32,
+}
+
+#[derive(Serialize)]
+struct Shipment {
+    sku: String,
+    quantity: i32,
+}
+
+#[tokio::main]
+pub(crate) async fn main() -> Result<(), BoxError> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    let env = |name| std::env::var(name).map_err(|error| format!("{name}: {error}"));
+
+    let store = PostgresResource::open(&env("DATABASE_URL")?).await?;
+    sqlx::raw_sql(SCHEMA).execute(store.pool()).await?;
+    let inbox = Inbox::builder(&store, "shipping").handle("orders.placed", ship).open().await?;
+
+    let routes = Router::new()
+        .route("/events", post(receive).with_state(inbox))
+        .route("/shipments/{order_id}", get(show).with_state(store.pool().clone()));
+    let mut sigterm = signal(SignalKind::terminate())?;
+    let listener = tokio::net::TcpListener::bind(env("LISTEN")?).await?;
+    Ok(axum::serve(listener, routes).with_graceful_shutdown(async move { _ = sigterm.recv().await }).await?)
+}
+
+/// Responds with 200 once the event's effect has committed, now or earlier. The sender then deletes the event.
+async fn receive(State(inbox): State<Inbox>, Json(event): Json<Event>) -> Result<(), (StatusCode, String)> {
+    let Event { source, id, topic, time, is_forced, body } = event;
+    let delivery = Delivery { source, id, topic, time, is_forced, body: body.into(), ..Delivery::default() };
+    inbox.send(vec![delivery]).await.map_err(|error| {
+        tracing::warn!(%error, "cannot apply an event");
+        // The sender retries a 503 without limit. Other errors eventually make the event a dead letter.
+        match error.kind {
+            SendErrorKind::Unavailable | SendErrorKind::Interrupted => (StatusCode::SERVICE_UNAVAILABLE, error.reason),
+            SendErrorKind::Rejected | SendErrorKind::Permanent => (StatusCode::INTERNAL_SERVER_ERROR, error.reason),
+        }
+    })
+}
+
+/// The inbox commits `tx` together with its record of the event.
+async fn ship(event: Delivery, mut tx: HandlerTransaction<PostgresResource>) -> Result<(), BoxError> {
+    let order: Order = serde_json::from_slice(&event.body)?;
+    let insert = sqlx::query("INSERT INTO shipments (order_id, sku, quantity) VALUES ($1, $2, $3)");
+    insert.bind(&order.id).bind(&order.sku).bind(order.quantity).execute(&mut *tx).await?;
+    tracing::info!(order.id, "shipping an order");
+    Ok(())
+}
+
+async fn show(State(pool): State<PgPool>, Path(order_id): Path<String>) -> Result<Json<Vec<Shipment>>, StatusCode> {
+    let select = sqlx::query_as("SELECT sku, quantity FROM shipments WHERE order_id = $1").bind(order_id);
+    let rows = select.fetch_all(&pool).await.map_err(|error| {
+        tracing::warn!(%error, "cannot read shipments");
+        StatusCode::INTERNAL_SERVER_ERROR
+    })?;
+    Ok(Json(rows.into_iter().map(|(sku, quantity)| Shipment { sku, quantity }).collect()))
+}

@@ -1,0 +1,332 @@
+//! The provider's side of a step: runs each phase at most once, and only in a legal order.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use synod_participant_core::step::barrier::{Action, Rejection, admit};
+use synod_participant_core::step::{Phase, StepId};
+use synod_proto::ids::UnixMillis;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::barrier_store::{BarrierRow, BarrierStore};
+use crate::error::text::impl_debug_as_display;
+use crate::inbox::{
+    DEFAULT_HANDLER_TIMEOUT, DEFAULT_RETENTION, HandlerTransaction, KEPT_TRANSACTION, MAX_DURATION,
+    prune_forever,
+};
+use crate::outbox::check_name;
+use crate::resource::ResourceError;
+use crate::transaction::Retryable;
+
+/// Maximum number of attempts to lock a step. Each conflict means that another request has made progress.
+#[cfg(any(feature = "postgres", feature = "mysql"))]
+const MAX_LOCK_ATTEMPTS: u32 = 8;
+
+/// Protects a service that offers try, confirm and cancel from [duplicated, missing and late
+/// requests](super#what-the-provider-must-handle). It needs only the service's database, and no coordinator. Cheap to
+/// clone.
+///
+/// ```
+/// use synod::steps::{Barrier, BarrierError, StepId};
+/// use synod::{BoxError, stores::redb::RedbResource};
+///
+/// async fn reserve(barrier: &Barrier<RedbResource>, id: StepId, seats: u64) -> Result<u64, BoxError> {
+///     barrier.on_try(id, async |mut tx| {
+///         let free = tx.get_u64_for_update("seats", "free").await?.unwrap_or(100);
+///         let left = free.checked_sub(seats).ok_or("sold out")?;
+///         tx.put_u64("seats", "free", left).await?;
+///         Ok(left)
+///     }).await
+/// }
+///
+/// async fn release(barrier: &Barrier<RedbResource>, id: StepId, seats: u64) -> Result<(), BoxError> {
+///     barrier.on_cancel(id, async |mut tx| {
+///         let free = tx.get_u64_for_update("seats", "free").await?.unwrap_or(100);
+///         Ok(tx.put_u64("seats", "free", free + seats).await?)
+///     }).await
+/// }
+///
+/// # #[tokio::main]
+/// # async fn main() -> Result<(), BoxError> {
+/// # let directory = tempfile::tempdir()?;
+/// # let store = RedbResource::open(directory.path().join("seats.redb"))?;
+/// # let id: StepId = "01234567-89ab-7000-8000-000000000000/1/1/1".parse()?;
+/// let barrier = Barrier::builder(&store, "seats").open().await?;
+/// assert_eq!(reserve(&barrier, id, 2).await?, 98);
+/// assert_eq!(reserve(&barrier, id, 2).await?, 98); // A duplicate.
+/// release(&barrier, id, 2).await?;
+/// let late = reserve(&barrier, id, 2).await.unwrap_err();
+/// assert!(matches!(late.downcast_ref(), Some(BarrierError::Cancelled)));
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # Guarantees
+/// | the step is | try | confirm | cancel |
+/// |---|---|---|---|
+/// | unknown | **runs** | [`NotTried`](BarrierError::NotTried) | succeeds, and is recorded |
+/// | tried | returns the first result | **runs** | **runs** |
+/// | confirmed | returns the first result | succeeds | [`Confirmed`](BarrierError::Confirmed) |
+/// | cancelled | [`Cancelled`](BarrierError::Cancelled) | `Cancelled` | succeeds |
+///
+/// - **Atomic.** A handler's writes and the step's new state commit in one local transaction. If the handler fails or
+///   panics, or the future is dropped before the commit, both are rolled back, and a later request runs it again.
+/// - **One request per step at a time**, across processes and at every isolation level. Others wait up to the store's
+///   lock timeout.
+/// - **No dependence on timing.** A step is forgotten after the [retention](BarrierBuilder::retention), and all its
+///   requests then fail with [`Expired`](BarrierError::Expired).
+///
+/// # Limitations
+/// - Only effects in the barrier's database are covered. If a try calls another system and then fails, the cancel does
+///   not run.
+/// - A handler must not end its transaction; the request then fails. PostgreSQL rolls its writes back. MySQL and MariaDB
+///   keep what it has committed, also implicitly with a statement such as `TRUNCATE`, and the step's state is unchanged.
+/// - Requests are identified by their step id alone. Authenticate the caller.
+#[derive(Clone)]
+pub struct Barrier<S: BarrierStore> {
+    store: S,
+    /// `barrier:NAME`, because the table of horizons is shared with inboxes.
+    name: Arc<str>,
+    handler_timeout: Duration,
+    _pruning: Arc<AbortOnDropHandle<()>>,
+}
+
+impl<S: BarrierStore> std::fmt::Debug for Barrier<S> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Barrier")
+            .field("name", &self.name)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Configures a [`Barrier`].
+#[derive(Debug)]
+#[must_use = "call `open` to create the barrier"]
+pub struct BarrierBuilder<S: BarrierStore> {
+    store: S,
+    name: String,
+    handler_timeout: Duration,
+    retention: Duration,
+}
+
+impl<S: BarrierStore> BarrierBuilder<S> {
+    /// Sets how long a step is remembered after its transaction began. Defaults to 30 days. It should exceed the longest
+    /// delay of a confirm or cancel, including its time as a dead letter. Steps that were only tried are forgotten too,
+    /// since that is how the step of a committed saga ends.
+    pub fn retention(mut self, retention: Duration) -> Self {
+        self.retention = retention.min(MAX_DURATION);
+        self
+    }
+
+    /// Sets how long a request may hold its locks. Defaults to 20 s. In an SQL database, its transaction is terminated a
+    /// few seconds later, even if the process is paused. In redb it lasts until the future is dropped.
+    pub fn handler_timeout(mut self, timeout: Duration) -> Self {
+        self.handler_timeout = timeout.min(MAX_DURATION);
+        self
+    }
+
+    /// Creates the barrier, and prunes its rows in the background until its last clone is dropped.
+    ///
+    /// # Errors
+    /// [`BarrierError::Invalid`] if the name is invalid.
+    #[allow(clippy::unused_async, reason = "ensures that it is called in a runtime")]
+    pub async fn open(self) -> Result<Barrier<S>, BarrierError> {
+        let name = Arc::<str>::from(format!("barrier:{}", self.name));
+        for name in [&*self.name, &*name] {
+            check_name("barrier", name).map_err(BarrierError::Invalid)?;
+        }
+        self.store.enforce_deadlines();
+        let pruning = tokio::spawn(prune(self.store.clone(), name.clone(), self.retention));
+        Ok(Barrier {
+            store: self.store,
+            name,
+            handler_timeout: self.handler_timeout,
+            _pruning: Arc::new(AbortOnDropHandle::new(pruning)),
+        })
+    }
+}
+
+async fn prune<S: BarrierStore>(store: S, name: Arc<str>, retention: Duration) {
+    prune_forever(&name, retention, || store.prune_steps(&name, retention)).await;
+}
+
+impl<S: BarrierStore> Barrier<S> {
+    /// Starts configuring a barrier. Steps are recorded under `name`, so all processes of a service must use the same
+    /// one, and it must never change. A database can hold several barriers.
+    pub fn builder(store: &S, name: impl Into<String>) -> BarrierBuilder<S> {
+        BarrierBuilder {
+            store: store.clone(),
+            name: name.into(),
+            handler_timeout: DEFAULT_HANDLER_TIMEOUT,
+            retention: DEFAULT_RETENTION,
+        }
+    }
+
+    /// Handles a try. The handler's result is stored as JSON, and is returned to duplicates. Its error is not stored.
+    ///
+    /// # Errors
+    /// The handler's error, or a [`BarrierError`]: `Cancelled` if the cancel came first.
+    pub async fn on_try<T, E, Fut>(
+        &self,
+        id: StepId,
+        handler: impl FnOnce(HandlerTransaction<S>) -> Fut,
+    ) -> Result<T, E>
+    where
+        T: Serialize + DeserializeOwned,
+        E: From<BarrierError>,
+        Fut: Future<Output = Result<T, E>>,
+    {
+        let invalid = |error| {
+            BarrierError::Invalid(format!(
+                "cannot store or load the result of step {id} as JSON: {error}"
+            ))
+        };
+        let (tx, action, stored) = self.begin(id, Phase::Try).await?;
+        let Action::Run(state) = action else {
+            return Ok(serde_json::from_slice(&stored).map_err(invalid)?);
+        };
+        let (value, tx) = run(tx, handler).await?;
+        let output = serde_json::to_vec(&value).map_err(invalid)?.into();
+        self.commit(tx, id, BarrierRow { state, output }).await?;
+        Ok(value)
+    }
+
+    /// Handles a confirm. The provider of a saga step has none.
+    ///
+    /// # Errors
+    /// The handler's error, or a [`BarrierError`]: `NotTried` or `Cancelled` if there is nothing to confirm.
+    pub async fn on_confirm<E, Fut>(
+        &self,
+        id: StepId,
+        handler: impl FnOnce(HandlerTransaction<S>) -> Fut,
+    ) -> Result<(), E>
+    where
+        E: From<BarrierError>,
+        Fut: Future<Output = Result<(), E>>,
+    {
+        self.finish(id, Phase::Confirm, handler).await
+    }
+
+    /// Handles a cancel. The handler runs only if the try has taken effect.
+    ///
+    /// # Errors
+    /// The handler's error, or a [`BarrierError`]: `Confirmed` if the confirm came first.
+    pub async fn on_cancel<E, Fut>(
+        &self,
+        id: StepId,
+        handler: impl FnOnce(HandlerTransaction<S>) -> Fut,
+    ) -> Result<(), E>
+    where
+        E: From<BarrierError>,
+        Fut: Future<Output = Result<(), E>>,
+    {
+        self.finish(id, Phase::Cancel, handler).await
+    }
+
+    async fn finish<E: From<BarrierError>, Fut: Future<Output = Result<(), E>>>(
+        &self,
+        id: StepId,
+        phase: Phase,
+        handler: impl FnOnce(HandlerTransaction<S>) -> Fut,
+    ) -> Result<(), E> {
+        let (tx, action, output) = self.begin(id, phase).await?;
+        let (state, ((), tx)) = match action {
+            Action::Run(state) => (state, run(tx, handler).await?),
+            Action::Record(state) => (state, ((), tx)),
+            Action::Repeat => return Ok(()),
+        };
+        Ok(self.commit(tx, id, BarrierRow { state, output }).await?)
+    }
+
+    /// Locks the step, and returns what to do and the stored result of the try.
+    async fn begin(&self, id: StepId, phase: Phase) -> Result<(S::Local, Action, Bytes), BarrierError> {
+        let (tx, row, horizon) = self.lock(id).await?;
+        let (state, output) = row.map(|row| (row.state, row.output)).unzip();
+        let action = admit(id, phase, state, horizon).map_err(BarrierError::of);
+        // A late try is normal, but a confirm or cancel must never fail (G3).
+        if let (Err(error), Phase::Confirm | Phase::Cancel) = (&action, phase) {
+            tracing::error!(name = &*self.name, step = %id, ?phase, %error, "cannot finish a step");
+        }
+        Ok((tx, action?, output.unwrap_or_default()))
+    }
+
+    async fn lock(&self, id: StepId) -> Result<(S::Local, Option<BarrierRow>, UnixMillis), ResourceError> {
+        let lock = || self.store.lock_step(&self.name, id, self.handler_timeout);
+        // Waiting for another request can end in a conflict: in PostgreSQL above `READ COMMITTED` if that one commits, and
+        // in InnoDB if it rolls back its insert while two are waiting.
+        #[cfg(any(feature = "postgres", feature = "mysql"))]
+        for _ in 1..MAX_LOCK_ATTEMPTS {
+            match lock().await {
+                Err(error) if crate::error::caused_by(&error).is_some_and(crate::error::sql::is_conflict) => {
+                }
+                result => return result,
+            }
+        }
+        lock().await
+    }
+
+    async fn commit(&self, tx: S::Local, id: StepId, row: BarrierRow) -> Result<(), BarrierError> {
+        Ok(self.store.commit_step(tx, &self.name, id, row).await?)
+    }
+}
+
+async fn run<S: BarrierStore, T, E: From<BarrierError>, Fut: Future<Output = Result<T, E>>>(
+    tx: S::Local,
+    handler: impl FnOnce(HandlerTransaction<S>) -> Fut,
+) -> Result<(T, S::Local), E> {
+    let (result, tx) = HandlerTransaction::lend(tx, handler).await;
+    Ok((
+        result?,
+        tx.ok_or_else(|| BarrierError::Invalid(KEPT_TRANSACTION.into()))?,
+    ))
+}
+
+impl_debug_as_display!(BarrierError);
+
+/// The reason why a [`Barrier`] did not handle a request. Except after [`Resource`](Self::Resource), the request had no
+/// effect, and repeating it does not help.
+#[derive(thiserror::Error)]
+#[non_exhaustive]
+pub enum BarrierError {
+    /// A try or confirm arrived after the cancel. For a try that is normal, and its caller has stopped waiting.
+    #[error("the step is already cancelled")]
+    Cancelled,
+    /// A cancel arrived after the confirm. The caller has a bug, or its database has lost data.
+    #[error("the step is already confirmed, and cannot be cancelled")]
+    Confirmed,
+    /// A confirm arrived without a successful try. The caller has a bug, or this database has lost data.
+    #[error("the step cannot be confirmed, because no try has succeeded under this id")]
+    NotTried,
+    /// The step is older than the [retention](BarrierBuilder::retention), so what became of it is unknown.
+    #[error(
+        "the step is older than the barrier's retention, so its state is unknown; check its effect, and complete or undo it manually"
+    )]
+    Expired,
+    /// The configuration or the handler is invalid.
+    #[error("{0}")]
+    Invalid(String),
+    /// The database returned an error. The request may have taken effect, and is safe to repeat.
+    // Not transparent, so that a boxed error has the `ResourceError` in its chain, and stays retryable.
+    #[error("{0}")]
+    Resource(#[from] ResourceError),
+}
+
+impl BarrierError {
+    fn of(rejection: Rejection) -> Self {
+        match rejection {
+            Rejection::NotTried => Self::NotTried,
+            Rejection::Confirmed => Self::Confirmed,
+            Rejection::Cancelled => Self::Cancelled,
+            Rejection::Expired => Self::Expired,
+        }
+    }
+}
+
+impl Retryable for BarrierError {
+    fn is_retryable(&self) -> bool {
+        matches!(self, Self::Resource(error) if error.is_retryable())
+    }
+}

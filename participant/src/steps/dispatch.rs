@@ -1,0 +1,145 @@
+//! The confirm and cancel messages, and the sink that passes them to their steps.
+
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use synod_proto::limits::MAX_MESSAGE_BODY_BYTES;
+
+use super::{Phase, Step, StepContext, StepId};
+use crate::error::text::error_message;
+use crate::error::{BoxError, caused_by};
+use crate::outbox::{Delivery, SendError, Sink, sink_fn};
+use crate::transaction::{Error, redact_urls};
+
+/// The steps of a service, by name.
+pub(super) type Registry = BTreeMap<&'static str, Arc<dyn DynStep>>;
+
+/// The body of a message, as JSON, so that an operator can read it. It is stored, so its format must stay readable.
+#[derive(Serialize)]
+struct Body<'a, I, O> {
+    step: &'a str,
+    id: StepId,
+    phase: Phase,
+    input: &'a I,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    output: Option<&'a O>,
+}
+
+#[derive(Deserialize)]
+struct Envelope {
+    step: String,
+    id: StepId,
+    phase: Phase,
+}
+
+#[derive(Deserialize)]
+struct ConfirmArguments<I, O> {
+    input: I,
+    output: O,
+}
+
+#[derive(Deserialize)]
+struct CancelArguments<I> {
+    input: I,
+}
+
+pub(super) fn encode_confirm<T: Step>(
+    id: StepId,
+    input: &T::Input,
+    output: &T::Output,
+) -> Result<Bytes, Error> {
+    encode::<T, ConfirmArguments<T::Input, T::Output>>(id, Phase::Confirm, input, Some(output))
+}
+
+pub(super) fn encode_cancel<T: Step>(id: StepId, input: &T::Input) -> Result<Bytes, Error> {
+    encode::<T, CancelArguments<T::Input>>(id, Phase::Cancel, input, None)
+}
+
+fn encode<T: Step, Arguments: DeserializeOwned>(
+    id: StepId,
+    phase: Phase,
+    input: &T::Input,
+    output: Option<&T::Output>,
+) -> Result<Bytes, Error> {
+    let step = T::NAME;
+    let invalid = |cause: &dyn std::fmt::Display| {
+        Error::Invalid(format!(
+            "cannot store the input or output of the step `{step}` as JSON: {cause}"
+        ))
+    };
+    let body = serde_json::to_vec(&Body {
+        step,
+        id,
+        phase,
+        input,
+        output,
+    })
+    .map_err(|error| invalid(&error))?;
+    if body.len() > MAX_MESSAGE_BODY_BYTES {
+        return Err(invalid(&format_args!(
+            "{} bytes, but the limit is {MAX_MESSAGE_BODY_BYTES}",
+            body.len()
+        )));
+    }
+    // Some values, such as NaN, can be written but not read. At delivery it would be too late to abort.
+    serde_json::from_slice::<Arguments>(&body).map_err(|error| invalid(&error))?;
+    Ok(body.into())
+}
+
+pub(super) fn sink(steps: Arc<Registry>) -> impl Sink {
+    sink_fn(move |message: Delivery| {
+        let steps = steps.clone();
+        async move {
+            let Envelope { step, id, phase } = decode(&message.body)?;
+            let Some(step) = steps.get(&*step) else {
+                return Err(SendError::unavailable(format!(
+                    "this process has no step `{step}`; keep a step registered until all its messages are delivered"
+                )));
+            };
+            step.finish(id, phase, &message.body)
+                .await
+                .map_err(|error| classify(&error))
+        }
+    })
+}
+
+/// The object-safe form of [`Step`].
+pub(super) trait DynStep: Any + Send + Sync {
+    fn finish<'a>(&'a self, id: StepId, phase: Phase, body: &'a [u8]) -> BoxFuture<'a, Result<(), BoxError>>;
+}
+
+impl<T: Step> DynStep for T {
+    fn finish<'a>(&'a self, id: StepId, phase: Phase, body: &'a [u8]) -> BoxFuture<'a, Result<(), BoxError>> {
+        Box::pin(async move {
+            let context = StepContext::new(id, phase);
+            match phase {
+                Phase::Confirm => {
+                    let ConfirmArguments { input, output } = decode(body)?;
+                    self.on_confirm(context, input, output).await
+                }
+                Phase::Cancel => {
+                    let CancelArguments { input } = decode(body)?;
+                    self.on_cancel(context, input).await
+                }
+                Phase::Try => Err(SendError::permanent("a try cannot be delivered as a message").into()),
+            }
+        })
+    }
+}
+
+/// A failure is retried, because another version of the service may be able to read the message.
+fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, SendError> {
+    serde_json::from_slice(body)
+        .map_err(|error| SendError::rejected(format!("cannot decode the step's message: {error}")))
+}
+
+/// Only the step can tell a final rejection from an outage, a rate limit or a proxy's error page.
+fn classify(error: &BoxError) -> SendError {
+    let explicit = caused_by::<SendError>(&**error).cloned();
+    explicit.unwrap_or_else(|| SendError::unavailable(redact_urls(&error_message(&**error))))
+}

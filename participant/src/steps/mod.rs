@@ -1,0 +1,400 @@
+//! Try-confirm-cancel (TCC) and saga steps: work that cannot be prepared, such as a call to a payment provider, as part
+//! of a global transaction.
+//!
+//! A [`Step`]'s *try* runs inside the transaction. If the transaction commits, its *confirm* follows; otherwise its
+//! *cancel*. A saga step has no confirm: its try does the work, and its cancel is the compensation.
+//!
+//! ```no_run
+//! use synod::steps::{Step, StepContext, Steps};
+//! use synod::{BoxError, Participant, Resource, stores::redb::RedbResource};
+//!
+//! struct Payment(reqwest::Client);
+//!
+//! impl Payment {
+//!     async fn post(&self, action: &str, step: StepContext, cents: u64) -> Result<(), BoxError> {
+//!         let request = self.0.post(format!("http://payments/{action}")).json(&(step.id, cents));
+//!         request.header("idempotency-key", step.idempotency_key).send().await?.error_for_status()?;
+//!         Ok(())
+//!     }
+//! }
+//!
+//! impl Step for Payment {
+//!     const NAME: &str = "payment";
+//!     type Input = u64;
+//!     type Output = ();
+//!     type Error = BoxError;
+//!
+//!     async fn on_try(&self, step: StepContext, cents: &u64) -> Result<(), BoxError> {
+//!         self.post("authorize", step, *cents).await
+//!     }
+//!
+//!     async fn on_confirm(&self, step: StepContext, cents: u64, (): ()) -> Result<(), BoxError> {
+//!         self.post("capture", step, cents).await
+//!     }
+//!
+//!     async fn on_cancel(&self, step: StepContext, cents: u64) -> Result<(), BoxError> {
+//!         self.post("void", step, cents).await
+//!     }
+//! }
+//!
+//! # async fn run(participant: &Participant, orders: &Resource<RedbResource>) -> Result<(), BoxError> {
+//! // A redirect could turn the capture into a GET that appears to succeed.
+//! let http = reqwest::Client::builder().redirect(reqwest::redirect::Policy::limited(0)).build()?;
+//! let steps = Steps::builder(orders, "orders").step(Payment(http)).open().await?;
+//!
+//! let txn = participant.begin();
+//! steps.run::<Payment>(&txn, &1999).await?;
+//! // Branches, calls and messages are added as usual.
+//! txn.commit().await?;
+//! # Ok(())
+//! # }
+//! ```
+//! `examples/shop` is a complete application.
+//!
+//! # Guarantees
+//! - **Exactly one of confirm and cancel** follows a try, at least once, whatever crashes. It is the confirm if and only
+//!   if the try succeeded and its work is part of a committed transaction. An *intent* row is committed before the try,
+//!   and is then replaced either by a branch of the transaction or by the cancellation, never by both.
+//! - **A try that fails** or outlasts the deadline prevents the commit, and is cancelled, since it may have taken effect.
+//! - **Retries.** Confirm and cancel are [outbox](crate::outbox) messages of the consumer `steps`, which `synod outbox`
+//!   shows and manages. A confirm that is rejected permanently becomes a dead letter, and never a cancel.
+//! - **Reverse order.** The steps of one transaction and one [`Steps`] name are cancelled latest first, also across
+//!   processes, and each only after the previous cancel has succeeded. Confirms have no order, and neither have the steps
+//!   of different services.
+//!
+//! A cancel starts within a fraction of a second of the rollback. If the process that ran the try has died, it starts
+//! at the transaction's deadline. While the transaction is in doubt, neither confirm nor cancel runs. Because of the
+//! reverse order, the cancel of an optional step or a discarded call may also wait for the outcome of later steps.
+//!
+//! # What the provider must handle
+//! | anomaly | cause | required behavior |
+//! |---|---|---|
+//! | duplicate | a confirm or cancel is delivered again, possibly at the same time | return the first result |
+//! | cancel without try | the try was lost, failed, or never started | succeed without an effect |
+//! | try after cancel | a try that timed out arrives late | reject it |
+//!
+//! If the provider is your own service, a [`Barrier`] in its database handles all three.
+//!
+//! An [idempotency key](StepContext::idempotency_key) solves only the first. **The last cannot be solved by the caller**:
+//! the provider must remember the cancel, or let reservations expire. If it cancels only by an id that the try returns,
+//! repeat the try in [`on_cancel`](Step::on_cancel) with the [try's key](StepId::idempotency_key), and cancel the result.
+//! A late try is then a duplicate, for as long as the provider keeps its keys.
+//!
+//! # Limitations
+//! - **A step is atomic, but not isolated.** Others see the effect of a try before the outcome, and a confirm or cancel
+//!   takes effect after the transaction has ended. [`Committed::delivered`](crate::Committed::delivered) does not wait
+//!   for it. Prefer a reservation, which others can tell from a final change, to a compensation.
+//! - **The next attempt of [`retry`](crate::retry) does not wait for the previous one's cancel.** A cancel must therefore
+//!   undo only the try with its own id, never "the reservation of this order". And a try can be rejected because the
+//!   previous attempt still holds the last seat or the card's limit; use few attempts and a
+//!   [backoff](crate::RetryOptions::backoff) of about a second.
+//! - A try must end by the transaction's deadline, at most 5 minutes. This is not a workflow engine.
+//! - The guarantees depend on the database that holds the intents. A failover to a lagging replica, or a restore from a
+//!   backup, can lose a step, so that neither confirm nor cancel runs. It can also bring back an intent without its
+//!   branch, so that a step is cancelled despite a commit. Use synchronous replication. A copy of the database cancels
+//!   the intents that it contains, so delete them before it can reach the real provider.
+//! - The steps of one call or initiator add one branch per database to the transaction, which can have 64.
+
+mod barrier;
+#[doc(hidden)]
+pub mod barrier_store;
+mod branch;
+mod canceller;
+mod dispatch;
+#[cfg_attr(
+    not(feature = "simulation"),
+    allow(unreachable_pub, reason = "`simulation` exports it")
+)]
+mod intents;
+#[doc(hidden)]
+pub mod store;
+
+/// The transactions that end an intent, without tasks and timers, for the simulator. Not part of the public API.
+#[cfg(feature = "simulation")]
+#[doc(hidden)]
+pub mod simulation {
+    pub use crate::steps::intents::{cancel, confirm};
+}
+
+use std::any::Any;
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex};
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use synod_participant_core::step::Intent;
+use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::error::BoxError;
+use crate::outbox::{Consumer, Outbox, OutboxError, check_name};
+use crate::transaction::{Error, PendingTry, Resource, Retryable, TransactionHandle};
+use branch::StepBranch;
+use canceller::{Canceller, StepGuard};
+use dispatch::Registry;
+use store::StepStore;
+
+pub use barrier::{Barrier, BarrierBuilder, BarrierError};
+pub use synod_participant_core::step::{ParseStepIdError, Phase, StepId};
+
+/// The name under which operators see the messages of steps.
+const CONSUMER: &str = "steps";
+
+/// An operation that cannot be prepared. See the [module documentation](self) for its guarantees.
+///
+/// # Errors of confirm and cancel
+/// A confirm or cancel that fails or exceeds its [timeout](Consumer::timeout) is retried without limit, and
+/// `synod outbox status` shows the reason. If the provider's rejection is final, return
+/// [`SendError::permanent`](crate::outbox::SendError::permanent), which makes the message a dead letter for an operator
+/// to handle. A panic or `SendError::rejected` does so after [several attempts](Consumer::max_attempts).
+pub trait Step: Send + Sync + 'static {
+    /// Identifies the step in stored messages and in errors. It must not change while any of them is undelivered.
+    const NAME: &str;
+
+    /// The argument of all three phases. It is stored as JSON, which operators can read and a later version of the
+    /// service must be able to decode. With the output it is limited to 512 KiB.
+    type Input: Serialize + DeserializeOwned + Send + Sync;
+
+    /// The result of the try, such as the id of an authorization. It is stored for the confirm.
+    type Output: Serialize + DeserializeOwned + Send;
+
+    /// The error of the try, usually the application's error type.
+    type Error: Retryable + From<Error> + Send;
+
+    /// Makes the reservation, or in a saga does the work. Called at most once per [`StepId`], and dropped at the
+    /// transaction's deadline.
+    fn on_try(
+        &self,
+        step: StepContext,
+        input: &Self::Input,
+    ) -> impl Future<Output = Result<Self::Output, Self::Error>> + Send;
+
+    /// Completes the work after the commit, in any process of the service. Must be idempotent. The default does
+    /// nothing, which suits a saga step.
+    fn on_confirm(
+        &self,
+        step: StepContext,
+        input: Self::Input,
+        output: Self::Output,
+    ) -> impl Future<Output = Result<(), BoxError>> + Send {
+        let _ = (step, input, output);
+        async { Ok(()) }
+    }
+
+    /// Undoes the try, in any process of the service. Must be idempotent, and must succeed if the try had no effect. It
+    /// gets no output, because the try's result may be unknown.
+    fn on_cancel(
+        &self,
+        step: StepContext,
+        input: Self::Input,
+    ) -> impl Future<Output = Result<(), BoxError>> + Send;
+}
+
+/// Identifies a try, confirm or cancel to its provider.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StepContext {
+    /// The same in all three phases.
+    pub id: StepId,
+    /// A UUID that differs between the phases, and is the same in every delivery of one phase.
+    pub idempotency_key: String,
+}
+
+impl StepContext {
+    fn new(id: StepId, phase: Phase) -> Self {
+        let idempotency_key = id.idempotency_key(phase).to_string();
+        Self { id, idempotency_key }
+    }
+}
+
+/// Runs a service's [steps](Step), and confirms or cancels them in the background until its last clone is dropped. Open
+/// it in every process of the service. Cheap to clone.
+#[derive(Clone)]
+pub struct Steps<S: StepStore> {
+    registry: Arc<Registry>,
+    canceller: Arc<Canceller<S>>,
+    _background: Arc<AbortOnDropHandle<Infallible>>,
+}
+
+impl<S: StepStore> std::fmt::Debug for Steps<S> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Steps")
+            .field("topic", &self.canceller.topic)
+            .field("steps", &self.registry.keys())
+            .finish_non_exhaustive()
+    }
+}
+
+/// Configures [`Steps`].
+#[must_use = "call `open` to start confirming and cancelling steps"]
+pub struct StepsBuilder<S: StepStore> {
+    database: Resource<S>,
+    name: String,
+    registry: Registry,
+    duplicate: Option<&'static str>,
+    configure: Box<dyn FnOnce(Consumer) -> Consumer + Send>,
+}
+
+impl<S: StepStore> std::fmt::Debug for StepsBuilder<S> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("StepsBuilder")
+            .field("name", &self.name)
+            .field("steps", &self.registry.keys())
+            .finish_non_exhaustive()
+    }
+}
+
+impl<S: StepStore> StepsBuilder<S> {
+    /// Registers a step. Keep it registered until all its confirms and cancels are delivered; they wait otherwise.
+    pub fn step<T: Step>(mut self, step: T) -> Self {
+        if self.registry.insert(T::NAME, Arc::new(step)).is_some() {
+            self.duplicate = Some(T::NAME);
+        }
+        self
+    }
+
+    /// Changes how confirms and cancels are retried, as in `.delivery(|consumer| consumer.max_attempts(50))`.
+    pub fn delivery(mut self, configure: impl FnOnce(Consumer) -> Consumer + Send + 'static) -> Self {
+        self.configure = Box::new(configure);
+        self
+    }
+
+    /// Starts confirming and cancelling steps, including those that earlier processes left behind.
+    ///
+    /// # Errors
+    /// [`OutboxError::Invalid`] if the name is invalid, or two steps have the same name.
+    pub async fn open(self) -> Result<Steps<S>, OutboxError> {
+        check_name("steps", &self.name).map_err(OutboxError::Invalid)?;
+        if let Some(name) = self.duplicate {
+            return Err(OutboxError::Invalid(format!("two steps have the name `{name}`")));
+        }
+        let (topic, registry) = (format!("{CONSUMER}:{}", self.name), Arc::new(self.registry));
+        let consumer =
+            (self.configure)(Consumer::new(CONSUMER, dispatch::sink(registry.clone()))).topic(&topic);
+        let outbox = Outbox::builder(self.database.manager())
+            .consumer(consumer)
+            .open()
+            .await?;
+        let canceller = Arc::new(Canceller {
+            database: self.database.with(S::for_steps),
+            topic,
+            relay: outbox.relay(),
+            released: Mutex::default(),
+        });
+        let running = canceller.clone();
+        let background = tokio::spawn(async move {
+            tokio::select! {
+                never = running.run() => never,
+                never = running.relay.clone().run() => never,
+            }
+        });
+        Ok(Steps {
+            registry,
+            canceller,
+            _background: Arc::new(AbortOnDropHandle::new(background)),
+        })
+    }
+}
+
+impl<S: StepStore> Steps<S> {
+    /// Starts configuring the steps of a service, which are recorded in `database`. They are stored under `name`, so all
+    /// processes of the service must use the same one, and services that share a database different ones.
+    pub fn builder(database: &Resource<S>, name: impl Into<String>) -> StepsBuilder<S> {
+        StepsBuilder {
+            database: database.clone(),
+            name: name.into(),
+            registry: Registry::new(),
+            duplicate: None,
+            configure: Box::new(|consumer| consumer),
+        }
+    }
+
+    /// Runs the try of the step `T` as part of the transaction, and returns its output. Steps can run concurrently with
+    /// each other and with branches.
+    ///
+    /// # Errors
+    /// Returns the try's error, or an [`Error`] if the step is not registered, its intent cannot be stored, or the
+    /// transaction has ended. After any error, or if this future is dropped, the transaction cannot commit, and a try
+    /// that may have started is cancelled.
+    pub async fn run<T: Step>(
+        &self,
+        txn: &TransactionHandle,
+        input: &T::Input,
+    ) -> Result<T::Output, T::Error> {
+        self.run_step::<T>(txn, input, true).await
+    }
+
+    /// Like [`run`](Self::run), but after an error the step is cancelled and the transaction can commit without it, for
+    /// example with another payment method.
+    ///
+    /// # Errors
+    /// Same as `run`.
+    pub async fn run_optional<T: Step>(
+        &self,
+        txn: &TransactionHandle,
+        input: &T::Input,
+    ) -> Result<T::Output, T::Error> {
+        self.run_step::<T>(txn, input, false).await
+    }
+
+    async fn run_step<T: Step>(
+        &self,
+        txn: &TransactionHandle,
+        input: &T::Input,
+        is_required: bool,
+    ) -> Result<T::Output, T::Error> {
+        let mut pending = PendingTry::begin(txn.scope(), &self.canceller.database, T::NAME, is_required)?;
+        let result = self.run_try::<T>(&mut pending, input).await;
+        if let Err(error) = &result {
+            pending.fail(error);
+        }
+        result
+    }
+
+    async fn run_try<T: Step>(
+        &self,
+        pending: &mut PendingTry,
+        input: &T::Input,
+    ) -> Result<T::Output, T::Error> {
+        let (step, id) = (self.find::<T>()?, pending.id());
+        let Canceller { database, topic, .. } = &*self.canceller;
+        let deadline = pending.admit(database)?.deadline;
+        let cancel = dispatch::encode_cancel::<T>(id, input)?;
+        let guard = StepGuard {
+            canceller: self.canceller.clone(),
+            id,
+        };
+        let expired = |_| Error::DeadlineExceeded { gtid: id.branch.gtid };
+        let inserting = database
+            .manager()
+            .insert_intent(topic, Intent { id, deadline }, cancel);
+        let inserted = timeout(pending.remaining(), inserting).await.map_err(expired)?;
+        inserted.map_err(Error::from)?;
+
+        // After the deadline, another process may already have cancelled the step.
+        let context = pending.admit(database)?;
+        let trying = step.on_try(StepContext::new(id, Phase::Try), input);
+        let output = timeout(pending.remaining(), trying).await.map_err(expired)??;
+
+        let confirm = dispatch::encode_confirm::<T>(id, input, &output)?;
+        let new_branch = |work| StepBranch {
+            database: database.clone(),
+            context,
+            work,
+            steps: Vec::new(),
+        };
+        pending.complete(new_branch, |branch| branch.steps.push((guard, confirm)))?;
+        Ok(output)
+    }
+
+    fn find<T: Step>(&self) -> Result<&T, Error> {
+        let step = self.registry.get(T::NAME);
+        step.and_then(|step| (&**step as &dyn Any).downcast_ref())
+            .ok_or_else(|| {
+                Error::Invalid(format!(
+                    "the step `{}` is not registered; add it with `StepsBuilder::step`",
+                    T::NAME
+                ))
+            })
+    }
+}

@@ -1,0 +1,53 @@
+//! The storage contract of steps: one row per [`Intent`], which holds the body of the step's cancel message.
+//!
+//! # Contract
+//! 1. At most one transaction that takes a row commits. The row stays locked until that transaction ends, even if it is
+//!    in doubt across a restart.
+//! 2. No method waits for the lock on a row.
+//! 3. Rows are never deleted in any other way.
+
+use bytes::Bytes;
+use synod_participant_core::step::{Intent, StepId};
+
+use crate::inbox::store::InboxStore;
+use crate::resource::{Connection, ResourceError};
+
+/// A database that can record steps. Implemented by the built-in stores.
+pub trait StepStore: InboxStore {
+    /// Returns the handle for the transactions that take rows. They get a connection even if the application's branches
+    /// occupy all theirs, since those may be waiting for the step's transaction. They run at `READ COMMITTED`: a
+    /// stricter level adds nothing to a row lock, and would cause serialization failures.
+    #[must_use]
+    fn for_steps(self) -> Self {
+        self
+    }
+
+    /// Inserts a row durably, in a local transaction. Does not wait for a connection that a branch can occupy, since
+    /// the caller may hold one. `topic` is that of the step's messages.
+    ///
+    /// # Errors
+    /// The row may or may not have been inserted.
+    fn insert_intent(
+        &self,
+        topic: &str,
+        intent: Intent,
+        cancel: Bytes,
+    ) -> impl Future<Output = Result<(), ResourceError>> + Send;
+
+    /// Returns the committed rows of a topic, including locked ones. Those of one transaction are in the order of their
+    /// insertion.
+    ///
+    /// # Errors
+    /// Fails if the store is unavailable.
+    fn list_intents(&self, topic: &str) -> impl Future<Output = Result<Vec<Intent>, ResourceError>> + Send;
+
+    /// Deletes a row in `tx`, and returns its cancel message. Returns `None` if the row is missing or locked.
+    ///
+    /// # Errors
+    /// Roll `tx` back.
+    fn take_intent(
+        &self,
+        tx: &mut Connection<Self>,
+        id: StepId,
+    ) -> impl Future<Output = Result<Option<Bytes>, ResourceError>> + Send;
+}

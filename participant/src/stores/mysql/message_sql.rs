@@ -1,0 +1,244 @@
+//! The parts of the statements on the outbox and inbox tables for MySQL and MariaDB.
+//!
+//! A write finds its rows by their whole primary key. A range or a scan would wait for the neighboring rows of
+//! publishers that are in doubt.
+
+use std::fmt::Write as _;
+
+use crate::outbox::DeadLetterPolicy;
+use crate::outbox::store::{Failure, MAX_READ_BYTES, Queue, ReadRequest, RowId};
+use crate::stores::sql::{
+    MESSAGE_COLUMNS, MessageSql, SqlValue, Statement, duration_value, in_queue, statement,
+};
+
+/// Configures a connection for these statements. `READ COMMITTED` takes no gap locks. MariaDB would turn a long
+/// list into a subquery.
+pub(super) const SESSION_SETTINGS: &str = "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED; \
+     SET SESSION autocommit = 1, innodb_lock_wait_timeout = 5, sql_mode = 'STRICT_ALL_TABLES', sql_safe_updates = 0 \
+     /*M!, in_predicate_conversion_threshold = 0, max_statement_time = 120 */;";
+
+/// Maximum number of variables that one statement sets.
+const MAX_SET_VARIABLES: usize = 1024;
+
+pub(super) struct MySqlMessageSql;
+
+impl MessageSql for MySqlMessageSql {
+    fn now(&self) -> Statement {
+        statement!("UTC_TIMESTAMP(3)")
+    }
+
+    fn epoch(&self) -> Statement {
+        statement!("TIMESTAMP '1970-01-01 00:00:00'")
+    }
+
+    fn add_ms(&self, timestamp: Statement, ms: Statement) -> Statement {
+        statement!("(? + INTERVAL (? * 1000) MICROSECOND)", timestamp, ms)
+    }
+
+    fn unix_ms(&self, timestamp: Statement) -> Statement {
+        statement!(
+            "(TIMESTAMPDIFF(MICROSECOND, ?, ?) DIV 1000)",
+            self.epoch(),
+            timestamp
+        )
+    }
+
+    fn indexed(&self, table: &str, index: &str) -> Statement {
+        statement!(format!("{table} FORCE INDEX ({index})"))
+    }
+
+    fn is_any(&self, column: &str, values: Vec<SqlValue>) -> Statement {
+        statement!(format!("{column} IN (?)"), list(padded(values)))
+    }
+
+    fn is_among(&self, columns: &str, rows: Vec<Vec<SqlValue>>) -> Statement {
+        let rows = padded(rows).into_iter().map(|row| statement!("(?)", list(row)));
+        statement!(format!("({columns}) IN (?)"), Statement::join(", ", rows))
+    }
+
+    fn items(&self, values: Vec<SqlValue>) -> Statement {
+        let rows = padded(values)
+            .into_iter()
+            .map(|value| statement!("SELECT CAST(? AS BINARY) AS item", value));
+        statement!("(?)", Statement::join(" UNION ALL ", rows))
+    }
+
+    fn delete(&self, table: &str, condition: Statement) -> Statement {
+        // Only the multi-table syntax takes an index hint.
+        statement!(
+            format!("DELETE {table} FROM ? WHERE ?"),
+            self.indexed(table, "PRIMARY"),
+            condition
+        )
+    }
+
+    fn read(
+        &self,
+        queue: &Queue,
+        request: &ReadRequest,
+        is_candidate: Statement,
+        columns: Statement,
+    ) -> Statement {
+        let follows_none = |is_blocked: Statement| {
+            statement!(
+                "NOT EXISTS (SELECT 1 FROM synod_outbox FORCE INDEX (by_key) WHERE ? \
+                 AND message_key = head.message_key AND ? AND sequence < head.sequence)",
+                in_queue(queue),
+                is_blocked
+            )
+        };
+        let is_waiting = statement!(
+            "is_dead = FALSE AND is_retrying = TRUE AND retry_at > ?",
+            self.now()
+        );
+        let mut is_unblocked = follows_none(is_waiting);
+        if request.policy == DeadLetterPolicy::HoldKey {
+            is_unblocked = statement!(
+                "? AND ?",
+                follows_none(statement!("is_dead = TRUE")),
+                is_unblocked
+            );
+        }
+        // With `deliver_at` in the `ORDER BY`, MariaDB would sort the whole queue.
+        statement!(
+            format!(
+                "SELECT ? FROM (SELECT sequence AS wanted, sum(body_bytes) OVER (ORDER BY sequence \
+                 ROWS UNBOUNDED PRECEDING) - body_bytes AS earlier_bytes FROM (SELECT sequence, body_bytes \
+                 FROM synod_outbox AS head FORCE INDEX (by_order) WHERE ? AND (message_key = '' OR ?) \
+                 ORDER BY sequence LIMIT ?) AS sendable) AS sized \
+                 STRAIGHT_JOIN synod_outbox FORCE INDEX (PRIMARY) ON sequence = wanted \
+                 WHERE earlier_bytes < {MAX_READ_BYTES}"
+            ),
+            columns,
+            is_candidate,
+            is_unblocked,
+            request.max_count
+        )
+    }
+
+    fn release(&self, condition: Statement) -> Vec<Statement> {
+        let mut variables = Variables::default();
+        let condition = variables.substitute(condition);
+        let rows = statement!(
+            "FROM synod_outbox FORCE INDEX (PRIMARY) WHERE ?",
+            condition.clone()
+        );
+        // Locks the rows first: the `INSERT` holds the table's auto-increment lock, so it must not wait.
+        variables.then(statement!(
+            format!(
+                "START TRANSACTION; SELECT count(*) ? FOR UPDATE; INSERT INTO synod_outbox ({MESSAGE_COLUMNS}) \
+                 SELECT {MESSAGE_COLUMNS} ? ORDER BY deliver_at, sequence; ?; COMMIT"
+            ),
+            rows.clone(),
+            rows,
+            self.delete("synod_outbox", condition)
+        ))
+    }
+
+    fn record_failures(&self, failed: &[(RowId, Failure)], condition: Statement) -> Vec<Statement> {
+        let mut variables = Variables::default();
+        let condition = variables.substitute(condition);
+        let updates = failed.iter().map(|(row, failure)| {
+            statement!(
+                "UPDATE synod_outbox SET attempt_count = ?, failed_count = ?, retry_at = ?, is_dead = ?, reason = ? \
+                 WHERE sequence = ? AND id = ? AND ?",
+                failure.attempt_count,
+                failure.failed_count,
+                self.after(duration_value(failure.retry_after).into()),
+                u32::from(failure.retry_after.is_none()),
+                &*failure.reason,
+                row.sequence.0,
+                &*row.id,
+                condition.clone()
+            )
+        });
+        variables.then(statement!(
+            "START TRANSACTION; ?; COMMIT",
+            Statement::join("; ", updates)
+        ))
+    }
+
+    fn count_changes(&self, change: Statement, others: [Statement; 2]) -> Vec<Statement> {
+        Variables::default().then(statement!(
+            "START TRANSACTION; ?; SELECT ROW_COUNT(); ?; COMMIT",
+            change,
+            Statement::join("; ", others)
+        ))
+    }
+
+    fn delete_dedup_rows(
+        &self,
+        inbox: &str,
+        _selection: Statement,
+        rows: Vec<[SqlValue; 2]>,
+        condition: Statement,
+    ) -> Vec<Statement> {
+        let mut variables = Variables::default();
+        let common = variables.substitute(statement!("consumer = ? AND ?", inbox, condition));
+        // For a list of keys with a common prefix, MariaDB may lock all rows with that prefix.
+        let deletes = rows.into_iter().map(|[source, id]| {
+            statement!(
+                "DELETE FROM synod_inbox WHERE source = ? AND id = ? AND ?",
+                source,
+                id,
+                common.clone()
+            )
+        });
+        variables.then(statement!(
+            "START TRANSACTION; ?; COMMIT",
+            Statement::join("; ", deletes)
+        ))
+    }
+}
+
+/// Binds values to user variables, for a script. A script runs a whole transaction in one round trip, but it
+/// cannot have parameters.
+#[derive(Default)]
+pub(super) struct Variables(Vec<SqlValue>);
+
+impl Variables {
+    /// Replaces the placeholders with variables, or with literals for integers.
+    pub(super) fn substitute(&mut self, statement: Statement) -> Statement {
+        let mut parts = statement.sql.split('?');
+        let mut sql = parts.next().unwrap_or_default().to_owned();
+        for (part, value) in parts.zip(statement.values) {
+            if let SqlValue::Integer(number) = value {
+                let _ = write!(sql, "{number}{part}");
+            } else {
+                let _ = write!(sql, "@synod.v{}{part}", self.0.len());
+                self.0.push(value);
+            }
+        }
+        statement!(sql)
+    }
+
+    /// Returns the statements that set the variables, followed by the script.
+    pub(super) fn then(mut self, script: Statement) -> Vec<Statement> {
+        let script = self.substitute(script);
+        let set = |(chunk, values): (usize, &[SqlValue])| {
+            let numbered = (chunk * MAX_SET_VARIABLES..).zip(padded(values.to_vec()));
+            let assignments =
+                numbered.map(|(number, value)| statement!(format!("@synod.v{number} = ?"), value));
+            statement!("SET ?", Statement::join(", ", assignments))
+        };
+        self.0
+            .chunks(MAX_SET_VARIABLES)
+            .enumerate()
+            .map(set)
+            .chain([script])
+            .collect()
+    }
+}
+
+fn list(values: Vec<SqlValue>) -> Statement {
+    Statement::join(", ", values.into_iter().map(Statement::from))
+}
+
+/// Repeats the last item until the length is a power of four, so that few statements are prepared.
+fn padded<T: Clone>(mut items: Vec<T>) -> Vec<T> {
+    if let Some(last) = items.last().cloned() {
+        let exponent = items.len().next_power_of_two().ilog2().next_multiple_of(2);
+        items.resize(1 << exponent, last);
+    }
+    items
+}

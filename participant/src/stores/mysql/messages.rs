@@ -1,0 +1,280 @@
+//! Publishing, the inbox's transactions and fencing tokens.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use sqlx::MySqlConnection;
+use synod_proto::ids::{FencingToken, MessageId, UnixMillis};
+
+use super::message_sql::{MySqlMessageSql, Variables};
+use super::{MySqlResource, MySqlTransaction, error_number, termination};
+use crate::inbox::Delivery;
+use crate::inbox::store::{DedupState, InboxStore, Retention};
+use crate::outbox::store::{OutboxStore, OutboxTables, Side, lock_name, source_of};
+use crate::outbox::{Message, PublishError};
+use crate::resource::{FencingStore, ResourceError};
+use crate::stores::sql::{
+    Dialect, MESSAGE_COLUMNS, SqlConnection as _, SqlOutboxTables, SqlValue, Statement, dedup_time_sql,
+    horizon_sql, in_lock_order, is_on_side, prune, published_values, run_verified, statement, time_value,
+    with_timeout,
+};
+
+pub(super) static DIALECT: Dialect = Dialect {
+    begin: "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; START TRANSACTION",
+    bytes: ("x'", "'"),
+    text: ("_utf8mb4 x'", "'"),
+    count_other_connections: "SELECT count(*) FROM information_schema.processlist WHERE db = DATABASE() AND id <> CONNECTION_ID()",
+    // The next branch on the connection sets its own timeout.
+    short_lock_timeout: "SET SESSION innodb_lock_wait_timeout = 1;",
+    insert_if_absent: ("INSERT IGNORE INTO", ""),
+    body_bytes: "body_bytes",
+    is_not_dead: "is_dead = FALSE",
+    any_failure_state: "is_dead IN (FALSE, TRUE) AND is_retrying IN (FALSE, TRUE)",
+    messages: &MySqlMessageSql,
+};
+
+/// If this savepoint is gone, a deadlock or a handler has ended the local transaction. `TRUNCATE` and similar
+/// statements commit before they do anything.
+///
+/// In an XA transaction the server would reject these statements. But a crash during a one-phase commit can
+/// leave an XA transaction prepared, and its locks would be held forever.
+const SAVEPOINT: &str = "SAVEPOINT deliveries";
+
+/// "SAVEPOINT deliveries does not exist".
+const NO_SAVEPOINT: u16 = 1305;
+
+/// Ends a local transaction outside a branch.
+pub(super) const ROLLBACK: &str = "ROLLBACK; SET autocommit = 1";
+
+/// Marks the message whose handler has just returned as applied, and then runs `then`. Fails if the local transaction
+/// has ended.
+async fn record_applied(tx: &mut MySqlTransaction, then: &str) -> Result<(), sqlx::Error> {
+    let applied = tx.applied.pop_front().unwrap_or_default();
+    let text = format!("RELEASE {SAVEPOINT}; {applied} {then};");
+    with_timeout(run_verified(tx.pooled(), &text)).await
+}
+
+fn not_applied(error: sqlx::Error) -> ResourceError {
+    if error_number(&error) != Some(NO_SAVEPOINT) {
+        return error.into();
+    }
+    let text = "the local transaction ended before its handler returned, through `COMMIT`, `ROLLBACK`, a statement that \
+                commits (`TRUNCATE`, `CREATE`, `ALTER`, `LOCK TABLES`), or a deadlock that the handler ignored";
+    ResourceError::Invalid(text.to_owned())
+}
+
+impl FencingStore for MySqlResource {
+    async fn record_token(
+        &self,
+        tx: &mut MySqlConnection,
+        name: &str,
+        token: FencingToken,
+    ) -> Result<FencingToken, ResourceError> {
+        let store = &self.inner.sql_store;
+        let recording = tx.run_script(termination::record_token_sql(&store.tables, name, token));
+        let terminate_older = || termination::terminate_older_sql(&store.tables, name, token);
+        let highest = store.await_fence(name, recording, terminate_older).await?;
+        Ok(FencingToken(highest.value().map_or(0, SqlValue::integer)))
+    }
+}
+
+impl OutboxStore for MySqlResource {
+    fn outbox_tables(&self) -> Arc<dyn OutboxTables> {
+        Arc::new(SqlOutboxTables::new(self.inner.sql_store.clone()))
+    }
+
+    async fn publish(
+        &self,
+        tx: &mut MySqlConnection,
+        id: MessageId,
+        message: Message,
+    ) -> Result<(), PublishError> {
+        let store = &self.inner.sql_store;
+        let mut statements = Vec::new();
+        if !message.key.is_empty() {
+            // The row is written and not only locked: a prepared branch loses the locks of rows that it only read when
+            // the server restarts. The deleted row stays locked until the transaction ends.
+            let name = lock_name(&message.topic, &message.key);
+            let lock = "INSERT INTO synod_outbox_key (name, locked_count) VALUES (?, 1) \
+                        ON DUPLICATE KEY UPDATE locked_count = locked_count + 1";
+            statements.push(statement!(lock, &name[..]));
+            statements.push(statement!(
+                "DELETE FROM synod_outbox_key WHERE name = ?",
+                &name[..]
+            ));
+        }
+        // Not `INSERT … SELECT`, which would lock the subscriptions and the table's auto-increment counter.
+        statements.push(statement!(
+            "SELECT consumer FROM synod_outbox_subscription FORCE INDEX (by_topic) WHERE topic = ? AND ? \
+             ORDER BY consumer",
+            &*message.topic,
+            is_on_side(Side::Outbox)
+        ));
+        let consumers = store
+            .tables
+            .run_each(tx, statements)
+            .await
+            .map_err(ResourceError::from)?;
+        if consumers.rows.is_empty() {
+            return Err(PublishError::NoRoute { topic: message.topic });
+        }
+        let source = source_of(store.identity().resource);
+        let values = published_values(&MySqlMessageSql, &source, &id.to_string(), &message);
+        let insert = format!("INSERT INTO synod_outbox ({MESSAGE_COLUMNS}, deliver_at) VALUES (?, ?)");
+        for [consumer] in consumers.into_arrays() {
+            let insert = statement!(insert, consumer, values.clone());
+            let inserted = store.tables.run(tx, &insert.sql, insert.values).await;
+            inserted.map_err(ResourceError::from)?;
+        }
+        Ok(())
+    }
+}
+
+/// The statements of an inbox's transaction. They refer to user variables.
+struct DeliveriesSql<'a> {
+    /// Inserts or locks the deduplication rows, and then selects the source and id of those that are applied, and the
+    /// horizon. Only then is the transaction's snapshot taken, so the horizon needs no locking read.
+    begin: Vec<Statement>,
+    /// For each source and id, the condition that selects its row.
+    is_row: BTreeMap<(&'a str, &'a str), Statement>,
+}
+
+impl<'a> DeliveriesSql<'a> {
+    fn new(inbox: &str, deliveries: &[&'a Delivery]) -> Self {
+        let mut variables = Variables::default();
+        let inbox = variables.substitute(inbox.into());
+        let (mut rows, mut is_row) = (Vec::new(), BTreeMap::new());
+        for delivery in in_lock_order(deliveries) {
+            let identity = (&*delivery.source, &*delivery.id);
+            let [source, id] =
+                [identity.0, identity.1].map(|text| variables.substitute(text.as_bytes().into()));
+            let is_current = u32::from(delivery.is_forced || delivery.time.is_none());
+            let time = dedup_time_sql(
+                &MySqlMessageSql,
+                time_value(delivery.time).into(),
+                is_current.into(),
+            );
+            let is_timed = u32::from(delivery.time.is_some());
+            rows.push(statement!(
+                "(?, ?, ?, ?, ?)",
+                inbox.clone(),
+                source.clone(),
+                id.clone(),
+                time,
+                is_timed
+            ));
+            is_row.insert(
+                identity,
+                statement!(
+                    "consumer = ? AND source = ? AND id = ?",
+                    inbox.clone(),
+                    source,
+                    id
+                ),
+            );
+        }
+        // For a list of keys, MariaDB may read all rows of the inbox.
+        let select = |is_row: &Statement| {
+            statement!(
+                "SELECT source, id FROM synod_inbox WHERE ? AND is_applied",
+                is_row.clone()
+            )
+        };
+        let begin = variables.then(statement!(
+            format!(
+                "INSERT INTO synod_inbox (consumer, source, id, message_time, is_timed) VALUES ? \
+                 ON DUPLICATE KEY UPDATE message_time = IF(is_applied, message_time, VALUES(message_time)), \
+                 is_timed = IF(is_applied, is_timed, VALUES(is_timed)); ?; SELECT ?; {SAVEPOINT}"
+            ),
+            Statement::join(", ", rows),
+            Statement::join(" UNION ALL ", is_row.values().map(select)),
+            horizon_sql(&MySqlMessageSql, inbox)
+        ));
+        Self { begin, is_row }
+    }
+}
+
+impl MySqlResource {
+    fn begin_local_sql(&self, timeout: Duration) -> String {
+        let left_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+        // A deadlock rolls the transaction back. With autocommit off, the handler's later statements do not commit.
+        format!("{}; SET autocommit = 0", self.reset_settings_sql(left_ms))
+    }
+}
+
+impl InboxStore for MySqlResource {
+    type Local = MySqlTransaction;
+
+    async fn begin_local_within(&self, timeout: Duration) -> Result<MySqlTransaction, ResourceError> {
+        let text = format!("{}; {SAVEPOINT}", self.begin_local_sql(timeout));
+        let (connection, _) = with_timeout(
+            self.inner
+                .sql_store
+                .connections
+                .begin(self.quota, |_| text.clone()),
+        )
+        .await?;
+        Ok(MySqlTransaction::new(connection, self.inner.clone(), None))
+    }
+
+    async fn begin_deliveries(
+        &self,
+        inbox: &str,
+        deliveries: &[&Delivery],
+        timeout: Duration,
+    ) -> Result<(MySqlTransaction, DedupState), ResourceError> {
+        let store = &self.inner.sql_store;
+        let text = self.begin_local_sql(timeout);
+        let (mut connection, _) = with_timeout(store.connections.begin(self.quota, |_| text.clone())).await?;
+        let DeliveriesSql { begin, is_row } = DeliveriesSql::new(inbox, deliveries);
+        let mut found = match with_timeout(store.tables.run_each(&mut connection, begin)).await {
+            Ok(found) => found,
+            Err(error) => {
+                connection.discard(&error);
+                return Err(error.into());
+            }
+        };
+        let horizon = found.rows.pop().unwrap_or_default();
+        let applied: Vec<[SqlValue; 2]> = found.into_arrays().collect();
+        let applied: BTreeSet<_> = applied
+            .iter()
+            .map(|[source, id]| (source.text(), id.text()))
+            .collect();
+        let mut tx = MySqlTransaction::new(connection, self.inner.clone(), None);
+        let mut state = DedupState {
+            is_new: Vec::new(),
+            horizon: UnixMillis(horizon.first().map_or(0, SqlValue::integer)),
+        };
+        for delivery in deliveries {
+            let identity = (&*delivery.source, &*delivery.id);
+            let is_new = !applied.contains(&identity);
+            state.is_new.push(is_new);
+            if is_new {
+                let update = format!(
+                    "UPDATE synod_inbox SET is_applied = TRUE WHERE {};",
+                    is_row[&identity].sql
+                );
+                tx.applied.push_back(store.tables.sql(&update));
+            }
+        }
+        Ok((tx, state))
+    }
+
+    async fn prune(&self, inbox: &str, retention: Retention) -> Result<u64, ResourceError> {
+        prune(&*self.inner.sql_store, inbox, retention).await
+    }
+
+    async fn between_deliveries(tx: &mut MySqlTransaction) -> Result<(), ResourceError> {
+        record_applied(tx, SAVEPOINT).await.map_err(not_applied)
+    }
+
+    async fn commit_local(mut tx: MySqlTransaction) -> Result<(), ResourceError> {
+        let commit = format!(
+            "COMMIT; SET autocommit = 1; {}",
+            termination::withdraw_sql(tx.store.flavor)
+        );
+        let committed = record_applied(&mut tx, &commit).await;
+        tx.into_connection().finish(committed).map_err(not_applied)
+    }
+}

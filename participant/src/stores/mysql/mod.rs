@@ -1,0 +1,438 @@
+//! Resource manager for MySQL and MariaDB, built on sqlx. Each branch runs ordinary SQL on a driver connection
+//! inside an XA transaction.
+//!
+//! ```no_run
+//! use synod::stores::mysql::MySqlResource;
+//! use synod::{BoxError, Participant};
+//!
+//! # async fn run(participant: &Participant) -> Result<(), BoxError> {
+//! let stock = participant.attach(MySqlResource::open("mysql://shop@127.0.0.1/inventory").await?).await?;
+//! let txn = participant.begin();
+//! let mut tx = txn.begin(&stock).await?;
+//! sqlx::query("UPDATE stock SET quantity = quantity - ? WHERE sku = ?").bind(2).bind("bolt").execute(&mut *tx).await?;
+//! tx.end();
+//! txn.commit().await?;
+//! # Ok(())
+//! # }
+//! ```
+//! `tx` dereferences to `sqlx::MySqlConnection`, so functions that take a connection, `execute(&mut *tx)` and
+//! a nested `tx.begin()` (a savepoint) work as usual. Use the [pool](MySqlResource::pool) for work outside
+//! global transactions.
+//!
+//! # Server requirements
+//! | | MySQL 8.4 or later (tested with 8.4 and 9.6) | MariaDB 10.6 or later (tested with 10.11) |
+//! |---|---|---|
+//! | always | `innodb_flush_log_at_trx_commit = 1`; `sync_binlog = 1` if the binary log is enabled | the same |
+//! | for global transactions | only InnoDB tables; no Group Replication; `xa_detach_on_prepare = ON`; a binary log that is complete or disabled | only InnoDB tables; no Galera |
+//!
+//! The default settings of both servers are sufficient. [`open`](MySqlOptions::open) checks the first row, which is
+//! all that the [outbox](crate::outbox) and the [inbox](crate::inbox) need, and [`attach`](crate::Participant::attach)
+//! the second. Both report what to change. The binary log must be complete because every restart of MySQL rolls back
+//! the prepared branches that it omits. This rules out `binlog-do-db`, `binlog-ignore-db`, `sql_log_bin = 0` and
+//! `log_replica_updates = OFF`.
+//!
+//! The `synod_*` tables are created on first start, which requires the privilege to create tables. After
+//! that, the role needs:
+//! ```sql
+//! GRANT SELECT, INSERT, UPDATE, DELETE ON inventory.* TO shop;
+//! GRANT XA_RECOVER_ADMIN, REPLICATION CLIENT ON *.* TO shop; -- Only on MySQL, for global transactions.
+//! ```
+//! All services on a server can list and finish each other's branches, so they must trust each other. Passwords work
+//! with and without TLS, also when a restart has emptied MySQL's password cache.
+//!
+//! Each process opens up to [`MySqlOptions::max_connections`] connections for branches and inbox handlers, two
+//! for phase 2, two for steps, six for relays and pruning, and those of the pool. On MariaDB, each of its 64 most recent
+//! in-doubt branches also keeps one. The server's `max_connections` must exceed the total for all processes.
+//!
+//! # Replication
+//! Connect to the primary. A replica lists the primary's branches too, but is rejected while it replicates or is
+//! read-only.
+//!
+//! **On MySQL, the guarantees hold across crashes and failovers if the promoted replica has everything that the
+//! primary acknowledged.** That requires the following. Attaching the database checks only the first point, and only
+//! if semi-synchronous replication is enabled; it then logs a warning.
+//! - Semi-synchronous replication at the default wait point, `AFTER_SYNC`, with an `rpl_semi_sync_source_timeout` so
+//!   long that it never falls back to asynchronous replication. While no replica responds, commits wait.
+//! - Replicas that meet the requirements above, have no replication filters, and stay read-only until they have applied
+//!   their relay log and stopped replicating. Every table needs a primary key.
+//! - An old primary that is stopped or read-only before the promotion. Outcomes wait while a server is read-only.
+//!
+//! A failover to a lagging replica can lose the branch of a committed transaction. If its outcome has not been
+//! delivered yet, this is reported as a heuristic hazard.
+//!
+//! **On MariaDB, XA transactions are not crash-safe in combination with replication.** A primary or replica
+//! that is killed under load may stop replicating, or be left with a branch that cannot be finished. With replicas, the
+//! guarantees hold only with `rpl_semi_sync_master_wait_point = AFTER_SYNC` and planned switchovers, so attaching the
+//! database logs a warning. Prefer a local transaction that notifies the other services through the
+//! [outbox](crate::outbox), whose documentation has an example. This is equally reliable, but they apply the change
+//! slightly later. Outcomes wait while the server is read-only, unless the role has `READ ONLY ADMIN`.
+//!
+//! # Change data capture
+//! **Readers of the binary log see the changes of aborted branches.** Debezium emits a branch's rows when it is
+//! prepared, and nothing when it is rolled back. Its snapshots can also miss a branch that commits while they
+//! are taken, and then stay stale without any error: with Debezium 3.7.1, this affected 13 of 2,500 rows under
+//! ordinary load. Publish events through the [outbox](crate::outbox) instead. If you must use Debezium, exclude
+//! the tables `synod_.*`, and take snapshots only while writers are paused and `XA RECOVER` lists nothing. On MySQL,
+//! use 3.7.1 or later: without GTIDs, 3.6.1 drops a row when it restarts after an XA transaction.
+//!
+//! # Connections
+//! The library's connections use the current options of the [pool](MySqlResource::pool), so a password changed with
+//! `set_connect_options` applies to them too.
+//!
+//! **Switchover.** The server's role, its settings and the database's identity are checked on every new connection,
+//! before prepared branches are listed, and before using a connection that was last checked over 2 s ago. While a check
+//! fails or the server is read-only, new branches fail with a retryable error and no connection is kept, so the
+//! service recovers as soon as the name leads to a suitable primary. Connections of the pool itself are not checked.
+//!
+//! **Silent connections.** While one of the library's statements is pending for over 1 s, it asks the server on a
+//! further connection whether the statement is running. If not, it replaces the connection after about 4 s, and
+//! treats the result as unknown. Your own statements, including `publish` and `fence`, run directly on the driver's
+//! connection and are not probed: on a silent connection they wait until they are cancelled or TCP gives up. Give
+//! requests a timeout; dropping the guard ends the server's side of the connection and releases its locks.
+//!
+//! **Connection limits.** From the first branch on, two connections are kept open for phase 2. If the server
+//! refuses a further connection, a branch waits for an existing one until the
+//! [acquire timeout](MySqlOptions::acquire_timeout).
+//!
+//! # Deadlines
+//! A paused or unreachable process cannot roll back, so a branch or an inbox handler is ended from outside, about
+//! 4 s after its deadline. Each process that has attached the database or built an inbox on it kills the
+//! connections of overdue transactions of its role, and logs a warning. It reads the deadline from named locks, so
+//! do not run `RELEASE_ALL_LOCKS()` or `USE` in a transaction. Without another process, the server's
+//! `net_write_timeout` and `wait_timeout` (MariaDB: `idle_transaction_timeout`) apply, which restart at each statement.
+//! A prepared branch has no deadline.
+//!
+//! # Effects of an in-doubt branch
+//! A prepared branch holds the locks on the rows it modified until its outcome is known, even across a
+//! restart. While a branch stays in doubt because the coordinator is
+//! unreachable for a long time, MariaDB retains old versions of all rows and slows down.
+//! [`Participant::in_doubt`](crate::Participant::in_doubt), `synod txn list --in-doubt` and `XA RECOVER` list
+//! in-doubt branches. Never finish a branch manually before `synod txn get` has reported its outcome. Exports
+//! of individual tables (`FLUSH TABLES … FOR EXPORT`, `mariadb-backup --export`) include the changes of
+//! in-doubt branches as if they were committed.
+//!
+//! **Change no schema while `XA RECOVER` lists a branch.** A plain `ALTER` waits or times out. On MySQL it does so even
+//! for a table that the branch has only read, and killing the connection that `sys` blames does not help. Other changes
+//! can lose data:
+//! - On MariaDB, `DROP PARTITION` and `TRUNCATE` of a partitioned table can report a timeout and delete committed rows
+//!   all the same, and `pt-online-schema-change` loses the branch's rows.
+//! - After MySQL restarts, the branch no longer blocks `TRUNCATE` if the table's or the database's name has a hyphen.
+//! - After either server restarts, the `FULLTEXT` indexes of the branch's tables can miss its rows. Rebuild them with
+//!   `OPTIMIZE TABLE`.
+//!
+//! Attaching the database logs a warning for such tables.
+//!
+//! Synod leaves the XA transactions of other transaction managers alone, and warns about those that are older
+//! than a minute.
+//!
+//! **Read locks do not survive a server restart.** A lock taken by `SELECT … FOR UPDATE` is lost, and the
+//! branch still commits. So is the lock of a write that leaves the row unchanged, such as `SET v = v`. Change
+//! every row that a business invariant depends on, for example by incrementing a version column.
+//!
+//! Without a running service, `synod database recover URL` finishes the branches; run it before each schema
+//! migration.
+//!
+//! # Limitations
+//! - The server rejects `COMMIT` and statements that commit implicitly (`TRUNCATE`, `CREATE`, `ALTER`) in a
+//!   branch. It does not reject them in a message handler: the preceding writes are committed, and the
+//!   delivery counts as failed.
+//! - **Ignored errors.** A statement that fails with a lock wait timeout (1205) or a duplicate key (1062) has
+//!   no effect, but the rest of the branch still commits. Return the error, or use a nested `begin`. If the
+//!   server has `innodb_rollback_on_timeout = 1`, a branch that ignored error 1205 is rejected.
+//! - If you cancel a query, for example with a timeout, drop the guard too. sqlx's MySQL driver may misread
+//!   the responses to later queries on that connection. The prepare detects this and votes to abort.
+//! - `SET SESSION` and temporary tables persist on the connection after the branch ends. MySQL rejects temporary
+//!   tables in a branch.
+//! - If two calls of one transaction lock the same row, the second waits until its lock timeout. Use a
+//!   [shared branch](crate::TransactionHandle::begin_shared).
+//! - A branch occupies a connection until it is prepared, even while it waits for other databases or
+//!   services. See [Connection limits](crate::recipes#connection-limits).
+//! - The `synod_*` tables cannot have their own schema, because a schema is a separate database.
+//! - Only InnoDB tables are supported, and a database that has others cannot be attached.
+//!   Among tables created later or in another database, only MariaDB's Aria tables are detected: a branch that writes
+//!   to one is rejected, but the write persists. Writes to MyISAM, MEMORY or CSV tables persist even if the
+//!   transaction rolls back.
+//! - An inbox cannot park a message from a broker that exceeds `max_allowed_packet`. It retries until the setting is
+//!   raised.
+//! - On Galera, all processes must connect to the same node, because the lock on a message's key is local to a node.
+//! - MariaDB's tables with transaction-precise history (`PERIOD FOR SYSTEM_TIME` on `BIGINT` columns) are not
+//!   supported.
+//!
+//! # Rebinding and copying a database
+//! A database is bound to the first coordinator it is attached to. To move it to another one, stop all
+//! processes of the service and run `synod database rebind URL`, as the operations guide describes. A copy
+//! that will run alongside the original needs a new resource id before any service opens it: roll back its
+//! prepared branches (list them with `XA RECOVER`, then use `XA ROLLBACK`), and run
+//! `UPDATE synod_resource SET id = '', cluster_id = ''`. Also empty its `synod_outbox` and `synod_step_intent`, or it
+//! will repeat the original's messages and cancel its steps.
+
+mod barrier;
+mod flavor;
+mod message_sql;
+mod messages;
+mod options;
+mod phase_one;
+mod phase_two;
+mod preflight;
+mod server;
+mod steps;
+mod termination;
+mod transaction;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use sqlx::mysql::MySqlDatabaseError;
+use sqlx::{MySqlConnection, MySqlPool};
+use synod_proto::ids::{BranchId, ClusterId, Gtid};
+
+use crate::resource::{
+    BranchContext, BranchState, FinishResult, InDoubtBranch, PrepareResult, ResourceError, ResourceIdentity,
+    ResourceManager, Watermark,
+};
+use crate::spawn_on_drop::spawn_on_drop;
+use crate::stores::Rebind;
+use crate::stores::sql::{self, BranchName, SqlStore};
+
+pub use crate::stores::sql::Isolation;
+pub use options::MySqlOptions;
+pub use transaction::MySqlTransaction;
+
+/// Resource manager for a MySQL or MariaDB database. See the [module documentation](self) for requirements and
+/// guarantees. Cheap to clone.
+#[derive(Clone)]
+pub struct MySqlResource {
+    inner: Arc<MySqlInner>,
+    isolation: Isolation,
+    quota: sql::Quota,
+}
+
+impl std::fmt::Debug for MySqlResource {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("MySqlResource")
+            .field("name", &self.inner.name)
+            .finish_non_exhaustive()
+    }
+}
+
+struct MySqlInner {
+    flavor: flavor::Flavor,
+    /// What the database is used for once it is attached.
+    usage: server::Usage,
+    foreign: sql::ForeignBranches,
+    pool: MySqlPool,
+    name: String,
+    /// The schema name, quoted for use in statements.
+    schema: String,
+    /// Lock timeout in seconds, the server's unit.
+    lock_timeout: u64,
+    sql_store: Arc<SqlStore<MySqlConnection>>,
+    /// Branches that this process is running, preparing or finishing.
+    branches: Mutex<BTreeMap<BranchId, XaBranchPhase>>,
+    /// The branches that this process has prepared most recently, oldest first.
+    prepared: Mutex<VecDeque<phase_two::PreparedBranch>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum XaBranchPhase {
+    Working,
+    /// Aborted before it was prepared.
+    Aborted,
+    Preparing,
+    /// Being committed or rolled back.
+    Finishing,
+}
+
+/// Quotes a schema name for use in statements.
+fn quoted(schema: &str) -> String {
+    format!("`{}`", schema.replace('`', "``"))
+}
+
+/// Formats the XID of a branch. The server distinguishes branches by the two strings only.
+fn xid(name: &BranchName) -> String {
+    format!("'{}','{}',1", name.global, name.branch)
+}
+
+fn error_number(error: &sqlx::Error) -> Option<u16> {
+    let error = error.as_database_error()?;
+    Some(error.try_downcast_ref::<MySqlDatabaseError>()?.number())
+}
+
+/// Restores autocommit, which the user's code may have disabled. Otherwise the next query would begin a
+/// transaction that is never ended.
+const AUTOCOMMIT: &str = "SET autocommit = 1";
+
+impl MySqlInner {
+    fn branches(&self) -> MutexGuard<'_, BTreeMap<BranchId, XaBranchPhase>> {
+        self.branches.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn remove_working(&self, branch: &BranchId) {
+        let mut branches = self.branches();
+        if let Some(XaBranchPhase::Working | XaBranchPhase::Aborted) = branches.get(branch) {
+            branches.remove(branch);
+        }
+    }
+}
+
+impl MySqlResource {
+    /// Opens the database at `url` with the default [options](MySqlOptions).
+    ///
+    /// # Errors
+    /// Same as [`MySqlOptions::open`].
+    pub async fn open(url: &str) -> Result<Self, ResourceError> {
+        MySqlOptions::default().open(url).await
+    }
+
+    /// Opens the database of an existing pool with the default [options](MySqlOptions).
+    ///
+    /// # Errors
+    /// Same as [`MySqlOptions::open`].
+    pub async fn open_pool(pool: &MySqlPool) -> Result<Self, ResourceError> {
+        MySqlOptions::default().open_pool(pool).await
+    }
+
+    /// Returns the pool for work outside global transactions: the one passed to
+    /// [`MySqlOptions::open_pool`], or one created when the database was opened.
+    #[must_use]
+    pub fn pool(&self) -> &MySqlPool {
+        &self.inner.pool
+    }
+
+    /// Binds the database to a different coordinator. No other process may be connected to it.
+    ///
+    /// # Errors
+    /// - [`ResourceError::ForeignClusterId`] if the database is not bound to [`Rebind::from`].
+    /// - [`ResourceError::Invalid`] if `settled` does not list exactly the in-doubt branches, or another
+    ///   process is connected.
+    ///
+    /// In these cases nothing was modified. After any other error, some branches may already be settled;
+    /// [`in_doubt`](ResourceManager::in_doubt) lists the remaining ones.
+    pub async fn rebind(&self, rebind: Rebind) -> Result<(), ResourceError> {
+        sql::rebind(self, &*self.inner.sql_store, &rebind).await
+    }
+
+    /// Sets the isolation level of branches begun through this handle. Defaults to `READ COMMITTED`. To set
+    /// it for a single branch, use
+    /// `txn.begin(&stock.with(|database| database.isolation(Isolation::Serializable)))`. A later `begin` that continues
+    /// the branch fails if it asks for a stricter level.
+    #[must_use]
+    pub fn isolation(mut self, isolation: Isolation) -> Self {
+        self.isolation = isolation;
+        self
+    }
+}
+
+impl ResourceManager for MySqlResource {
+    type Transaction = MySqlTransaction;
+
+    async fn begin(&self, context: &BranchContext) -> Result<MySqlTransaction, ResourceError> {
+        let left_ms = self.inner.sql_store.admit(context)?;
+        let name = BranchName::new(self.inner.sql_store.identity().resource, context);
+        let begun = tokio::time::timeout(Duration::from_millis(left_ms), self.begin_on(&name, context)).await;
+        let Ok(begun) = begun else {
+            self.inner.sql_store.connections.close_idle();
+            return Err(ResourceError::DeadlineExceeded);
+        };
+        let (connection, name) = begun?;
+        self.inner
+            .branches()
+            .insert(context.branch, XaBranchPhase::Working);
+        Ok(MySqlTransaction::new(
+            connection,
+            self.inner.clone(),
+            Some((context.clone(), name)),
+        ))
+    }
+
+    async fn prepare(
+        &self,
+        context: &BranchContext,
+        tx: MySqlTransaction,
+    ) -> Result<PrepareResult, ResourceError> {
+        if !Arc::ptr_eq(&tx.store, &self.inner)
+            || tx.branch.as_ref().map(|(context, _)| context) != Some(context)
+        {
+            return Err(ResourceError::Invalid(
+                "the local transaction does not belong to this branch".into(),
+            ));
+        }
+        let left_ms = context.deadline.0.saturating_sub(sql::now().0);
+        let (inner, context) = (self.inner.clone(), context.clone());
+        let preparing = spawn_on_drop(async move { inner.prepare(&context, tx).await });
+        // The server may be blocked on a backup lock or a replica. If it prepares the branch after the timeout, `in_doubt`
+        // lists the branch and it is aborted.
+        let prepared = tokio::time::timeout(Duration::from_millis(left_ms), preparing).await;
+        prepared.unwrap_or(Err(ResourceError::DeadlineExceeded))
+    }
+
+    async fn commit(&self, branch: &BranchId, _proof: u64) -> Result<FinishResult, ResourceError> {
+        let (inner, branch) = (self.inner.clone(), *branch);
+        spawn_on_drop(async move { inner.commit(branch).await }).await
+    }
+
+    async fn abort(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {
+        let (inner, branch) = (self.inner.clone(), *branch);
+        spawn_on_drop(async move { inner.abort(branch).await }).await
+    }
+
+    async fn status(&self, branch: &BranchId) -> Result<BranchState, ResourceError> {
+        if self.inner.branches().contains_key(branch) {
+            return Ok(BranchState::Working);
+        }
+        if sql::has_commit_marker(&*self.inner.sql_store, *branch).await? {
+            return Ok(BranchState::Committed);
+        }
+        let listed = self.inner.list().await?;
+        Ok(
+            match listed.iter().any(|(listed, _, _)| listed.branch == *branch) {
+                true => BranchState::Prepared,
+                false => BranchState::Unknown,
+            },
+        )
+    }
+
+    async fn in_doubt(&self) -> Result<Vec<InDoubtBranch>, ResourceError> {
+        let listed = self.inner.list().await?;
+        let in_doubt = listed.into_iter().map(|(context, _, _)| InDoubtBranch {
+            context,
+            // The server does not report the prepare time.
+            prepared_at: None,
+            proof: 0,
+        });
+        Ok(in_doubt.collect())
+    }
+
+    async fn identity(&self, bind: Option<ClusterId>) -> Result<ResourceIdentity, ResourceError> {
+        let check_two_phase = preflight::check_two_phase(&self.inner);
+        self.inner.sql_store.bind(bind, check_two_phase).await
+    }
+
+    fn enforce_deadlines(&self) {
+        let (inner, owner) = (&self.inner, Arc::downgrade(&self.inner));
+        inner
+            .sql_store
+            .enforce_deadlines(&inner.name, owner, termination::terminate_overdue);
+    }
+
+    fn name(&self) -> String {
+        self.inner.name.clone()
+    }
+
+    fn check_continuation(&self, begun_with: &Self) -> Result<(), ResourceError> {
+        self.isolation.check_continuation(begun_with.isolation)
+    }
+
+    async fn forget(&self, watermark: &Watermark) -> Result<u64, ResourceError> {
+        sql::forget(&*self.inner.sql_store, watermark).await
+    }
+
+    async fn committed(&self, gtids: &[Gtid]) -> Result<Vec<BranchId>, ResourceError> {
+        sql::committed(&*self.inner.sql_store, gtids).await
+    }
+
+    async fn record_restore_count(&self, count: u32) -> Result<u32, ResourceError> {
+        sql::record_restore_count(&*self.inner.sql_store, count).await
+    }
+}

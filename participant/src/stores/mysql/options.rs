@@ -1,0 +1,171 @@
+//! Opening a database.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use sqlx::mysql::MySqlConnectOptions;
+use sqlx::{MySqlConnection, MySqlPool};
+
+use super::preflight::{self, MIGRATIONS};
+use super::server::{self, Usage};
+use super::{Isolation, MySqlInner, MySqlResource, message_sql, messages, quoted, termination};
+use crate::resource::ResourceError;
+use crate::stores::sql::{self, ConnectionPool, SqlStore};
+
+/// Options for opening a [`MySqlResource`].
+#[derive(Clone, Debug)]
+pub struct MySqlOptions {
+    name: Option<String>,
+    /// Set by [`open_existing`](Self::open_existing).
+    must_exist: bool,
+    max_connections: u32,
+    acquire_timeout: Duration,
+    after_connect: sql::AfterConnect<MySqlConnection>,
+    lock_timeout: Duration,
+}
+
+impl Default for MySqlOptions {
+    fn default() -> Self {
+        Self {
+            name: None,
+            must_exist: false,
+            max_connections: 32,
+            acquire_timeout: sql::DEFAULT_ACQUIRE_TIMEOUT,
+            after_connect: sql::AfterConnect::default(),
+            lock_timeout: Duration::from_secs(5),
+        }
+    }
+}
+
+impl MySqlOptions {
+    /// Sets the database's [display name](crate::resource::ResourceManager::name). Defaults to its name on the server.
+    #[must_use]
+    pub fn name(mut self, name: impl Into<String>) -> Self {
+        self.name = Some(name.into());
+        self
+    }
+
+    /// Sets the maximum number of branches that run concurrently in this process, each on its own connection.
+    /// Further branches wait. Defaults to 32.
+    #[must_use]
+    pub fn max_connections(mut self, count: u32) -> Self {
+        self.max_connections = count.max(1);
+        self
+    }
+
+    /// Sets how long a branch waits for a free connection before it fails with a retryable error. Defaults to
+    /// 5 s. See [Connection limits](crate::recipes#connection-limits).
+    #[must_use]
+    pub fn acquire_timeout(mut self, timeout: Duration) -> Self {
+        self.acquire_timeout = timeout;
+        self
+    }
+
+    /// Sets a callback that runs on each new connection for branches and system tables, and on those of the pool
+    /// that [`open`](Self::open) creates. If it fails, the connection is closed and the error is returned.
+    ///
+    /// Each branch sets its own default database, isolation level, timeouts and constraint checks. The callback
+    /// must leave `autocommit` on.
+    #[must_use]
+    pub fn after_connect(
+        mut self,
+        callback: impl Fn(&mut MySqlConnection) -> BoxFuture<'_, Result<(), sqlx::Error>> + Send + Sync + 'static,
+    ) -> Self {
+        self.after_connect = sql::AfterConnect::new(callback);
+        self
+    }
+
+    /// Sets the maximum wait for a single lock, in whole seconds. Defaults to 5 s.
+    #[must_use]
+    pub fn lock_timeout(mut self, lock_timeout: Duration) -> Self {
+        self.lock_timeout = lock_timeout;
+        self
+    }
+
+    /// Opens the database at `url` (`mysql://user:password@host:port/database`), and creates or migrates the
+    /// `synod_*` tables.
+    ///
+    /// # Errors
+    /// - [`ResourceError::Unavailable`] if the server is unavailable.
+    /// - [`ResourceError::Invalid`] if the server or role is unsuitable. The message says what to change.
+    pub async fn open(self, url: &str) -> Result<MySqlResource, ResourceError> {
+        let options: MySqlConnectOptions = sql::parse_url(url, ["mysql", "mariadb"])?;
+        let pool = self.after_connect.pool_options().connect_lazy_with(options);
+        self.open_pool(&pool).await
+    }
+
+    /// Opens the database of an existing pool. Branches use separate connections created from the pool's
+    /// connect options; these do not count against the pool's limit and run [`after_connect`](Self::after_connect)
+    /// instead of the pool's hook.
+    ///
+    /// # Errors
+    /// Same as [`open`](Self::open).
+    pub async fn open_pool(self, pool: &MySqlPool) -> Result<MySqlResource, ResourceError> {
+        let options = pool.connect_options();
+        let Some(schema) = options.get_database().map(str::to_owned) else {
+            return Err(ResourceError::Invalid(
+                "the URL names no database; expected `mysql://user@host/database`".into(),
+            ));
+        };
+        let new_pool = |settings: &str, max_connections: usize| {
+            let session_sql = sql::SessionSql {
+                init: format!("{settings} {}", termination::connection_id_sql()),
+                is_running: termination::is_running_sql,
+                kill: termination::kill_sql,
+            };
+            let connector = sql::Connector::new(pool, &self.after_connect);
+            ConnectionPool::new(connector, session_sql, max_connections, self.acquire_timeout)
+        };
+        let connections = new_pool("", self.max_connections as usize);
+        let messaging_connections = new_pool(message_sql::SESSION_SETTINGS, sql::MESSAGING_CONNECTIONS);
+        let (usage, (flavor, tables, identity)) = match self.must_exist {
+            true => (
+                Usage::Recovery,
+                preflight::open_existing(&connections, &schema).await?,
+            ),
+            false => (Usage::Branches, preflight::open(&connections, &schema).await?),
+        };
+        Ok(MySqlResource {
+            inner: Arc::new(MySqlInner {
+                pool: pool.clone(),
+                foreign: sql::ForeignBranches::default(),
+                schema: quoted(&schema),
+                name: self.name.unwrap_or(schema),
+                lock_timeout: self.lock_timeout.as_secs().max(1),
+                sql_store: SqlStore::new(
+                    connections,
+                    messaging_connections,
+                    tables,
+                    &messages::DIALECT,
+                    identity,
+                    server::recheck(flavor, usage),
+                ),
+                branches: Mutex::default(),
+                prepared: Mutex::default(),
+                flavor,
+                usage,
+            }),
+            isolation: Isolation::default(),
+            quota: sql::Quota::default(),
+        })
+    }
+
+    /// Opens a database that a service has opened before, in order to list or finish its branches. Unlike
+    /// [`open`](Self::open), it creates, migrates and writes nothing. Do not run new branches on the result:
+    /// the application's tables are not checked, because that check would wait for a blocked `ALTER TABLE`.
+    ///
+    /// # Errors
+    /// Same as [`open`](Self::open). Also returns [`ResourceError::Invalid`] if no service has opened the
+    /// database, or its `synod_*` tables have another version.
+    pub async fn open_existing(mut self, url: &str) -> Result<MySqlResource, ResourceError> {
+        self.must_exist = true;
+        self.open(url).await
+    }
+
+    /// Returns the SQL script that creates the `synod_*` tables, for a service whose role cannot create tables.
+    #[must_use]
+    pub fn ddl(&self) -> String {
+        sql::ddl(&MIGRATIONS)
+    }
+}

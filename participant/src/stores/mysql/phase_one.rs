@@ -1,0 +1,124 @@
+//! Beginning and preparing branches.
+
+use std::time::Duration;
+
+use sqlx::MySqlConnection;
+
+use super::phase_two::PreparedBranch;
+use super::{
+    AUTOCOMMIT, MySqlInner, MySqlResource, MySqlTransaction, XaBranchPhase, messages, termination, xid,
+};
+use crate::resource::{BranchContext, PrepareResult, ResourceError};
+use crate::stores::sql::{self, BranchName, PooledConnection, SqlConnection as _};
+
+impl MySqlResource {
+    /// Returns the SQL that resets the connection settings Synod relies on, which earlier work may have
+    /// changed, and publishes the deadline.
+    pub(super) fn reset_settings_sql(&self, left_ms: u64) -> String {
+        let lock_timeout = self.inner.lock_timeout.min(left_ms.div_ceil(1000));
+        // On MySQL, assigning `DEFAULT` would turn both checks off.
+        format!(
+            "USE {}; {}; SET SESSION innodb_lock_wait_timeout = {lock_timeout}, lock_wait_timeout = {lock_timeout}, \
+             foreign_key_checks = @@GLOBAL.foreign_key_checks, unique_checks = @@GLOBAL.unique_checks; \
+             SET SESSION TRANSACTION ISOLATION LEVEL {}",
+            self.inner.schema,
+            termination::publish_deadline_sql(self.inner.flavor, left_ms),
+            self.isolation.sql()
+        )
+    }
+
+    pub(super) async fn begin_on(
+        &self,
+        name: &BranchName,
+        context: &BranchContext,
+    ) -> Result<(PooledConnection<MySqlConnection>, BranchName), ResourceError> {
+        // Include the connection id in the name, because on MariaDB another process must kill this connection
+        // before it can finish the branch.
+        let name_on = |id| BranchName {
+            global: name.global.clone(),
+            branch: format!("{}_{id:x}", name.branch),
+        };
+        let text = |id| {
+            format!(
+                "{}; XA START {}",
+                self.reset_settings_sql(sql::remaining_ms(context)),
+                xid(&name_on(id))
+            )
+        };
+        let (connection, _) = self.inner.sql_store.connections.begin(self.quota, text).await?;
+        let name = name_on(connection.id);
+        Ok((connection, name))
+    }
+}
+
+impl MySqlInner {
+    pub(super) async fn prepare(
+        &self,
+        context: &BranchContext,
+        mut tx: MySqlTransaction,
+    ) -> Result<PrepareResult, ResourceError> {
+        let branch = context.branch;
+        let left = Duration::from_millis(self.sql_store.admit(context)?);
+        // A statement whose future was dropped may still be running, or may have left the connection out of
+        // sync. The check takes its own round trip, because the server would run a prepare that was sent with
+        // it even if the check failed.
+        let verified = tokio::time::timeout(left, sql::run_verified(tx.pooled(), "")).await;
+        verified.map_err(|_| ResourceError::DeadlineExceeded)??;
+        match self.branches().get_mut(&branch) {
+            Some(stage @ XaBranchPhase::Working) => *stage = XaBranchPhase::Preparing,
+            _ => return Err(ResourceError::Aborted { branch }),
+        }
+        let Some((_, name)) = tx.branch.clone() else {
+            return Err(ResourceError::Aborted { branch });
+        };
+        let mut connection = tx.into_connection();
+        // The branch writes its own commit marker. A warning means that it modified an Aria table, which
+        // cannot be rolled back. Neither server warns about other non-transactional engines, so those are
+        // checked when the database is opened.
+        let xid = xid(&name);
+        // The work may have disabled both checks, and InnoDB then loads an empty table without undo records.
+        let mut text = format!(
+            "SET SESSION foreign_key_checks = 1, unique_checks = 1; {}; {}; XA END {xid}; XA PREPARE {xid}; SHOW WARNINGS",
+            self.sql_store
+                .tables
+                .sql(&sql::insert_marker_sql(&messages::DIALECT, branch)),
+            // After the marker, because the branch stays open if its insertion fails.
+            termination::withdraw_sql(self.flavor),
+        );
+        if self.flavor.detaches_on_prepare() {
+            text = format!("{text}; {AUTOCOMMIT}");
+        }
+        let result = sql::with_timeout(connection.run_script(text)).await;
+        let prepared = match result {
+            Ok(result) if result.rows.is_empty() => {
+                let pinned = if self.flavor.detaches_on_prepare() {
+                    connection.recycle();
+                    None
+                } else {
+                    connection.pin();
+                    Some(connection)
+                };
+                self.remember(PreparedBranch { branch, name, pinned });
+                Ok(PrepareResult::Durable { proof: 0 })
+            }
+            Ok(result) => {
+                tokio::spawn(connection.roll_back(format!("XA ROLLBACK {xid}; {AUTOCOMMIT}")));
+                let warning = result.rows.first().and_then(|row| row.get(2));
+                Err(ResourceError::Invalid(format!(
+                    "the branch was rolled back because the server raised a warning: {}",
+                    warning.map_or("", sql::SqlValue::text)
+                )))
+            }
+            Err(error) => {
+                match &error {
+                    // Close the connection, because it is unknown which statement failed.
+                    sqlx::Error::Database(_) => drop(connection),
+                    error => connection.discard(error),
+                }
+                Err(error.into())
+            }
+        };
+        self.branches().remove(&branch);
+        prepared
+    }
+}

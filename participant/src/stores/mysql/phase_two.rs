@@ -1,0 +1,313 @@
+//! Phase 2: listing, committing and rolling back prepared branches.
+
+use std::collections::VecDeque;
+use std::sync::{MutexGuard, PoisonError};
+
+use sqlx::MySqlConnection;
+use synod_proto::ids::BranchId;
+
+use super::termination::kill_sql;
+use super::{AUTOCOMMIT, MySqlInner, XaBranchPhase, error_number, server, xid};
+use crate::resource::{BranchContext, FinishResult, ResourceError};
+use crate::stores::sql::{
+    BranchName, PooledConnection, QueryResult, SqlConnection as _, SqlValue, has_commit_marker, with_timeout,
+};
+
+/// Maximum number of prepared branches that a process remembers, which is the fastest way to finish them. The others
+/// are found through `XA RECOVER`.
+const MAX_REMEMBERED: usize = 64;
+
+pub(super) struct PreparedBranch {
+    pub(super) branch: BranchId,
+    pub(super) name: BranchName,
+    /// The connection that prepared the branch, unless the branch has detached from it. While it is open, no other
+    /// connection can finish the branch.
+    pub(super) pinned: Option<PooledConnection<MySqlConnection>>,
+}
+
+/// Returns the name of the advisory lock that a process holds while it checks that a connection still has a
+/// prepared branch and then kills it. The connection's owner may finish the branch between those two steps. If
+/// it then finds this lock taken, it closes the connection, so that the `KILL` cannot hit another branch.
+fn kill_lock(id: u64) -> String {
+    format!("'synod_kill_{id:x}'")
+}
+
+/// Error code for "Unknown XID": the branch is finished, or the connection that prepared it is still open.
+const UNKNOWN_XID: u16 = 1397;
+
+/// Error code for a statement that a read-only server rejects.
+const READ_ONLY: u16 = 1290;
+
+/// Error code with which MySQL denies `XA RECOVER`. Its message speaks of a fatal error and inconsistent data.
+const RECOVER_DENIED: u16 = 1401;
+
+/// Ends a script with error [`TOO_MANY_ROWS`] if the server is read-only.
+const REQUIRE_WRITABLE: &str = "DO IF(@@GLOBAL.read_only, (SELECT 1 UNION SELECT 2), 0)";
+const TOO_MANY_ROWS: u16 = 1242;
+
+/// Lists the prepared branches of all databases on the server.
+pub(super) async fn xa_recover(
+    connection: &mut PooledConnection<MySqlConnection>,
+) -> Result<QueryResult, ResourceError> {
+    match with_timeout(connection.run_script("XA RECOVER".to_owned())).await {
+        Err(error) if error_number(&error) == Some(RECOVER_DENIED) => {
+            Err(server::missing_privilege("list prepared branches"))
+        }
+        listed => Ok(listed?),
+    }
+}
+
+/// Returns whether a connection with a prepared branch still leads to a writable server. The pool's own check
+/// reads a table, which such a connection cannot do.
+async fn is_writable(connection: &mut PooledConnection<MySqlConnection>) -> bool {
+    if !connection.is_check_due() {
+        return true;
+    }
+    let read_only = with_timeout(connection.run_script("SELECT @@GLOBAL.read_only".to_owned())).await;
+    read_only.is_ok_and(|result| result.value() == Some(&SqlValue::Integer(0)))
+}
+
+impl MySqlInner {
+    fn prepared(&self) -> MutexGuard<'_, VecDeque<PreparedBranch>> {
+        self.prepared.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn remember(&self, branch: PreparedBranch) {
+        let mut prepared = self.prepared();
+        prepared.push_back(branch);
+        if prepared.len() > MAX_REMEMBERED {
+            // This closes a pinned connection, after which any connection can finish the branch.
+            prepared.pop_front();
+        }
+    }
+
+    /// Finishes a branch that this process remembers. Returns `None` if it must be looked up on the server.
+    async fn finish_remembered(&self, branch: BranchId, command: &str) -> Option<Result<(), ResourceError>> {
+        let PreparedBranch { name, pinned, .. } = {
+            let (mut branches, mut prepared) = (self.branches(), self.prepared());
+            let at = prepared.iter().position(|prepared| prepared.branch == branch)?;
+            branches.insert(branch, XaBranchPhase::Finishing);
+            prepared.remove(at)?
+        };
+        let finished = match pinned {
+            Some(connection) => self.finish_pinned(branch, name, connection, command).await,
+            None => self.finish_detached(&name, command).await,
+        };
+        self.branches().remove(&branch);
+        finished
+    }
+
+    async fn finish_pinned(
+        &self,
+        branch: BranchId,
+        name: BranchName,
+        mut connection: PooledConnection<MySqlConnection>,
+        command: &str,
+    ) -> Option<Result<(), ResourceError>> {
+        // After a switchover, only a new connection reaches the server on which the branch must be finished.
+        if !is_writable(&mut connection).await {
+            return None;
+        }
+        let (xid, lock) = (xid(&name), kill_lock(connection.id));
+        let text = format!("XA {command} {xid}; {AUTOCOMMIT}; SELECT IS_FREE_LOCK({lock})");
+        Some(match with_timeout(connection.run_script(text)).await {
+            Ok(is_free) => {
+                if is_free.value() == Some(&SqlValue::Integer(1)) {
+                    connection.recycle();
+                }
+                Ok(())
+            }
+            // Closes the connection, because the server may have been demoted.
+            Err(error) if error_number(&error) == Some(READ_ONLY) => Err(error.into()),
+            // The branch is still prepared, for example because a backup holds its lock.
+            Err(error @ sqlx::Error::Database(_)) if error_number(&error) != Some(UNKNOWN_XID) => {
+                let pinned = Some(connection);
+                self.remember(PreparedBranch { branch, name, pinned });
+                Err(error.into())
+            }
+            Err(error) => {
+                connection.discard(&error);
+                return None;
+            }
+        })
+    }
+
+    async fn finish_detached(&self, name: &BranchName, command: &str) -> Option<Result<(), ResourceError>> {
+        let mut connection = match self.sql_store.connections.acquire_reserved().await {
+            Ok(connection) => connection,
+            Err(error) => return Some(Err(error.into())),
+        };
+        let finished = self.finish_on(&mut connection, name, command).await;
+        match connection.finish(finished) {
+            Ok(()) => Some(Ok(())),
+            Err(error @ sqlx::Error::Database(_)) if error_number(&error) != Some(UNKNOWN_XID) => {
+                Some(Err(error.into()))
+            }
+            Err(_) => None,
+        }
+    }
+
+    /// Finishes a branch that is not pinned to this connection.
+    async fn finish_on(
+        &self,
+        connection: &mut PooledConnection<MySqlConnection>,
+        name: &BranchName,
+        command: &str,
+    ) -> Result<(), sqlx::Error> {
+        let mut text = format!("XA {command} {}", xid(name));
+        if self.flavor.finishes_while_read_only() {
+            // A switchover waits only for what was written before the server became read-only, so an outcome must not
+            // be acknowledged if that happened in between.
+            text = format!("{REQUIRE_WRITABLE}; {text}; {REQUIRE_WRITABLE}");
+        }
+        match with_timeout(connection.run_script(text)).await {
+            Err(error) if error_number(&error) == Some(TOO_MANY_ROWS) => {
+                Err(std::io::Error::other(server::READ_ONLY_MESSAGE).into())
+            }
+            finished => finished.map(drop),
+        }
+    }
+
+    /// Lists this database's prepared branches from all processes, each with its name and the id of the
+    /// connection that prepared it.
+    pub(super) async fn list(&self) -> Result<Vec<(BranchContext, BranchName, u64)>, ResourceError> {
+        let mut connection = self.sql_store.connections.acquire_reserved().await?;
+        let listed = self.list_on(&mut connection).await?;
+        connection.recycle();
+        Ok(listed)
+    }
+
+    async fn list_on(
+        &self,
+        connection: &mut PooledConnection<MySqlConnection>,
+    ) -> Result<Vec<(BranchContext, BranchName, u64)>, ResourceError> {
+        let identity = self.sql_store.identity();
+        let Some(cluster_id) = identity.cluster_id else {
+            return Ok(Vec::new());
+        };
+        // What a replica or a demoted primary lists must not be finished, and what it omits is not lost.
+        let checked = connection.check().await;
+        checked.inspect_err(|_| self.sql_store.connections.close_idle())?;
+        let result = xa_recover(connection).await?;
+        let (mut listed, mut names) = (Vec::new(), Vec::new());
+        for row in &result.rows {
+            let [_, global_length, _, data] = &row[..] else {
+                continue;
+            };
+            let data = match data {
+                SqlValue::Bytes(data) => String::from_utf8_lossy(data).into_owned(),
+                data => data.text().to_owned(),
+            };
+            names.push(data.clone());
+            let at = usize::try_from(global_length.integer()).unwrap_or(usize::MAX);
+            let Some((global, branch)) = data.split_at_checked(at) else {
+                continue;
+            };
+            if let Some((context, prepared_by)) =
+                BranchName::parse(identity.resource, cluster_id, global, branch)
+            {
+                let name = BranchName {
+                    global: global.to_owned(),
+                    branch: branch.to_owned(),
+                };
+                listed.push((context, name, prepared_by));
+            }
+        }
+        self.foreign.on_listed(&self.name, names.into_iter());
+        listed.sort_by_key(|(context, _, _)| context.branch);
+        Ok(listed)
+    }
+
+    /// Finishes a branch prepared by another connection. Returns whether the server listed the branch.
+    async fn finish_listed(&self, branch: BranchId, command: &str) -> Result<bool, ResourceError> {
+        let mut connection = self.sql_store.connections.acquire_reserved().await?;
+        let find = async |connection: &mut PooledConnection<MySqlConnection>| {
+            let mut listed = self.list_on(connection).await?.into_iter();
+            Ok::<_, ResourceError>(listed.find(|(context, _, _)| context.branch == branch))
+        };
+        let Some((_, name, prepared_by)) = find(&mut connection).await? else {
+            connection.recycle();
+            return Ok(false);
+        };
+        match self.finish_on(&mut connection, &name, command).await {
+            Ok(()) => {
+                connection.recycle();
+                Ok(true)
+            }
+            // Another process has just finished the branch.
+            Err(error) if error_number(&error) == Some(UNKNOWN_XID) && self.flavor.detaches_on_prepare() => {
+                connection.recycle();
+                Err(ResourceError::Busy { branch })
+            }
+            Err(error) if error_number(&error) == Some(UNKNOWN_XID) => {
+                // While the connection that prepared the branch is open, no other connection can finish it,
+                // so kill that connection. Check first that another process has not just finished the branch.
+                let lock = kill_lock(prepared_by);
+                // If another process holds the lock, continue without it: that process may hang.
+                with_timeout(connection.run_script(format!("DO GET_LOCK({lock}, 0)"))).await?;
+                if find(&mut connection).await?.is_some() {
+                    let _is_gone = with_timeout(connection.run_script(kill_sql(prepared_by))).await;
+                }
+                with_timeout(connection.run_script(format!("DO RELEASE_LOCK({lock})"))).await?;
+                connection.recycle();
+                Err(ResourceError::Busy { branch })
+            }
+            Err(error) => {
+                connection.discard(&error);
+                Err(error.into())
+            }
+        }
+    }
+
+    pub(super) async fn commit(&self, branch: BranchId) -> Result<FinishResult, ResourceError> {
+        if self.branches().contains_key(&branch) {
+            return Err(ResourceError::Busy { branch });
+        }
+        if let Some(finished) = self.finish_remembered(branch, "COMMIT").await {
+            return finished.map(|()| FinishResult::Applied);
+        }
+        let was_listed = self.finish_listed(branch, "COMMIT").await?;
+        // On another connection, the server may report success without committing. Only the commit marker is
+        // proof.
+        if has_commit_marker(&*self.sql_store, branch).await? {
+            return Ok(if was_listed {
+                FinishResult::Applied
+            } else {
+                FinishResult::AlreadyApplied
+            });
+        }
+        let detail = match was_listed {
+            true => {
+                "the server reported a successful commit but did not apply it, because the branch's \
+                 connection was reset; restart the server to recover the branch"
+            }
+            false => "no such branch is prepared, and it has no commit marker",
+        };
+        Ok(FinishResult::Unknown(detail.to_owned()))
+    }
+
+    pub(super) async fn abort(&self, branch: BranchId) -> Result<FinishResult, ResourceError> {
+        match self.branches().get_mut(&branch) {
+            Some(XaBranchPhase::Preparing | XaBranchPhase::Finishing) => {
+                return Err(ResourceError::Busy { branch });
+            }
+            // The branch's work may continue for a while, but it can no longer be prepared.
+            Some(stage) => {
+                *stage = XaBranchPhase::Aborted;
+                return Ok(FinishResult::Applied);
+            }
+            None => {}
+        }
+        if let Some(finished) = self.finish_remembered(branch, "ROLLBACK").await {
+            return finished.map(|()| FinishResult::Applied);
+        }
+        if !self.finish_listed(branch, "ROLLBACK").await?
+            && has_commit_marker(&*self.sql_store, branch).await?
+        {
+            return Ok(FinishResult::Unknown(
+                "its commit marker shows that the branch was committed".to_owned(),
+            ));
+        }
+        Ok(FinishResult::Applied)
+    }
+}

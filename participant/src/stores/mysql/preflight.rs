@@ -1,0 +1,131 @@
+//! Startup checks and schema migration. Rejects a server that could lose messages or prepared branches in a crash.
+//! The checks for two-phase commit run only when the database is attached, because an outbox needs none.
+
+use std::sync::Arc;
+
+use sqlx::MySqlConnection;
+
+use super::flavor::Flavor;
+use super::server::{self, Usage};
+use super::{MySqlInner, error_number, phase_two, quoted};
+use crate::resource::ResourceError::{self, Invalid};
+use crate::resource::ResourceIdentity;
+use crate::stores::sql::{
+    ConnectionPool, ServerAccess, SqlConnection as _, SqlValue, SystemTables, with_timeout,
+};
+
+/// Schema migrations. The first creates version 1 of the tables, and so on.
+pub(super) const MIGRATIONS: [&str; 1] = [include_str!("migrations/0001_initial.sql")];
+
+/// Validates the server and schema, and creates or migrates the tables.
+pub(super) async fn open(
+    connections: &Arc<ConnectionPool<MySqlConnection>>,
+    schema: &str,
+) -> Result<(Flavor, SystemTables, ResourceIdentity), ResourceError> {
+    let mut connection = connections.acquire().await?;
+    let report = server::check(&mut connection, Usage::Messages).await?;
+    if report.access == ServerAccess::ReadOnly {
+        return Err(Invalid(
+            "this server is read-only and may be a replica; connect to the primary".into(),
+        ));
+    }
+    let tables = SystemTables::new(schema, &quoted(schema));
+    if tables.version(&mut *connection).await? != MIGRATIONS.len() as u64 {
+        // Several processes may start concurrently. One runs the migration while the others wait.
+        let lock = "SELECT GET_LOCK('synod_resource', 60)".to_owned();
+        let locked = connection.run_script(lock).await?;
+        if locked.value().map(SqlValue::integer) != Some(1) {
+            let text =
+                "timed out after one minute waiting for another process to create the `synod_…` tables"
+                    .to_owned();
+            return Err(ResourceError::Unavailable(text.into()));
+        }
+        tables.migrate(&mut *connection, &MIGRATIONS).await?;
+        let unlock = "SELECT RELEASE_LOCK('synod_resource')".to_owned();
+        connection.run_script(unlock).await?;
+    }
+    check_privileges(&mut connection, &tables, schema).await?;
+    let identity = tables.identity(&mut *connection).await?;
+    connection.recycle();
+    Ok((report.flavor, tables, identity))
+}
+
+/// Validates the server and Synod's tables, without writing.
+pub(super) async fn open_existing(
+    connections: &Arc<ConnectionPool<MySqlConnection>>,
+    schema: &str,
+) -> Result<(Flavor, SystemTables, ResourceIdentity), ResourceError> {
+    let mut connection = connections.acquire().await?;
+    let report = server::check(&mut connection, Usage::Messages).await?;
+    let tables = SystemTables::new(schema, &quoted(schema));
+    tables.check_existing(&mut *connection, &MIGRATIONS).await?;
+    let identity = tables.identity(&mut *connection).await?;
+    connection.recycle();
+    Ok((report.flavor, tables, identity))
+}
+
+/// Checks that the server and the application's tables are suitable for two-phase commit.
+pub(super) async fn check_two_phase(inner: &MySqlInner) -> Result<(), ResourceError> {
+    let mut connection = inner.sql_store.connections.acquire_reserved().await?;
+    let report = with_timeout(server::check(&mut connection, inner.usage)).await?;
+    phase_two::xa_recover(&mut connection).await?;
+    // Reading the engine of a table waits for an `ALTER TABLE`, which may be waiting for the prepared branch that an
+    // administrative tool is about to finish.
+    if inner.usage == Usage::Branches {
+        report.log();
+        // A handler may have changed the connection's default database.
+        with_timeout(connection.run_script(format!("USE {}", inner.schema))).await?;
+        with_timeout(check_tables(&mut connection, inner.flavor)).await?;
+    }
+    connection.recycle();
+    Ok(())
+}
+
+/// Error code for "command denied to user for table".
+const DENIED: u16 = 1142;
+
+/// Checks the role's privileges, so that a read-only role fails at startup rather than in its first branch.
+async fn check_privileges(
+    connection: &mut MySqlConnection,
+    tables: &SystemTables,
+    schema: &str,
+) -> Result<(), ResourceError> {
+    let no_rows = "SELECT number FROM synod_audit_log WHERE 1 = 0; INSERT INTO synod_audit_log (recorded_at, message) SELECT UTC_TIMESTAMP(), '' FROM DUAL WHERE 1 = 0; \
+                   UPDATE synod_audit_log SET message = '' WHERE number = 0; DELETE FROM synod_audit_log WHERE number = 0";
+    match connection.run_script(tables.sql(no_rows)).await {
+        Err(error) if error_number(&error) == Some(DENIED) => Err(Invalid(format!(
+            "the role lacks privileges; run `GRANT SELECT, INSERT, UPDATE, DELETE ON {}.* TO …` \
+             ({error})",
+            quoted(schema)
+        ))),
+        tried => Ok(tried.map(drop)?),
+    }
+}
+
+async fn check_tables(connection: &mut MySqlConnection, flavor: Flavor) -> Result<(), ResourceError> {
+    let text = "SELECT table_name, engine FROM information_schema.tables WHERE table_schema = DATABASE() AND table_type = 'BASE TABLE' AND \
+                engine <> 'InnoDB' LIMIT 1"
+        .to_owned();
+    let others = connection.run_script(text).await?;
+    if let Some([table, engine]) = others.rows.first().map(Vec::as_slice) {
+        let (table, engine) = (table.text(), engine.text());
+        return Err(Invalid(format!(
+            "table `{table}` uses the non-transactional engine {engine}; run `ALTER TABLE {table} \
+             ENGINE = InnoDB` or move it to another database"
+        )));
+    }
+    for (query, problem) in flavor.unsafe_tables() {
+        let query = format!(
+            "SELECT DISTINCT table_name FROM information_schema.{query} AND table_schema = DATABASE() LIMIT 10"
+        );
+        let found = connection.run_script(query).await?.rows.concat();
+        if !found.is_empty() {
+            let tables = found.iter().map(SqlValue::text).collect::<Vec<_>>().join(", ");
+            tracing::warn!(
+                tables,
+                "{problem} (see the documentation of `synod::stores::mysql`)"
+            );
+        }
+    }
+    Ok(())
+}

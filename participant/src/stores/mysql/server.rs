@@ -1,0 +1,240 @@
+//! Checks of the server's role and settings. They run at startup, on new connections, and before prepared branches
+//! are listed.
+
+use sqlx::mysql::MySqlRow;
+use sqlx::{MySqlConnection, Row as _};
+
+use super::error_number;
+use super::flavor::Flavor;
+use crate::resource::ResourceError::{self, Invalid};
+use crate::stores::sql::{CheckSettings, ServerAccess, SqlConnection as _};
+
+/// What a database is used for. Each use requires more of the server than the previous one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Usage {
+    Messages,
+    /// Finishing existing branches. Repairing a setting may take a restart, so it must be possible to do this first.
+    Recovery,
+    Branches,
+}
+
+/// The properties of a suitable server.
+pub(super) struct ServerReport {
+    pub(super) flavor: Flavor,
+    pub(super) access: ServerAccess,
+    rolls_back_on_timeout: bool,
+    replication_warning: Option<&'static str>,
+}
+
+impl ServerReport {
+    pub(super) fn log(&self) {
+        if !self.rolls_back_on_timeout {
+            tracing::info!(
+                "`innodb_rollback_on_timeout` is off: a branch that ignores a lock timeout commits without \
+                 the failed statement; enable it in the server's configuration to reject such branches"
+            );
+        }
+        if let Some(warning) = self.replication_warning {
+            tracing::warn!("{warning} (see the documentation of `synod::stores::mysql`)");
+        }
+    }
+}
+
+/// Returns the checks that are repeated while the service runs. `usage` applies once the database is attached.
+pub(super) fn recheck(flavor: Flavor, usage: Usage) -> CheckSettings<MySqlConnection> {
+    Box::new(move |connection, is_attached| {
+        Box::pin(async move {
+            let report = check(connection, if is_attached { usage } else { Usage::Messages }).await?;
+            if report.flavor != flavor {
+                let text = "the server has changed between MySQL and MariaDB; restart the service";
+                return Err(Invalid(text.into()));
+            }
+            Ok(report.access)
+        })
+    })
+}
+
+pub(super) async fn check(
+    connection: &mut MySqlConnection,
+    usage: Usage,
+) -> Result<ServerReport, ResourceError> {
+    let text = "SELECT VERSION(), @@GLOBAL.innodb_flush_log_at_trx_commit, @@GLOBAL.read_only, @@GLOBAL.innodb_rollback_on_timeout, \
+                @@GLOBAL.log_bin AND @@GLOBAL.sync_binlog <> 1";
+    let result = connection.run_script(text.to_owned()).await?;
+    let Some([version, flush, is_read_only, rolls_back, loses_log]) = result.rows.first().map(Vec::as_slice)
+    else {
+        return Err(Invalid(
+            "the server did not report its version and settings".into(),
+        ));
+    };
+    let flavor = Flavor::of(version.text())?;
+    require(
+        flush.integer() == 1,
+        "`innodb_flush_log_at_trx_commit` is not 1, so a crash could lose prepared branches and messages; run \
+         `SET GLOBAL innodb_flush_log_at_trx_commit = 1` and set it in the server's configuration",
+    )?;
+    // With the binary log enabled, crash recovery uses it to determine which transactions committed.
+    require(
+        loses_log.integer() == 0,
+        "`sync_binlog` is not 1, so a machine crash could lose commits; run `SET GLOBAL sync_binlog = 1` and set it \
+         in the server's configuration",
+    )?;
+    let replication_warning = match flavor {
+        Flavor::MySql => check_mysql_replication(connection, usage).await?,
+        Flavor::MariaDb => check_mariadb_replication(connection, usage).await?,
+    };
+    let access = match is_read_only.integer() {
+        1 if usage > Usage::Messages && flavor.finishes_while_read_only() => {
+            return Err(ResourceError::Unavailable(READ_ONLY_MESSAGE.into()));
+        }
+        1 => ServerAccess::ReadOnly,
+        _ => ServerAccess::ReadWrite,
+    };
+    Ok(ServerReport {
+        flavor,
+        access,
+        rolls_back_on_timeout: rolls_back.integer() != 0,
+        replication_warning,
+    })
+}
+
+pub(super) const READ_ONLY_MESSAGE: &str =
+    "the server is read-only; if no switchover is in progress, connect to the primary";
+
+/// A replica lists its primary's branches, but finishing one there would break replication.
+const REPLICA_MESSAGE: &str = "this server is a replica; connect to the primary";
+
+/// Returns a warning if the server has replicas.
+async fn check_mariadb_replication(
+    connection: &mut MySqlConnection,
+    usage: Usage,
+) -> Result<Option<&'static str>, ResourceError> {
+    let text = "SHOW GLOBAL STATUS WHERE Variable_name IN ('Slaves_running', 'Slaves_connected', 'wsrep_cluster_size')";
+    let status = connection.run_script(text.to_owned()).await?;
+    let is_positive = |wanted: &str| {
+        let mut rows = status.rows.iter();
+        rows.any(|row| matches!(&row[..], [name, count] if name.text().eq_ignore_ascii_case(wanted) && count.text() != "0"))
+    };
+    require(!is_positive("slaves_running"), REPLICA_MESSAGE)?;
+    require(
+        usage == Usage::Messages || !is_positive("wsrep_cluster_size"),
+        "this server is part of a Galera cluster, which does not support XA transactions; use the outbox",
+    )?;
+    Ok(is_positive("slaves_connected").then_some(
+        "this MariaDB server has replicas, and XA transactions are not crash-safe with replication; prefer the outbox",
+    ))
+}
+
+/// Error code for "you need the privilege for this operation".
+const NEEDS_PRIVILEGE: u16 = 1227;
+
+/// Returns the error for a role that lacks one of the global privileges that MySQL requires.
+pub(super) fn missing_privilege(purpose: &str) -> ResourceError {
+    Invalid(format!(
+        "the role is not allowed to {purpose}; run `GRANT XA_RECOVER_ADMIN, REPLICATION CLIENT ON *.* TO …`"
+    ))
+}
+
+/// A shorter wait for a replica can run out during an ordinary outage, after which replication is asynchronous.
+const MIN_SEMI_SYNC_TIMEOUT_MS: u64 = 24 * 60 * 60 * 1000;
+
+/// Returns a warning if semi-synchronous replication is enabled, but can lose data.
+async fn check_mysql_replication(
+    connection: &mut MySqlConnection,
+    usage: Usage,
+) -> Result<Option<&'static str>, ResourceError> {
+    let channels = match sqlx::raw_sql("SHOW REPLICA STATUS")
+        .fetch_all(&mut *connection)
+        .await
+    {
+        Err(error) if error_number(&error) == Some(NEEDS_PRIVILEGE) => match usage {
+            // An outbox relies on `read_only` alone, so that it needs no global privilege.
+            Usage::Messages => return Ok(None),
+            _ => {
+                return Err(missing_privilege(
+                    "read the server's replication status and binary log filters",
+                ));
+            }
+        },
+        channels => channels?,
+    };
+    for channel in &channels {
+        let is_stopped = |thread| Ok::<_, sqlx::Error>(text(channel, thread)? == "No");
+        require(
+            is_stopped("Replica_IO_Running")? && is_stopped("Replica_SQL_Running")?,
+            REPLICA_MESSAGE,
+        )?;
+    }
+    if usage < Usage::Branches {
+        return Ok(None);
+    }
+
+    let settings = "SHOW SESSION VARIABLES WHERE Variable_name IN ('group_replication_group_name', \
+                    'xa_detach_on_prepare', 'log_bin', 'sql_log_bin', 'log_replica_updates', \
+                    'rpl_semi_sync_source_enabled', 'rpl_semi_sync_source_timeout', 'rpl_semi_sync_source_wait_point')";
+    let settings = connection.run_script(settings.to_owned()).await?;
+    let settings: Vec<[_; 2]> = settings.into_arrays().collect();
+    let setting = |wanted: &str| {
+        let found = settings.iter().find(|[name, _]| name.text() == wanted);
+        found.map_or("", |[_, value]| value.text())
+    };
+    require(
+        setting("group_replication_group_name").is_empty(),
+        "this server is configured for Group Replication, which does not survive the recovery of a prepared \
+         branch; use the outbox, or semi-synchronous replication",
+    )?;
+    require(
+        setting("xa_detach_on_prepare") == "ON",
+        "`xa_detach_on_prepare` is off, so `XA COMMIT` can report success without committing; run \
+         `SET PERSIST xa_detach_on_prepare = ON`",
+    )?;
+    if setting("log_bin") == "OFF" {
+        return Ok(None);
+    }
+
+    // Every restart, even a clean one, rolls back the prepared branches that are missing from the binary log.
+    require(
+        setting("sql_log_bin") == "ON",
+        "`sql_log_bin` is off for this connection, so a restart would roll back its prepared branches; do not \
+         change it in `init_connect` or `after_connect`",
+    )?;
+    require(
+        setting("log_replica_updates") == "ON",
+        "`log_replica_updates` is off, so a restart would roll back the prepared branches that this server received \
+         as a replica; finish them with `synod database recover`, then enable the setting and restart the server",
+    )?;
+    let log = sqlx::raw_sql("SHOW BINARY LOG STATUS")
+        .fetch_one(connection)
+        .await?;
+    for (column, option) in [
+        ("Binlog_Do_DB", "binlog-do-db"),
+        ("Binlog_Ignore_DB", "binlog-ignore-db"),
+    ] {
+        let databases = text(&log, column)?;
+        if !databases.is_empty() {
+            return Err(Invalid(format!(
+                "the binary log is filtered (`{option} = {databases}`), and a restart rolls back the prepared \
+                 branches that it omits; remove the option from the server's configuration"
+            )));
+        }
+    }
+    let timeout_ms: u64 = setting("rpl_semi_sync_source_timeout")
+        .parse()
+        .unwrap_or_default();
+    let is_lossless =
+        timeout_ms >= MIN_SEMI_SYNC_TIMEOUT_MS && setting("rpl_semi_sync_source_wait_point") == "AFTER_SYNC";
+    Ok(
+        (setting("rpl_semi_sync_source_enabled") == "ON" && !is_lossless).then_some(
+            "a failover can lose prepared branches despite semi-synchronous replication; set \
+         `rpl_semi_sync_source_timeout = 4294967295` and `rpl_semi_sync_source_wait_point = AFTER_SYNC`",
+        ),
+    )
+}
+
+fn text<'row>(row: &'row MySqlRow, column: &str) -> Result<&'row str, sqlx::Error> {
+    row.try_get_unchecked(column)
+}
+
+fn require(condition: bool, message: &str) -> Result<(), ResourceError> {
+    condition.then_some(()).ok_or_else(|| Invalid(message.to_owned()))
+}

@@ -1,0 +1,144 @@
+//! How a connection publishes its identity, deadline and fencing tokens, and the statements that kill it.
+//! See `sql/termination.rs`.
+//!
+//! A connection publishes through named locks. `KILL IS_USED_LOCK(…)` kills the connection that holds a lock at
+//! that moment, and no lock survives its connection or a server restart. An unprivileged role cannot list named
+//! locks, so it must be able to compute their names.
+
+use std::sync::Arc;
+
+use synod_proto::ids::FencingToken;
+
+use super::MySqlInner;
+use super::flavor::Flavor;
+use super::messages::DIALECT;
+use crate::random::random_u64;
+use crate::stores::sql::{QueryResult, SqlValue, SystemTables, termination_delay_ms};
+
+/// Takes the lock that identifies this connection.
+const HOLD_ID: &str = "GET_LOCK(CONCAT('synod.connection.', @synod.id), 0)";
+
+/// Returns the SQL that assigns an id to a new connection and returns it. The low 32 bits are the server's
+/// connection id. The high bits are random, because a restarted server reuses its ids.
+pub(super) fn connection_id_sql() -> String {
+    format!(
+        "SET @synod.id = CRC32(UUID()) >> 1 << 32 | CONNECTION_ID(); DO {HOLD_ID}; SELECT CAST(@synod.id AS SIGNED)"
+    )
+}
+
+/// Returns the statement that kills the connection with the given id. It fails if there is none.
+pub(super) fn kill_sql(id: u64) -> String {
+    format!("KILL IS_USED_LOCK('synod.connection.{id}')")
+}
+
+/// Returns an expression that is 1 if the connection with the given id exists and is not waiting for its client.
+/// While it runs a trigger or routine of another definer, the process list hides it from its own role.
+pub(super) fn is_running_sql(id: u64) -> String {
+    format!(
+        "CAST(COALESCE((SELECT command <> 'Sleep' FROM information_schema.processlist WHERE id = {}), \
+         IS_USED_LOCK('synod.connection.{id}') IS NOT NULL) AS SIGNED)",
+        id & u64::from(u32::MAX)
+    )
+}
+
+/// A transaction holds one lock for each of these units, named after its deadline rounded up to that many
+/// seconds. Probing the last [`PROBES_PER_UNIT`] values of each unit finds every deadline of the last 9 hours.
+const DEADLINE_UNITS: [u64; 3] = [1, PROBES_PER_UNIT, PROBES_PER_UNIT * PROBES_PER_UNIT];
+const PROBES_PER_UNIT: u64 = 32;
+
+/// Returns the SQL that releases the named locks of earlier work, publishes the deadline of the next transaction
+/// and sets the server's timeouts. Shorter global timeouts still apply.
+pub(super) fn publish_deadline_sql(flavor: Flavor, left_ms: u64) -> String {
+    let delay = termination_delay_ms(left_ms).div_ceil(1000);
+    let locks = DEADLINE_UNITS.map(|unit| {
+        format!("GET_LOCK(CONCAT('synod.due.', CONNECTION_ID(), '.{unit}.', (UNIX_TIMESTAMP() + {delay}) DIV {unit} + 1), 0)")
+    });
+    format!(
+        "DO RELEASE_ALL_LOCKS(), {HOLD_ID}, {}, GET_LOCK(CONCAT('synod.open.', CONNECTION_ID()), 0); \
+         SET SESSION {}, net_write_timeout = CAST(LEAST(@@GLOBAL.net_write_timeout, {delay}) AS UNSIGNED)",
+        locks.join(", "),
+        flavor.set_idle_timeout_sql(delay)
+    )
+}
+
+/// Returns the SQL that withdraws the deadline and the fencing tokens when a transaction ends or is prepared.
+/// It takes the connection's own lock again, which user code may have released.
+pub(super) fn withdraw_sql(flavor: Flavor) -> String {
+    format!(
+        "DO RELEASE_LOCK(CONCAT('synod.open.', CONNECTION_ID())), RELEASE_LOCK(COALESCE(@synod.fence, 'synod.fence')), {HOLD_ID}; \
+         SET @synod.fence = NULL, SESSION {}, SESSION net_write_timeout = DEFAULT",
+        flavor.clear_idle_timeout_sql()
+    )
+}
+
+/// Kills the transactions that have outlived their deadline. Only the server's clock is used.
+pub(super) async fn terminate_overdue(inner: Arc<MySqlInner>) -> Result<QueryResult, sqlx::Error> {
+    let numbers = |numbers: &mut dyn Iterator<Item = u64>| {
+        let rows: Vec<_> = numbers.map(|number| format!("SELECT {number} AS n")).collect();
+        rows.join(" UNION ALL ")
+    };
+    // `DISTINCT` makes the server select the open transactions before it probes.
+    let find = format!(
+        "USE {}; SELECT CAST(id AS SIGNED), min(name) FROM (SELECT id, \
+         CONCAT('synod.due.', id, '.', units.n, '.', UNIX_TIMESTAMP() DIV units.n - ages.n) AS name \
+         FROM (SELECT DISTINCT id FROM information_schema.processlist WHERE db = DATABASE() \
+         AND IS_USED_LOCK(CONCAT('synod.open.', id)) = id) AS unprepared, ({}) AS units, ({}) AS ages) AS probes \
+         WHERE IS_USED_LOCK(name) = id GROUP BY id",
+        inner.schema,
+        numbers(&mut DEADLINE_UNITS.into_iter()),
+        numbers(&mut (0..PROBES_PER_UNIT)),
+    );
+    let mut terminated = QueryResult::default();
+    for row in inner.sql_store.run_check(find).await?.rows {
+        let [id, due] = &row[..] else { continue };
+        let (id, due) = (id.integer(), due.text());
+        let kill = format!(
+            "KILL IF(IS_USED_LOCK('synod.open.{id}') = {id}, IS_USED_LOCK('{due}'), NULL); SELECT {id}"
+        );
+        match inner.sql_store.run_check(kill).await {
+            Ok(killed) => terminated.rows.extend(killed.rows),
+            // For example, the connection belongs to another role.
+            Err(error) => tracing::debug!(connection = id, %error, "cannot terminate an overdue transaction"),
+        }
+    }
+    Ok(terminated)
+}
+
+/// Returns the SQL that records a fencing token and returns the highest one.
+///
+/// The row always changes, because a prepared branch loses the locks of unchanged rows when the server restarts.
+/// It names a lock of the writer's connection. That lock alone proves nothing, because it outlives a transaction
+/// that the application ends itself.
+pub(super) fn record_token_sql(tables: &SystemTables, name: &str, token: FencingToken) -> String {
+    tables.sql(&format!(
+        "SET @synod.fence = COALESCE(@synod.fence, 'synod.fence.{:x}'); \
+         DO IF(IS_FREE_LOCK(@synod.fence), GET_LOCK(@synod.fence, 0), 0); \
+         INSERT INTO synod_fence (name, token, write_count, writer, writer_token) VALUES ({name}, {token}, 1, @synod.fence, {token}) \
+         ON DUPLICATE KEY UPDATE token = greatest(token, {token}), write_count = write_count + 1, \
+         writer = @synod.fence, writer_token = {token}; \
+         SELECT token FROM synod_fence WHERE name = {name} FOR UPDATE",
+        random_u64(),
+        name = literal(name.as_bytes()),
+        token = literal(token.0),
+    ))
+}
+
+/// Returns the SQL that kills the row's writer if its token is older and its write is uncommitted. A prepared
+/// branch has released the lock that the row names.
+pub(super) fn terminate_older_sql(tables: &SystemTables, name: &str, token: FencingToken) -> String {
+    tables.sql(&format!(
+        "SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED; \
+         SELECT COALESCE(max(writer), 'synod.fence'), max(write_count) INTO @synod.writer, @synod.count \
+         FROM synod_fence WHERE name = {name} AND writer_token < {token}; \
+         SET TRANSACTION ISOLATION LEVEL READ COMMITTED; \
+         SELECT IF(count(*) = 0, IS_USED_LOCK(@synod.writer), NULL) INTO @synod.victim \
+         FROM synod_fence WHERE name = {name} AND write_count >= @synod.count; \
+         KILL @synod.victim; SELECT CAST(@synod.victim AS SIGNED)",
+        name = literal(name.as_bytes()),
+        token = literal(token.0),
+    ))
+}
+
+fn literal(value: impl Into<SqlValue>) -> String {
+    DIALECT.fill("?", &[value.into()])
+}

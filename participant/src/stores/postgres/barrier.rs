@@ -1,0 +1,71 @@
+//! The [barrier](crate::steps::barrier_store) on PostgreSQL.
+//!
+//! A row is read and written only by upserts. At `SERIALIZABLE`, a search would take a predicate lock on the last page
+//! of the index, into which all concurrent steps insert, and they would abort each other.
+
+use std::time::Duration;
+
+use synod_participant_core::step::StepId;
+use synod_proto::ids::UnixMillis;
+
+use super::messages::map_ended_transaction;
+use super::{PostgresResource, PostgresTransaction};
+use crate::inbox::store::InboxStore as _;
+use crate::resource::ResourceError;
+use crate::steps::barrier_store::{BarrierRow, BarrierStore};
+use crate::stores::sql::{barrier_row, prune_barrier, state_name, with_timeout};
+
+const LOCK: &str = "INSERT INTO synod_barrier AS known (barrier, id, state, output) VALUES (?, ?, '', '') \
+                    ON CONFLICT (barrier, id) DO UPDATE SET state = known.state RETURNING state, output";
+
+const WRITE: &str = "INSERT INTO synod_barrier (barrier, id, state, output) VALUES (?, ?, ?, ?) \
+                     ON CONFLICT (barrier, id) DO UPDATE SET state = excluded.state, output = excluded.output";
+
+impl BarrierStore for PostgresResource {
+    async fn lock_step(
+        &self,
+        barrier: &str,
+        id: StepId,
+        timeout: Duration,
+    ) -> Result<(PostgresTransaction, Option<BarrierRow>, UnixMillis), ResourceError> {
+        let mut tx = self.begin_local_within(timeout).await?;
+        let locking = async {
+            let values = vec![barrier.into(), id.to_string().as_str().into()];
+            let found = self.inner.sql_store.tables.run(tx.pooled(), LOCK, values).await?;
+            Ok::<_, sqlx::Error>((found, self.read_horizon(tx.pooled(), barrier).await?))
+        };
+        match with_timeout(locking).await {
+            Ok((found, horizon)) => Ok((tx, barrier_row(found)?, horizon)),
+            // Close the connection, because a handler may have deallocated its prepared statements.
+            Err(error) => {
+                tx.into_connection().discard(&error);
+                Err(error.into())
+            }
+        }
+    }
+
+    async fn commit_step(
+        &self,
+        mut tx: PostgresTransaction,
+        barrier: &str,
+        id: StepId,
+        row: BarrierRow,
+    ) -> Result<(), ResourceError> {
+        let values = vec![
+            barrier.into(),
+            id.to_string().as_str().into(),
+            state_name(row.state).into(),
+            row.output[..].into(),
+        ];
+        let written = with_timeout(self.inner.sql_store.tables.run(tx.pooled(), WRITE, values)).await;
+        if let Err(error) = written {
+            tx.into_connection().discard(&error);
+            return Err(map_ended_transaction(error));
+        }
+        Self::commit_local(tx).await
+    }
+
+    async fn prune_steps(&self, barrier: &str, retention: Duration) -> Result<u64, ResourceError> {
+        prune_barrier(&*self.inner.sql_store, barrier, retention).await
+    }
+}

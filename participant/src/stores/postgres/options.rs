@@ -1,0 +1,196 @@
+//! The options of a PostgreSQL database, and opening it with them.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use sqlx::postgres::PgConnectOptions;
+use sqlx::{PgConnection, PgPool};
+
+use super::{
+    Isolation, PostgresInner, PostgresResource, message_sql, messages, phase_one, preflight, termination,
+};
+use crate::resource::ResourceError;
+use crate::stores::sql::{self, ConnectionPool, SqlConnection as _, SqlStore};
+
+/// Options for opening a [`PostgresResource`].
+#[derive(Clone, Debug)]
+pub struct PostgresOptions {
+    name: Option<String>,
+    /// Set by [`open_existing`](Self::open_existing).
+    pub(super) must_exist: bool,
+    pub(super) schema: Option<String>,
+    pub(super) max_connections: u32,
+    acquire_timeout: Duration,
+    after_connect: sql::AfterConnect<PgConnection>,
+    lock_timeout: Duration,
+}
+
+impl Default for PostgresOptions {
+    fn default() -> Self {
+        Self {
+            name: None,
+            must_exist: false,
+            schema: None,
+            max_connections: 32,
+            acquire_timeout: sql::DEFAULT_ACQUIRE_TIMEOUT,
+            after_connect: sql::AfterConnect::default(),
+            lock_timeout: Duration::from_secs(5),
+        }
+    }
+}
+
+impl PostgresOptions {
+    /// Sets the database's [display name](crate::resource::ResourceManager::name). Defaults to its name on the server.
+    #[must_use]
+    pub fn name(mut self, name: impl Into<String>) -> Self {
+        self.name = Some(name.into());
+        self
+    }
+
+    /// Sets the schema for the `synod_*` tables. The schema must already exist. Defaults to the first schema
+    /// in the role's `search_path`.
+    #[must_use]
+    pub fn schema(mut self, schema: impl Into<String>) -> Self {
+        self.schema = Some(schema.into());
+        self
+    }
+
+    /// Sets the maximum number of branches that run concurrently in this process, each on its own connection.
+    /// A branch keeps its connection until it is prepared, and further branches wait. Defaults to 32.
+    #[must_use]
+    pub fn max_connections(mut self, count: u32) -> Self {
+        self.max_connections = count.max(1);
+        self
+    }
+
+    /// Sets how long a branch waits for a free connection before it fails with a retryable error. Defaults to
+    /// 5 s. See [Connection limits](crate::recipes#connection-limits).
+    #[must_use]
+    pub fn acquire_timeout(mut self, timeout: Duration) -> Self {
+        self.acquire_timeout = timeout;
+        self
+    }
+
+    /// Sets a callback that runs on each new connection for branches and system tables, and on those of the pool
+    /// that [`open`](Self::open) creates. If it fails, the connection is closed and the error is returned.
+    ///
+    /// With a callback, session settings are no longer reset before each branch, so branches must use `SET LOCAL`.
+    /// The callback must not change the role, because every branch ends by restoring the login role.
+    /// ```
+    /// use synod::stores::postgres::PostgresOptions;
+    ///
+    /// let options = PostgresOptions::default().after_connect(|connection| {
+    ///     Box::pin(async move { sqlx::query("SET search_path = shop").execute(connection).await.map(drop) })
+    /// });
+    /// ```
+    #[must_use]
+    pub fn after_connect(
+        mut self,
+        callback: impl Fn(&mut PgConnection) -> BoxFuture<'_, Result<(), sqlx::Error>> + Send + Sync + 'static,
+    ) -> Self {
+        let callback = Arc::new(callback);
+        self.after_connect = sql::AfterConnect::new(move |connection: &mut PgConnection| {
+            let callback = callback.clone();
+            Box::pin(async move {
+                let role = || "SELECT current_user::text".to_owned();
+                let before = connection.run_script(role()).await?;
+                callback(connection).await?;
+                if connection.run_script(role()).await?.rows != before.rows {
+                    let text =
+                        "`after_connect` changed the role; use `SET LOCAL ROLE` in each branch instead";
+                    return Err(sqlx::Error::Configuration(text.into()));
+                }
+                Ok(())
+            })
+        });
+        self
+    }
+
+    /// Sets the maximum wait for a single lock. Defaults to 5 s.
+    #[must_use]
+    pub fn lock_timeout(mut self, lock_timeout: Duration) -> Self {
+        self.lock_timeout = lock_timeout;
+        self
+    }
+
+    /// Opens the database at `url` (`postgres://user:password@host:port/database`), and creates or migrates
+    /// the `synod_*` tables.
+    ///
+    /// # Errors
+    /// - [`ResourceError::Unavailable`] if the server is unavailable.
+    /// - [`ResourceError::Invalid`] if the server or role is unsuitable. The message says what to change.
+    pub async fn open(self, url: &str) -> Result<PostgresResource, ResourceError> {
+        let options: PgConnectOptions = sql::parse_url(url, ["postgres", "postgresql"])?;
+        let pool = self.after_connect.pool_options().connect_lazy_with(options);
+        self.open_pool(&pool).await
+    }
+
+    /// Opens the database of an existing pool. Branches use separate connections created from the pool's
+    /// connect options; these do not count against the pool's limit and run [`after_connect`](Self::after_connect)
+    /// instead of the pool's hook.
+    ///
+    /// # Errors
+    /// Same as [`open`](Self::open).
+    pub async fn open_pool(self, pool: &PgPool) -> Result<PostgresResource, ResourceError> {
+        let options = pool.connect_options();
+        let connector = || sql::Connector::new(pool, &self.after_connect);
+        let name = self.name.clone();
+        let name = name.unwrap_or_else(|| {
+            options
+                .get_database()
+                .unwrap_or(options.get_username())
+                .to_owned()
+        });
+        let lock_timeout_ms = u64::try_from(self.lock_timeout.as_millis()).unwrap_or(u64::MAX);
+        let session_sql_with = |text: &str| sql::SessionSql {
+            init: format!("{text} {}", termination::connection_id_sql()),
+            is_running: termination::is_running_sql,
+            kill: termination::kill_sql,
+        };
+        // Run the checks first: the query from `vote_sql` cannot be prepared on an old server or behind a
+        // pooler.
+        let probing = ConnectionPool::new(connector(), session_sql_with(""), 1, self.acquire_timeout);
+        let (tables, identity) = preflight::open(&probing, &self).await?;
+        let deadline_settings = termination::DeadlineSettings::read(&mut *probing.acquire().await?).await?;
+        let session_sql = session_sql_with(&phase_one::vote_sql());
+        let connections = ConnectionPool::new(
+            connector(),
+            session_sql,
+            self.max_connections as usize,
+            self.acquire_timeout,
+        );
+        let messaging_connections = ConnectionPool::new(
+            connector(),
+            session_sql_with(message_sql::SESSION_SETTINGS),
+            sql::MESSAGING_CONNECTIONS,
+            self.acquire_timeout,
+        );
+        Ok(PostgresResource {
+            inner: Arc::new(PostgresInner {
+                pool: pool.clone(),
+                // `RESET ALL` would undo the callback's settings.
+                reset_sql: match self.after_connect.is_set() {
+                    true => "RESET synchronous_commit",
+                    false => "RESET ALL",
+                },
+                name,
+                deadline_settings,
+                lock_timeout_ms,
+                sql_store: SqlStore::new(
+                    connections,
+                    messaging_connections,
+                    tables,
+                    &messages::DIALECT,
+                    identity,
+                    preflight::recheck(self.max_connections),
+                ),
+                foreign: sql::ForeignBranches::default(),
+                branches: Mutex::default(),
+                options: self,
+            }),
+            isolation: Isolation::default(),
+            quota: sql::Quota::default(),
+        })
+    }
+}

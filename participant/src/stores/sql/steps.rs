@@ -1,0 +1,59 @@
+//! The [storage contract of steps](crate::steps::store) in an SQL database.
+
+use bytes::Bytes;
+use synod_participant_core::step::{Intent, StepId};
+use synod_proto::ids::UnixMillis;
+
+use super::{SqlConnection, SqlValue, SystemDatabase, SystemTables, statement};
+use crate::resource::ResourceError;
+
+pub(in crate::stores) async fn insert_intent(
+    database: &dyn SystemDatabase,
+    topic: &str,
+    intent: Intent,
+    cancel: &[u8],
+) -> Result<(), ResourceError> {
+    let insert = statement!(
+        "INSERT INTO synod_step_intent (id, topic, deadline_ms, cancel) VALUES (?, ?, ?, ?)",
+        &*intent.id.to_string(),
+        topic,
+        intent.deadline.0,
+        cancel
+    );
+    database.run_messaging(vec![insert]).await.map(drop)
+}
+
+pub(in crate::stores) async fn list_intents(
+    database: &dyn SystemDatabase,
+    topic: &str,
+) -> Result<Vec<Intent>, ResourceError> {
+    let select = statement!(
+        "SELECT id, deadline_ms FROM synod_step_intent WHERE topic = ? ORDER BY sequence",
+        topic
+    );
+    let rows = database.run_messaging(vec![select]).await?.into_arrays();
+    rows.map(|[id, deadline]| {
+        let invalid = |_| ResourceError::Invalid(format!("invalid id {:?} in synod_step_intent", id.text()));
+        Ok(Intent {
+            id: id.text().parse().map_err(invalid)?,
+            deadline: UnixMillis(deadline.integer()),
+        })
+    })
+    .collect()
+}
+
+pub(in crate::stores) async fn take_intent(
+    tables: &SystemTables,
+    tx: &mut dyn SqlConnection,
+    id: StepId,
+) -> Result<Option<Bytes>, ResourceError> {
+    let id = || vec![SqlValue::from(&*id.to_string())];
+    let select = "SELECT cancel FROM synod_step_intent WHERE id = ? FOR UPDATE SKIP LOCKED";
+    let Some([cancel]) = tables.run(tx, select, id()).await?.into_arrays().next() else {
+        return Ok(None);
+    };
+    let deleted = tables
+        .run(tx, "DELETE FROM synod_step_intent WHERE id = ?", id())
+        .await?;
+    Ok((deleted.rows_affected == 1).then(|| cancel.into_bytes().into()))
+}

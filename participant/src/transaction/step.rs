@@ -1,0 +1,117 @@
+//! A step's try as a scope sees it: a call that must succeed before the transaction can commit. Its result is then added
+//! to the scope's step branch on that database, which votes for it. See [`steps`](crate::steps).
+
+use std::any::Any;
+use std::sync::Arc;
+use std::time::Duration;
+
+use synod_participant_core::scope::StepStart;
+use synod_participant_core::step::StepId;
+use synod_participant_core::transaction::CallRejection;
+use synod_proto::ids::ExecutionId;
+
+use super::scope::IdleBranch;
+use super::{Error, Resource, Retryable, Scope, redact_urls};
+use crate::random::random_u64;
+use crate::resource::{BranchContext, ResourceManager};
+use crate::session::WorkGuard;
+
+/// A try in progress. Dropping it marks the try as failed.
+pub(crate) struct PendingTry {
+    scope: Arc<Scope>,
+    start: StepStart,
+    /// Whether a failure prevents the commit.
+    is_required: bool,
+    is_settled: bool,
+}
+
+impl PendingTry {
+    pub(crate) fn begin<R: ResourceManager>(
+        scope: &Arc<Scope>,
+        database: &Resource<R>,
+        name: &str,
+        is_required: bool,
+    ) -> Result<Self, Error> {
+        let mut state = scope.state();
+        let start = state.core.begin_step(database.id(), || ExecutionId(random_u64()));
+        let start = start.map_err(|rejected| scope.branch_rejection_error(&state, rejected))?;
+        state.record_call(start.id.branch.call, database.label().clone());
+        state.record_call(start.call, format!("the step `{name}`").into());
+        scope.start_watchdog(&mut state);
+        Ok(Self {
+            scope: scope.clone(),
+            start,
+            is_required,
+            is_settled: false,
+        })
+    }
+
+    pub(crate) fn id(&self) -> StepId {
+        self.start.id
+    }
+
+    pub(crate) fn remaining(&self) -> Duration {
+        self.scope.remaining()
+    }
+
+    /// Checks that the transaction still accepts work, and returns the context of the step's branch.
+    pub(crate) fn admit<R: ResourceManager>(&self, database: &Resource<R>) -> Result<BranchContext, Error> {
+        let branch = self.start.id.branch;
+        if self.remaining().is_zero() {
+            return Err(Error::DeadlineExceeded { gtid: branch.gtid });
+        }
+        if self.scope.is_closed() {
+            return Err(self.scope.rejection_error(CallRejection::Closed));
+        }
+        self.scope.admit(branch, database.id(), database.participant())
+    }
+
+    /// Records that the try has succeeded, and lets `add` add the step to its branch, which `new` creates if necessary.
+    ///
+    /// # Errors
+    /// Fails if the scope has ended in the meantime.
+    pub(crate) fn complete<B: IdleBranch>(
+        &mut self,
+        new: impl FnOnce(WorkGuard) -> B,
+        add: impl FnOnce(&mut B),
+    ) -> Result<(), Error> {
+        let (scope, branch) = (&self.scope, self.start.id.branch);
+        let mut guard = scope.state();
+        let state = &mut *guard;
+        if state
+            .idle
+            .get(&branch.call)
+            .is_some_and(|idle| !(&**idle as &dyn Any).is::<B>())
+        {
+            return Err(Error::attached_twice());
+        }
+        let ended = state.core.end_step(self.start);
+        ended.map_err(|rejected| scope.branch_rejection_error(state, rejected))?;
+        self.is_settled = true;
+        let idle = state.idle.entry(branch.call);
+        let idle = idle.or_insert_with(|| Box::new(new(scope.work_started(branch))));
+        add((&mut **idle as &mut dyn Any)
+            .downcast_mut()
+            .expect("the type was checked"));
+        Ok(())
+    }
+
+    pub(crate) fn fail(mut self, error: &impl Retryable) {
+        self.settle_failure(&redact_urls(&error.abort_reason()), error.is_retryable());
+    }
+
+    fn settle_failure(&mut self, cause: &str, is_retryable: bool) {
+        self.is_settled = true;
+        let mut state = self.scope.state();
+        state.record_failure(self.start.call, is_retryable);
+        state.core.fail_step(self.start, cause, self.is_required);
+    }
+}
+
+impl Drop for PendingTry {
+    fn drop(&mut self) {
+        if !self.is_settled {
+            self.settle_failure("the try was dropped before it completed", false);
+        }
+    }
+}

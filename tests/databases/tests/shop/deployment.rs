@@ -1,0 +1,153 @@
+//! The shop as in production: two instances of each service behind a load balancer, two database servers and three
+//! replicas.
+
+use std::collections::BTreeMap;
+
+use sqlx::{Connection as _, MySqlConnection, PgConnection};
+use synod_conformance::PrivateServer;
+use synod_processes::cluster::{Cluster, REPLICAS};
+use synod_processes::eventually;
+use synod_processes::process::{ChildProcess, ReservedPort, Signal, command};
+use tempfile::TempDir;
+use tokio::net::{TcpListener, TcpStream};
+
+/// A service's name and the number of its instance.
+pub(super) type Instance = (&'static str, usize);
+
+const SERVICES: [&str; 4] = ["orders", "inventory", "payments", "shipping"];
+
+pub(super) fn instances() -> Vec<Instance> {
+    SERVICES
+        .iter()
+        .flat_map(|&service| [(service, 0), (service, 1)])
+        .collect()
+}
+
+pub(super) struct ShopDeployment {
+    running: BTreeMap<Instance, ChildProcess>,
+    ports: BTreeMap<Instance, ReservedPort>,
+    /// The URL of each service's load balancer.
+    pub(super) urls: BTreeMap<&'static str, String>,
+    databases: BTreeMap<&'static str, String>,
+    pub(super) cluster: Cluster,
+    pub(super) postgres: PrivateServer,
+    pub(super) mysql: PrivateServer,
+    directory: TempDir,
+}
+
+impl ShopDeployment {
+    /// All instances start at once, on empty databases.
+    pub(super) async fn start() -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let (postgres, mysql) = (PrivateServer::postgres().unwrap(), crate::start_mysql().unwrap());
+        let ports = instances()
+            .into_iter()
+            .map(|instance| (instance, ReservedPort::take()));
+        let ports: BTreeMap<_, _> = ports.collect();
+        let (mut urls, mut databases) = (BTreeMap::new(), BTreeMap::new());
+        for service in SERVICES {
+            let server = if service == "inventory" { &mysql } else { &postgres };
+            databases.insert(service, server.create_database(service).unwrap());
+            let backends = [0, 1].map(|number| ports[&(service, number)].address());
+            urls.insert(service, start_load_balancer(backends).await);
+        }
+        let mut shop = Self {
+            running: BTreeMap::new(),
+            ports,
+            urls,
+            databases,
+            cluster: Cluster::start("shop", directory.path()).await,
+            postgres,
+            mysql,
+            directory,
+        };
+        shop.start_instances(&instances()).await;
+        shop
+    }
+
+    pub(super) async fn start_instances(&mut self, instances: &[Instance]) {
+        let coordinators = REPLICAS.map(|id| format!("http://{}", self.cluster.address(id)));
+        for &instance @ (service, number) in instances {
+            let mut start = command("shop");
+            start.args(["service", service]).envs([
+                ("LISTEN", &*self.ports[&instance].address()),
+                ("DATABASE_URL", &self.databases[service]),
+                ("COORDINATORS", &coordinators.join(",")),
+                ("INVENTORY_URL", &self.urls["inventory"]),
+                ("PAYMENTS_URL", &self.urls["payments"]),
+                ("SHIPPING_URL", &self.urls["shipping"]),
+                ("NO_COLOR", "1"),
+            ]);
+            let process = ChildProcess::start(&format!("{service}-{number}"), start, self.directory.path());
+            self.running.insert(instance, process);
+        }
+        for instance in instances {
+            let (process, address) = (
+                self.running.get_mut(instance).unwrap(),
+                self.ports[instance].address(),
+            );
+            eventually(&format!("{instance:?} listens"), async || {
+                assert!(
+                    !process.has_exited(),
+                    "{instance:?} exited:\n{}",
+                    process.log_output()
+                );
+                TcpStream::connect(&address).await.ok()
+            })
+            .await;
+        }
+    }
+
+    /// Kills the instances at the same time. Panics if one of them had already exited.
+    pub(super) async fn kill_instances(&mut self, instances: &[Instance]) {
+        for instance in instances {
+            self.running[instance].signal(Signal::STOP);
+        }
+        for instance in instances {
+            self.running.remove(instance).unwrap().kill().await;
+        }
+    }
+
+    pub(super) async fn connect(&self, service: &str) -> PgConnection {
+        PgConnection::connect(&self.databases[service]).await.unwrap()
+    }
+
+    pub(super) async fn connect_inventory(&self) -> MySqlConnection {
+        MySqlConnection::connect(&self.databases["inventory"])
+            .await
+            .unwrap()
+    }
+}
+
+impl Drop for ShopDeployment {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.directory.disable_cleanup(true);
+            eprintln!("the logs are in {}", self.directory.path().display());
+        }
+    }
+}
+
+/// Forwards each connection to a random backend that accepts it. Returns the balancer's URL.
+async fn start_load_balancer(backends: [String; 2]) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    tokio::spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            let mut backends = backends.clone();
+            fastrand::shuffle(&mut backends);
+            tokio::spawn(async move {
+                // Like an HTTP proxy, waits for the request.
+                client.peek(&mut [0]).await?;
+                let first = TcpStream::connect(&backends[0]).await;
+                let mut server = match first {
+                    Ok(server) => server,
+                    Err(_) => TcpStream::connect(&backends[1]).await?,
+                };
+                client.set_nodelay(true).and(server.set_nodelay(true))?;
+                tokio::io::copy_bidirectional(&mut client, &mut server).await
+            });
+        }
+    });
+    url
+}
