@@ -201,4 +201,9 @@ impl Participant {
     pub(crate) fn now(&self) -> UnixMillis {
         self.session.now()
     }
+
+    /// Returns the time left until a deadline, according to the local clock.
+    pub(crate) fn time_until(&self, deadline: UnixMillis) -> Duration {
+        Duration::from_millis(deadline.0.saturating_sub(self.now().0))
+    }
 }

@@ -40,9 +40,7 @@ impl<S: StepStore> IdleBranch for StepBranch<S> {
                 }
                 Ok::<(), ResourceError>(())
             };
-            let left = std::time::Duration::from_millis(
-                context.deadline.0.saturating_sub(database.participant().now().0),
-            );
+            let left = database.participant().time_until(context.deadline);
             tokio::time::timeout(left, confirming)
                 .await
                 .map_err(|_| ResourceError::DeadlineExceeded)??;

@@ -129,7 +129,7 @@ impl Scope {
 
     /// Returns the time left until the deadline, according to the local clock.
     pub(crate) fn remaining(&self) -> Duration {
-        Duration::from_millis(self.deadline.0.saturating_sub(self.participant.now().0))
+        self.participant.time_until(self.deadline)
     }
 
     /// Locks the state. The guard is never held across an await. Poisoning is ignored, because a panic cannot

@@ -59,7 +59,7 @@ async fn run(round_count: usize) {
     let mut victims: Vec<_> = instances().into_iter().map(Victim::Instance).collect();
     victims.extend([Victim::Leader, Victim::Postgres, Victim::MySql]);
     victims.extend([Victim::Everything; 2]);
-    let mut interrupted = Unfinished::default();
+    let mut interrupted = PendingWork::default();
     for _ in 0..round_count {
         fastrand::shuffle(&mut victims);
         for &victim in &victims {
@@ -81,7 +81,7 @@ async fn run(round_count: usize) {
 
     eventually("no branch, intent or message remains", async || {
         tokio::time::sleep(Duration::from_millis(250)).await;
-        (Unfinished::count(&shop).await == Unfinished::default()).then_some(())
+        (PendingWork::count(&shop).await == PendingWork::default()).then_some(())
     })
     .await;
     shop.cluster.wait_all_delivered().await;
@@ -109,7 +109,7 @@ async fn add_products(shop: &ShopDeployment) {
 }
 
 /// If everything is killed, adds the work that the services leave behind to `interrupted`.
-async fn kill_and_restart(shop: &mut ShopDeployment, victim: Victim, interrupted: &mut Unfinished) {
+async fn kill_and_restart(shop: &mut ShopDeployment, victim: Victim, interrupted: &mut PendingWork) {
     println!("killing {victim:?}");
     match victim {
         Victim::Instance(instance) => {
@@ -129,7 +129,7 @@ async fn kill_and_restart(shop: &mut ShopDeployment, victim: Victim, interrupted
             for id in REPLICAS {
                 shop.cluster.kill(id).await;
             }
-            interrupted.add(&Unfinished::count(shop).await);
+            interrupted.add(&PendingWork::count(shop).await);
             std::thread::scope(|scope| {
                 scope.spawn(|| shop.postgres.start().unwrap());
                 shop.mysql.start().unwrap();
@@ -144,7 +144,7 @@ async fn kill_and_restart(shop: &mut ShopDeployment, victim: Victim, interrupted
 
 /// Work in progress, as the databases show it.
 #[derive(Debug, Default, PartialEq)]
-struct Unfinished {
+struct PendingWork {
     postgres_branches: i64,
     mysql_branches: i64,
     intents: i64,
@@ -152,7 +152,7 @@ struct Unfinished {
     messages: i64,
 }
 
-impl Unfinished {
+impl PendingWork {
     /// Counts in the order in which work moves, so that none is missed.
     async fn count(shop: &ShopDeployment) -> Self {
         let (mut orders, mut inventory) = (shop.connect("orders").await, shop.connect_inventory().await);
