@@ -46,8 +46,8 @@ install_compiler() {
     echo 'int main(void) { return 0; }' | cc -x c -include stdio.h -o /dev/null - 2>/dev/null || install_packages gcc libc6-dev
 }
 
-# The feature `kafka` builds librdkafka, whose configure script also requires a C++ compiler.
-install_librdkafka_tools() {
+# For librdkafka, which the feature `kafka` builds, and for libFuzzer.
+install_cxx_tools() {
     { command -v make && command -v g++; } >/dev/null || install_packages make g++
 }
 
@@ -65,6 +65,8 @@ install_servers() {
     [ -x /usr/sbin/mariadbd ] || install_packages mariadb-server-core mariadb-client-core
     # Injects clock skew into replicas.
     compgen -G '/usr/lib/*/faketime/libfaketimeMT.so.1' >/dev/null || install_packages libfaketime
+    # Creates certificates independently of `synod cert`.
+    command -v openssl >/dev/null || install_packages openssl
 }
 
 # The members of `./tests/run --integration`. Each function puts its server in PATH, or fails.
@@ -74,7 +76,7 @@ install_kafka() {
     local version=4.4.0 directory
     directory=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/kafka-$version")
     export KAFKA_LIBS=$directory/libs
-    install_librdkafka_tools
+    install_cxx_tools
     command -v java >/dev/null || install_packages default-jre-headless
     if [ ! -d "$KAFKA_LIBS" ]; then
         command -v mvn >/dev/null || install_packages maven

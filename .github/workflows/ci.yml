@@ -21,3 +21,16 @@ jobs:
           rustup default 1.95
       - name: Lint and test
         run: .ci/run
+
+  # Needs no build. A new advisory can fail this job without a change to the repository.
+  dependencies:
+    runs-on: ubuntu-latest
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v4
+      - name: Check advisories, licenses, bans and sources
+        uses: EmbarkStudios/cargo-deny-action@v2
+        with:
+          rust-version: "1.95"
+          arguments: --workspace --locked
+          command-arguments: advisories licenses bans sources

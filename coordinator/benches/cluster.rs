@@ -13,6 +13,7 @@ use synod_coordinator_core::durable::RecoveredState;
 use synod_coordinator_core::effects::{Effects, GroupCommit, OutgoingResponse, Unsynced};
 use synod_coordinator_core::replica::{Config, Replica, ReplicaInput, RoleName};
 use synod_coordinator_core::time::{Now, Timestamp};
+use synod_proto::auth::Principal;
 use synod_proto::command::Proposal;
 use synod_proto::ids::{ClusterId, Incarnation, ProcessNonce, ReplicaId, RequestId, ResourceId, SessionId};
 use synod_proto::limits::DEFAULT_DEADLINE_MS;
@@ -109,6 +110,7 @@ impl InProcessCluster {
                 cluster_id: None,
                 instance: None,
                 resources,
+                for_recovery: false,
             };
             cluster.send_request(session, attach);
         }
@@ -123,9 +125,11 @@ impl InProcessCluster {
 
     fn send_request(&mut self, session: u64, request: SessionRequest) {
         let session = SessionId(session);
-        self.members[self.leader]
-            .inputs
-            .push(ReplicaInput::Request { session, request });
+        self.members[self.leader].inputs.push(ReplicaInput::Request {
+            session,
+            principal: Principal::Insecure,
+            request,
+        });
     }
 
     /// Executes the effects of a step.

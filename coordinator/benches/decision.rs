@@ -37,7 +37,7 @@ fn machine() -> StateMachine {
     let mut machine = StateMachine::default();
     let first = [
         Command::Establish(CLUSTER_ID).encode(),
-        Command::Attach(RESOURCES.map(Into::into).to_vec()).encode(),
+        Command::Attach(RESOURCES.map(Into::into).to_vec(), None).encode(),
     ];
     machine.apply(Slot(1), &value(&first)).expect("a valid entry");
     let mut apply = |entry: Bytes| {

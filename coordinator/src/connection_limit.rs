@@ -11,9 +11,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// File descriptors reserved for the log, the peers and the process itself. A replica uses about 20.
 const RESERVED_DESCRIPTORS: usize = 32;
 
-/// Maximum number of connections whose first bytes have not arrived. At this limit, such connections are
-/// closed to admit new ones.
-const MAX_SILENT: usize = 1_024;
+/// Maximum number of connections that have not completed their handshake; see [`synod_proto::handshakes`].
+const MAX_HANDSHAKES: usize = 1_024;
 
 /// Minimum interval between two log messages of the same kind.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -32,9 +31,9 @@ pub fn raise_limit() {
 #[derive(Clone, Debug)]
 pub struct ConnectionLimiter {
     free: Arc<Semaphore>,
-    max_silent: usize,
+    max_handshakes: usize,
     exhaustion_log: LogThrottle,
-    silence_log: LogThrottle,
+    eviction_log: LogThrottle,
 }
 
 /// Rate limiter for one kind of log message.
@@ -73,32 +72,32 @@ impl ConnectionLimiter {
     /// Creates a limiter for a process that may have `limit` open files.
     #[must_use]
     pub fn with_file_limit(limit: usize) -> Self {
-        let max_silent = (limit / 8).clamp(1, MAX_SILENT);
-        let count = limit.saturating_sub(RESERVED_DESCRIPTORS + max_silent);
+        let max_handshakes = (limit / 8).clamp(1, MAX_HANDSHAKES);
+        let count = limit.saturating_sub(RESERVED_DESCRIPTORS + max_handshakes);
         Self {
             free: Arc::new(Semaphore::new(count.clamp(1, Semaphore::MAX_PERMITS))),
-            max_silent,
+            max_handshakes,
             exhaustion_log: LogThrottle::default(),
-            silence_log: LogThrottle::default(),
+            eviction_log: LogThrottle::default(),
         }
     }
 
-    /// Returns the maximum number of connections that have not sent anything yet.
-    pub(crate) fn max_silent(&self) -> usize {
-        self.max_silent
+    /// Returns the maximum number of connections that have not completed their handshake.
+    pub(crate) fn max_handshakes(&self) -> usize {
+        self.max_handshakes
     }
 
     pub(crate) fn try_acquire(&self) -> Option<ConnectionPermit> {
         self.free.clone().try_acquire_owned().ok().map(ConnectionPermit)
     }
 
-    /// Logs that silent connections are being closed, at most once per minute.
-    pub(crate) fn log_silent_connections(&self) {
-        if self.silence_log.should_log() {
+    /// Logs that stalled handshakes are being closed, at most once per minute.
+    pub(crate) fn log_eviction(&self) {
+        if self.eviction_log.should_log() {
             tracing::warn!(
-                count = self.max_silent,
-                "closing connections that have sent no data, to keep file descriptors available; find \
-                 the process that opens so many"
+                count = self.max_handshakes,
+                "closing connections that have not completed a handshake, to keep file descriptors available; \
+                 find the process that opens so many"
             );
         }
     }

@@ -27,6 +27,7 @@ pub mod log;
 // Connections.
 pub mod listeners;
 mod peer_transport;
+pub mod security;
 
 // The queues between the gRPC service and the driver, and the status that they carry.
 mod sessions;
@@ -38,3 +39,7 @@ mod service;
 
 // The replica process.
 pub mod server;
+
+#[cfg(feature = "simulation")]
+#[doc(hidden)]
+pub use peer_transport::fuzz;

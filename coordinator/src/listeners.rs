@@ -10,12 +10,16 @@ use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tokio::net::{TcpListener, TcpStream, lookup_host};
+use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
 use tokio::time::sleep;
 
 /// Delay after a failed `accept`. The usual cause, a lack of descriptors or memory, does not clear
 /// immediately.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// Length of the queue of connections that are not accepted yet; Linux's default maximum. With tokio's 128, a
+/// burst of connections overflows it, and each client whose SYN is dropped waits for a second.
+const BACKLOG: u32 = 4_096;
 
 /// A non-empty set of listening sockets.
 #[derive(Debug)]
@@ -45,7 +49,7 @@ impl Listeners {
             if let (0, Some(first)) = (address.port(), listeners.first()) {
                 address.set_port(first.local_addr()?.port());
             }
-            match TcpListener::bind(address).await {
+            match listen(address) {
                 Ok(listener) => listeners.push(listener),
                 Err(error) if is_not_local(&error) => not_local = error,
                 Err(error) => return Err(error),
@@ -69,6 +73,15 @@ impl Listeners {
             .map(|listener| Ok(listener.local_addr()?.to_string()))
             .collect();
         Ok(addresses?.join(","))
+    }
+
+    /// Returns whether only processes on this machine can connect.
+    #[must_use]
+    pub fn is_loopback(&self) -> bool {
+        let is_loopback = |address: SocketAddr| address.ip().to_canonical().is_loopback();
+        self.0
+            .iter()
+            .all(|listener| listener.local_addr().is_ok_and(is_loopback))
     }
 
     /// Awaits `done`, closing every new connection in the meantime. A client looking for the leader then
@@ -120,6 +133,16 @@ impl Listeners {
             .map(|listener| stream::unfold(listener, accept.clone()).boxed());
         stream::select_all(each)
     }
+}
+
+fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
 }
 
 /// Returns whether a bind error means that the address is not local: a name may resolve to several hosts, and

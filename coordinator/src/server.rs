@@ -9,6 +9,7 @@ use crate::error_text::format_error;
 use crate::listeners::Listeners;
 use crate::log::{self, Disk, FileDisk, Log, LogError, ReadError, Storage};
 use crate::peer_transport::{self, PeerRegistry, PeerTransport};
+use crate::security::Security;
 use crate::service::{CoordinatorService, MAX_EVENTS};
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -18,9 +19,11 @@ use synod_coordinator_core::paxos::Slot;
 use synod_coordinator_core::paxos::members::Membership;
 use synod_coordinator_core::replica::{Config, Replica};
 use synod_coordinator_core::state_machine::StateMachine;
+use synod_proto::denials::DenialLog;
 use synod_proto::environment::{Connector, Io, WallClock};
 use synod_proto::ids::{Incarnation, ProcessNonce, ReplicaId};
 use synod_proto::limits::MAX_MESSAGE_BYTES;
+use synod_proto::v1::admin_server::AdminServer;
 use synod_proto::v1::coordinator_server::{CoordinatorServer, SERVICE_NAME};
 use synod_proto::v1::locks_server::LocksServer;
 use tokio::sync::{mpsc, watch};
@@ -31,7 +34,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::service::Routes;
 use tonic::transport::Server;
-use tonic::transport::server::Connected;
+use tonic::transport::server::{Connected, TcpConnectInfo};
 use tonic_health::ServingStatus;
 
 /// Time that clients get to read their last responses before their connections are closed.
@@ -80,7 +83,7 @@ pub enum RunError {
     Storage(String),
 }
 
-/// [Opens](open) a replica and runs it until `shutdown` is cancelled. See [`OpenedReplica::run`].
+/// [Opens](open) a replica and runs it in plaintext on loopback until `shutdown` is cancelled. See [`OpenedReplica::run`].
 ///
 /// # Errors
 ///
@@ -90,8 +93,15 @@ pub async fn run(
     listeners: impl Into<Listeners>,
     shutdown: CancellationToken,
 ) -> Result<(), RunError> {
+    let listeners = listeners.into();
+    if !listeners.is_loopback() {
+        let text = "a replica on a non-loopback address needs a `Security`; use `OpenedReplica::run`";
+        return Err(RunError::Server(std::io::Error::other(text)));
+    }
     let opened = open(settings).await?;
-    opened.run(listeners, Routes::default(), shutdown).await
+    opened
+        .run(listeners, Security::Loopback, Routes::default(), shutdown)
+        .await
 }
 
 /// A replica whose data directory is locked and whose log is recovered. It has not sent any message yet.
@@ -149,6 +159,7 @@ impl OpenedReplica {
     pub async fn run(
         self,
         listeners: impl Into<Listeners>,
+        security: Security,
         routes: Routes,
         shutdown: CancellationToken,
     ) -> Result<(), RunError> {
@@ -160,6 +171,7 @@ impl OpenedReplica {
             connector: Connector::tcp(),
             incoming: listeners.into().connections(limiter.clone()),
             limiter,
+            security,
             routes,
         };
         run_on(platform, &self.settings, self.replica, shutdown).await
@@ -180,6 +192,7 @@ pub struct Platform<I> {
     pub incoming: I,
     /// The limit on client connections.
     pub limiter: ConnectionLimiter,
+    pub security: Security,
     /// Additional gRPC services on the same port.
     pub routes: Routes,
 }
@@ -254,7 +267,7 @@ pub async fn run_on<I, S>(
 ) -> Result<(), RunError>
 where
     I: Stream<Item = std::io::Result<S>> + Send + 'static,
-    S: Io + Connected + 'static,
+    S: Io + Connected<ConnectInfo = TcpConnectInfo> + 'static,
 {
     let Platform {
         incarnation,
@@ -263,6 +276,7 @@ where
         connector,
         incoming: connections,
         limiter,
+        security,
         routes,
     } = platform;
     // After `stopping`, the replica accepts no more requests. After `stopped`, the driver has exited and
@@ -275,8 +289,7 @@ where
         cluster: settings.cluster.clone(),
         replica: settings.replica,
         process: replica.process(),
-        address: settings.peers.get(&settings.replica).cloned().unwrap_or_default(),
-        peers: settings.peers.keys().copied().collect(),
+        peers: settings.peers.clone(),
         newest_version: replica.newest_version(),
     };
     let (peer_events, peers) = mpsc::channel(MAX_PEER_EVENTS);
@@ -288,6 +301,8 @@ where
         identity,
         peers: registry.clone(),
         events: peer_events,
+        security: security.clone(),
+        denials: DenialLog::default(),
     };
     // These tasks are aborted when this function returns or its future is dropped.
     let mut tasks = JoinSet::new();
@@ -307,6 +322,7 @@ where
         settings.replica,
         incarnation,
         registry,
+        security,
         session_events,
         stopping.clone(),
     );
@@ -367,6 +383,7 @@ where
     I: Stream<Item = std::io::Result<S>> + Send + 'static,
     S: Io + Connected + 'static,
 {
+    let admin = AdminServer::new(service.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let locks = LocksServer::new(service.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let coordinator = CoordinatorServer::new(service)
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
@@ -395,6 +412,7 @@ where
         .add_routes(routes)
         .add_service(coordinator)
         .add_service(locks)
+        .add_service(admin)
         .add_service(health)
         .serve_with_incoming_shutdown(connections, async move {
             stopped.cancelled().await;

@@ -6,6 +6,7 @@
 //! deliveries and the client repeats its requests.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -13,6 +14,7 @@ use std::task::{Context, Poll, ready};
 use synod_coordinator_core::effects::OutgoingResponse;
 use synod_coordinator_core::replica::MAX_DELIVERY_BURST;
 use synod_coordinator_core::state_machine::StateMachine;
+use synod_proto::auth::Principal;
 use synod_proto::ids::{ReplicaId, SessionId};
 use synod_proto::limits::MAX_RESOURCES;
 use synod_proto::session::{SessionRequest, SessionResponse};
@@ -34,10 +36,10 @@ const MAX_UNREAD_RESPONSES: usize = MAX_PENDING_REQUESTS + MAX_RESOURCES * MAX_D
 /// An event that the gRPC services send to the driver.
 #[derive(Debug)]
 pub(crate) enum SessionEvent {
-    /// A session was opened. Always the first event for its id.
-    Opened(SessionId, ResponseSender),
+    /// A session was opened by the client at this address. Always the first event for its id.
+    Opened(SessionId, ResponseSender, Option<SocketAddr>),
     /// Requests of one session, in the order sent.
-    Requests(SessionId, Vec<SessionRequest>),
+    Requests(SessionId, Principal, Vec<SessionRequest>),
     /// A session was closed. Always the last event for its id.
     Closed(SessionId),
     /// A query for this replica's status.

@@ -113,7 +113,24 @@ impl ReplicaStatus {
             members,
             checkpoint_up_to: status.checkpoint_up_to.0,
             protocol_version: status.version.0,
+            redacted: false,
         }
+    }
+}
+
+/// Reduces a status to what a service needs to find the leader.
+pub(crate) fn redact(status: v1::StatusResponse) -> v1::StatusResponse {
+    v1::StatusResponse {
+        cluster: status.cluster,
+        replica: status.replica,
+        cluster_id: status.cluster_id,
+        role: status.role,
+        leader: status.leader,
+        admission: status.admission,
+        peers: status.peers,
+        version: status.version,
+        redacted: true,
+        ..v1::StatusResponse::default()
     }
 }
 
@@ -170,7 +187,7 @@ fn cluster_warnings(status: &CoreStatus) -> impl Iterator<Item = String> {
     let restored = status.lost.is_some().then(|| {
         "this cluster was restored from a backup: undecided transactions whose outcomes may have \
          been lost are held for an operator; list them with `synod restore check`, and finish with `synod \
-         restore release --author WHO --reason WHY`"
+         restore release --reason WHY`"
             .to_owned()
     });
     let all = full.into_iter().chain(clocks(status));
@@ -201,7 +218,7 @@ fn outdated_replicas(status: &CoreStatus) -> Option<String> {
 
 /// Returns a warning if the clocks and log time differ enough to need operator action.
 fn clocks(status: &CoreStatus) -> Option<String> {
-    let confirm = "`synod clock confirm --author WHO --reason WHY`";
+    let confirm = "`synod clock confirm --reason WHY`";
     if status.watermark_ahead_ms > 0 {
         let then = match status.watermark_ahead_ms < MIN_SET_BACK_MS {
             true => "then wait for that long".to_owned(),
@@ -276,6 +293,7 @@ fn database(status: &DatabaseStatus) -> v1::DatabaseStatus {
     v1::DatabaseStatus {
         resource: Bytes::copy_from_slice(&status.database.id.0),
         resource_name: status.database.name.to_string(),
+        owner: status.owner.as_ref().map(ToString::to_string).unwrap_or_default(),
         session_count: status.session_count as u64,
         unacknowledged_count: status.unacknowledged_count as u64,
         hazard_count: status.hazard_count as u64,
@@ -285,9 +303,9 @@ fn database(status: &DatabaseStatus) -> v1::DatabaseStatus {
 /// Returns advice for a replica that was rejected or is not a member.
 pub(crate) fn advice(status: &CoreStatus, replica: ReplicaId) -> Option<String> {
     let text = match status.is_newcomer {
-        true => format!("to add the replica, run `synod member add {replica} --author WHO --reason WHY`"),
+        true => format!("to add the replica, run `synod member add {replica} --reason WHY`"),
         false => format!(
-            "to continue with this data directory, run `synod member readmit {replica} --author WHO \
+            "to continue with this data directory, run `synod member readmit {replica} \
              --reason WHY`"
         ),
     };

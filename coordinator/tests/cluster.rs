@@ -50,7 +50,7 @@ fn requested(reason: &str) -> AbortCause {
 #[tokio::test]
 async fn b8_unary_calls_decide_once() {
     within(async {
-        let (_cluster, _, mut client, cluster_id) = TestCluster::start_with_leader().await;
+        let (cluster, leader, mut client, cluster_id) = TestCluster::start_with_leader().await;
         let (_session, attached) = RawSession::attached(&mut client, resource(1)).await;
         assert_eq!(attached, cluster_id);
 
@@ -102,7 +102,13 @@ async fn b8_unary_calls_decide_once() {
                 filter: selection.into(),
                 ..Default::default()
             };
-            let reply = client.list(request).await.expect("a list").into_inner();
+            let reply = cluster
+                .admin(leader)
+                .await
+                .list(request)
+                .await
+                .expect("a list")
+                .into_inner();
             let page: Vec<TransactionSummary> = reply.try_into().expect("well formed");
             gtids.push(page.into_iter().map(|summary| summary.gtid).collect::<Vec<_>>());
         }
@@ -208,6 +214,7 @@ async fn a5_followers_redirect_clients_to_the_leader() {
                     cluster_id: None,
                     instance: None,
                     resources: Vec::new(),
+                    for_recovery: false,
                 }])
                 .await;
             let response = session

@@ -278,7 +278,7 @@ fn corruption_of_the_last_records_is_detected_after_a_graceful_shutdown() {
 #[test]
 fn a_log_that_may_have_lost_its_last_promise_does_not_open() {
     type Corruptor = fn(&MemoryDisk);
-    let corruption: [(&str, Corruptor); 6] = [
+    let corruption: [(&str, Corruptor); 7] = [
         ("two headers", |disk| {
             disk.flip(&segment(3), BLOCK + 60, 1);
             disk.flip(&segment(3), 2 * BLOCK + 60, 1);
@@ -286,6 +286,10 @@ fn a_log_that_may_have_lost_its_last_promise_does_not_open() {
         ("a value and the next header", |disk| {
             disk.flip(&segment(3), position_of(disk, 3, "value 5"), 1);
             disk.flip(&segment(3), 2 * BLOCK + 60, 1);
+        }),
+        ("a header and the next value", |disk| {
+            disk.flip(&segment(3), BLOCK + 60, 1);
+            disk.flip(&segment(3), position_of(disk, 3, "value 6"), 1);
         }),
         ("a header misdirected onto the previous one", |disk| {
             let (own, before) = (2 * BLOCK, BLOCK);

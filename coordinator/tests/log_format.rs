@@ -1,6 +1,8 @@
 //! Golden tests of the on-disk format: every later version must be able to read an existing log (J9).
 
-use crate::log_support::{BLOCK, LogContents, accepted, batch, open, segment, segments_of, written};
+use crate::log_support::{
+    BLOCK, LogContents, accepted, batch, identity, open, segment, segments_of, written,
+};
 use synod_coordinator::log::{Disk, DiskFile, LogError, MemoryDisk};
 use synod_coordinator_core::durable::WriteBatch;
 
@@ -92,4 +94,24 @@ fn newer_format_is_rejected_and_left_unchanged() {
         })
     ));
     assert_eq!(disk.contents(&segment(1)), before);
+}
+
+/// The next batch's sequence number would overflow, and recovery would then ignore that batch.
+#[test]
+fn a20_batch_with_the_highest_sequence_number_is_not_read() {
+    let disk = written(segments_of(4), &golden_batches()[..1]);
+    let mut header = hex::decode(GOLDEN[1].1).expect("hexadecimal")[..0xc6 - 4].to_vec();
+    let salt = [&identity().incarnation.0[..], b"\x02test", &1_u64.to_le_bytes()].concat();
+    for (sequence, batch_count) in [(2, 1), (u64::MAX, 0)] {
+        header[24..32].copy_from_slice(&sequence.to_le_bytes());
+        let checksum = crc32c::crc32c_append(crc32c::crc32c(&salt), &header);
+        let disk = disk.fork();
+        disk.misdirect_write(
+            &segment(1),
+            BLOCK,
+            &[&header[..], &checksum.to_le_bytes()].concat(),
+        );
+        let opened = open(&disk, segments_of(4)).expect("opens");
+        assert_eq!(opened.report.batch_count, batch_count);
+    }
 }

@@ -24,7 +24,7 @@ use tonic_health::pb::health_client::HealthClient;
 #[tokio::test]
 async fn j8_invalid_calls_are_rejected_with_specific_errors() {
     within(async {
-        let (_cluster, _, mut client, cluster_id) = TestCluster::start_with_leader().await;
+        let (cluster, leader, mut client, cluster_id) = TestCluster::start_with_leader().await;
         let (_session, _) = RawSession::attached(&mut client, resource(1)).await;
         let good = commit_call(gtid(), cluster_id, &[named(1, resource(1))]);
 
@@ -75,7 +75,9 @@ async fn j8_invalid_calls_are_rejected_with_specific_errors() {
                 "{text}: {status}"
             );
         }
-        let list = client
+        let list = cluster
+            .admin(leader)
+            .await
             .list(v1::ListRequest::default())
             .await
             .expect("a list")
@@ -444,7 +446,16 @@ const KEEP_ALIVE: u32 = 2;
 
 fn handshake(version: u32, cluster: &str, [replica, to]: [u8; 2], replicas: &[u8]) -> Bytes {
     let process = 7_u64;
-    codec::encode(&(HANDSHAKE, version, cluster, replica, to, process, replicas))
+    codec::encode(&(
+        HANDSHAKE,
+        version,
+        cluster,
+        replica,
+        to,
+        process,
+        replicas,
+        "127.0.0.1:1",
+    ))
 }
 
 /// The dialing side of a peer connection, at the byte level.

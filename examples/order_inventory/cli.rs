@@ -39,7 +39,7 @@ Exit codes:
 /// Three coordinator replicas and the `orders`, `inventory`, `notifications` and `billing` services run as
 /// separate processes on loopback ports, each with its own files. At the end, the example reads the services'
 /// databases and verifies every order, item, notification and invoice.
-#[derive(Debug, Parser)]
+#[derive(Parser)]
 #[command(name = "order_inventory", version, after_help = EXAMPLES, args_conflicts_with_subcommands = true)]
 #[command(override_usage = "order_inventory [OPTIONS]", disable_help_subcommand = true)]
 // Child processes inherit the options' environment variables, which must not make other options required.
@@ -51,8 +51,8 @@ pub(crate) struct OrderInventoryCli {
     pub(crate) role: Option<ChildRole>,
 }
 
-/// Options for a run of the example.
-#[derive(Debug, Args)]
+/// Options for a run of the example. Like the other types that hold a database URL, it does not implement `Debug`.
+#[derive(Args)]
 pub(crate) struct RunOptions {
     /// CSV file with the header `order_id,customer,sku,quantity` [default: 400 bundled orders]
     #[arg(long, value_name = "FILE")]
@@ -81,8 +81,8 @@ pub(crate) struct RunOptions {
     /// installed packages
     #[arg(long)]
     pub(crate) with_databases: bool,
-    /// Store orders in an existing, empty PostgreSQL database: postgres://user:password@host/database. Prefer
-    /// the environment variable for a password, since other local users can see command lines
+    /// Store orders in an existing, empty PostgreSQL database: postgres://user:password@host/database. For a
+    /// password, use the environment variable or @FILE, since other local users can see command lines
     #[arg(
         long,
         value_name = "URL",
@@ -172,7 +172,7 @@ pub(crate) enum KillTarget {
 }
 
 /// Role of a child process started by the driver.
-#[derive(Debug, Subcommand)]
+#[derive(Subcommand)]
 pub(crate) enum ChildRole {
     /// Run a coordinator replica
     #[command(hide = true)]
@@ -204,10 +204,10 @@ pub(crate) enum ChildRole {
 pub(crate) const DATABASE: &str = "ORDER_INVENTORY_DATABASE";
 
 /// Arguments common to all services.
-#[derive(Debug, Args)]
+#[derive(Args)]
 pub(crate) struct ServiceArgs {
     /// Database file or URL
-    #[arg(long, env = DATABASE)]
+    #[arg(long, env = DATABASE, hide_env_values = true)]
     pub(crate) database: OsString,
     /// Listen address; a killed service restarts on the same port
     #[arg(long, default_value_t = SocketAddr::from((Ipv4Addr::LOCALHOST, 0)))]
@@ -241,7 +241,7 @@ impl fmt::Display for KafkaTopic {
 }
 
 /// Arguments of a service that participates in global transactions.
-#[derive(Debug, Args)]
+#[derive(Args)]
 pub(crate) struct ParticipantArgs {
     #[command(flatten)]
     pub(crate) service: ServiceArgs,
@@ -251,7 +251,7 @@ pub(crate) struct ParticipantArgs {
 }
 
 /// Arguments of the orders service, which also publishes messages.
-#[derive(Debug, Args)]
+#[derive(Args)]
 pub(crate) struct OrdersArgs {
     #[command(flatten)]
     pub(crate) participant: ParticipantArgs,

@@ -81,8 +81,7 @@
 
 use std::process::ExitCode;
 
-use clap::Parser as _;
-use synod_examples::replica;
+use synod_examples::{replica, runner};
 
 mod audit;
 mod backlog;
@@ -109,7 +108,7 @@ mod workload;
 const CLUSTER: &str = "order-inventory";
 
 fn main() -> ExitCode {
-    let cli = cli::OrderInventoryCli::parse();
+    let cli: cli::OrderInventoryCli = runner::parse_arguments();
     let result = match cli.role {
         None => return driver::main(&cli.run),
         Some(cli::ChildRole::Replica(args)) => replica::main(CLUSTER, &args),

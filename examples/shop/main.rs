@@ -28,7 +28,7 @@ mod services {
 const PORTS: [(&str, u16); 4] = [("orders", 7480), ("inventory", 7481), ("payments", 7482), ("shipping", 7483)];
 
 /// Runs a shop of four HTTP services, with their databases and a coordinator, until Ctrl-C.
-#[derive(Debug, Parser)]
+#[derive(Parser)]
 #[command(name = "shop", version, args_conflicts_with_subcommands = true, disable_help_subcommand = true)]
 struct ShopCli {
     #[command(flatten)]
@@ -37,7 +37,7 @@ struct ShopCli {
     role: Option<ShopRole>,
 }
 
-#[derive(Debug, Args)]
+#[derive(Args)]
 struct ShopOptions {
     /// Create the databases shop_orders, shop_payments and shop_shipping on this PostgreSQL server [default: start a
     /// temporary one]
@@ -62,7 +62,7 @@ enum ShopRole {
 }
 
 fn main() -> ExitCode {
-    let cli = ShopCli::parse();
+    let cli: ShopCli = runner::parse_arguments();
     runner::exit(match cli.role {
         Some(ShopRole::Replica(args)) => runner::child_result(replica::main("shop", &args)),
         Some(ShopRole::Service { name }) => run_service(&name).map(|()| true),
@@ -111,7 +111,7 @@ async fn launch(options: ShopOptions) -> Result<(), BoxError> {
         let environment = [
             ("LISTEN", address.to_string().into()),
             ("DATABASE_URL", database.as_str().into()),
-            ("COORDINATORS", coordinators.clone().into()),
+            ("SYNOD_ENDPOINTS", coordinators.clone().into()),
             ("INVENTORY_URL", url(1).into()),
             ("PAYMENTS_URL", url(2).into()),
             ("SHIPPING_URL", url(3).into()),
@@ -157,7 +157,7 @@ fn server(
     start: fn() -> io::Result<PrivateServer>,
 ) -> Result<(Option<PrivateServer>, String), BoxError> {
     if let Some(url) = url {
-        return Ok((None, url));
+        return Ok((None, synod_proto::secrets::read_url(&url).map_err(|error| format!("{option}: {error}"))?));
     }
     let server = start().map_err(|error| format!("{error}\nTo use a running server instead, pass {option} URL."))?;
     let url = server.url().to_owned();

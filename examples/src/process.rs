@@ -295,6 +295,8 @@ pub fn init_logging(writer: impl for<'a> MakeWriter<'a> + Send + Sync + 'static)
     let from_env = std::env::var("SYNOD_LOG").ok();
     let filter = from_env.and_then(|filter| filter.parse().ok());
     let filter: Targets = filter.unwrap_or_else(|| Targets::new().with_default(tracing::Level::INFO));
+    // sqlx logs a malformed line of `~/.pgpass` with its password.
+    let filter = filter.with_target("sqlx_postgres::options::pgpass", tracing::Level::ERROR);
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(writer)
         .with_ansi(false)

@@ -7,6 +7,7 @@ use std::process::ExitCode;
 use serde::Serialize;
 use synod::BoxError;
 use synod_coordinator::stderr;
+use synod_proto::secrets;
 use tempfile::TempDir;
 
 use crate::process;
@@ -82,6 +83,22 @@ pub trait ExampleReport: Serialize {
 
     /// Returns the failed checks.
     fn problems(&self) -> &[String];
+}
+
+/// Parses the command line of an example that takes database URLs. Warns about a password in it, and omits it
+/// from a usage error.
+#[must_use]
+pub fn parse_arguments<P: clap::Parser>() -> P {
+    if let Some(warning) = secrets::command_line_warning() {
+        eprintln!("warning: {warning}");
+    }
+    P::try_parse().unwrap_or_else(|error| {
+        if !error.use_stderr() {
+            error.exit();
+        }
+        eprint!("{}", secrets::redact_arguments(&error.render().to_string()));
+        std::process::exit(error.exit_code())
+    })
 }
 
 /// Runs an example and prints its report, which is the only output on stdout. Returns whether all checks

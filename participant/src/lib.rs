@@ -5,8 +5,8 @@
 //! # Further reading
 //! [`recipes`] has how-to guides: starting and stopping a service, retries, idempotent requests, calling a
 //! service several times in one transaction, consuming messages, and testing. Each item documents its
-//! guarantees and how to handle its errors. In the repository, `coordinator/README.md` describes how to run
-//! the coordinator, and `tests/README.md` lists Synod's assumptions and the test of each guarantee.
+//! guarantees and how to handle its errors. In the repository, `coordinator/docs/operations.md` describes how to
+//! run the coordinator, and `tests/README.md` lists Synod's assumptions and the test of each guarantee.
 //!
 //! # Cargo features
 //! | feature | enables |
@@ -14,6 +14,7 @@
 //! | `axum` | the module `axum`: a layer and an extractor for HTTP servers |
 //! | `reqwest` | `TransactionHandle::send`, for HTTP clients |
 //! | `grpc` | the module `grpc`, for tonic clients and servers, and the delivery of messages to an inbox over gRPC |
+//! | `tls` | the module `tls`: mutual TLS to the coordinator, and for the gRPC services of the inbox and the outbox |
 //! | `postgres`, `mysql` | `stores::postgres` and `stores::mysql` |
 //! | `kafka` | the module `kafka`: an outbox sink and an inbox source for Apache Kafka |
 //! | `anyhow` | [`Retryable`] for `anyhow::Error` |
@@ -138,6 +139,10 @@ mod error;
 mod panic;
 mod random;
 mod spawn_on_drop;
+
+// Certificates and roles.
+#[cfg(feature = "tls")]
+pub mod tls;
 
 // The resource manager contract.
 pub mod resource;

@@ -22,21 +22,22 @@
 //! their unacknowledged messages. Shut down in reverse order.
 //! ```no_run
 //! use std::time::Duration;
-//! use synod::grpc::InboxSink;
+//! use synod::grpc::{AdminAccess, InboxAccess, InboxSink};
 //! use synod::inbox::Inbox;
 //! use synod::outbox::{Consumer, Outbox};
 //! use synod::stores::redb::RedbResource;
+//! use synod::tls::{Roles, Tls};
 //! use synod::{BoxError, Participant};
 //!
 //! # async fn run() -> Result<(), BoxError> {
 //! let store = RedbResource::open("orders.redb")?;
+//! let tls = Tls::from_env()?.ok_or("set SYNOD_TLS_DIR")?;
 //! // Until the coordinator is reachable, transactions are rejected and everything else works.
-//! let participant = Participant::builder()
-//!     .coordinators(["http://10.0.0.1:7401", "http://10.0.0.2:7401", "http://10.0.0.3:7401"])
-//!     .connect_lazy()?;
+//! let participant = Participant::from_env()?.connect_lazy()?;
 //! let orders = participant.attach(store.clone()).await?;
+//! let billing = InboxSink::with_tls("billing.internal:9100", "billing", tls.clone())?;
 //! let outbox = Outbox::builder(&store)
-//!     .consumer(Consumer::new("billing", InboxSink::new("http://10.0.1.1:9100", "billing")?).topic("orders.placed"))
+//!     .consumer(Consumer::new("billing", billing).topic("orders.placed"))
 //!     .open()
 //!     .await?;
 //! let relay = tokio::spawn(outbox.relay().run());
@@ -45,15 +46,17 @@
 //!     .open()
 //!     .await?;
 //!
+//! let listener = tokio::net::TcpListener::bind("0.0.0.0:9001").await?;
 //! tonic::transport::Server::builder()
 //!     // Detects a caller whose machine has failed.
 //!     .http2_keepalive_interval(Some(Duration::from_secs(5)))
 //!     .http2_keepalive_timeout(Some(Duration::from_secs(3)))
 //!     .layer(participant.grpc_layer())
-//!     .add_service(inbox.server())
-//!     .add_service(store.admin_server()) // for `synod outbox` and `synod inbox`; unauthenticated
+//!     .add_service(inbox.server(InboxAccess::Senders(vec!["spiffe://shop/service/billing".parse()?])))
+//!     // For `synod outbox` and `synod inbox`.
+//!     .add_service(store.admin_server(AdminAccess::Operators(Roles::load("roles.toml")?)))
 //!     // .add_service(OrdersServer::new(OrdersService { orders, outbox }))
-//!     .serve_with_shutdown("0.0.0.0:9001".parse()?, async {
+//!     .serve_with_incoming_shutdown(tls.incoming(listener), async {
 //!         let _ = tokio::signal::ctrl_c().await;
 //!     })
 //!     .await?;
@@ -305,8 +308,8 @@
 //! waits for an operator. While its destination is unavailable, a message stays pending indefinitely.
 //!
 //! The commands below take `--database URL`, or `--service HOST:PORT` for redb. Those that change something also
-//! take `--author NAME --reason TEXT`, for the audit log. For a message from a broker, use `synod inbox` on the
-//! consumer's database instead.
+//! take `--reason TEXT` for the audit log, and `--author NAME` unless a certificate identifies you to the service.
+//! For a message from a broker, use `synod inbox` on the consumer's database instead.
 //! 1. Inspect it. `synod outbox list --state dead` lists the id, consumer, key and last error, and
 //!    `synod outbox show ID` prints the message.
 //! 2. If the consumer was at fault, fix it and run `synod outbox requeue ID`. The key's later messages follow.

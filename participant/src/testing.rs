@@ -22,6 +22,7 @@
 use std::collections::BTreeMap;
 
 use synod_coordinator::config::ReplicaSettings;
+use synod_coordinator::security::Security;
 use synod_coordinator::server;
 use synod_proto::ids::ReplicaId;
 use tokio::net::TcpListener;
@@ -58,7 +59,12 @@ impl Coordinator {
         let _stop_on_drop = shutdown.clone().drop_guard();
         tokio::spawn(async move {
             if let Err(error) = replica
-                .run(listener, tonic::service::Routes::default(), shutdown)
+                .run(
+                    listener,
+                    Security::Loopback,
+                    tonic::service::Routes::default(),
+                    shutdown,
+                )
                 .await
             {
                 tracing::error!(%error, "the test coordinator stopped");

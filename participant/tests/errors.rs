@@ -10,13 +10,13 @@ use synod::{AttachError, BoxError, CallId, ConnectError, Error, Gtid, Participan
 #[tokio::test]
 async fn https_addresses_are_rejected() {
     let connecting = Participant::builder().coordinators(["https://synod-1.example:7401"]);
-    let rejected = connecting.connect().await.expect_err("TLS is unsupported");
+    let rejected = connecting.connect().await.expect_err("TLS is not configured");
     assert!(
         matches!(rejected, ConnectError::Invalid { .. }) && rejected.to_string().contains("TLS"),
         "{rejected}"
     );
 
-    let rejected = InboxSink::new("https://mail.example:9100", "mail").expect_err("TLS is unsupported");
+    let rejected = InboxSink::new("https://mail.example:9100", "mail").expect_err("TLS is not configured");
     assert!(
         matches!(rejected, OutboxError::Invalid { .. }) && rejected.to_string().contains("TLS"),
         "{rejected}"

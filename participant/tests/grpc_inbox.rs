@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::{self, BoxStream};
-use synod::grpc::InboxSink;
+use synod::grpc::{InboxAccess, InboxSink};
 use synod::inbox::Inbox;
 use synod::outbox::{Admin, Consumer, Delivery, Message, Outbox, SendError, SendErrorKind, Sink};
 use synod::stores::redb::RedbResource;
@@ -169,7 +169,7 @@ async fn open_inbox(store: &RedbResource, gate: &Arc<Semaphore>) -> Inbox {
 
 async fn serve_inbox(port: &ReservedPort, store: &RedbResource) -> GrpcServer {
     let inbox = open_inbox(store, &Arc::new(Semaphore::new(1))).await;
-    port.serve(Routes::new(inbox.server()))
+    port.serve(Routes::new(inbox.server(InboxAccess::Insecure)))
 }
 
 fn message(key: &str, id: impl std::fmt::Display) -> Delivery {
@@ -423,7 +423,9 @@ async fn publish_round(outbox: &Outbox<RedbResource>, store: &RedbResource, key_
 #[tokio::test]
 async fn running_handlers_respond_before_shutdown() {
     let (port, store, gate) = (ReservedPort::new(), memory(), Arc::new(Semaphore::new(0)));
-    let mut server = port.serve(Routes::new(open_inbox(&store, &gate).await.server()));
+    let mut server = port.serve(Routes::new(
+        open_inbox(&store, &gate).await.server(InboxAccess::Insecure),
+    ));
     let sink = port.sink();
     let shutdown = async {
         // This result proves that the server has the shared request, and it does not wait for the slow run.

@@ -23,6 +23,7 @@ use synod::{
     BoxError, BranchTransaction, Error, Gtid, IncomingCall, Participant, Resource, RetryOptions, Retryable,
     Transaction, TransactionHandle, TransactionOptions, TransactionStatus,
 };
+use synod_proto::v1::admin_client::AdminClient;
 use synod_proto::v1::coordinator_client::CoordinatorClient;
 use synod_proto::v1::{Empty, ResolveRequest, StatusRequest, resolve_request};
 use tokio::sync::Barrier;
@@ -89,9 +90,9 @@ impl Shop {
         TestService::with(self.participant.clone(), MemoryStore::default()).await
     }
 
-    fn operator(&self) -> CoordinatorClient<Channel> {
+    fn coordinator_channel(&self) -> Channel {
         let endpoint = Endpoint::from_shared(self.coordinator.address().to_owned());
-        CoordinatorClient::new(endpoint.unwrap().connect_lazy())
+        endpoint.unwrap().connect_lazy()
     }
 
     fn counts(&self) -> [u64; 2] {
@@ -751,7 +752,9 @@ async fn idle_branches_are_rolled_back_after_an_operators_abort() -> TestResult 
             reason: "it blocks the shop".to_owned(),
             action: Some(resolve_request::Action::Abort(Empty {})),
         };
-        shop.operator().resolve(request).await?;
+        AdminClient::new(shop.coordinator_channel())
+            .resolve(request)
+            .await?;
         if is_queried {
             shop.participant.outcome(txn.gtid()).await?;
         }
@@ -855,7 +858,9 @@ async fn t5_trivial_work_leaves_no_log_entry() -> TestResult {
     let txn = shop.participant.begin();
     Mode::Dedicated.increment(&txn, &shop.orders).await?;
     commit(txn).await;
-    let status = shop.operator().status(StatusRequest {}).await?;
+    let status = CoordinatorClient::new(shop.coordinator_channel())
+        .status(StatusRequest {})
+        .await?;
     assert_eq!(status.into_inner().outcome_count, 1);
     Ok(())
 }

@@ -28,4 +28,5 @@ mod server_support;
 mod shared_branches;
 mod steps;
 mod support;
+mod tls;
 mod transactions;

@@ -5,6 +5,7 @@
 //! big-endian, and every length is checked against a limit before allocating. The encoding is canonical: the
 //! decoder rejects anything that the encoder would not produce.
 
+use crate::auth::Identity;
 use crate::codec;
 use crate::database::{Database, DatabaseName};
 use crate::ids::{
@@ -39,8 +40,8 @@ pub enum Command {
     /// Operator action: stops waiting for this branch's acknowledgement.
     Settle(BranchId, AuditInfo),
     /// Registers databases with this coordinator, so that commit records may include their branches. A new
-    /// name replaces the old one.
-    Attach(Vec<Database>),
+    /// name replaces the old one. The identity, if any, becomes the owner of those that have none.
+    Attach(Vec<Database>, Option<Identity>),
     /// Aborts every undecided transaction that began before this time, replacing many abort records with one
     /// timestamp.
     AbortBefore(UnixMillis),
@@ -61,6 +62,8 @@ pub enum Command {
     RaiseVersion(ProtocolVersion),
     /// Records that an operator transferred leadership to this replica. Affects only the audit log.
     Lead(ReplicaId, AuditInfo),
+    /// Operator action: makes this identity the owner of an attached database.
+    SetOwner(ResourceId, Identity, AuditInfo),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -177,6 +180,7 @@ const TAG_END_RESTORE: u8 = 10;
 const TAG_COMMIT_LOST: u8 = 11;
 const TAG_RAISE_VERSION: u8 = 12;
 const TAG_LEAD: u8 = 13;
+const TAG_SET_OWNER: u8 = 14;
 const DECIDE_VERSION: u8 = 1;
 const VERDICT_COMMIT: u8 = 1;
 const VERDICT_ABORT: u8 = 2;
@@ -195,14 +199,15 @@ impl Command {
             | Self::Decide(_)
             | Self::Delivered(_)
             | Self::Settle(..)
-            | Self::Attach(_)
+            | Self::Attach(..)
             | Self::AbortBefore(_)
             | Self::ConfirmClocks(..)
             | Self::ChangeMembers(..)
             | Self::Locks(_)
             | Self::EndRestore(_)
             | Self::CommitLost(..)
-            | Self::Lead(..) => ProtocolVersion::FIRST,
+            | Self::Lead(..)
+            | Self::SetOwner(..) => ProtocolVersion::FIRST,
             // Every binary decodes this command, but only one that supports the named version can apply it.
             Self::RaiseVersion(version) => *version,
         }
@@ -229,12 +234,13 @@ impl Command {
             | Self::EndRestore(audit_info)
             | Self::CommitLost(_, _, audit_info)
             | Self::Lead(_, audit_info)
+            | Self::SetOwner(_, _, audit_info)
             | Self::Locks(LockCommand::ForceRelease(ForceRelease { audit_info, .. })) => Some(audit_info),
             Self::Noop
             | Self::Establish(_)
             | Self::Decide(_)
             | Self::Delivered(_)
-            | Self::Attach(_)
+            | Self::Attach(..)
             | Self::AbortBefore(_)
             | Self::Locks(_)
             | Self::RaiseVersion(_) => None,
@@ -276,7 +282,7 @@ impl Command {
                 out.put_u64(branch.execution.0);
                 put_audit_info(&mut out, audit_info);
             }
-            Self::Attach(databases) => {
+            Self::Attach(databases, claimant) => {
                 assert!(
                     databases.len() <= MAX_RESOURCES,
                     "cannot encode a command that replicas could not decode"
@@ -286,6 +292,10 @@ impl Command {
                 for database in databases {
                     out.put_slice(&database.id.0);
                     put_bytes(&mut out, database.name.as_str().as_bytes());
+                }
+                out.put_u8(claimant.is_some().into());
+                if let Some(claimant) = claimant {
+                    put_bytes(&mut out, claimant.as_str().as_bytes());
                 }
             }
             Self::AbortBefore(time) => {
@@ -347,6 +357,12 @@ impl Command {
                 out.put_u8(replica.0);
                 put_audit_info(&mut out, audit_info);
             }
+            Self::SetOwner(resource, owner, audit_info) => {
+                out.put_u8(TAG_SET_OWNER);
+                out.put_slice(&resource.0);
+                put_bytes(&mut out, owner.as_str().as_bytes());
+                put_audit_info(&mut out, audit_info);
+            }
         }
         out.freeze()
     }
@@ -382,7 +398,7 @@ impl Command {
                     let name = reader.database_name()?;
                     Ok(Database { id, name })
                 })?;
-                Self::Attach(databases)
+                Self::Attach(databases, reader.optional(CommandReader::identity)?)
             }
             TAG_ABORT_BEFORE => Self::AbortBefore(UnixMillis(reader.u64()?)),
             TAG_CONFIRM_CLOCKS => Self::ConfirmClocks(UnixMillis(reader.u64()?), reader.audit_info()?),
@@ -402,6 +418,11 @@ impl Command {
             TAG_COMMIT_LOST => Self::CommitLost(reader.gtid()?, reader.branches()?, reader.audit_info()?),
             TAG_RAISE_VERSION => Self::RaiseVersion(ProtocolVersion(reader.u32()?)),
             TAG_LEAD => Self::Lead(ReplicaId(reader.u8()?), reader.audit_info()?),
+            TAG_SET_OWNER => Self::SetOwner(
+                ResourceId(reader.array()?),
+                reader.identity()?,
+                reader.audit_info()?,
+            ),
             tag => return Err(unknown("command", tag)),
         };
         reader.finish()?;
@@ -647,6 +668,13 @@ impl<'a> CommandReader<'a> {
         DatabaseName::read(self.text("database name")?).ok_or(CommandError::Malformed {
             what: "database name",
         })
+    }
+
+    /// Reads an identity, accepting only its normalized form.
+    fn identity(&mut self) -> Result<Identity, CommandError> {
+        let text = self.text("identity")?;
+        let identity = text.parse().ok().filter(|one: &Identity| one.as_str() == text);
+        identity.ok_or(CommandError::Malformed { what: "identity" })
     }
 
     /// Reads `count` items. The caller has checked the count against its limit.

@@ -21,6 +21,10 @@ use tokio::time::Instant;
 use tonic::codegen::http::Uri;
 use tonic::codegen::http::uri::Authority;
 use tonic::transport::{Channel, Endpoint, Error};
+use tower::Service;
+
+/// The environment variables that configure TLS: the directory, the certificate, the key and the CA bundle.
+pub const TLS_VARIABLES: [&str; 4] = ["SYNOD_TLS_DIR", "SYNOD_TLS_CERT", "SYNOD_TLS_KEY", "SYNOD_TLS_CA"];
 
 /// A wall clock, for deadlines and timestamps that are compared across machines. Cheap to clone.
 #[derive(Clone)]
@@ -111,16 +115,21 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
 type ConnectFuture = Pin<Box<dyn Future<Output = io::Result<Box<dyn Io>>> + Send>>;
 
-/// Opens connections to other processes, either over TCP with `TCP_NODELAY` or with a custom function. Cheap
-/// to clone.
+type ConnectFn = Arc<dyn Fn(Uri) -> ConnectFuture + Send + Sync>;
+
+/// Opens connections to other processes: over TCP with `TCP_NODELAY`, over TLS, or with a custom function.
+/// Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Connector(Option<Arc<dyn Fn(Uri) -> ConnectFuture + Send + Sync>>);
+pub struct Connector {
+    custom: Option<ConnectFn>,
+    is_tls: bool,
+}
 
 impl Connector {
     /// Returns a TCP connector that uses the endpoint's own options.
     #[must_use]
     pub fn tcp() -> Self {
-        Self(None)
+        Self::default()
     }
 
     /// Creates a custom connector. `connect` is called for every connection with a URI that has a scheme,
@@ -131,10 +140,55 @@ impl Connector {
         F: Future<Output = io::Result<S>> + Send + 'static,
         S: Io + 'static,
     {
-        Self(Some(Arc::new(move |address| {
+        let connect: ConnectFn = Arc::new(move |address| {
             let connecting = connect(address);
             Box::pin(async move { Ok(Box::new(connecting.await?) as Box<dyn Io>) })
-        })))
+        });
+        Self {
+            custom: Some(connect),
+            is_tls: false,
+        }
+    }
+
+    /// Like [`new`](Self::new), for a function that performs a TLS handshake.
+    #[must_use]
+    pub fn tls<F, S>(connect: impl Fn(Uri) -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = io::Result<S>> + Send + 'static,
+        S: Io + 'static,
+    {
+        Self {
+            is_tls: true,
+            ..Self::new(connect)
+        }
+    }
+
+    /// Parses a user-supplied `HOST:PORT`, `http://HOST:PORT` or `https://HOST:PORT` into `HOST:PORT`. A TLS
+    /// connector uses TLS for all three.
+    ///
+    /// # Errors
+    ///
+    /// Returns a human-readable message if the address is invalid. Without TLS, an `https` address is rejected
+    /// rather than silently downgraded to plaintext.
+    pub fn host_and_port(&self, address: &str) -> Result<String, String> {
+        let (scheme, rest) = address.split_once("://").unwrap_or(("http", address));
+        let is_https = scheme.eq_ignore_ascii_case("https");
+        if is_https && !self.is_tls {
+            return Err(
+                "an https address needs a TLS certificate, but none is configured; see SYNOD_TLS_DIR"
+                    .to_owned(),
+            );
+        }
+        let authority: Option<Authority> = rest.strip_suffix('/').unwrap_or(rest).parse().ok();
+        let is_complete = |authority: &Authority| {
+            (is_https || scheme.eq_ignore_ascii_case("http"))
+                && !authority.host().is_empty()
+                && authority.port_u16().is_some_and(|port| port != 0)
+        };
+        match authority.filter(is_complete) {
+            Some(authority) => Ok(authority.to_string()),
+            None => Err("expected HOST:PORT".to_owned()),
+        }
     }
 
     /// Opens a raw (non-gRPC) connection to `address`, given as `host:port`.
@@ -143,7 +197,7 @@ impl Connector {
     ///
     /// Fails if the address is malformed or unreachable.
     pub async fn open(&self, address: &str) -> io::Result<Box<dyn Io>> {
-        let Some(connect) = &self.0 else {
+        let Some(connect) = &self.custom else {
             let stream = connect_any(lookup_host(address).await?).await?;
             stream.set_nodelay(true)?;
             return Ok(Box::new(stream));
@@ -152,21 +206,36 @@ impl Connector {
         connect(address.map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?).await
     }
 
-    /// Opens a gRPC channel.
+    /// Opens a gRPC channel. The endpoint's scheme must be `http`, even with TLS.
     ///
     /// # Errors
     ///
     /// See [`Endpoint::connect`].
     pub async fn connect(&self, endpoint: &Endpoint) -> Result<Channel, Error> {
-        let Some(connect) = self.0.clone() else {
-            return endpoint.connect().await;
-        };
-        let connect = tower::service_fn(move |address| {
-            let connecting = connect(address);
-            async move { connecting.await.map(TokioIo::new) }
-        });
-        endpoint.connect_with_connector(connect).await
+        match self.custom.clone() {
+            Some(connect) => endpoint.connect_with_connector(service(connect)).await,
+            None => endpoint.connect().await,
+        }
     }
+
+    /// Like [`connect`](Self::connect), but the channel connects when it is first used.
+    #[must_use]
+    pub fn connect_lazy(&self, endpoint: &Endpoint) -> Channel {
+        match self.custom.clone() {
+            Some(connect) => endpoint.connect_with_connector_lazy(service(connect)),
+            None => endpoint.connect_lazy(),
+        }
+    }
+}
+
+/// Adapts a connect function to tonic.
+fn service(
+    connect: ConnectFn,
+) -> impl Service<Uri, Response = TokioIo<Box<dyn Io>>, Error = io::Error, Future: Send> + Send {
+    tower::service_fn(move |address| {
+        let connecting = connect(address);
+        async move { connecting.await.map(TokioIo::new) }
+    })
 }
 
 /// Connects to all of a host's addresses concurrently and uses the first to succeed, so that an unresponsive
@@ -183,49 +252,23 @@ async fn connect_any(addresses: impl Iterator<Item = SocketAddr>) -> io::Result<
     Err(last)
 }
 
-/// Parses a user-supplied `HOST:PORT` or `http://HOST:PORT` into `HOST:PORT`.
-///
-/// # Errors
-///
-/// Returns a human-readable message if the address is invalid. An `https` address is rejected rather than
-/// silently downgraded to plaintext.
-pub fn host_and_port(address: &str) -> Result<String, String> {
-    let (scheme, rest) = address.split_once("://").unwrap_or(("http", address));
-    if scheme.eq_ignore_ascii_case("https") {
-        return Err(
-            "Synod does not support TLS yet and would send everything in plaintext; use \
-             http://HOST:PORT on a trusted network or through a tunnel"
-                .to_owned(),
-        );
-    }
-    let authority: Option<Authority> = rest.strip_suffix('/').unwrap_or(rest).parse().ok();
-    let is_complete = |authority: &Authority| {
-        scheme.eq_ignore_ascii_case("http")
-            && !authority.host().is_empty()
-            && authority.port_u16().is_some_and(|port| port != 0)
-    };
-    match authority.filter(is_complete) {
-        Some(authority) => Ok(authority.to_string()),
-        None => Err("expected HOST:PORT or http://HOST:PORT".to_owned()),
-    }
-}
-
 impl fmt::Debug for Connector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.0.is_some() {
-            "Connector(custom)"
-        } else {
-            "Connector(tcp)"
+        f.write_str(match (&self.custom, self.is_tls) {
+            (_, true) => "Connector(tls)",
+            (Some(_), false) => "Connector(custom)",
+            (None, false) => "Connector(tcp)",
         })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::host_and_port;
+    use super::Connector;
 
     #[test]
-    fn address_requires_host_and_port_and_rejects_tls() {
+    fn address_requires_host_and_port_and_https_requires_tls() {
+        let host_and_port = |address: &str| Connector::tcp().host_and_port(address);
         for (address, expected) in [
             ("127.0.0.1:7401", "127.0.0.1:7401"),
             ("http://synod-1.example:7401/", "synod-1.example:7401"),

@@ -3,9 +3,10 @@
 //! [`ids`] defines identifiers and [`database`] database names. [`session`] is the protocol between a
 //! participant and the coordinator, [`message`] what a relay and a sink exchange, and [`locks`] covers
 //! leases, locks and values. [`command`] encodes the commands of the replicated log, and [`version`] defines
-//! the protocol version. [`time`] and [`random`] supply time and randomness to the sans-I/O cores. The `grpc`
-//! feature adds the generated code ([`v1`]), its conversion to domain types ([`wire`]), and clocks and
-//! connectors ([`environment`]).
+//! the protocol version. [`auth`] defines identities and roles. [`time`] and [`random`] supply time and
+//! randomness to the sans-I/O cores. The `grpc` feature adds the generated code ([`v1`]), its conversion to
+//! domain types ([`wire`]), clocks and connectors ([`environment`]), the handling of [`secrets`] in URLs, and
+//! the limits that servers put on [`handshakes`] and on logging [`denials`].
 //!
 //! Without the `grpc` feature the crate is `no_std`, which is how the two cores use it.
 //!
@@ -14,17 +15,24 @@
 
 extern crate alloc;
 
+pub mod auth;
 pub mod codec;
 pub mod command;
 pub mod database;
 #[cfg(feature = "grpc")]
+pub mod denials;
+#[cfg(feature = "grpc")]
 pub mod environment;
+#[cfg(feature = "grpc")]
+pub mod handshakes;
 pub mod ids;
 pub mod limits;
 pub mod locks;
 pub mod message;
 pub mod random;
 pub mod routing;
+#[cfg(feature = "grpc")]
+pub mod secrets;
 pub mod session;
 pub mod text;
 pub mod time;

@@ -10,6 +10,9 @@ pub const MAX_BRANCHES: usize = 64;
 /// Maximum length of an abort message, or of an operator's author or reason, in bytes.
 pub const MAX_TEXT_BYTES: usize = 512;
 
+/// Maximum length of an identity, in bytes. An identity is also the author of an operator action.
+pub const MAX_IDENTITY_BYTES: usize = 255;
+
 /// Maximum number of locks that one transaction may require.
 pub const MAX_GUARDS: usize = 16;
 

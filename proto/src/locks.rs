@@ -5,6 +5,7 @@
 //! which increases with every grant of the name. A *value* is a small piece of data stored under a name,
 //! optionally tied to the lock of that name.
 
+use crate::auth::Identity;
 use crate::ids::{ClaimId, FencingToken, LeaseId, Version};
 use crate::limits::{
     MAX_CLAIM_NAMES, MAX_LEASE_TTL_MS, MAX_NAME_BYTES, MAX_TEXT_BYTES, MAX_VALUE_BYTES, MIN_LEASE_TTL_MS,
@@ -142,6 +143,9 @@ pub struct LeaseGrant {
     /// resources that cannot check fencing tokens.
     pub lock_delay_ms: u32,
     pub holder: String,
+    /// The only identity that may use the lease; `None` without TLS. The leader overwrites the client's value
+    /// with the authenticated identity.
+    pub owner: Option<Identity>,
 }
 
 /// A log command that changes leases, locks or values.

@@ -1,6 +1,7 @@
 //! Domain types of the protocol between a participant and the coordinator. They are used both on the
 //! bidirectional session stream and by the unary RPCs.
 
+use crate::auth::Identity;
 use crate::database::Database;
 use crate::ids::{
     BranchId, CallId, ClusterId, ExecutionId, Gtid, InstanceId, InstanceTag, ReplicaId, RequestId,
@@ -176,6 +177,9 @@ pub enum SessionRequest {
         /// The run of the process, which is the same in all of its sessions. The library always sends it;
         /// other clients need none unless they run branches.
         instance: Option<InstanceId>,
+        /// Whether the session only finishes prepared branches. Otherwise, an authenticated service becomes
+        /// the owner of each of these databases that has none (T20).
+        for_recovery: bool,
     },
     /// Proposes an outcome with an encoded [`Decide`](crate::command::Decide), which enters the log
     /// unchanged.
@@ -202,7 +206,7 @@ pub enum SessionRequest {
     /// The vote that [`SessionResponse::Prepare`] requested, the same for every retransmission. The
     /// coordinator does not respond to it.
     Voted(BranchVote),
-    /// Asks for the outcome of a prepared branch. Never rejected, regardless of its age.
+    /// Asks for the outcome of a prepared branch. Never rejected because of its age.
     Inquire {
         branch: BranchId,
         resource: ResourceId,
@@ -302,7 +306,7 @@ impl SessionRequest {
 }
 
 /// A manual action by an operator.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum OperatorAction {
     /// Stops waiting for this branch's acknowledgement, after the operator has checked its database.
     Settle(BranchId),
@@ -315,6 +319,8 @@ pub enum OperatorAction {
     /// Ends a restore, after the operator has resolved all lost outcomes.
     EndRestore,
     ChangeMember(MemberAction, ReplicaId),
+    /// Assigns a database to this service identity.
+    SetOwner(ResourceId, Identity),
 }
 
 /// A membership or leadership change.
@@ -470,6 +476,9 @@ pub enum Rejection {
         /// Description of the disk problem.
         text: String,
     },
+    /// The sender's role does not permit the request, or the database or lease is not the sender's. Retrying
+    /// does not help.
+    Denied { text: String },
 }
 
 impl fmt::Display for Rejection {
@@ -485,7 +494,7 @@ impl fmt::Display for Rejection {
                 )
             }
             Self::Overloaded { what } => write!(f, "overloaded: {what}; back off and retry the same request"),
-            Self::Invalid { text } | Self::NotFound { text } => f.write_str(text),
+            Self::Invalid { text } | Self::NotFound { text } | Self::Denied { text } => f.write_str(text),
             Self::FromFuture { ahead_ms } => write!(
                 f,
                 "the gtid or deadline is {ahead_ms} ms too far ahead of the coordinator's clock; check \

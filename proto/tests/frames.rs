@@ -131,6 +131,7 @@ fn session() -> Vec<(&'static str, GoldenFrame)> {
                 cluster_id: None,
                 resources: Vec::new(),
                 instance: Some(InstanceId([0x55; 16])),
+                for_recovery: false,
             }),
         ),
         (

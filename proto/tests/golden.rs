@@ -4,6 +4,7 @@
 use crate::fixture;
 use bytes::Bytes;
 use std::collections::BTreeMap;
+use synod_proto::auth::Identity;
 use synod_proto::command::{
     BranchRef, Command, CommandError, Decide, MembershipChange, Proposal, RequiredLock,
 };
@@ -45,6 +46,10 @@ fn decide(proposal: Proposal) -> Decide {
     }
 }
 
+fn identity(text: &str) -> Identity {
+    text.parse().expect("an identity")
+}
+
 fn name(text: &str) -> LockName {
     text.parse().expect("a name")
 }
@@ -57,6 +62,7 @@ fn lock_commands() -> [(&'static str, LockCommand); 8] {
         ttl_ms: 3000,
         lock_delay_ms: 500,
         holder: "ann".into(),
+        owner: Some(identity("ann.shop")),
     };
     let claim = LockClaim {
         lease,
@@ -166,16 +172,22 @@ fn commands() -> BTreeMap<&'static str, Command> {
                 AuditInfo::new("ann", "disk was öld"),
             ),
         ),
-        ("attach", Command::Attach(vec![ResourceId([0x22; 16]).into()])),
+        (
+            "attach",
+            Command::Attach(vec![ResourceId([0x22; 16]).into()], None),
+        ),
         (
             "attach with names",
-            Command::Attach(vec![
-                Database {
-                    id: ResourceId([0x22; 16]),
-                    name: DatabaseName::new("wallets"),
-                },
-                ResourceId([0x33; 16]).into(),
-            ]),
+            Command::Attach(
+                vec![
+                    Database {
+                        id: ResourceId([0x22; 16]),
+                        name: DatabaseName::new("wallets"),
+                    },
+                    ResourceId([0x33; 16]).into(),
+                ],
+                Some(identity("ann.shop")),
+            ),
         ),
         (
             "abort before",
@@ -217,6 +229,14 @@ fn commands() -> BTreeMap<&'static str, Command> {
             Command::EndRestore(AuditInfo::new("ann", "compared")),
         ),
         ("lead", Command::Lead(ReplicaId(2), AuditInfo::new("ann", "busy"))),
+        (
+            "set owner",
+            Command::SetOwner(
+                ResourceId([0x22; 16]),
+                identity("bob.shop"),
+                AuditInfo::new("ann", "moved"),
+            ),
+        ),
         ("raise version", Command::RaiseVersion(ProtocolVersion(300))),
     ];
     others.into_iter().chain(locks).collect()
@@ -253,7 +273,7 @@ fn every_command_has_a_fixture() {
         Command::Decide(_) => 2,
         Command::Delivered(_) => 3,
         Command::Settle(..) => 4,
-        Command::Attach(_) => 5,
+        Command::Attach(..) => 5,
         Command::AbortBefore(_) => 6,
         Command::ConfirmClocks(..) => 7,
         Command::ChangeMembers(..) => 8,
@@ -262,9 +282,10 @@ fn every_command_has_a_fixture() {
         Command::CommitLost(..) => 11,
         Command::RaiseVersion(_) => 12,
         Command::Lead(..) => 13,
+        Command::SetOwner(..) => 14,
     };
     let tags: std::collections::BTreeSet<u8> = commands().values().map(tag).collect();
-    assert!(tags.into_iter().eq(0..=13));
+    assert!(tags.into_iter().eq(0..=14));
 }
 
 /// Returns the fixture's bytes, overwritten at offset `at`.
@@ -283,7 +304,12 @@ fn i13_invalid_commands_are_rejected_with_specific_errors() {
     let limit = |what, max| CommandError::Limit { what, max };
 
     assert_eq!(decode(Bytes::new()), CommandError::Length);
-    assert_eq!(decode(patched("noop", 0, &[14])), unknown("command", 14));
+    assert_eq!(decode(patched("noop", 0, &[15])), unknown("command", 15));
+    // An identity is stored in lowercase, and another spelling would be a second encoding.
+    assert_eq!(
+        decode(patched("set owner", 19, b"B")),
+        CommandError::Malformed { what: "identity" }
+    );
     assert_eq!(
         decode(patched("commit", 1, &[2])),
         unknown("version of Decide", 2)

@@ -60,6 +60,7 @@ fn ids_are_sixteen_bytes_and_gtids_are_uuids_of_version_7() {
             instance: None,
             resources,
             names: Vec::new(),
+            for_recovery: false,
         }))
     };
     assert_eq!(
@@ -121,6 +122,7 @@ fn lists_and_strings_are_limited() {
             instance: None,
             resources,
             names: Vec::new(),
+            for_recovery: false,
         })),
         limit("Attach.resources", "resources", MAX_RESOURCES)
     );
@@ -131,6 +133,7 @@ fn lists_and_strings_are_limited() {
             instance: None,
             resources: vec![id()],
             names,
+            for_recovery: false,
         }))
     };
     assert_eq!(named(vec![String::new(); 2]), limit("Attach.names", "names", 1));

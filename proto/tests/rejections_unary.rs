@@ -102,10 +102,10 @@ fn abort_may_list_two_executions_of_a_call() {
     );
 }
 
-/// J7: an operator action has an author and a reason, neither of which is truncated. An abort is a proposal
-/// that contains both.
+/// J7: an operator action has a reason, and neither it nor the author is truncated. An abort is a proposal that
+/// contains both. The core requires the author, since only it knows whether the client has an identity.
 #[test]
-fn operator_action_requires_author_and_reason() {
+fn operator_action_requires_a_reason() {
     let call = v1::ResolveRequest {
         gtid: gtid(),
         author: "ann".into(),
@@ -143,11 +143,24 @@ fn operator_action_requires_author_and_reason() {
     );
     let confirmed = v1::ConfirmClocksRequest {
         author: String::new(),
-        reason: "set by hand".into(),
+        reason: String::new(),
     };
     assert_eq!(
         wire::confirm_clocks(confirmed, RequestId(7)),
-        Err(missing("ConfirmClocksRequest.author"))
+        Err(missing("ConfirmClocksRequest.reason"))
+    );
+    let not_an_identity = v1::SetOwnerRequest {
+        resource: vec![1; 16].into(),
+        owner: "https://orders".into(),
+        author: "ann".into(),
+        reason: "renamed".into(),
+    };
+    assert_eq!(
+        wire::set_owner(not_an_identity, RequestId(7)),
+        Err(malformed(
+            "SetOwnerRequest.owner",
+            MalformedReason::InvalidIdentity
+        ))
     );
     let without_replica = v1::ChangeMembersRequest {
         action: v1::MemberAction::Readmit.into(),

@@ -149,12 +149,25 @@ bugs! {
     ExpiryByWallClock: "I5", "leases expire by the wall clock", Scenario("lease-during-clock-jump");
     DeposedLeaderConfirms: "I4", "a leader confirms a lease without checking that it is still the leader", Seeds(20);
     GuardWithoutPin: "I14", "a lock that guards a commit is released before the commit is delivered", Seeds(100);
+    // Authorization.
+    ServiceListsTransactions: "T19", "a service may list transactions", Seeds(40);
+    ProposalNotAuthorized: "T19", "the role is not checked against a decoded proposal, such as an operator's abort", Seeds(40);
+    ForeignAcknowledgement: "T20", "a service acknowledges a branch of another service's database", Seeds(100);
+    ForeignProved: "T20", "after a restore, a service reports the commit markers of another service's database", Scenario("restored-with-intruder");
+    FollowerAnswersForeignInquiry: "T20", "a follower responds to an inquiry about another service's database", Seeds(40);
+    LastAttachOwns: "T20", "of two racing first attaches, the later one gets the database", Seeds(150);
+    AttachNotRechecked: "T20", "the loser of two racing first attaches is attached too", Seeds(150);
+    PreviousOwnerStaysAttached: "T20", "a database's previous owner keeps receiving its deliveries", Seeds(40);
+    DetachedSessionStaysOpen: "T20", "a service is detached silently, and stays so when its database is returned to it", Seeds(100);
+    PendingGrantIgnored: "T21", "another identity uses a lease whose grant is not applied yet", Seeds(300);
+    ForeignTokenAccepted: "T21", "a value or a commit relies on another identity's fencing token", Seeds(150);
+    ClaimedAuthorRecorded: "T22", "the audit log records the author that a request names", Seeds(40);
     // The participant.
     UnknownAcknowledged: "T8", "a branch that the resource manager does not know is treated as committed", Seeds(60);
     AcknowledgedBeforeEffect: "T8", "a commit is acknowledged before the local commit", Seeds(20);
     RecoveryRollsBack: "C2", "a restarted process rolls back the prepared branches that it finds", Seeds(20);
     UndecidedTakenAsAborted: "T6", "a branch rolls back when its inquiry returns undecided", Seeds(20);
-    ProofForgotten: "C5", "an in-doubt branch forgets the proof that was in its vote", Seeds(60);
+    ProofForgotten: "C5", "an in-doubt branch forgets the proof that was in its vote", Exploration("retries");
     RolledBackAtDeadline: "T8", "an in-doubt branch rolls back at its deadline", Seeds(20);
     CommitWithCallUnanswered: "T4", "a commit is proposed while a call has no response", Seeds(100);
     LiveGuardIgnored: "T4", "a scope closes without the branch whose guard is still alive", Seeds(60);

@@ -18,7 +18,7 @@ pub(super) struct AuditArgs {
 pub(super) fn run(args: &AuditArgs) -> Result<ExitKind, CliError> {
     let page = async |request: v1::ListAuditRecordsRequest| {
         client::call_leader(&args.client.endpoints, async |client| {
-            client.coordinator.list_audit_records(request).await
+            client.admin.list_audit_records(request).await
         })
         .await
     };

@@ -4,12 +4,17 @@ use super::exit::{CliError, ExitKind};
 use super::output;
 use super::service::AuditInfoArgs;
 use crate::errors;
+use crate::tls::TlsArgs;
+use clap::CommandFactory as _;
 use serde_json::Value;
-use std::error::Error;
+use std::error::Error as _;
+use std::future::pending;
 use std::time::Duration;
 use synod::grpc::{LeaderClient, LeaderConnection, LeaderError};
-use synod_proto::environment::host_and_port;
+use synod::{Participant, ParticipantBuilder};
+use synod_proto::environment::Connector;
 use synod_proto::v1;
+use synod_proto::v1::admin_client::AdminClient;
 use synod_proto::v1::coordinator_client::CoordinatorClient;
 use synod_proto::v1::locks_client::LocksClient;
 use tokio::time::timeout;
@@ -30,6 +35,7 @@ const MAX_MESSAGE_BYTES: usize = 16 << 20;
 pub(super) struct ReplicaClient {
     pub(super) coordinator: CoordinatorClient<Channel>,
     pub(super) locks: LocksClient<Channel>,
+    pub(super) admin: AdminClient<Channel>,
 }
 
 impl ReplicaClient {
@@ -37,6 +43,7 @@ impl ReplicaClient {
         let coordinator = CoordinatorClient::new(channel.clone());
         Self {
             coordinator: coordinator.max_decoding_message_size(MAX_MESSAGE_BYTES),
+            admin: AdminClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES),
             locks: LocksClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES),
         }
     }
@@ -45,7 +52,7 @@ impl ReplicaClient {
 /// Default endpoints: those of `synod dev`, and of a trial cluster on one machine.
 const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403";
 
-/// Options that locate the coordinator.
+/// Options that locate the coordinator, and authenticate to it.
 #[derive(Clone, Debug, clap::Args)]
 pub(super) struct Endpoints {
     /// Comma-separated replica addresses, each as HOST:PORT.
@@ -55,14 +62,15 @@ pub(super) struct Endpoints {
         env = "SYNOD_ENDPOINTS",
         value_name = "LIST",
         value_delimiter = ',',
-        value_parser = host_and_port,
         default_value = DEFAULT_ENDPOINTS
     )]
-    pub(super) list: Vec<String>,
+    list: Vec<String>,
     /// Timeout for finding the leader and receiving its response, in milliseconds [default: 10000]. For
     /// `status`, the timeout for each replica [default: 2000].
     #[arg(long, env = "SYNOD_TIMEOUT_MS", value_name = "MS")]
     timeout_ms: Option<u64>,
+    #[command(flatten)]
+    pub(super) tls: TlsArgs,
 }
 
 impl Endpoints {
@@ -70,24 +78,73 @@ impl Endpoints {
         self.timeout_ms.map_or(default, Duration::from_millis)
     }
 
-    fn leader_client(&self) -> LeaderClient {
-        LeaderClient::new(&self.list, self.timeout_or(LEADER_TIMEOUT))
+    /// Returns each replica's `HOST:PORT`.
+    pub(super) fn addresses(&self) -> Result<Vec<String>, CliError> {
+        let connector = self.tls.connector()?;
+        let parse = |address: &String| parse_address(&connector, "--endpoints", address);
+        self.list.iter().map(parse).collect()
     }
 
-    /// Appends these endpoints to each command quoted in `text`, so that it can be copied and run.
-    fn append_to_commands(&self, text: &str) -> String {
+    pub(super) fn leader_client(&self, timeout: Duration) -> Result<LeaderClient, CliError> {
+        let client = LeaderClient::new(self.addresses()?, timeout);
+        Ok(match self.tls.load()? {
+            Some(tls) => client.tls(tls),
+            None => client,
+        })
+    }
+
+    /// Returns a builder whose session starts at `leader`, if it is known. A session tries its addresses in
+    /// order, and would wait for a silent one that precedes the leader.
+    pub(super) fn participant(&self, leader: Option<String>) -> Result<ParticipantBuilder, CliError> {
+        let mut addresses = self.addresses()?;
+        addresses.retain(|address| Some(address) != leader.as_ref());
+        let builder = Participant::builder().coordinators(leader.into_iter().chain(addresses));
+        Ok(match self.tls.load()? {
+            Some(tls) => builder.tls(tls),
+            None => builder,
+        })
+    }
+
+    /// Adapts each command quoted in `text` to these options, so that it can be copied and run.
+    pub(super) fn adapt_commands(&self, text: &str) -> String {
+        let mut flags = self.tls.flags();
         let list = self.list.join(",");
-        if list == DEFAULT_ENDPOINTS {
-            return text.to_owned();
+        if list != DEFAULT_ENDPOINTS {
+            flags = format!(" --endpoints {list}{flags}");
         }
         let quoted = text.split('`').enumerate().map(|(index, part)| {
-            match index % 2 == 1 && part.starts_with("synod ") {
-                true => format!("{part} --endpoints {list}"),
+            match index % 2 == 1 && contacts_coordinator(part) {
+                true if part.contains("--reason") && !self.tls.is_enabled() => {
+                    format!("{part} --author WHO{flags}")
+                }
+                true => format!("{part}{flags}"),
                 false => part.to_owned(),
             }
         });
         quoted.collect::<Vec<_>>().join("`")
     }
+}
+
+/// Returns whether a text starts with a subcommand that accepts `--endpoints`.
+fn contacts_coordinator(text: &str) -> bool {
+    let Some(words) = text.strip_prefix("synod ") else {
+        return false;
+    };
+    let root = crate::Cli::command();
+    let mut command = &root;
+    for word in words.split(' ') {
+        command = command.find_subcommand(word).unwrap_or(command);
+    }
+    command
+        .get_arguments()
+        .any(|argument| argument.get_long() == Some("endpoints"))
+}
+
+/// Parses the value of an address flag into `HOST:PORT`. clap cannot, because `https` is valid only with TLS.
+pub(super) fn parse_address(connector: &Connector, flag: &str, address: &str) -> Result<String, CliError> {
+    let invalid = |problem| format!("invalid value `{address}` for {flag}: {problem}");
+    let parsed = connector.host_and_port(address);
+    parsed.map_err(|problem| CliError::new(ExitKind::Usage, invalid(problem)))
 }
 
 /// Options common to most subcommands that call the coordinator.
@@ -103,7 +160,7 @@ pub(super) struct ClientArgs {
 impl ClientArgs {
     /// Prints a result, as [`output::show`] does.
     pub(super) fn show(&self, found: &Value, text: &str) -> Result<ExitKind, CliError> {
-        output::show(self.json, found, &self.endpoints.append_to_commands(text))
+        output::show(self.json, found, &self.endpoints.adapt_commands(text))
     }
 }
 
@@ -114,6 +171,13 @@ pub(super) struct OperatorArgs {
     pub(super) audit: AuditInfoArgs,
     #[command(flatten)]
     pub(super) client: ClientArgs,
+}
+
+impl OperatorArgs {
+    /// See [`AuditInfoArgs::author`].
+    pub(super) fn author(&self) -> Result<String, CliError> {
+        self.audit.author(self.client.endpoints.tls.is_enabled())
+    }
 }
 
 pub(super) fn block_on<T>(subcommand: impl Future<Output = Result<T, CliError>>) -> Result<T, CliError> {
@@ -129,54 +193,64 @@ pub(super) fn block_on<T>(subcommand: impl Future<Output = Result<T, CliError>>)
         .block_on(subcommand)
 }
 
-pub(super) async fn connect(address: &str, within: Duration) -> Result<Channel, String> {
+/// Connects to one server. The exit code is [`ExitKind::Unreachable`], unless the TLS handshake was rejected.
+pub(super) async fn connect(
+    connector: &Connector,
+    address: &str,
+    within: Duration,
+) -> Result<Channel, CliError> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
-        .map_err(|error| format!("`{address}` is not HOST:PORT: {error}"))?
-        .connect_timeout(within)
+        .map_err(|error| CliError::new(ExitKind::Usage, format!("`{address}` is not HOST:PORT: {error}")))?
         .tcp_nodelay(true);
-    match timeout(within, endpoint.connect()).await {
-        Ok(connected) => connected.map_err(|error| {
-            let mut cause: &dyn Error = &error;
-            while let Some(source) = cause.source() {
-                cause = source;
-            }
-            cause.to_string()
-        }),
-        Err(_) => Err(timeout_message(within)),
-    }
+    let connected = timeout(within, connector.connect(&endpoint)).await;
+    connected
+        .map_err(|_| timed_out(within))?
+        .map_err(|error| errors::connect_error(&error))
 }
 
-/// Connects to one replica and requests its status, with one timeout for both.
-pub(super) async fn fetch_status(endpoint: &str, within: Duration) -> Result<v1::StatusResponse, String> {
+/// Connects to one replica and requests its status, with one timeout for both. The exit code is
+/// [`ExitKind::Unreachable`], unless either side rejected the other.
+pub(super) async fn fetch_status(
+    connector: &Connector,
+    address: &str,
+    within: Duration,
+) -> Result<v1::StatusResponse, CliError> {
     let result = async {
-        let mut client = ReplicaClient::new(connect(endpoint, within).await?);
+        let mut client = ReplicaClient::new(connect(connector, address, within).await?);
         let reply = client.coordinator.status(v1::StatusRequest {}).await;
-        let reply = reply.map_err(|status| errors::format_replica_error(&status))?;
+        let reply = reply.map_err(|status| {
+            CliError::new(errors::exit_kind(&status), errors::format_replica_error(&status))
+        })?;
         Ok(reply.into_inner())
     };
     let result = timeout(within, result).await;
-    result.unwrap_or_else(|_| Err(timeout_message(within)))
+    result.unwrap_or_else(|_| Err(timed_out(within)))
 }
 
-fn timeout_message(within: Duration) -> String {
-    format!("no response within {} ms", within.as_millis())
+fn timed_out(within: Duration) -> CliError {
+    CliError::new(
+        ExitKind::Unreachable,
+        format!("no response within {} ms", within.as_millis()),
+    )
 }
 
 /// Returns a message that explains why a server does not implement an RPC.
-async fn explain_unimplemented(address: &str) -> String {
-    match fetch_status(address, REPLICA_TIMEOUT).await {
+async fn explain_unimplemented(endpoints: &Endpoints, address: &str) -> String {
+    let status = async { fetch_status(&endpoints.tls.connector()?, address, REPLICA_TIMEOUT).await };
+    match status.await {
         Ok(status) => format!(
             "{address}: the replica runs version {}, which does not support this request; use the \
              matching version of `synod`, or upgrade the replica",
             status.version
         ),
-        Err(reason) => format!("{address}: {reason}"),
+        Err(error) => format!("{address}: {}", error.message),
     }
 }
 
 /// Connects to the leader, searching for it until the timeout expires.
 pub(super) async fn find_leader(endpoints: &Endpoints) -> Result<LeaderConnection, CliError> {
-    match endpoints.leader_client().find().await {
+    let client = endpoints.leader_client(endpoints.timeout_or(LEADER_TIMEOUT))?;
+    match client.find().await {
         Ok(leader) => Ok(leader),
         Err(error) => Err(explain(endpoints, error).await),
     }
@@ -188,9 +262,34 @@ pub(super) async fn call_leader<T>(
     call: impl AsyncFn(&mut ReplicaClient) -> Result<tonic::Response<T>, Status>,
 ) -> Result<T, CliError> {
     let call = async |channel| call(&mut ReplicaClient::new(channel)).await;
-    match endpoints.leader_client().call(call).await {
+    let client = endpoints.leader_client(endpoints.timeout_or(LEADER_TIMEOUT))?;
+    match client.call(call).await {
         Ok(response) => Ok(response.into_inner()),
         Err(error) => Err(explain(endpoints, error).await),
+    }
+}
+
+/// Resolves only if the coordinator would deny this process a session. The library retries a denied session,
+/// because a service's certificate may be renewed at any time, but a command should fail.
+pub(super) async fn session_denial(endpoints: &Endpoints) -> CliError {
+    let client = match endpoints.leader_client(endpoints.timeout_or(LEADER_TIMEOUT)) {
+        Ok(client) => client,
+        Err(error) => return error,
+    };
+    // This needs the same roles as a session, and changes nothing.
+    let probe = async |channel| {
+        let name = "synod".to_owned();
+        LocksClient::new(channel)
+            .get_value(v1::GetValueRequest { name })
+            .await
+    };
+    let is_denial =
+        |status: &Status| status.source().is_some() || errors::exit_kind(status) == ExitKind::Failed;
+    match client.call(probe).await {
+        Err(LeaderError::Rejected { address, status }) if is_denial(&status) => {
+            explain(endpoints, LeaderError::Rejected { address, status }).await
+        }
+        _ => pending().await,
     }
 }
 
@@ -201,35 +300,47 @@ async fn explain(endpoints: &Endpoints, error: LeaderError) -> CliError {
             (ExitKind::Failed, format!("{address}: {}", errors::NOT_A_REPLICA))
         }
         LeaderError::Rejected { address, status } => match status.code() {
-            Code::Unimplemented => (ExitKind::Failed, explain_unimplemented(&address).await),
+            Code::Unimplemented => (ExitKind::Failed, explain_unimplemented(endpoints, &address).await),
             Code::DeadlineExceeded => (ExitKind::Unreachable, errors::format_status(&status)),
+            // No server responded: the TLS handshake failed.
+            _ if status.source().is_some() => (
+                ExitKind::Failed,
+                format!("{address}: {}", errors::connect_error(&*status).message),
+            ),
             _ => (ExitKind::Failed, errors::format_status(&status)),
         },
     };
-    CliError::new(exit, endpoints.append_to_commands(&text))
+    CliError::new(exit, endpoints.adapt_commands(&text))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{DEFAULT_ENDPOINTS, Endpoints};
+    use super::{DEFAULT_ENDPOINTS, Endpoints, TlsArgs};
 
     #[test]
-    fn suggested_commands_include_the_endpoints() {
-        let named = |list: &str| {
-            let list = list.split(',').map(str::to_owned).collect();
+    fn suggested_commands_include_the_connection_flags() {
+        let adapted = |list: &str, tls_dir: Option<&str>| {
             let endpoints = Endpoints {
-                list,
+                list: list.split(',').map(str::to_owned).collect(),
                 timeout_ms: None,
+                tls: TlsArgs {
+                    tls_dir: tls_dir.map(Into::into),
+                    ..TlsArgs::default()
+                },
             };
-            endpoints.append_to_commands("raise `max_outcomes`, or `synod member list` shows it")
+            endpoints.adapt_commands("see `peers` and `synod cert`, or `synod member add 4 --reason WHY`")
         };
         assert_eq!(
-            named(DEFAULT_ENDPOINTS),
-            "raise `max_outcomes`, or `synod member list` shows it"
+            adapted(DEFAULT_ENDPOINTS, None),
+            "see `peers` and `synod cert`, or `synod member add 4 --reason WHY --author WHO`"
         );
         assert_eq!(
-            named("a:1,b:1"),
-            "raise `max_outcomes`, or `synod member list --endpoints a:1,b:1` shows it"
+            adapted("a:1,b:1", None),
+            "see `peers` and `synod cert`, or `synod member add 4 --reason WHY --author WHO --endpoints a:1,b:1`"
+        );
+        assert_eq!(
+            adapted("a:1", Some("my certs")),
+            "see `peers` and `synod cert`, or `synod member add 4 --reason WHY --endpoints a:1 --tls-dir 'my certs'`"
         );
     }
 }

@@ -22,11 +22,11 @@ pub(super) enum ClockSubcommand {
 pub(super) fn run(subcommand: ClockSubcommand) -> Result<ExitKind, CliError> {
     let ClockSubcommand::Confirm { audit, endpoints } = subcommand;
     let request = v1::ConfirmClocksRequest {
-        author: audit.author,
+        author: audit.author(endpoints.tls.is_enabled())?,
         reason: audit.reason,
     };
     client::block_on(client::call_leader(&endpoints, async |client| {
-        client.coordinator.confirm_clocks(request.clone()).await
+        client.admin.confirm_clocks(request.clone()).await
     }))?;
     print("the clocks are confirmed\n")?;
     Ok(ExitKind::Success)

@@ -12,6 +12,7 @@ use std::thread;
 use synod::grpc::LeaderClient;
 use synod_coordinator::config::ReplicaSettings;
 use synod_coordinator::data_dir::{DataDirError, LOST_AND_FOUND};
+use synod_coordinator::security::Security;
 use synod_coordinator::server::{self, RunError};
 use synod_proto::ids::ReplicaId;
 use tokio::net::TcpListener;
@@ -179,7 +180,9 @@ fn spawn(
             let listener = TcpListener::from_std(listener).map_err(RunError::Server)?;
             let opened = server::open(settings).await?;
             let _ = events.send(DevReplicaEvent::Opened);
-            opened.run(listener, super::start::reflection(), shutdown).await
+            opened
+                .run(listener, Security::Loopback, super::start::reflection(), shutdown)
+                .await
         });
         let _ = events.send(DevReplicaEvent::Stopped(replica, end));
     };

@@ -1,6 +1,8 @@
 //! Error messages for failed RPCs. The caller adds the server's address.
 
-use std::error::Error as _;
+use crate::exit::{CliError, ExitKind};
+use std::error::Error;
+use std::{io, iter};
 use tonic::{Code, Status};
 
 /// Message for a server that does not implement an RPC that every replica serves.
@@ -31,6 +33,27 @@ pub(crate) fn format_status(status: &Status) -> String {
         source = cause.source();
     }
     text
+}
+
+/// Returns the exit code for an RPC that every server should serve: a denial is final, and any other error may pass.
+pub(crate) fn exit_kind(status: &Status) -> ExitKind {
+    match status.code() {
+        Code::Unauthenticated | Code::PermissionDenied => ExitKind::Failed,
+        _ => ExitKind::Unreachable,
+    }
+}
+
+/// Converts the error of a connection attempt. Only its innermost cause is informative.
+pub(crate) fn connect_error(error: &(dyn Error + 'static)) -> CliError {
+    let cause = iter::successors(Some(error), |&error| error.source())
+        .last()
+        .unwrap_or(error);
+    let exit = match cause.downcast_ref().map(io::Error::kind) {
+        // The TLS handshake failed.
+        Some(io::ErrorKind::InvalidData) => ExitKind::Failed,
+        _ => ExitKind::Unreachable,
+    };
+    CliError::new(exit, cause.to_string())
 }
 
 #[cfg(test)]

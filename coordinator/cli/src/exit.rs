@@ -4,6 +4,7 @@ use crate::config::ConfigError;
 use std::process::ExitCode;
 use synod_coordinator::log::LogError;
 use synod_coordinator::server::RunError;
+use synod_tls::TlsError;
 
 /// Process exit code. The numbers are stable, since scripts rely on them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -12,12 +13,12 @@ pub enum ExitKind {
     /// 0: the command succeeded and its result is positive.
     Success = 0,
     /// 1: the command failed or its result is negative: there is no leader, the outcome differs from the
-    /// requested one, a request was rejected, or a data directory is corrupt.
+    /// requested one, a request or a certificate was rejected, or a data directory is corrupt.
     Failed = 1,
     /// 2: invalid command line.
     Usage = 2,
-    /// 3: the configuration or the data directory is invalid, or the directory belongs to another replica,
-    /// cluster or replica set. Nothing was started.
+    /// 3: the configuration, a TLS file or the data directory is invalid, or the directory belongs to another
+    /// replica, cluster or replica set. Nothing was started.
     Configuration = 3,
     /// 4: the listen address is in use or is not local.
     Address = 4,
@@ -59,6 +60,12 @@ impl CliError {
 
 impl From<ConfigError> for CliError {
     fn from(error: ConfigError) -> Self {
+        Self::new(ExitKind::Configuration, error.to_string())
+    }
+}
+
+impl From<TlsError> for CliError {
+    fn from(error: TlsError) -> Self {
         Self::new(ExitKind::Configuration, error.to_string())
     }
 }

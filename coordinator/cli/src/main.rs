@@ -15,6 +15,7 @@
 
 mod audit_log;
 mod bench;
+mod cert;
 mod client;
 mod clock;
 mod completions;
@@ -35,6 +36,7 @@ mod service;
 mod start;
 mod stats;
 mod status;
+mod tls;
 mod txn;
 
 use clap::{Parser, Subcommand};
@@ -43,6 +45,7 @@ use logging::init_logging;
 use std::process::ExitCode;
 use synod_coordinator::connection_limit;
 use synod_coordinator::stderr;
+use synod_proto::secrets;
 
 /// Each decision makes many small, short-lived allocations on one thread. With the system allocator they take
 /// a sixth of a leader's CPU time. The `no_thp` feature disables transparent huge pages: where the kernel
@@ -67,6 +70,8 @@ enum CliSubcommand {
     Dev(dev::DevArgs),
     /// Run one replica.
     Start(start::StartArgs),
+    /// Create a CA, issue certificates for mutual TLS, and rotate them.
+    Cert(cert::CertArgs),
     /// Show the status of every replica.
     Status(client::ClientArgs),
     /// Measure a cluster's throughput and latency.
@@ -119,9 +124,12 @@ enum CliSubcommand {
 /// Parses the arguments, runs the subcommand and reports any error.
 fn main() -> ExitCode {
     // clap prints its own usage errors and exits with 2, which is `ExitKind::Usage`.
-    let cli = Cli::try_parse().unwrap_or_else(|error| database_admin::redact_urls(error).exit());
+    let cli = Cli::try_parse().unwrap_or_else(|error| redacted(error).exit());
     let _finish = stderr::FlushGuard;
     std::panic::set_hook(Box::new(logging::on_panic));
+    if let Some(warning) = secrets::command_line_warning() {
+        stderr::write_line(&format!("synod: warning: {warning}"));
+    }
     // Skipped when running a command under a lock, which would inherit the raised limit.
     if !matches!(
         cli.subcommand,
@@ -133,9 +141,18 @@ fn main() -> ExitCode {
     match run(cli.subcommand, log.as_deref()) {
         Ok(exit) => exit,
         Err(CliError { exit, message }) => {
-            stderr::write_line(&format!("synod: {message}"));
+            stderr::write_line(&format!("synod: {}", secrets::redact_arguments(&message)));
             exit.into()
         }
+    }
+}
+
+/// Removes passwords from a usage error, which quotes the offending argument.
+fn redacted(error: clap::Error) -> clap::Error {
+    let text = error.render().to_string();
+    match secrets::redact_arguments(&text) {
+        redacted if redacted == text => error,
+        redacted => clap::Error::raw(error.kind(), redacted.trim_start_matches("error: ")),
     }
 }
 
@@ -151,6 +168,7 @@ fn run(subcommand: CliSubcommand, log: Option<&str>) -> Result<ExitCode, CliErro
         CliSubcommand::Lease(subcommand) => locks::lease(subcommand),
         CliSubcommand::Value(subcommand) => locks::value(subcommand),
         CliSubcommand::Start(args) => start::run(args, log),
+        CliSubcommand::Cert(args) => cert::run(args),
         CliSubcommand::Dev(args) => dev::run(&args),
         CliSubcommand::Status(args) => status::run(&args),
         CliSubcommand::Bench(args) => bench::run(&args),

@@ -16,9 +16,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// keeps growing.
 const MAX_LAG_SLOTS: u64 = 512;
 
-/// The flags that every change requires, for use in suggested commands.
-const AUDIT_FLAGS: &str = "--author WHO --reason WHY";
-
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum MemberSubcommand {
     /// List the voters, the learners and the replicas waiting to be admitted.
@@ -99,18 +96,24 @@ async fn change(operator: &OperatorArgs, action: MemberAction, replica: u8) -> R
     let request = v1::ChangeMembersRequest {
         action: action.into(),
         replica: replica.into(),
-        author: operator.audit.author.clone(),
+        author: operator.author()?,
         reason: operator.audit.reason.clone(),
     };
     let reply = client::call_leader(&operator.client.endpoints, async |client| {
-        client.coordinator.change_members(request.clone()).await
+        client.admin.change_members(request.clone()).await
     });
     Ok(reply.await?.slot)
 }
 
 /// Returns the leader's status.
 async fn leader(endpoints: &Endpoints) -> Result<v1::StatusResponse, CliError> {
-    Ok(client::find_leader(endpoints).await?.status)
+    let status = client::find_leader(endpoints).await?.status;
+    if status.redacted {
+        let text =
+            "a service may not list the members; use a certificate with the role operator or read-only";
+        return Err(CliError::new(ExitKind::Failed, text));
+    }
+    Ok(status)
 }
 
 fn list(client_args: &ClientArgs) -> Result<ExitKind, CliError> {
@@ -138,11 +141,11 @@ fn list(client_args: &ClientArgs) -> Result<ExitKind, CliError> {
         let replica = one.replica;
         match one.role.as_str() {
             "applicant" => text.push_str(&format!(
-                "replica {replica} is waiting to join: `synod member add {replica} {AUDIT_FLAGS}`\n"
+                "replica {replica} is waiting to join: `synod member add {replica} --reason WHY`\n"
             )),
             "rejected" => text.push_str(&format!(
                 "replica {replica} is waiting to be readmitted: `synod member readmit {replica} \
-                 {AUDIT_FLAGS}`\n"
+                 --reason WHY`\n"
             )),
             _ => {}
         }
@@ -159,10 +162,12 @@ fn replace(old: u8, new: u8, operator: &OperatorArgs) -> Result<ExitKind, CliErr
             ExitKind::Usage,
             format!(
                 "a replica cannot replace itself; to move replica {old} to another machine, start it \
-                 there with an empty data directory and run `synod member readmit {old} {AUDIT_FLAGS}`"
+                 there with an empty data directory and run `synod member readmit {old} --reason WHY`"
             ),
         ));
     }
+    // Report a usage error before waiting for the new replica.
+    operator.author()?;
     let slot = client::block_on(async {
         let status = leader(&operator.client.endpoints).await?;
         if let Some(text) = shrinks(&status.members, old, new) {
@@ -220,7 +225,7 @@ fn shrinks(members: &[v1::MemberStatus], old: u8, new: u8) -> Option<String> {
     shrinks.then(|| {
         format!(
             "replica {new} is already a voter and cannot replace another: without replica {old} there \
-             would be {} voters; if that is intended, run `synod member remove {old} {AUDIT_FLAGS}`",
+             would be {} voters; if that is intended, run `synod member remove {old} --reason WHY`",
             voters.len() - 1
         )
     })

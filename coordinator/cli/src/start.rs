@@ -5,14 +5,17 @@ use super::exit::{CliError, ExitKind};
 use super::logging;
 use super::output::announce;
 use crate::config::{RawConfig, flag, parse_peer};
+use crate::tls::TlsArgs;
 use std::io;
 use std::path::PathBuf;
 use std::process;
 use synod_coordinator::config::ReplicaSettings;
 use synod_coordinator::listeners::Listeners;
+use synod_coordinator::security::Security;
 use synod_coordinator::server;
 use synod_coordinator::stderr;
 use synod_proto::v1;
+use synod_tls::{Roles, Tls, TlsFiles};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
@@ -37,34 +40,100 @@ pub(super) struct StartArgs {
     /// A replica's id and advertised address. Repeat for every replica, including this one.
     #[arg(long = "peer", value_name = "ID=HOST:PORT", value_parser = parse_peer)]
     peers: Vec<(u8, String)>,
+    #[command(flatten)]
+    tls: TlsArgs,
+    /// The file that assigns roles to identities. Required with TLS.
+    #[arg(long, env = "SYNOD_ROLES", value_name = "FILE", help_heading = "TLS")]
+    roles: Option<PathBuf>,
+    /// Listen on a non-loopback address without TLS. Every client that reaches it can then do everything.
+    #[arg(long, help_heading = "TLS")]
+    insecure: bool,
 }
 
 pub(super) fn run(args: StartArgs, log_filter: Option<&str>) -> Result<ExitKind, CliError> {
-    let (settings, file_log_filter) = settings(args)?;
-    logging::init_logging(log_filter.or(file_log_filter.as_deref()).unwrap_or("info"))?;
-    block_on(serve(settings))
+    let is_insecure = args.insecure;
+    let raw = args.merge()?;
+    let settings = raw.clone().finish()?;
+    let file_log_filter = raw.log.as_ref().map(|filter| filter.get_ref().as_str());
+    logging::init_logging(log_filter.or(file_log_filter).unwrap_or("info"))?;
+    let security = security(raw, is_insecure, &settings)?;
+    block_on(serve(settings, security))
 }
 
-pub(super) fn settings(args: StartArgs) -> Result<(ReplicaSettings, Option<String>), CliError> {
-    let mut raw = match &args.config {
-        Some(file) => RawConfig::read(file)?,
-        None => RawConfig::default(),
-    };
-    raw.cluster = args.cluster.map(flag).or(raw.cluster);
-    raw.replica = args.replica.map(flag).or(raw.replica);
-    raw.data = args.data.map(flag).or(raw.data);
-    raw.listen = args.listen.map(flag).or(raw.listen);
-    if !args.peers.is_empty() {
-        raw.set_peers(&args.peers)?;
+impl StartArgs {
+    /// Reads the configuration file, and overrides its values with the flags.
+    pub(super) fn merge(self) -> Result<RawConfig, CliError> {
+        let mut raw = match &self.config {
+            Some(file) => RawConfig::read(file)?,
+            None => RawConfig::default(),
+        };
+        raw.cluster = self.cluster.map(flag).or(raw.cluster);
+        raw.replica = self.replica.map(flag).or(raw.replica);
+        raw.data = self.data.map(flag).or(raw.data);
+        raw.listen = self.listen.map(flag).or(raw.listen);
+        if !self.peers.is_empty() {
+            raw.set_peers(&self.peers)?;
+        }
+        // The directory stands for all three files, so it also overrides their keys.
+        if self.tls.tls_dir.is_some() {
+            (raw.tls_dir, raw.tls_cert, raw.tls_key, raw.tls_ca) = (self.tls.tls_dir, None, None, None);
+        }
+        raw.tls_cert = self.tls.tls_cert.or(raw.tls_cert);
+        raw.tls_key = self.tls.tls_key.or(raw.tls_key);
+        raw.tls_ca = self.tls.tls_ca.or(raw.tls_ca);
+        raw.roles = self.roles.or(raw.roles);
+        Ok(raw)
     }
-    let log_filter = raw.log.as_ref().map(|log_filter| log_filter.get_ref().clone());
-    Ok((raw.finish()?, log_filter))
 }
 
-async fn serve(settings: ReplicaSettings) -> Result<ExitKind, CliError> {
+/// Loads the TLS files and the roles. A partial configuration is an error, never a fallback to plaintext.
+fn security(raw: RawConfig, is_insecure: bool, settings: &ReplicaSettings) -> Result<Security, CliError> {
+    let usage = |text: &str| CliError::new(ExitKind::Usage, text);
+    let files = TlsFiles::from_options(raw.tls_dir, raw.tls_cert, raw.tls_key, raw.tls_ca);
+    match (files.map_err(|error| usage(&error.to_string()))?, raw.roles) {
+        (None, None) if is_insecure => Ok(Security::Insecure),
+        (None, None) => Ok(Security::Loopback),
+        (None, Some(_)) => Err(usage(
+            "roles need TLS, which identifies the clients: pass --tls-dir, or set `tls_dir = ...` in the \
+             --config file",
+        )),
+        (Some(_), _) if is_insecure => Err(usage(
+            "--insecure conflicts with TLS, which a flag, a SYNOD_TLS_ variable or the --config file enables; \
+             remove one of them",
+        )),
+        (Some(_), None) => Err(usage(
+            "TLS needs a roles file, such as the one from `synod cert init`: pass --roles, or set `roles = ...` \
+             in the --config file",
+        )),
+        (Some(files), Some(roles)) => {
+            let (tls, roles) = (Tls::load(files.clone())?, Roles::load(roles)?);
+            let security = Security::Tls { tls, roles };
+            security
+                .check_own_certificate(&settings.peers[&settings.replica])
+                .map_err(|problem| {
+                    let text = format!(
+                        "{} is not a certificate for this replica: {problem}",
+                        files.cert.display()
+                    );
+                    CliError::new(ExitKind::Configuration, text)
+                })?;
+            Ok(security)
+        }
+    }
+}
+
+async fn serve(settings: ReplicaSettings, security: Security) -> Result<ExitKind, CliError> {
     let listeners = Listeners::bind(&settings.listen)
         .await
         .map_err(|error| cannot_listen(&settings.listen, &error))?;
+    if matches!(security, Security::Loopback) && !listeners.is_loopback() {
+        let text = format!(
+            "{} is not a loopback address, so the replica needs TLS: see `synod cert --help`, and pass --tls-dir \
+             and --roles. With --insecure instead, every client that reaches the port can do everything",
+            settings.listen
+        );
+        return Err(CliError::new(ExitKind::Usage, text));
+    }
     let address = listeners.addresses().unwrap_or_else(|_| settings.listen.clone());
     let shutdown = CancellationToken::new();
     shut_down_on_signal(shutdown.clone())?;
@@ -72,7 +141,7 @@ async fn serve(settings: ReplicaSettings) -> Result<ExitKind, CliError> {
     // Scripts may wait for this line, so print it only once startup can no longer fail.
     let opened = listeners.reject_connections_until(server::open(settings)).await?;
     announce(format!("listening {address}\n"));
-    opened.run(listeners, reflection(), shutdown).await?;
+    opened.run(listeners, security, reflection(), shutdown).await?;
     Ok(ExitKind::Success)
 }
 
@@ -84,6 +153,7 @@ pub(super) fn reflection() -> Routes {
         // The descriptors also contain participant services, which a replica does not serve.
         .with_service_name(v1::coordinator_server::SERVICE_NAME)
         .with_service_name(v1::locks_server::SERVICE_NAME)
+        .with_service_name(v1::admin_server::SERVICE_NAME)
         .with_service_name(tonic_health::pb::health_server::SERVICE_NAME)
         .with_service_name(tonic_reflection::pb::v1::server_reflection_server::SERVICE_NAME);
     Routes::new(reflection.build_v1().expect("the compiled descriptors are valid"))

@@ -8,17 +8,18 @@ use super::service::uuid;
 use serde_json::{Value, json};
 use synod_proto::v1::{DatabaseStatus, PeerStatus, StatusResponse};
 
-/// A replica's status, or the reason why it is unreachable.
-type StatusResult = Result<StatusResponse, String>;
+/// A replica's status, or the reason why it is unavailable.
+type StatusResult = Result<StatusResponse, CliError>;
 
-/// Exits with 1 if replicas respond but none is the leader.
+/// Exits with 1 if replicas respond but none is the leader. Warnings do not change the exit code.
 pub(super) fn run(client_args: &ClientArgs) -> Result<ExitKind, CliError> {
-    let addresses = &client_args.endpoints.list;
+    let addresses = client_args.endpoints.addresses()?;
+    let connector = client_args.endpoints.tls.connector()?;
     let results: Vec<StatusResult> = client::block_on(async {
         let within = client_args.endpoints.timeout_or(REPLICA_TIMEOUT);
         let results = addresses
             .iter()
-            .map(|address| client::fetch_status(address, within));
+            .map(|address| client::fetch_status(&connector, address, within));
         Ok(futures::future::join_all(results).await)
     })?;
     let replicas: Vec<_> = addresses.iter().map(String::as_str).zip(results).collect();
@@ -29,6 +30,15 @@ pub(super) fn run(client_args: &ClientArgs) -> Result<ExitKind, CliError> {
     client_args.show(&found, &render_text(&replicas))?;
     let mut results = replicas.iter().filter_map(|(_, result)| result.as_ref().ok());
     if replicas.iter().all(|(_, result)| result.is_err()) {
+        for (address, result) in &replicas {
+            if let Err(CliError {
+                exit: ExitKind::Failed,
+                message,
+            }) = result
+            {
+                return Err(CliError::new(ExitKind::Failed, format!("{address}: {message}")));
+            }
+        }
         let text = format!(
             "no replica responded at {}; check that the coordinator is running",
             addresses.join(", ")
@@ -55,7 +65,7 @@ fn replica(address: &str, result: &StatusResult) -> Value {
     let mut replica = result.as_ref().map_or_else(|_| json!({}), status);
     replica["address"] = json!(address);
     replica["reachable"] = json!(result.is_ok());
-    replica["error"] = json!(result.as_ref().err());
+    replica["error"] = json!(result.as_ref().err().map(|error| &error.message));
     replica
 }
 
@@ -75,6 +85,7 @@ fn status(reply: &StatusResponse) -> Value {
         json!({
             "resource": uuid(&database.resource),
             "resource_name": present(&database.resource_name),
+            "owner": present(&database.owner),
             "session_count": database.session_count,
             "unacknowledged_count": database.unacknowledged_count,
             "hazard_count": database.hazard_count,
@@ -112,22 +123,29 @@ fn status(reply: &StatusResponse) -> Value {
         "databases": reply.databases.iter().map(database).collect::<Value>(),
         "database_count": reply.database_count,
         "protocol_version": reply.protocol_version,
+        "redacted": reply.redacted,
     })
 }
 
 fn render_databases(status: &StatusResponse) -> String {
     let named: Vec<_> = status.databases.iter().map(DatabaseLabel::from).collect();
     let names = DatabaseNames::of(&named);
+    // Without TLS, no database has an owner.
+    let has_owners = status.databases.iter().any(|database| !database.owner.is_empty());
     let row = |(database, named): (&DatabaseStatus, &DatabaseLabel)| {
-        vec![
+        let mut row = vec![
             names.label(named),
             database.session_count.to_string(),
             database.unacknowledged_count.to_string(),
             database.hazard_count.to_string(),
-        ]
+        ];
+        row.extend(has_owners.then(|| present(&database.owner).unwrap_or("-").to_owned()));
+        row
     };
     let rows = status.databases.iter().zip(&named).map(row);
-    let mut text = table(&["DATABASE", "SESSIONS", "UNACKNOWLEDGED", "HAZARDS"], rows);
+    let mut header = vec!["DATABASE", "SESSIONS", "UNACKNOWLEDGED", "HAZARDS"];
+    header.extend(has_owners.then_some("OWNER"));
+    let mut text = table(&header, rows);
     let more = status.database_count.saturating_sub(named.len() as u64);
     if more > 0 {
         text.push_str(&format!(
@@ -163,12 +181,12 @@ fn render_text(replicas: &[(&str, StatusResult)]) -> String {
                 row[0] = (*address).to_owned();
                 row[header.len() - 1] = "unreachable".to_owned();
                 rows.push(row);
-                messages.push(format!("{address}: {error}\n"));
+                messages.push(format!("{address}: {}\n", error.message));
                 continue;
             }
         };
         let ballot = status.ballot.unwrap_or_default();
-        rows.push(vec![
+        let mut row = vec![
             (*address).to_owned(),
             status.replica.to_string(),
             status.role.clone(),
@@ -187,7 +205,15 @@ fn render_text(replicas: &[(&str, StatusResult)]) -> String {
                 Some(_) => "read-only".to_owned(),
                 None => status.admission.clone(),
             },
-        ]);
+        ];
+        if status.redacted {
+            // From BALLOT to SESSIONS.
+            row[4..header.len() - 1].fill("-".to_owned());
+            messages.push(format!(
+                "{address}: details need a certificate with the role operator or read-only\n"
+            ));
+        }
+        rows.push(row);
         let texts = [&status.read_only, &status.admission_text];
         let texts = texts.into_iter().chain(&status.warnings);
         let texts = texts.filter_map(|text| present(text));
@@ -219,6 +245,7 @@ mod tests {
             databases: vec![DatabaseStatus {
                 resource_name: "wallets".to_owned(),
                 session_count: 2,
+                owner: "spiffe://shop/wallets".to_owned(),
                 ..Default::default()
             }],
             database_count: 3,
@@ -235,7 +262,10 @@ mod tests {
         let replicas = [
             ("a:1", Ok(good)),
             ("b:1", Ok(pending)),
-            ("c:1", Err("connection refused".to_owned())),
+            (
+                "c:1",
+                Err(CliError::new(ExitKind::Unreachable, "connection refused")),
+            ),
         ];
         assert_eq!(
             render_text(&replicas),
@@ -249,8 +279,8 @@ b:1: disk full
 b:1: waits
 c:1: connection refused
 
-DATABASE  SESSIONS  UNACKNOWLEDGED  HAZARDS
-wallets   2         0               0
+DATABASE  SESSIONS  UNACKNOWLEDGED  HAZARDS  OWNER
+wallets   2         0               0        spiffe://shop/wallets
 and 2 more, with no more hazards or unacknowledged commits
 "
         );

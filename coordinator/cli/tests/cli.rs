@@ -131,6 +131,7 @@ async fn dev_cluster_serves_and_keeps_outcomes_across_restarts() {
         "protocol_version",
         "reachable",
         "read_only",
+        "redacted",
         "replica",
         "role",
         "session_count",
@@ -540,7 +541,7 @@ async fn unreachable_replicas_and_bad_arguments() {
     }
 }
 
-/// `https` addresses are rejected, since TLS is not supported yet, as are addresses without a port.
+/// An `https` address is rejected without a certificate, and so is an address without a port.
 #[tokio::test]
 async fn every_address_flag_is_validated() {
     for subcommand in [

@@ -1,27 +1,25 @@
 //! Tests of `synod database` that need no database server. The others are in `tests/databases`.
 
-use crate::cli::{STEP_TIMEOUT, dev, directory, json, run, run_json};
+use crate::cli::{dev, directory, json, run, run_json};
 use crate::support::{gtid, now};
 use serde_json::json;
 use std::path::Path;
-use std::process::{Output, Stdio};
+use std::process::Output;
 use synod::resource::{BranchContext, ResourceManager as _};
 use synod::stores::redb::{RedbFile, RedbResource};
 use synod::{BranchId, CallId, ClusterId, ExecutionId, UnixMillis};
-use synod_processes::process::{ChildProcess, ReservedPort};
-use tokio::process::Command;
 
 const OLD: ClusterId = ClusterId([7; 16]);
 const NEW: ClusterId = ClusterId([8; 16]);
 
 /// Returns the exit code, and stdout followed by stderr.
-fn printed(output: Output) -> (Option<i32>, String) {
+pub(crate) fn printed(output: Output) -> (Option<i32>, String) {
     let text = String::from_utf8([output.stdout, output.stderr].concat()).expect("UTF-8");
     (output.status.code(), text)
 }
 
 /// Creates a file with one prepared branch, whose deadline is five seconds away.
-async fn file_with_branch(file: &Path, cluster_id: ClusterId) -> (RedbResource, BranchContext) {
+pub(crate) async fn file_with_branch(file: &Path, cluster_id: ClusterId) -> (RedbResource, BranchContext) {
     let store = RedbResource::open(file).unwrap();
     store.identity(Some(cluster_id)).await.unwrap();
     let context = BranchContext {
@@ -90,6 +88,25 @@ async fn branch_in_a_redb_file_is_listed_and_recovered() {
         expected
     );
     assert!(!has_order(&file), "the undecided transaction is aborted");
+
+    let resource = resource.to_string();
+    let set_owner = [
+        "database",
+        "set-owner",
+        &resource,
+        "Orders.shop",
+        "--author",
+        "ada",
+        "--reason",
+        "renamed",
+    ];
+    assert_eq!(
+        run_json(&set_owner, &addresses).await,
+        json!({ "resource": resource, "owner": "orders.shop" })
+    );
+    let audit_log = run_json(&["audit"], &addresses).await.to_string();
+    let record = format!("ada assigned database {resource} to orders.shop: renamed");
+    assert!(audit_log.contains(&record), "{audit_log}");
 }
 
 #[tokio::test]
@@ -133,48 +150,4 @@ async fn rebind_succeeds_once_no_branch_is_in_doubt() {
     let (code, text) = rebind(&["--commit", &name]).await;
     assert!(code == Some(0) && text.contains(&new), "{text}");
     assert!(has_order(&file));
-}
-
-#[tokio::test]
-async fn password_is_never_printed() {
-    let port = ReservedPort::take();
-    let host = port.address();
-    let url = format!("postgres://shop:hunter2@{host}/shop");
-    let directory = directory();
-    let pgpass = directory.path().join("pgpass");
-    std::fs::write(&pgpass, "hunter2\n").unwrap();
-    std::fs::set_permissions(&pgpass, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
-    let cases: [(&[&str], i32); 14] = [
-        (&["in-doubt"], 1),
-        (&["in-doubt", "--help"], 0),
-        (&["schema"], 0),
-        (&["recover", &format!("mysql://shop:hunter2@{host}/shop")], 1),
-        (&["in-doubt", &format!("postgres://shop@{host}/shop")], 1),
-        (
-            &["in-doubt", &format!("postgres://{host}/shop?password=hunter2")],
-            1,
-        ),
-        (
-            &["in-doubt", &format!("postgres://{host}/shop?sslpassword=hunter2")],
-            2,
-        ),
-        (&["in-doubt", "postgres://shop:hunter2@host:port/shop"], 1),
-        (&["in-doubt", "postgres://shop:1?hunter2@host/shop"], 2),
-        (&["in-doubt", "oracle://shop:hunter2@host/shop"], 2),
-        (&["in-doubt", "host=db password=hunter2"], 2),
-        (&[&url], 2),
-        (&["in-doubt", "orders", &url], 2),
-        (&["recover", "--endpoints", &url], 2),
-    ];
-    for (arguments, expected) in cases {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_synod"));
-        command.args(["--log", "trace", "database"]).args(arguments);
-        command.env("SYNOD_DATABASE_URL", &url).env("PGPASSFILE", &pgpass);
-        command.stderr(Stdio::piped());
-        let (code, text) = printed(ChildProcess::spawn("synod", command).output(STEP_TIMEOUT).await);
-        assert!(
-            code == Some(expected) && !text.contains("hunter2"),
-            "{arguments:?}: {code:?}: {text}"
-        );
-    }
 }

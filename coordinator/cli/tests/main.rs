@@ -2,11 +2,14 @@
 //! compile and link the shared code again.
 
 mod bench;
+mod cert;
 mod cli;
 mod database;
 mod reflection;
 mod resource_exhaustion;
 mod restore;
+mod security;
+mod shell;
 #[allow(dead_code, reason = "the coordinator's own tests use the rest")]
 #[path = "../../tests/support/mod.rs"]
 mod support;

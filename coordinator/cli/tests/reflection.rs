@@ -31,6 +31,7 @@ async fn a_replica_lists_its_services() {
     let expected = [
         "grpc.health.v1.Health",
         "grpc.reflection.v1.ServerReflection",
+        "synod.v1.Admin",
         "synod.v1.Coordinator",
         "synod.v1.Locks",
     ];

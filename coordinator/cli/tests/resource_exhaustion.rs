@@ -106,7 +106,7 @@ async fn clients_are_rejected_when_descriptors_run_out() {
         .await
         .expect("the kernel accepts the connection");
     // The preface of a peer connection, followed by a handshake of another version.
-    peer.write_all(b"SYNODLNK\0\0\0\x07\0\x63\0\0\0\0\0")
+    peer.write_all(b"SYNODLNK\0\0\0\x08\0\x63\0\0\0\0\0\0")
         .await
         .expect("the replica reads the handshake");
     let response = timeout(STEP_TIMEOUT, peer.read_u32()).await.expect("in time");
@@ -141,5 +141,9 @@ async fn idle_connections_do_not_block_clients() {
     assert_eq!(replica.terminate().await, Some(0));
     let mut output = String::new();
     log.read_to_string(&mut output).expect("text");
-    assert_eq!(output.matches("have sent no data").count(), 1, "{output}");
+    assert_eq!(
+        output.matches("have not completed a handshake").count(),
+        1,
+        "{output}"
+    );
 }

@@ -186,7 +186,8 @@ async fn restore_keeps_backed_up_outcomes_and_recovers_later_ones() {
         let gtid_text = known.to_string();
         run_documented(
             "synod txn resolve GTID --commit",
-            &[("GTID", &[&gtid_text])],
+            // The guide assumes TLS, where the certificate identifies the author.
+            &[("GTID", &[&gtid_text, "--author", "ada"])],
             &endpoints,
         )
         .await;
@@ -201,7 +202,7 @@ async fn restore_keeps_backed_up_outcomes_and_recovers_later_ones() {
         run_documented(
             "synod restore release",
             &[],
-            &[&endpoints[..], &["--yes"]].concat(),
+            &[&endpoints[..], &["--yes", "--author", "ada"]].concat(),
         )
         .await;
         assert_eq!(status_of(behind, &addresses).await, "committed");

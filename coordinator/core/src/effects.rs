@@ -249,6 +249,11 @@ pub enum Notice {
         branch: synod_proto::ids::BranchId,
         text: alloc::string::String,
     },
+    /// A request of this session was denied.
+    Denied {
+        session: SessionId,
+        denial: crate::authorization::Denial,
+    },
 }
 
 /// The outputs of one step, or of several merged steps.
@@ -300,7 +305,8 @@ impl<S> Effects<S> {
         core::mem::take(&mut self.responses)
     }
 
-    /// Takes the sessions to close after their last responses, because this replica is no longer the leader.
+    /// Takes the sessions to close after their last responses, because this replica is no longer the leader or
+    /// one of their databases has a new owner.
     pub fn take_closed_sessions(&mut self) -> Vec<SessionId> {
         core::mem::take(&mut self.closed_sessions)
     }

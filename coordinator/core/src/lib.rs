@@ -17,6 +17,7 @@
 //! |---|---|
 //! | [`replica`] | a replica's step function, its Paxos roles, and admission of data directories |
 //! | `leader` | the leader role, with one submodule per responsibility |
+//! | [`authorization`] | the permission table: which roles may send which requests |
 //! | [`state_machine`] | the replicated state machine and its components |
 //! | [`effects`] | the outputs of a step, and persist-before-send |
 //! | [`paxos`] | the replicated log: slots, ballots, membership and opaque values |
@@ -48,6 +49,7 @@
 
 extern crate alloc;
 
+pub mod authorization;
 mod clocks;
 mod config;
 pub mod effects;

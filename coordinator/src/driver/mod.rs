@@ -20,13 +20,15 @@ use futures::stream::FuturesUnordered;
 use reads::CompletedFetch;
 use std::collections::BTreeMap;
 use std::future::Future;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::time::Duration;
 use synod_coordinator_core::effects::{Effects, GroupCommit, Notice, Synced, Unsynced};
 use synod_coordinator_core::paxos::Envelope;
 use synod_coordinator_core::replica::{Replica, ReplicaInput, RoleName};
+use synod_proto::denials::DenialLog;
 use synod_proto::environment::{Clocks, WallClock};
-use synod_proto::ids::{ProcessNonce, ReplicaId};
+use synod_proto::ids::{ProcessNonce, ReplicaId, SessionId};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 use tokio_stream::StreamExt as _;
@@ -78,6 +80,11 @@ pub(crate) struct Driver {
     clock: Clocks,
     peer_connections: BTreeMap<PeerProcess, PeerSender>,
     sessions: SessionRegistry,
+    /// The clients' addresses, for logging denials. An entry remains until the step that closes its session has
+    /// run, so that a client cannot hide its address by disconnecting right after a request.
+    client_addresses: BTreeMap<SessionId, SocketAddr>,
+    closing_sessions: Vec<SessionId>,
+    denials: DenialLog,
     inputs: Vec<ReplicaInput>,
     /// Swapped with `inputs` at each step to avoid allocating a new buffer. Empty between steps.
     stepped: Vec<ReplicaInput>,
@@ -107,6 +114,9 @@ impl Driver {
             clock: Clocks::new(wall),
             peer_connections: BTreeMap::new(),
             sessions: SessionRegistry::default(),
+            client_addresses: BTreeMap::new(),
+            closing_sessions: Vec::new(),
+            denials: DenialLog::default(),
             inputs: Vec::new(),
             stepped: Vec::new(),
             leader: None,
@@ -243,13 +253,22 @@ impl Driver {
 
     fn on_session(&mut self, event: SessionEvent) {
         match event {
-            SessionEvent::Opened(session, sender) => self.sessions.open(session, sender),
-            SessionEvent::Requests(session, requests) => {
-                let input = |request| ReplicaInput::Request { session, request };
+            SessionEvent::Opened(session, sender, address) => {
+                self.sessions.open(session, sender);
+                self.client_addresses
+                    .extend(address.map(|address| (session, address)));
+            }
+            SessionEvent::Requests(session, principal, requests) => {
+                let input = |request| ReplicaInput::Request {
+                    session,
+                    principal: principal.clone(),
+                    request,
+                };
                 self.inputs.extend(requests.into_iter().map(input));
             }
             SessionEvent::Closed(session) => {
                 self.sessions.close(session);
+                self.closing_sessions.push(session);
                 self.inputs.push(ReplicaInput::SessionClosed(session));
             }
             SessionEvent::Status(responder) => {
@@ -290,6 +309,9 @@ impl Driver {
                 break;
             }
         }
+        for session in self.closing_sessions.drain(..) {
+            self.client_addresses.remove(&session);
+        }
         let leader = self.replica.leader();
         if leader != self.leader {
             self.leader = leader;
@@ -309,8 +331,8 @@ impl Driver {
         self.sessions.flush();
         for session in effects.take_closed_sessions() {
             let status = Status::unavailable(
-                "this replica is no longer the leader and the request's result is unknown; retry it at \
-                 the leader",
+                "this replica is no longer the leader, or a database of the session has a new owner; the \
+                 request's result is unknown; retry it at the leader",
             );
             self.sessions.end(session, status);
         }
@@ -446,8 +468,7 @@ impl Driver {
             Notice::NonMemberConnected { peer } => tracing::info!(
                 %replica,
                 %peer,
-                "a non-member replica has connected; to add it, run `synod member add {peer} --author \
-                 WHO --reason WHY`"
+                "a non-member replica has connected; to add it, see `synod member list`"
             ),
             Notice::PeerContradicted { contradiction } => tracing::error!(
                 %replica,
@@ -472,7 +493,7 @@ impl Driver {
                  this itself"
             ),
             Notice::Intervention { slot, text } => {
-                tracing::info!(%replica, %slot, %text, "operator action applied");
+                tracing::info!(%replica, %slot, ?text, "operator action applied");
             }
             Notice::Conflict { from, slot, ballot } => {
                 tracing::error!(
@@ -498,8 +519,17 @@ impl Driver {
                 "the clocks are implausibly far ahead of log time; correct them, or confirm them with \
                  `synod clock confirm`"
             ),
+            Notice::Denied { session, denial } => {
+                let (identity, address) = (
+                    denial.identity.as_str(),
+                    self.client_addresses.get(session).copied(),
+                );
+                self.denials
+                    .record(Some(identity), denial.action.name(), address, &denial.text);
+            }
             Notice::Hazard { branch, text } => {
-                tracing::warn!(%replica, %branch, %text, "heuristic hazard: a participant's database lost a branch or completed it unilaterally");
+                // Escaped, like all text from clients, so that it cannot forge a line of the log.
+                tracing::warn!(%replica, %branch, ?text, "heuristic hazard: a participant's database lost a branch or completed it unilaterally");
             }
         }
     }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use std::io;
 use std::sync::Arc;
 use synod_coordinator_core::replica::Config;
+use synod_proto::auth::Principal;
 use synod_proto::command::{Decide, Proposal};
 use synod_proto::ids::{ClusterId, Gtid, Incarnation, ProcessNonce, RequestId, SessionId, UnixMillis};
 use synod_proto::routing::RoutingHints;
@@ -79,7 +80,7 @@ impl SingleReplica {
     async fn open(&self, session: u64) -> ResponseReceiver {
         let (sender, responses) = response_queue();
         self.events
-            .send(SessionEvent::Opened(SessionId(session), sender))
+            .send(SessionEvent::Opened(SessionId(session), sender, None))
             .await
             .expect("the driver runs");
         responses
@@ -119,7 +120,11 @@ impl SingleReplica {
             hints: RoutingHints::NONE,
         };
         self.events
-            .send(SessionEvent::Requests(SessionId(session), vec![request]))
+            .send(SessionEvent::Requests(
+                SessionId(session),
+                Principal::Insecure,
+                vec![request],
+            ))
             .await
             .expect("the driver runs");
     }

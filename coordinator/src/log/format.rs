@@ -34,6 +34,8 @@ pub(crate) const DATA_START: u64 = BLOCK_BYTES as u64;
 /// 32 bits wide on disk.
 pub const MAX_BATCH_BYTES: u64 = 1 << 30;
 
+/// No log reaches this sequence number, and one that continues from it does not overflow.
+const MAX_SEQUENCE: u64 = u64::MAX / 2;
 /// File name suffix of a segment that is still being created.
 const UNFINISHED_SUFFIX: &str = ".new";
 /// A reserved id that no replica has.
@@ -315,7 +317,10 @@ pub(crate) fn decode_batch_header(bytes: &[u8], salt: Salt, at: LogPosition) -> 
     // The checksum is valid. Now verify that the header is at its intended position.
     let mut reader = covered.get(16..)?;
     let segment = reader.try_get_u64_le().ok()?;
-    let sequence = reader.try_get_u64_le().ok()?;
+    let sequence = reader
+        .try_get_u64_le()
+        .ok()
+        .filter(|sequence| *sequence <= MAX_SEQUENCE)?;
     let previous_end = LogPosition {
         segment: reader.try_get_u64_le().ok()?,
         offset: reader.try_get_u64_le().ok()?,

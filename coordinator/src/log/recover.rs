@@ -316,6 +316,11 @@ impl LastBatch {
             meta: DurableMeta::default(),
         }
     }
+
+    /// Returns whether no batch is missing between this one and `next`.
+    fn precedes(&self, next: &BatchHeader) -> bool {
+        next.sequence == self.sequence + 1 && next.previous_end == self.end
+    }
 }
 
 /// A range of invalid bytes within one segment, between readable batches.
@@ -457,8 +462,7 @@ impl LogScan {
             self.apply(held);
         }
         let header = &batch.header;
-        let follows = header.sequence == self.last.sequence + 1 && header.previous_end == self.last.end;
-        if follows || (self.is_before_first_retained() && header.at == self.origin) {
+        if self.last.precedes(header) || (self.is_before_first_retained() && header.at == self.origin) {
             for bad in std::mem::take(&mut self.pending) {
                 self.corrupt(bad.segment, bad.offset, LogCorruptionKind::Unused);
             }
@@ -565,6 +569,12 @@ impl LogScan {
         }
         if self.is_before_first_retained() {
             return lost(current, "no readable batch");
+        }
+        // Truncating a batch that follows a gap would revert the promise to the one before the gap.
+        if let Some(ScannedBatch { header, .. }) = &self.held
+            && !self.last.precedes(header)
+        {
+            return lost(header.at.segment, "more than one corrupt batch");
         }
         // A segment is created only once its predecessor holds a batch, so at most one is unused.
         if segments.len() > MAX_UNUSED_SEGMENTS + 1 {

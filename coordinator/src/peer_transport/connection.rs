@@ -209,7 +209,6 @@ struct PeerEntry {
     /// The address from this replica's configuration, or else the one that the peer advertised. Empty if
     /// unknown.
     address: String,
-    is_configured: bool,
     /// Whether the peer dials this replica.
     dials: bool,
 }
@@ -222,7 +221,6 @@ impl PeerRegistry {
             let known = PeerEntry {
                 count: 0,
                 address: address.clone(),
-                is_configured: true,
                 dials: true,
             };
             (*replica, known)
@@ -245,20 +243,18 @@ impl PeerRegistry {
     }
 
     /// Registers a connection that has completed its handshake, until the returned guard is dropped.
-    fn register(&self, handshake: HandshakeInfo) -> ConnectionGuard {
+    fn register(&self, handshake: &HandshakeInfo) -> ConnectionGuard {
         let replica = handshake.peer.replica;
         let mut known = self.lock();
         let known = known.entry(replica).or_default();
+        known.address.clone_from(&handshake.address);
         known.dials = handshake.dials;
         known.count += 1;
         ConnectionGuard(self.clone(), replica)
     }
 
-    fn note_address(&self, peer: ReplicaId, address: String) {
-        let mut known = self.lock();
-        if let Some(known) = known.get_mut(&peer).filter(|known| !known.is_configured) {
-            known.address = address;
-        }
+    pub(super) fn connected_address(&self, peer: ReplicaId) -> Option<String> {
+        self.address(peer).filter(|_| self.contains(peer))
     }
 
     pub(super) fn contains(&self, peer: ReplicaId) -> bool {
@@ -301,10 +297,8 @@ impl PeerTransport {
             socket,
         } = connection;
         let peer = handshake.peer;
-        let _guard = self.peers.register(handshake);
+        let _guard = self.peers.register(&handshake);
         let sender = PeerSender::new(socket, handshake.version);
-        let address = TransportMessage::Address(self.identity.address.clone());
-        put_frame(&address, &mut sender.lock().unsent);
         let connected = PeerEvent::Connected(peer, sender.clone());
         if self.events.send(connected).await.is_err() {
             return CloseReason::Local;
@@ -363,7 +357,6 @@ impl PeerTransport {
                     message,
                 }),
                 TransportMessage::KeepAlive => {}
-                TransportMessage::Address(address) => self.peers.note_address(peer.replica, address),
                 TransportMessage::Rejected(reason) => return Err(CloseReason::Peer(reason)),
                 TransportMessage::Handshake(_) => {
                     return Err(CloseReason::Malformed("duplicate handshake".to_owned()));

@@ -1,29 +1,20 @@
-//! Demultiplexes peer connections and gRPC on one port, by the first bytes of each connection.
+//! Authenticates incoming connections, and demultiplexes peers and gRPC on one port by their first bytes.
 
 use super::PeerTransport;
 use super::frames::PREFACE;
 use crate::connection_limit::{ConnectionLimiter, ConnectionPermit};
+use crate::security::{Client, Connection};
 use futures::StreamExt as _;
-use std::future::ready;
 use std::io;
+use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 use synod_proto::environment::Io;
+use synod_proto::handshakes;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
-use tokio::sync::Semaphore;
-use tokio::time::{sleep, timeout};
 use tokio_stream::Stream;
 use tokio_util::sync::CancellationToken;
-use tonic::transport::server::Connected;
-
-/// Timeout for a new connection's first bytes.
-const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The same timeout while the limit on silent connections is reached. Real clients and peers send their first
-/// bytes immediately after connecting.
-const OVERLOAD_TIMEOUT: Duration = Duration::from_millis(100);
+use tonic::transport::server::{Connected, TcpConnectInfo};
 
 /// Passes peer connections to `transport`, which serves them until `shutdown`. Yields all other connections with
 /// their bytes intact, or closes them if no permit is available. A connection from a peer needs no permit, so
@@ -33,95 +24,89 @@ pub(crate) fn demultiplex<I, S>(
     transport: PeerTransport,
     limiter: ConnectionLimiter,
     shutdown: CancellationToken,
-) -> impl Stream<Item = io::Result<PeekedStream<S>>> + Send
+) -> impl Stream<Item = io::Result<ClientStream>> + Send
 where
     I: Stream<Item = io::Result<S>> + Send,
-    S: Io + 'static,
+    S: Io + Connected<ConnectInfo = TcpConnectInfo> + 'static,
 {
-    let max_silent = limiter.max_silent();
-    let silent = Arc::new(Semaphore::new(max_silent));
-    let begin = move |accepted: io::Result<S>| {
+    let (max_pending, eviction_log) = (limiter.max_handshakes(), limiter.clone());
+    let handshakes = connections.map(move |accepted| {
         let (transport, limiter, shutdown) = (transport.clone(), limiter.clone(), shutdown.clone());
-        let silent = silent.clone();
-        async move {
-            let mut peeked = match accepted {
-                Ok(connection) => first_bytes(connection, &silent, &limiter).await?,
-                Err(error) => return Some(Err(error)),
-            };
-            if peeked.unread == PREFACE {
-                let serving = transport.serve(Box::new(peeked.connection));
-                tokio::spawn(shutdown.run_until_cancelled_owned(serving));
-                return None;
+        let address = accepted
+            .as_ref()
+            .ok()
+            .and_then(|socket| socket.connect_info().remote_addr);
+        let handshake = async move {
+            match accepted {
+                Ok(socket) => route(Box::new(socket), address, transport, &limiter, shutdown)
+                    .await
+                    .map(Ok),
+                Err(error) => Some(Err(error)),
             }
-            peeked.permit = limiter.try_acquire();
-            if peeked.permit.is_none() {
-                limiter.log_exhaustion();
-                return None;
-            }
-            Some(Ok(peeked))
-        }
-    };
-    let peeked = connections.map(begin).buffer_unordered(max_silent);
-    peeked.filter_map(ready)
+        };
+        (address, handshake)
+    });
+    handshakes::run_bounded(handshakes, max_pending, move || eviction_log.log_eviction())
 }
 
-/// Reads a connection's first bytes. Returns `None` if it closes or stays silent for too long. `silent` has
-/// one permit for each connection that may wait here.
-async fn first_bytes<S: Io>(
-    connection: S,
-    silent: &Semaphore,
+/// Runs the handshake of one connection. Returns it if it belongs to an admitted gRPC client.
+async fn route(
+    socket: Box<dyn Io>,
+    address: Option<SocketAddr>,
+    transport: PeerTransport,
     limiter: &ConnectionLimiter,
-) -> Option<PeekedStream<S>> {
-    let _permit = silent.try_acquire();
-    let overloaded = async {
-        sleep(OVERLOAD_TIMEOUT).await;
-        while silent.available_permits() > 0 {
-            sleep(OVERLOAD_TIMEOUT).await;
-        }
+    shutdown: CancellationToken,
+) -> Option<ClientStream> {
+    let accepting = transport.security.accept(socket, address, &transport.denials);
+    let Connection {
+        mut io,
+        client,
+        is_http2,
+    } = accepting.await?;
+    // A TLS client waits for the server's first frame, to learn whether its certificate was accepted.
+    let unread = match is_http2 {
+        true => Vec::new(),
+        false => read_preface(&mut io).await.ok()?,
     };
-    tokio::select! {
-        biased;
-        peeked = timeout(FIRST_BYTES_TIMEOUT, PeekedStream::read(connection)) => peeked.ok()?.ok(),
-        () = overloaded => {
-            limiter.log_silent_connections();
-            None
-        }
+    if unread == PREFACE {
+        let connection = transport.accept_handshake(io, &client).await?;
+        tokio::spawn(shutdown.run_until_cancelled_owned(transport.serve(connection)));
+        return None;
     }
+    let Some(_permit) = limiter.try_acquire() else {
+        limiter.log_exhaustion();
+        return None;
+    };
+    Some(ClientStream {
+        unread,
+        io,
+        client,
+        _permit,
+    })
 }
 
-/// A connection whose first bytes have been read, and are replayed to its reader.
-#[derive(Debug)]
-pub(crate) struct PeekedStream<S> {
-    /// The bytes read to identify the protocol that the owner has not yet consumed.
+/// Reads bytes until they equal [`PREFACE`] or differ from it.
+async fn read_preface(io: &mut impl Io) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::with_capacity(PREFACE.len());
+    while bytes.len() < PREFACE.len() && PREFACE.starts_with(&bytes) {
+        let missing = PREFACE.len() - bytes.len();
+        if io.take(missing as u64).read_buf(&mut bytes).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+    }
+    Ok(bytes)
+}
+
+/// The connection of a gRPC client.
+pub(crate) struct ClientStream {
+    /// The bytes that were read to identify the protocol, which are replayed to the reader.
     unread: Vec<u8>,
-    connection: S,
-    /// The connection's permit, held for as long as the connection is open.
-    permit: Option<ConnectionPermit>,
+    io: Box<dyn Io>,
+    client: Client,
+    _permit: ConnectionPermit,
 }
 
-impl<S: Io> PeekedStream<S> {
-    async fn read(mut connection: S) -> io::Result<Self> {
-        let mut unread = Vec::with_capacity(PREFACE.len());
-        while unread.len() < PREFACE.len() && PREFACE.starts_with(&unread) {
-            let missing = PREFACE.len() - unread.len();
-            if (&mut connection)
-                .take(missing as u64)
-                .read_buf(&mut unread)
-                .await?
-                == 0
-            {
-                return Err(io::ErrorKind::UnexpectedEof.into());
-            }
-        }
-        Ok(Self {
-            unread,
-            connection,
-            permit: None,
-        })
-    }
-}
-
-impl<S: Io> AsyncRead for PeekedStream<S> {
+impl AsyncRead for ClientStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -133,21 +118,21 @@ impl<S: Io> AsyncRead for PeekedStream<S> {
             self.unread.drain(..count);
             return Poll::Ready(Ok(()));
         }
-        Pin::new(&mut self.connection).poll_read(cx, buffer)
+        Pin::new(&mut self.io).poll_read(cx, buffer)
     }
 }
 
-impl<S: Io> AsyncWrite for PeekedStream<S> {
+impl AsyncWrite for ClientStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.connection).poll_write(cx, bytes)
+        Pin::new(&mut self.io).poll_write(cx, bytes)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.connection).poll_flush(cx)
+        Pin::new(&mut self.io).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.connection).poll_shutdown(cx)
+        Pin::new(&mut self.io).poll_shutdown(cx)
     }
 
     fn poll_write_vectored(
@@ -155,18 +140,18 @@ impl<S: Io> AsyncWrite for PeekedStream<S> {
         cx: &mut Context<'_>,
         bytes: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.connection).poll_write_vectored(cx, bytes)
+        Pin::new(&mut self.io).poll_write_vectored(cx, bytes)
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.connection.is_write_vectored()
+        self.io.is_write_vectored()
     }
 }
 
-impl<S: Connected> Connected for PeekedStream<S> {
-    type ConnectInfo = S::ConnectInfo;
+impl Connected for ClientStream {
+    type ConnectInfo = Client;
 
-    fn connect_info(&self) -> S::ConnectInfo {
-        self.connection.connect_info()
+    fn connect_info(&self) -> Client {
+        self.client.clone()
     }
 }

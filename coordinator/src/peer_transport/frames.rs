@@ -16,6 +16,9 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 /// first byte is not a letter.
 pub(super) const PREFACE: [u8; 8] = *b"SYNODLNK";
 
+/// The start of the record with which a TLS server responds to the preface. No frame is that long.
+const TLS_ALERT: [u8; 2] = [21, 3];
+
 pub(super) const MAX_HANDSHAKE_BYTES: usize = 64 << 10;
 
 /// Size of the length prefix of a frame.
@@ -70,6 +73,11 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         let Some(length) = self.length() else {
             return Ok(None);
         };
+        if self.buffer.starts_with(&TLS_ALERT) {
+            return Err(invalid(
+                "the other replica requires TLS, but this one does not use it".to_owned(),
+            ));
+        }
         if length > max_bytes {
             return Err(invalid(format!(
                 "frame of {length} bytes exceeds the limit of {max_bytes}"

@@ -4,21 +4,14 @@ use super::connection::{CloseReason, PeerConnection};
 use super::frames::{FrameReader, MAX_HANDSHAKE_BYTES, put_frame};
 use super::message::TransportMessage;
 use super::{HandshakeError, PeerTransport};
+use crate::security::Client;
 use bytes::BytesMut;
-use std::time::Duration;
 use synod_proto::environment::Io;
 use tokio::io::AsyncWriteExt as _;
-use tokio::time::timeout;
-
-/// Timeout for the whole handshake.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl PeerTransport {
     /// Serves an incoming connection until either side stops or the connection fails.
-    pub(super) async fn serve(self, io: Box<dyn Io>) {
-        let Ok(Some(connection)) = timeout(HANDSHAKE_TIMEOUT, self.accept_handshake(io)).await else {
-            return;
-        };
+    pub(super) async fn serve(self, connection: PeerConnection) {
         let peer = connection.handshake.peer.replica;
         match self.run_connection(connection).await {
             CloseReason::Local => {}
@@ -27,11 +20,12 @@ impl PeerTransport {
         }
     }
 
-    async fn accept_handshake(&self, io: Box<dyn Io>) -> Option<PeerConnection> {
+    /// Responds to the handshake that follows the preface. The caller must apply a timeout.
+    pub(super) async fn accept_handshake(&self, io: Box<dyn Io>, client: &Client) -> Option<PeerConnection> {
         let (reader, mut socket) = tokio::io::split(io);
         let mut frames = FrameReader::new(reader);
         let first_message = frames.next(MAX_HANDSHAKE_BYTES).await.ok()?;
-        let checked = self.identity.check(first_message, None);
+        let checked = self.identity.check(first_message, None, client, &self.peers);
         let response = match &checked {
             Ok(handshake) => self.identity.handshake(handshake.peer.replica, handshake.version),
             Err(rejected) => TransportMessage::Rejected(rejected.to_string()),
@@ -39,6 +33,7 @@ impl PeerTransport {
         let mut bytes = BytesMut::new();
         put_frame(&response, &mut bytes);
         socket.write_all(&bytes).await.ok()?;
+        socket.flush().await.ok()?;
         match checked {
             Ok(handshake) => Some(PeerConnection {
                 handshake,
@@ -50,6 +45,10 @@ impl PeerTransport {
                     // Not yet a problem: a newer peer retries with an older version.
                     HandshakeError::UnsupportedVersion { .. } => {
                         tracing::info!(reason = %rejected, "rejected a peer connection");
+                    }
+                    // Any client can cause these two, so they are rate-limited.
+                    HandshakeError::Missing | HandshakeError::Unauthorized { .. } => {
+                        client.log_denial(&self.denials, "join as a peer", &rejected);
                     }
                     _ => tracing::warn!(reason = %rejected, "rejected a peer connection"),
                 }

@@ -17,17 +17,13 @@ pub(super) enum TransportMessage {
     /// A keep-alive, sent every second so that the peer detects a broken connection.
     KeepAlive,
     Paxos(PeerMessage),
-    /// The sender's address, which may be missing from the receiver's configuration.
-    Address(String),
 }
 
 impl TransportMessage {
     /// Returns the protocol version that introduced this message.
     pub(super) const fn since(&self) -> ProtocolVersion {
         match self {
-            Self::Handshake(_) | Self::Rejected(_) | Self::KeepAlive | Self::Address(_) => {
-                ProtocolVersion::FIRST
-            }
+            Self::Handshake(_) | Self::Rejected(_) | Self::KeepAlive => ProtocolVersion::FIRST,
             Self::Paxos(message) => message.since(),
         }
     }
@@ -43,6 +39,8 @@ pub(super) struct Handshake {
     pub(super) process: ProcessNonce,
     /// The replicas whose addresses the sender knows.
     pub(super) peers: BTreeSet<ReplicaId>,
+    /// The sender's advertised address, which may be missing from the receiver's configuration.
+    pub(super) address: String,
 }
 
 #[cfg(test)]
@@ -175,11 +173,11 @@ mod tests {
             to: ReplicaId(2),
             process,
             peers: [1, 2, 3].map(ReplicaId).into(),
+            address: "r1:7401".to_owned(),
         });
         let rejected = TransportMessage::Rejected("no".to_owned());
         let paxos = all.into_iter().map(TransportMessage::Paxos);
-        let address = TransportMessage::Address("r1:7401".to_owned());
-        [handshake, rejected, TransportMessage::KeepAlive, address]
+        [handshake, rejected, TransportMessage::KeepAlive]
             .into_iter()
             .chain(paxos)
             .collect()
@@ -198,7 +196,7 @@ mod tests {
         let pinned = bytes
             .iter()
             .map(|(version, bytes)| (version.0, crc32c::crc32c(bytes)));
-        assert_eq!(pinned.collect::<Vec<_>>(), [(1, 815_339_445)]);
+        assert_eq!(pinned.collect::<Vec<_>>(), [(1, 1_677_488_372)]);
         let not_a_member = HandshakeResult::NotAMember("no".to_owned());
         assert_eq!(codec::encode(&not_a_member)[..], [6, 2, b'n', b'o']);
         let encode = |message| codec::encode(&message).to_vec();

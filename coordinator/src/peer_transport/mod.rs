@@ -13,6 +13,8 @@
 mod connection;
 mod demux;
 mod frames;
+#[cfg(feature = "simulation")]
+pub mod fuzz;
 mod incoming;
 mod message;
 mod outgoing;
@@ -20,9 +22,11 @@ mod outgoing;
 pub(crate) use connection::{PeerRegistry, PeerSender, SendResult};
 pub(crate) use demux::demultiplex;
 
+use crate::security::{Client, Security};
 use message::{Handshake, TransportMessage};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use synod_coordinator_core::paxos::Envelope;
+use synod_proto::denials::DenialLog;
 use synod_proto::ids::{ClusterName, ProcessNonce, ReplicaId};
 use synod_proto::version::ProtocolVersion;
 use tokio::sync::mpsc;
@@ -56,6 +60,8 @@ pub(crate) struct PeerTransport {
     pub(crate) identity: LocalIdentity,
     pub(crate) peers: PeerRegistry,
     pub(crate) events: mpsc::Sender<PeerEvent>,
+    pub(crate) security: Security,
+    pub(crate) denials: DenialLog,
 }
 
 /// The identity that this replica presents in handshakes.
@@ -64,10 +70,8 @@ pub(crate) struct LocalIdentity {
     pub(crate) cluster: ClusterName,
     pub(crate) replica: ReplicaId,
     pub(crate) process: ProcessNonce,
-    /// This replica's advertised address.
-    pub(crate) address: String,
-    /// The replicas whose addresses this replica knows.
-    pub(crate) peers: BTreeSet<ReplicaId>,
+    /// The advertised addresses in this replica's configuration, including its own.
+    pub(crate) peers: BTreeMap<ReplicaId, String>,
     pub(crate) newest_version: ProtocolVersion,
 }
 
@@ -79,15 +83,19 @@ impl LocalIdentity {
             replica: self.replica,
             to,
             process: self.process,
-            peers: self.peers.clone(),
+            peers: self.peers.keys().copied().collect(),
+            address: self.peers.get(&self.replica).cloned().unwrap_or_default(),
         })
     }
 
-    /// Validates the peer's handshake. `expected` is the replica that this side dialed, if any.
+    /// Validates the peer's handshake. `expected` is the replica that this side dialed, if any, and `client`
+    /// is the authenticated sender.
     fn check(
         &self,
         message: Option<TransportMessage>,
         expected: Option<ReplicaId>,
+        client: &Client,
+        registry: &PeerRegistry,
     ) -> Result<HandshakeInfo, HandshakeError> {
         let Some(TransportMessage::Handshake(handshake)) = message else {
             return Err(HandshakeError::Missing);
@@ -99,7 +107,19 @@ impl LocalIdentity {
             to,
             process,
             peers,
+            address,
         } = handshake;
+        // Comes first, since the other errors reveal this replica's configuration. The address of a replica that
+        // is not configured here is only its own claim, but it cannot displace one that is connected.
+        let configured = self.peers.get(&from).cloned();
+        let expected_address = configured.clone().or_else(|| registry.connected_address(from));
+        let unauthorized = |reason| HandshakeError::Unauthorized {
+            replica: from,
+            reason,
+        };
+        client
+            .check_replica(expected_address.as_ref().unwrap_or(&address))
+            .map_err(unauthorized)?;
         if !(ProtocolVersion::OLDEST..=self.newest_version).contains(&version) {
             return Err(HandshakeError::UnsupportedVersion {
                 theirs: version,
@@ -132,25 +152,32 @@ impl LocalIdentity {
             peer: PeerProcess { replica, process },
             dials: peers.contains(&self.replica),
             version,
+            address: configured.unwrap_or(address),
         })
     }
 }
 
 /// The result of a successful handshake.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct HandshakeInfo {
     peer: PeerProcess,
     /// Whether the peer knows this replica's address and will therefore dial it.
     dials: bool,
     /// The negotiated protocol version.
     version: ProtocolVersion,
+    /// The peer's address in this replica's configuration, or else the one that it advertised.
+    address: String,
 }
 
 /// The reason why a handshake was rejected. Each message says what to fix.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum HandshakeError {
-    #[error("no handshake received: the other side is still starting, or is not a Synod replica")]
+    #[error(
+        "no handshake received: the other side is still starting, is not a Synod replica, or has no role for this replica's certificate"
+    )]
     Missing,
+    #[error("cannot accept the other side as replica {replica}: {reason}")]
+    Unauthorized { replica: ReplicaId, reason: String },
     #[error(
         "the other replica uses protocol version {theirs}, but this one supports {} to {newest}; run \
          the same version on all replicas",
@@ -192,8 +219,10 @@ mod tests {
             cluster: cluster.parse().expect("a valid cluster name"),
             replica: ReplicaId(replica),
             process: ProcessNonce(u64::from(replica)),
-            address: format!("r{replica}:7401"),
-            peers: peers.iter().copied().map(ReplicaId).collect(),
+            peers: peers
+                .iter()
+                .map(|id| (ReplicaId(*id), format!("r{id}:7401")))
+                .collect(),
             newest_version: ProtocolVersion::NEWEST,
         }
     }
@@ -201,9 +230,10 @@ mod tests {
     #[test]
     fn each_handshake_mismatch_has_its_own_error() {
         let me = identity("orders", 1, &[1, 2, 3]);
+        let (client, registry) = (&Client::insecure(None), &PeerRegistry::default());
         let check_handshake = |from: LocalIdentity, to: u8| {
             let handshake = from.handshake(ReplicaId(to), from.newest_version);
-            me.check(Some(handshake), None)
+            me.check(Some(handshake), None, client, registry)
         };
         let info = |replica, dials| HandshakeInfo {
             peer: PeerProcess {
@@ -212,6 +242,7 @@ mod tests {
             },
             dials,
             version: ProtocolVersion::NEWEST,
+            address: format!("r{replica}:7401"),
         };
         assert_eq!(
             check_handshake(identity("orders", 2, &[1, 2, 3]), 1),
@@ -240,7 +271,10 @@ mod tests {
             check_handshake(identity("orders", 1, &[1, 2, 3]), 1),
             Err(HandshakeError::DuplicateReplica(ReplicaId(1)))
         );
-        assert_eq!(me.check(None, None), Err(HandshakeError::Missing));
+        assert_eq!(
+            me.check(None, None, client, registry),
+            Err(HandshakeError::Missing)
+        );
         for unknown in [
             ProtocolVersion::OLDEST.before(),
             ProtocolVersion(ProtocolVersion::NEWEST.0 + 1),
@@ -250,11 +284,11 @@ mod tests {
                 theirs: unknown,
                 newest: ProtocolVersion::NEWEST,
             };
-            assert_eq!(me.check(Some(handshake), None), Err(rejected));
+            assert_eq!(me.check(Some(handshake), None, client, registry), Err(rejected));
         }
         let response = identity("orders", 3, &[1, 2, 3]).handshake(ReplicaId(1), ProtocolVersion::NEWEST);
         assert_eq!(
-            me.check(Some(response), Some(ReplicaId(2))),
+            me.check(Some(response), Some(ReplicaId(2)), client, registry),
             Err(HandshakeError::WrongReplica {
                 expected: ReplicaId(2),
                 found: ReplicaId(3)
@@ -277,6 +311,8 @@ mod tests {
                 identity,
                 peers: PeerRegistry::default(),
                 events: events.clone(),
+                security: Security::Loopback,
+                denials: DenialLog::default(),
             };
             let called = transport(of(2, is_called));
             let connector = Connector::new(move |_| {
@@ -285,7 +321,10 @@ mod tests {
                 tokio::spawn(async move {
                     let first = far.read_exact(&mut [0; PREFACE.len()]).await;
                     first.expect("a peer connection starts with the preface");
-                    called.serve(Box::new(far)).await;
+                    let client = Client::insecure(None);
+                    if let Some(connection) = called.accept_handshake(Box::new(far), &client).await {
+                        called.serve(connection).await;
+                    }
                 });
                 ready(Ok(near))
             });

@@ -4,10 +4,11 @@ use super::connection::{CloseReason, PeerConnection};
 use super::frames::{FrameReader, MAX_HANDSHAKE_BYTES, PREFACE, put_frame};
 use super::message::TransportMessage;
 use super::{HandshakeError, PeerTransport};
+use crate::security::Connection;
 use bytes::BytesMut;
 use std::io;
 use std::time::Duration;
-use synod_proto::environment::{Connector, Io};
+use synod_proto::environment::Connector;
 use synod_proto::ids::ReplicaId;
 use synod_proto::random::Random;
 use synod_proto::version::ProtocolVersion;
@@ -104,7 +105,8 @@ impl PeerTransport {
         let mut version = self.identity.newest_version;
         loop {
             let io = connector.open(address).await?;
-            match self.initiate_handshake(io, peer, version).await {
+            let connection = self.security.connect(io, address).await?;
+            match self.initiate_handshake(connection, peer, version).await {
                 Err(DialError::RejectedByPeer(_)) if version > ProtocolVersion::OLDEST => {
                     version = version.before();
                 }
@@ -115,7 +117,7 @@ impl PeerTransport {
 
     async fn initiate_handshake(
         &self,
-        io: Box<dyn Io>,
+        Connection { io, client, .. }: Connection,
         peer: ReplicaId,
         version: ProtocolVersion,
     ) -> Result<PeerConnection, DialError> {
@@ -123,13 +125,14 @@ impl PeerTransport {
         let mut first = BytesMut::from(&PREFACE[..]);
         put_frame(&self.identity.handshake(peer, version), &mut first);
         socket.write_all(&first).await?;
+        socket.flush().await?;
         let mut frames = FrameReader::new(reader);
         let response = frames.next(MAX_HANDSHAKE_BYTES).await?;
         if let Some(TransportMessage::Rejected(reason)) = response {
             return Err(DialError::RejectedByPeer(reason));
         }
         Ok(PeerConnection {
-            handshake: self.identity.check(response, Some(peer))?,
+            handshake: self.identity.check(response, Some(peer), &client, &self.peers)?,
             frames,
             socket,
         })

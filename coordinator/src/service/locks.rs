@@ -2,8 +2,10 @@
 
 use super::unary::REQUEST;
 use super::{CoordinatorService, MAX_WAITS, RpcResult};
+use crate::security::Client;
 use futures::stream;
 use std::pin::Pin;
+use synod_coordinator_core::authorization::Action;
 use synod_proto::locks::{LockServiceRequest, LockServiceResponse};
 use synod_proto::session::{SessionRequest, SessionResponse};
 use synod_proto::v1;
@@ -18,7 +20,11 @@ impl CoordinatorService {
         self.acquire_permit(&self.shared.waits, "blocking calls", MAX_WAITS)
     }
 
-    async fn call_locks<R>(&self, body: Result<LockServiceRequest, MalformedMessage>) -> RpcResult<R>
+    pub(super) async fn call_locks<R>(
+        &self,
+        client: &Client,
+        body: Result<LockServiceRequest, MalformedMessage>,
+    ) -> RpcResult<R>
     where
         R: TryFrom<LockServiceResponse, Error = LockServiceResponse>,
     {
@@ -26,7 +32,7 @@ impl CoordinatorService {
             request: REQUEST,
             body,
         });
-        let body = self.call(request, |response| match response {
+        let body = self.call(client, request, |response| match response {
             SessionResponse::Locks { body, .. } => Ok(body),
             other => Err(other),
         });
@@ -54,32 +60,39 @@ impl Locks for CoordinatorService {
     type WatchValuesStream = Pin<Box<dyn Stream<Item = Result<v1::WatchValuesResponse, Status>> + Send>>;
 
     async fn grant(&self, request: Request<v1::GrantRequest>) -> RpcResult<v1::GrantResponse> {
-        self.call_locks(request.into_inner().try_into()).await
+        let (client, request) = self.authorize(request, Action::UseLease)?;
+        self.call_locks(&client, request.try_into()).await
     }
 
     async fn keep_alive(&self, request: Request<v1::KeepAliveRequest>) -> RpcResult<v1::KeepAliveResponse> {
-        self.call_locks(request.into_inner().try_into()).await
+        let (client, request) = self.authorize(request, Action::UseLease)?;
+        self.call_locks(&client, request.try_into()).await
     }
 
     async fn revoke(&self, request: Request<v1::RevokeRequest>) -> RpcResult<v1::RevokeResponse> {
-        self.call_locks(request.into_inner().try_into()).await
+        let (client, request) = self.authorize(request, Action::UseLease)?;
+        self.call_locks(&client, request.try_into()).await
     }
 
     async fn lock(&self, request: Request<v1::LockRequest>) -> RpcResult<v1::LockResponse> {
+        let (client, request) = self.authorize(request, Action::UseLease)?;
         let _permit = self.acquire_wait_permit()?;
-        self.call_locks(request.into_inner().try_into()).await
+        self.call_locks(&client, request.try_into()).await
     }
 
     async fn unlock(&self, request: Request<v1::UnlockRequest>) -> RpcResult<v1::UnlockResponse> {
-        self.call_locks(request.into_inner().try_into()).await
+        let (client, request) = self.authorize(request, Action::UseLease)?;
+        self.call_locks(&client, request.try_into()).await
     }
 
     async fn get_value(&self, request: Request<v1::GetValueRequest>) -> RpcResult<v1::GetValueResponse> {
-        self.call_locks(request.into_inner().try_into()).await
+        let (client, request) = self.authorize(request, Action::ReadValues)?;
+        self.call_locks(&client, request.try_into()).await
     }
 
     async fn put_value(&self, request: Request<v1::PutValueRequest>) -> RpcResult<v1::PutValueResponse> {
-        self.call_locks(request.into_inner().try_into()).await
+        let (client, request) = self.authorize(request, Action::WriteValues)?;
+        self.call_locks(&client, request.try_into()).await
     }
 
     /// Long-polls the leader, each time for the changes after the previous response.
@@ -87,13 +100,16 @@ impl Locks for CoordinatorService {
         &self,
         request: Request<v1::WatchValuesRequest>,
     ) -> RpcResult<Self::WatchValuesStream> {
+        let (client, request) = self.authorize(request, Action::ReadValues)?;
         let service = self.clone();
-        let changes = stream::try_unfold(request.into_inner(), move |mut watch| {
-            let service = service.clone();
+        let changes = stream::try_unfold(request, move |mut watch| {
+            let (service, client) = (service.clone(), client.clone());
             async move {
                 let _permit = service.acquire_wait_permit()?;
-                let reply: v1::WatchValuesResponse =
-                    service.call_locks(Ok(watch.clone().into())).await?.into_inner();
+                let reply: v1::WatchValuesResponse = service
+                    .call_locks(&client, Ok(watch.clone().into()))
+                    .await?
+                    .into_inner();
                 watch.after = reply.up_to;
                 Ok(Some((reply, watch)))
             }
@@ -101,28 +117,11 @@ impl Locks for CoordinatorService {
         Ok(Response::new(Box::pin(changes)))
     }
 
-    async fn list_locks(&self, request: Request<v1::ListLocksRequest>) -> RpcResult<v1::ListLocksResponse> {
-        self.call_locks(Ok(request.into_inner().into())).await
-    }
-
-    async fn list_leases(
-        &self,
-        request: Request<v1::ListLeasesRequest>,
-    ) -> RpcResult<v1::ListLeasesResponse> {
-        self.call_locks(request.into_inner().try_into()).await
-    }
-
     async fn list_values(
         &self,
         request: Request<v1::ListValuesRequest>,
     ) -> RpcResult<v1::ListValuesResponse> {
-        self.call_locks(Ok(request.into_inner().into())).await
-    }
-
-    async fn force_release(
-        &self,
-        request: Request<v1::ForceReleaseRequest>,
-    ) -> RpcResult<v1::ForceReleaseResponse> {
-        self.call_locks(request.into_inner().try_into()).await
+        let (client, request) = self.authorize(request, Action::ReadValues)?;
+        self.call_locks(&client, Ok(request.into())).await
     }
 }

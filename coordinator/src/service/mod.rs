@@ -1,9 +1,11 @@
 //! The `Coordinator` gRPC service: the session stream for participants, and unary RPCs for scripts and other
 //! languages.
 //!
-//! This module converts between gRPC messages and the driver's requests and responses. It makes no decisions
-//! and caches nothing.
+//! This module converts between gRPC messages and the driver's requests and responses, and caches nothing.
+//! Every RPC starts with a check against the core's permission table. For the status, backups and the audit
+//! log, that is the only check; the core checks all other requests again, with their contents.
 
+mod admin;
 mod backup;
 mod locks;
 mod rejection;
@@ -11,18 +13,22 @@ mod stream;
 mod unary;
 
 use crate::peer_transport::PeerRegistry;
+use crate::security::{Client, Security};
 use crate::sessions::{SessionEvent, response_queue, shutting_down};
+use crate::status::redact;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use stream::ResponseStream;
+use synod_coordinator_core::authorization::{self, Action};
+use synod_proto::denials::DenialLog;
 use synod_proto::ids::{ClusterName, Gtid, Incarnation, ReplicaId, SessionId};
 use synod_proto::session::{SessionRequest, SessionResponse};
+use synod_proto::v1;
 use synod_proto::v1::coordinator_server::Coordinator;
-use synod_proto::{v1, wire};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
-use unary::{REQUEST, truncate_to_limit};
+use unary::REQUEST;
 
 /// Maximum number of session streams per replica. One stream serves a whole process and costs a few queues,
 /// so this allows thousands of processes.
@@ -53,11 +59,13 @@ struct ServiceState {
     replica: ReplicaId,
     incarnation: Incarnation,
     addresses: PeerRegistry,
+    security: Security,
     events: mpsc::Sender<SessionEvent>,
     last_session_id: AtomicU64,
     sessions: Arc<Semaphore>,
     calls: Arc<Semaphore>,
     waits: Arc<Semaphore>,
+    denials: DenialLog,
     shutdown: CancellationToken,
 }
 
@@ -67,6 +75,7 @@ impl CoordinatorService {
         replica: ReplicaId,
         incarnation: Incarnation,
         addresses: PeerRegistry,
+        security: Security,
         events: mpsc::Sender<SessionEvent>,
         shutdown: CancellationToken,
     ) -> Self {
@@ -75,16 +84,33 @@ impl CoordinatorService {
             replica,
             incarnation,
             addresses,
+            security,
             events,
             last_session_id: AtomicU64::new(0),
             sessions: Arc::new(Semaphore::new(MAX_SESSIONS)),
             calls: Arc::new(Semaphore::new(MAX_CALLS)),
             waits: Arc::new(Semaphore::new(MAX_WAITS)),
+            denials: DenialLog::default(),
             shutdown,
         };
         Self {
             shared: Arc::new(shared),
         }
+    }
+
+    /// Checks that the client's role permits the action, and returns the client and its message.
+    fn authorize<T>(&self, request: Request<T>, action: Action) -> Result<(Client, T), Status> {
+        let (_, mut extensions, message) = request.into_parts();
+        let Some(client) = extensions.remove::<Client>() else {
+            return Err(Status::internal(
+                "the connection has no principal; this is a bug in the coordinator",
+            ));
+        };
+        if let Err(denial) = authorization::authorize(&client.principal, action) {
+            client.log_denial(&self.shared.denials, action.name(), &denial.text);
+            return Err(Status::permission_denied(denial.text));
+        }
+        Ok((client, message))
     }
 
     fn next_session(&self) -> SessionId {
@@ -127,21 +153,22 @@ impl CoordinatorService {
 #[tonic::async_trait]
 impl Coordinator for CoordinatorService {
     type SessionStream = ResponseStream;
-    type BackupStream = backup::BackupChunkStream;
 
     async fn session(
         &self,
         request: Request<Streaming<v1::SessionRequests>>,
     ) -> RpcResult<Self::SessionStream> {
+        let (client, messages) = self.authorize(request, Action::OpenSession)?;
         let permit = self.acquire_permit(&self.shared.sessions, "sessions", MAX_SESSIONS)?;
         let session = self.next_session();
         let (sender, responses) = response_queue();
-        self.send_event(SessionEvent::Opened(session, sender.clone()))
+        self.send_event(SessionEvent::Opened(session, sender.clone(), client.address))
             .await?;
         let events = self.shared.events.clone();
         tokio::spawn(stream::read(
             session,
-            request.into_inner(),
+            client.principal,
+            messages,
             events,
             sender,
             permit,
@@ -153,113 +180,45 @@ impl Coordinator for CoordinatorService {
     }
 
     async fn commit(&self, request: Request<v1::CommitRequest>) -> RpcResult<v1::Decision> {
-        let request = request.into_inner();
+        let (client, request) = self.authorize(request, Action::Commit)?;
         let hints = request.branches.as_slice().into();
-        self.propose(request.try_into(), hints).await
+        self.propose(&client, request.try_into(), hints).await
     }
 
     async fn abort(&self, request: Request<v1::AbortRequest>) -> RpcResult<v1::Decision> {
-        let request = request.into_inner();
+        let (client, request) = self.authorize(request, Action::Abort)?;
         let hints = request.branches.as_slice().into();
-        self.propose(request.try_into(), hints).await
+        self.propose(&client, request.try_into(), hints).await
     }
 
     async fn outcome(&self, request: Request<v1::OutcomeRequest>) -> RpcResult<v1::TransactionStatus> {
-        let request = Gtid::try_from(request.into_inner()).map(|gtid| SessionRequest::Outcome {
+        let (client, request) = self.authorize(request, Action::QueryOutcome)?;
+        let request = Gtid::try_from(request).map(|gtid| SessionRequest::Outcome {
             request: REQUEST,
             gtid,
         });
-        self.call(request, |response| match response {
+        self.call(&client, request, |response| match response {
             SessionResponse::Status { status, .. } => Ok(status.into()),
             other => Err(other),
         })
         .await
     }
 
-    async fn resolve(&self, request: Request<v1::ResolveRequest>) -> RpcResult<v1::Decision> {
-        // Operators need not supply the cluster id: a request to this replica is meant for this cluster.
-        let cluster_id = self
-            .query_driver(SessionEvent::Status)
-            .await?
-            .cluster_id()
-            .ok_or_else(|| {
-                Status::unavailable(
-                    "this cluster has not elected a leader yet; start a majority of its replicas",
-                )
-            })?;
-        self.decide(wire::resolve(request.into_inner(), REQUEST, cluster_id))
-            .await
-    }
-
-    async fn change_members(
-        &self,
-        request: Request<v1::ChangeMembersRequest>,
-    ) -> RpcResult<v1::ChangeMembersResponse> {
-        self.call(
-            wire::change_members(request.into_inner(), REQUEST),
-            |response| match response {
-                SessionResponse::MembersChanged { slot, .. } => Ok(v1::ChangeMembersResponse { slot }),
-                other => Err(other),
-            },
-        )
-        .await
-    }
-
-    async fn list(&self, request: Request<v1::ListRequest>) -> RpcResult<v1::ListResponse> {
-        self.call(
-            wire::list(request.get_ref(), REQUEST),
-            |response| match response {
-                SessionResponse::Listed { transactions, .. } => Ok(truncate_to_limit(transactions).into()),
-                other => Err(other),
-            },
-        )
-        .await
-    }
-
-    async fn list_in_doubt(
-        &self,
-        request: Request<v1::ListInDoubtRequest>,
-    ) -> RpcResult<v1::ListInDoubtResponse> {
-        self.call(
-            wire::list_in_doubt(request.get_ref(), REQUEST),
-            |response| match response {
-                SessionResponse::ListedInDoubt { page, .. } => Ok(page.into()),
-                other => Err(other),
-            },
-        )
-        .await
-    }
-
-    async fn list_audit_records(
-        &self,
-        request: Request<v1::ListAuditRecordsRequest>,
-    ) -> RpcResult<v1::ListAuditRecordsResponse> {
-        self.audit_page(request.get_ref()).await
-    }
-
-    async fn confirm_clocks(&self, request: Request<v1::ConfirmClocksRequest>) -> RpcResult<v1::Decision> {
-        self.decide(wire::confirm_clocks(request.into_inner(), REQUEST))
-            .await
-    }
-
-    async fn backup(&self, _request: Request<v1::BackupRequest>) -> RpcResult<Self::BackupStream> {
-        self.stream_backup().await
-    }
-
-    async fn end_restore(&self, request: Request<v1::EndRestoreRequest>) -> RpcResult<v1::Decision> {
-        self.decide(wire::end_restore(request.into_inner(), REQUEST))
-            .await
-    }
-
-    async fn status(&self, _request: Request<v1::StatusRequest>) -> RpcResult<v1::StatusResponse> {
+    async fn status(&self, request: Request<v1::StatusRequest>) -> RpcResult<v1::StatusResponse> {
+        let (client, _) = self.authorize(request, Action::FindLeader)?;
         let status = self.query_driver(SessionEvent::Status).await?;
         let shared = &self.shared;
-        Ok(Response::new(status.into_response(
+        let mut status = status.into_response(
             &shared.cluster,
             shared.replica,
             shared.incarnation,
             &shared.addresses,
-        )))
+        );
+        status.warnings.extend(shared.security.warnings());
+        if authorization::authorize(&client.principal, Action::ReadStatus).is_err() {
+            status = redact(status);
+        }
+        Ok(Response::new(status))
     }
 }
 
@@ -280,6 +239,7 @@ mod tests {
             replica,
             incarnation,
             PeerRegistry::default(),
+            Security::Loopback,
             events,
             shutdown.clone(),
         );

@@ -30,6 +30,7 @@ pub(super) fn status(rejection: &Rejection, addresses: &PeerRegistry) -> Status 
         }
         Rejection::NotFound { .. } => Status::not_found(text),
         Rejection::ReadOnly { .. } => Status::unavailable(text),
+        Rejection::Denied { .. } => Status::permission_denied(text),
     }
 }
 
@@ -58,6 +59,7 @@ mod tests {
             (Rejection::ForeignClusterId { expected }, Code::FailedPrecondition),
             (Rejection::NotFound { text: text() }, Code::NotFound),
             (Rejection::ReadOnly { text: text() }, Code::Unavailable),
+            (Rejection::Denied { text: text() }, Code::PermissionDenied),
         ] {
             let status = status(&rejection, &addresses);
             assert_eq!(status.code(), code, "{rejection:?}");

@@ -6,6 +6,7 @@ use crate::sessions::{
 };
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use synod_proto::auth::Principal;
 use synod_proto::ids::{RequestId, SessionId};
 use synod_proto::locks::LockServiceResponse;
 use synod_proto::session::{Rejection, SessionRequest, SessionResponse};
@@ -22,6 +23,7 @@ const MAX_BATCHES: usize = 1_024;
 /// Reads the client's messages until the client, this replica or the driver closes the session.
 pub(super) async fn read(
     session: SessionId,
+    principal: Principal,
     mut messages: Streaming<v1::SessionRequests>,
     events: mpsc::Sender<SessionEvent>,
     sender: ResponseSender,
@@ -62,7 +64,7 @@ pub(super) async fn read(
         // Backpressure: block while the driver is behind, so that flow control blocks the client.
         if !requests.is_empty()
             && events
-                .send(SessionEvent::Requests(session, requests))
+                .send(SessionEvent::Requests(session, principal.clone(), requests))
                 .await
                 .is_err()
         {

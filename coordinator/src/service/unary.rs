@@ -1,6 +1,7 @@
 //! Unary RPCs. Each runs as a session with a single request, which closes with its response.
 
 use super::{CoordinatorService, MAX_CALLS, RpcResult, rejection};
+use crate::security::Client;
 use crate::sessions::{SessionEvent, response_queue};
 use prost::Message as _;
 use std::time::Duration;
@@ -44,6 +45,7 @@ impl Drop for UnaryCallGuard {
 impl CoordinatorService {
     pub(super) async fn propose(
         &self,
+        client: &Client,
         decide: Result<Decide, MalformedMessage>,
         hints: RoutingHints,
     ) -> RpcResult<v1::Decision> {
@@ -52,14 +54,15 @@ impl CoordinatorService {
             command: decide.encode(),
             hints,
         });
-        self.decide(request).await
+        self.decide(client, request).await
     }
 
     pub(super) async fn decide(
         &self,
+        client: &Client,
         request: Result<SessionRequest, MalformedMessage>,
     ) -> RpcResult<v1::Decision> {
-        self.call(request, |response| match response {
+        self.call(client, request, |response| match response {
             SessionResponse::Recorded { decision, .. } => Ok(decision.into()),
             other => Err(other),
         })
@@ -70,6 +73,7 @@ impl CoordinatorService {
     /// as its error.
     pub(super) async fn call<T>(
         &self,
+        client: &Client,
         request: Result<SessionRequest, MalformedMessage>,
         read: impl FnOnce(SessionResponse) -> Result<T, SessionResponse>,
     ) -> RpcResult<T> {
@@ -77,13 +81,18 @@ impl CoordinatorService {
         let _permit = self.acquire_permit(&self.shared.calls, "calls", MAX_CALLS)?;
         let session = self.next_session();
         let (sender, mut responses) = response_queue();
-        self.send_event(SessionEvent::Opened(session, sender)).await?;
+        self.send_event(SessionEvent::Opened(session, sender, client.address))
+            .await?;
         let _call = UnaryCallGuard {
             session,
             events: self.shared.events.clone(),
         };
-        self.send_event(SessionEvent::Requests(session, vec![request]))
-            .await?;
+        self.send_event(SessionEvent::Requests(
+            session,
+            client.principal.clone(),
+            vec![request],
+        ))
+        .await?;
         let received = timeout(CALL_TIMEOUT, responses.next()).await.map_err(|_| {
             // Without a response, the outcome is unknown.
             Status::deadline_exceeded(

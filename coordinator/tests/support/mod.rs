@@ -12,6 +12,7 @@ use synod_proto::environment::WallClock;
 use synod_proto::ids::{CallId, ClusterId, ExecutionId, Gtid, ReplicaId, RequestId, ResourceId, UnixMillis};
 use synod_proto::routing::RoutingHints;
 use synod_proto::session::{Decision, Outcome, SessionRequest, SessionResponse};
+use synod_proto::v1::admin_client::AdminClient;
 use synod_proto::v1::coordinator_client::CoordinatorClient;
 use synod_proto::{v1, wire};
 use tempfile::TempDir;
@@ -188,6 +189,11 @@ impl TestCluster {
         client(&self.peers[&id]).await
     }
 
+    pub async fn admin(&self, id: ReplicaId) -> AdminClient<Channel> {
+        let client = AdminClient::connect(format!("http://{}", self.peers[&id])).await;
+        client.expect("the replica is listening")
+    }
+
     pub async fn status(&self, id: ReplicaId) -> Option<v1::StatusResponse> {
         let client = CoordinatorClient::connect(format!("http://{}", self.peers[&id])).await;
         let reply = client.ok()?.status(v1::StatusRequest {}).await;
@@ -273,6 +279,7 @@ impl RawSession {
             cluster_id: None,
             instance: None,
             resources: vec![resource.into()],
+            for_recovery: false,
         };
         session.send([attach]).await;
         // Deliveries may arrive before or after the attach response.

@@ -12,6 +12,7 @@ use synod::resource::{ResourceError, ResourceManager as _};
 use synod::stores::mysql::MySqlResource;
 use synod::stores::postgres::PostgresResource;
 use synod_conformance::PrivateServer;
+use synod_proto::secrets::read_url;
 use tokio::task::spawn_blocking;
 
 use crate::audit::DatabaseContents;
@@ -23,7 +24,6 @@ pub(crate) mod inventory;
 pub(crate) mod orders;
 
 /// The two SQL databases. Dropping this value stops the servers that the example started.
-#[derive(Debug)]
 pub(crate) struct Databases {
     orders_url: String,
     inventory_url: String,
@@ -35,14 +35,16 @@ impl Databases {
     /// Opens the databases selected on the command line. Returns `None` if the run uses redb files.
     pub(crate) async fn open(run: &RunOptions) -> Result<Option<Self>, BoxError> {
         if let (Some(orders), Some(inventory)) = (&run.orders_db, &run.inventory_db) {
-            let tables = tables_in_postgres(orders).await;
+            let orders = read_url(orders).map_err(|error| format!("--orders-db: {error}"))?;
+            let inventory = read_url(inventory).map_err(|error| format!("--inventory-db: {error}"))?;
+            let tables = tables_in_postgres(&orders).await;
             require_empty("--orders-db", tables)?;
-            let tables = tables_in_mariadb(inventory).await;
+            let tables = tables_in_mariadb(&inventory).await;
             require_empty("--inventory-db", tables)?;
             synod_examples::progress!("using external database servers, which will not be killed");
             return Ok(Some(Self {
-                orders_url: orders.clone(),
-                inventory_url: inventory.clone(),
+                orders_url: orders,
+                inventory_url: inventory,
                 own_servers: None,
             }));
         }

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use prost::bytes::Bytes;
+use synod::grpc::InboxAccess;
 use synod::inbox::Inbox;
 use synod::resource::ResourceError;
 use synod::stores::redb::{RedbFile, Row, Snapshot};
@@ -75,7 +76,7 @@ async fn serve_inbox(
     Server::builder()
         .http2_keepalive_interval(Some(KEEP_ALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEP_ALIVE_TIMEOUT))
-        .add_service(inbox.server())
+        .add_service(inbox.server(InboxAccess::Insecure))
         .serve_with_incoming_shutdown(
             TcpIncoming::from(listener).with_nodelay(Some(true)),
             shutdown.cancelled_owned(),
@@ -108,7 +109,6 @@ fn file(data: &Path, service: &str) -> PathBuf {
 }
 
 /// The driver's handles to the service processes. Dropping this value kills them.
-#[derive(Debug)]
 pub(crate) struct Services {
     pub(crate) orders: Process,
     pub(crate) inventory: Process,
@@ -118,7 +118,6 @@ pub(crate) struct Services {
 }
 
 /// Configuration for starting service processes.
-#[derive(Debug)]
 struct ServiceLauncher {
     data: PathBuf,
     log_dir: PathBuf,

@@ -4,7 +4,7 @@
 use std::error::Error;
 
 use prost::Message as _;
-use synod::grpc::InboxSink;
+use synod::grpc::{AdminAccess, InboxSink};
 use synod::outbox::store::OutboxStore;
 use synod::outbox::{Consumer, Message, Outbox, OutboxBuilder, OutboxError};
 use synod::stores::redb::{InsertResult, RedbResource};
@@ -99,7 +99,7 @@ pub(crate) async fn run(args: OrdersArgs, shutdown: CancellationToken) -> Result
     Server::builder()
         .layer(participant.grpc_layer())
         // Admin API for inspecting the backlog and dead letters.
-        .add_service(store.admin_server())
+        .add_service(store.admin_server(AdminAccess::Insecure))
         .add_service(OrdersServer::new(OrdersService { database, outbox }))
         .serve_with_incoming_shutdown(
             TcpIncoming::from(listener).with_nodelay(Some(true)),

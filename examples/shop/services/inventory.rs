@@ -1,7 +1,7 @@
 //! The stock, on MySQL or MariaDB. A reservation joins its caller's transaction, so there is no code to undo it. Do not
 //! expose this service to the public: the transaction context is not authenticated.
 //!
-//! Environment: `LISTEN`, `DATABASE_URL`, `COORDINATORS`.
+//! Environment: `LISTEN`, `DATABASE_URL`, `SYNOD_ENDPOINTS`.
 
 use axum::extract::{Path, State};
 use axum::response::{IntoResponse, Response};
@@ -30,7 +30,7 @@ pub(crate) async fn main() -> Result<(), BoxError> {
     let env = |name| std::env::var(name).map_err(|error| format!("{name}: {error}"));
 
     let store = MySqlResource::open(&env("DATABASE_URL")?).await?;
-    let participant = Participant::builder().coordinators(env("COORDINATORS")?.split(',')).connect_lazy()?;
+    let participant = Participant::from_env()?.connect_lazy()?;
     // Attach first: it finishes the branches of a crashed process, whose locks could block a schema change.
     let db = participant.attach(store.clone()).await?;
     sqlx::raw_sql(SCHEMA).execute(store.pool()).await?;

@@ -1,7 +1,7 @@
 //! The shop's public API, on PostgreSQL. Placing an order is one transaction: it inserts the order, authorizes the
 //! payment, reserves the stock and publishes an event.
 //!
-//! Environment: `LISTEN`, `DATABASE_URL`, `COORDINATORS`, `INVENTORY_URL`, `PAYMENTS_URL`, `SHIPPING_URL`.
+//! Environment: `LISTEN`, `DATABASE_URL`, `SYNOD_ENDPOINTS`, `INVENTORY_URL`, `PAYMENTS_URL`, `SHIPPING_URL`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,7 +63,7 @@ pub(crate) async fn main() -> Result<(), BoxError> {
     let http = reqwest::Client::builder().redirect(reqwest::redirect::Policy::limited(0)).no_proxy().build()?;
 
     let store = PostgresResource::open(&env("DATABASE_URL")?).await?;
-    let participant = Participant::builder().coordinators(env("COORDINATORS")?.split(',')).connect_lazy()?;
+    let participant = Participant::from_env()?.connect_lazy()?;
     let db = participant.attach(store.clone()).await?;
     sqlx::raw_sql(SCHEMA).execute(store.pool()).await?;
 

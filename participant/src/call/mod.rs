@@ -41,6 +41,9 @@
 //! # }
 //! ```
 
+#[cfg(feature = "simulation")]
+#[doc(hidden)]
+pub mod fuzz;
 mod headers;
 mod incoming;
 mod outgoing;

@@ -8,10 +8,12 @@ pub(crate) mod status;
 pub(crate) mod text;
 
 use std::error::Error;
+use std::io;
 use std::time::Duration;
 
 use synod_proto::database::Database;
 use synod_proto::ids::{ClusterId, Gtid};
+use tonic::{Code, Status};
 
 use text::impl_debug_as_display;
 
@@ -29,7 +31,8 @@ pub enum ConnectError {
     /// An address or option is invalid. Fix the configuration.
     #[error("invalid configuration: {0}")]
     Invalid(String),
-    /// No coordinator replica responded in time. Retry later, or check the addresses.
+    /// No leader accepted the session in time. The message has the reason, such as an unreachable address, a
+    /// failed TLS handshake or a certificate without a role.
     #[error("no coordinator leader responded within {waited:?}: {source}")]
     Unavailable {
         /// Time spent waiting.
@@ -63,9 +66,9 @@ pub enum AttachError {
     /// The resource manager returned an error, for example because the server is not configured for two-phase commit.
     #[error("the resource manager failed: {0}")]
     Resource(#[from] ResourceError),
-    /// The coordinator has no capacity for the database, or this participant was shut down. The participant
-    /// keeps the resource manager and retries automatically. To wait for the result, attach a clone of the
-    /// same handle: the file is still open and cannot be opened twice.
+    /// The database belongs to another identity, the coordinator has no capacity for it, or this participant
+    /// was shut down. The participant keeps the resource manager and retries automatically. To wait for the
+    /// result, attach a clone of the same handle: the file is still open and cannot be opened twice.
     #[error("the database cannot be attached: {0}")]
     Rejected(String),
 }
@@ -78,6 +81,16 @@ pub(crate) fn chain<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item 
 /// Returns the first error of type `E` in the source chain.
 pub(crate) fn caused_by<'a, E: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a E> {
     chain(error).find_map(|error| error.downcast_ref())
+}
+
+/// Returns whether a connection or an RPC failed because of certificates, roles or a TLS mismatch. It then fails
+/// again until the configuration of one side changes.
+pub(crate) fn is_security_failure(error: &(dyn Error + 'static)) -> bool {
+    let is_denial = |status: &Status| matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied);
+    // rustls reports its errors with this kind, and TCP never does.
+    let is_tls = |error: &io::Error| error.kind() == io::ErrorKind::InvalidData;
+    chain(error)
+        .any(|cause| cause.downcast_ref().is_some_and(is_denial) || cause.downcast_ref().is_some_and(is_tls))
 }
 
 /// Error returned by [`Participant::outcome`](crate::Participant::outcome) when the coordinator does not

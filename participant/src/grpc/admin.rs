@@ -8,6 +8,7 @@ use synod_proto::v1;
 use synod_proto::v1::message_admin_server::MessageAdmin;
 use tonic::{Code, Request, Response, Status};
 
+use super::AdminAccess;
 use crate::error::status::resource_status;
 use crate::error::text::error_message;
 use crate::outbox::store::{
@@ -21,15 +22,35 @@ use crate::outbox::{Admin, AdminError};
 #[derive(Clone)]
 pub struct AdminService {
     tables: Arc<dyn OutboxTables>,
+    access: AdminAccess,
 }
 
 impl AdminService {
     /// Creates the service for a store's outbox and inboxes.
     #[must_use]
-    pub fn new(store: &impl OutboxStore) -> Self {
+    pub fn new(store: &impl OutboxStore, access: AdminAccess) -> Self {
         Self {
             tables: store.outbox_tables(),
+            access,
         }
+    }
+
+    /// Returns the message of a request that is allowed.
+    fn authorize<T>(&self, request: Request<T>, action: &'static str) -> Result<T, Status> {
+        self.access.authorize(request.extensions(), action)?;
+        Ok(request.into_inner())
+    }
+
+    /// Like [`authorize`](Self::authorize), and replaces the claimed author with the authenticated one.
+    fn authorize_change(
+        &self,
+        mut request: Request<v1::ChangeMessagesRequest>,
+        action: &'static str,
+    ) -> Result<v1::ChangeMessagesRequest, Status> {
+        if let Some(operator) = self.access.authorize(request.extensions(), action)? {
+            request.get_mut().author = operator.to_string();
+        }
+        Ok(request.into_inner())
     }
 
     fn admin(&self, is_inbox: bool) -> Admin {
@@ -65,7 +86,8 @@ impl MessageAdmin for AdminService {
         &self,
         request: Request<v1::ListQueuesRequest>,
     ) -> Result<Response<v1::ListQueuesResponse>, Status> {
-        let queues = self.admin(request.get_ref().is_inbox).status().await?;
+        let request = self.authorize(request, "list queues")?;
+        let queues = self.admin(request.is_inbox).status().await?;
         let queues = queues.into_iter().map(encode_queue).collect();
         Ok(Response::new(v1::ListQueuesResponse { queues }))
     }
@@ -74,7 +96,7 @@ impl MessageAdmin for AdminService {
         &self,
         request: Request<v1::ListMessagesRequest>,
     ) -> Result<Response<v1::ListMessagesResponse>, Status> {
-        let request = request.into_inner();
+        let request = self.authorize(request, "list messages")?;
         let (admin, mut filter) = self.select(request.selector);
         filter.state = request.state.as_deref().map(parse_state).transpose()?;
         filter.after = Sequence(request.after);
@@ -90,7 +112,8 @@ impl MessageAdmin for AdminService {
         &self,
         request: Request<v1::MessageSelector>,
     ) -> Result<Response<v1::MessageContent>, Status> {
-        let (admin, filter) = self.select(Some(request.into_inner()));
+        let selector = self.authorize(request, "read a message")?;
+        let (admin, filter) = self.select(Some(selector));
         let id = required("id", filter.id)?;
         let content = admin.content(&id).await?;
         let content = content.ok_or_else(|| AdminError::unknown_message(&id))?;
@@ -104,7 +127,7 @@ impl MessageAdmin for AdminService {
         &self,
         request: Request<v1::ChangeMessagesRequest>,
     ) -> Result<Response<v1::ChangeMessagesResponse>, Status> {
-        let request = request.into_inner();
+        let request = self.authorize_change(request, "requeue messages")?;
         let (admin, filter) = self.select(request.selector);
         let requeued = admin.requeue(&filter, request.force, &request.author, &request.reason);
         Ok(counted(requeued.await?))
@@ -114,7 +137,7 @@ impl MessageAdmin for AdminService {
         &self,
         request: Request<v1::ChangeMessagesRequest>,
     ) -> Result<Response<v1::ChangeMessagesResponse>, Status> {
-        let request = request.into_inner();
+        let request = self.authorize_change(request, "discard a message")?;
         let (admin, filter) = self.select(request.selector);
         let id = required("id", filter.id)?;
         let discarded = admin.discard(&id, filter.consumer.as_deref(), &request.author, &request.reason);
@@ -125,7 +148,7 @@ impl MessageAdmin for AdminService {
         &self,
         request: Request<v1::ChangeMessagesRequest>,
     ) -> Result<Response<v1::ChangeMessagesResponse>, Status> {
-        let request = request.into_inner();
+        let request = self.authorize_change(request, "cancel a message")?;
         let (admin, filter) = self.select(request.selector);
         let id = required("id", filter.id)?;
         Ok(counted(
@@ -137,7 +160,7 @@ impl MessageAdmin for AdminService {
         &self,
         request: Request<v1::ChangeMessagesRequest>,
     ) -> Result<Response<v1::ChangeMessagesResponse>, Status> {
-        let request = request.into_inner();
+        let request = self.authorize_change(request, "unsubscribe a consumer")?;
         let (admin, filter) = self.select(request.selector);
         let consumer = required("consumer", filter.consumer)?;
         let deleted = admin.unsubscribe(
@@ -153,7 +176,8 @@ impl MessageAdmin for AdminService {
         &self,
         request: Request<v1::MessageSelector>,
     ) -> Result<Response<v1::ChangeMessagesResponse>, Status> {
-        let (admin, filter) = self.select(Some(request.into_inner()));
+        let selector = self.authorize(request, "count messages")?;
+        let (admin, filter) = self.select(Some(selector));
         let consumer = required("consumer", filter.consumer)?;
         Ok(counted(
             admin
@@ -166,7 +190,7 @@ impl MessageAdmin for AdminService {
         &self,
         request: Request<v1::ListAuditRecordsRequest>,
     ) -> Result<Response<v1::ListAuditRecordsResponse>, Status> {
-        let request = request.into_inner();
+        let request = self.authorize(request, "list audit records")?;
         let max_count = page_size(request.max_count);
         let records = self.admin(false).audit_log(request.before, max_count).await?;
         let next_before = records.get(max_count - 1).map(|last| last.number);

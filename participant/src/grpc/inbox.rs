@@ -8,6 +8,7 @@ use synod_proto::v1::inbox_server::InboxServer;
 use synod_proto::wire::{DeliverRequest, DeliverResponse, RunResult};
 use tonic::{Request, Response, Status};
 
+use super::InboxAccess;
 use crate::inbox::Inbox;
 use crate::outbox::Sink;
 
@@ -15,14 +16,16 @@ use crate::outbox::Sink;
 #[derive(Clone, Debug)]
 pub struct InboxService {
     inbox: Inbox,
+    access: InboxAccess,
 }
 
 impl Inbox {
     /// Returns the gRPC service that an [`InboxSink`](super::InboxSink) delivers to. Add it to the consumer's server.
     /// A graceful shutdown of that server waits until the messages that it has received have their results.
     #[must_use]
-    pub fn server(&self) -> InboxServer<InboxService> {
-        InboxServer::new(InboxService { inbox: self.clone() }).max_decoding_message_size(MAX_MESSAGE_BYTES)
+    pub fn server(&self, access: InboxAccess) -> InboxServer<InboxService> {
+        let inbox = self.clone();
+        InboxServer::new(InboxService { inbox, access }).max_decoding_message_size(MAX_MESSAGE_BYTES)
     }
 }
 
@@ -34,6 +37,7 @@ impl v1::inbox_server::Inbox for InboxService {
         &self,
         request: Request<v1::DeliverRequest>,
     ) -> Result<Response<Self::DeliverStream>, Status> {
+        self.access.authorize(request.extensions())?;
         let DeliverRequest { inbox, topic, runs } = DeliverRequest::try_from(request.into_inner())
             .map_err(|malformed| Status::invalid_argument(malformed.to_string()))?;
         let name = self.inbox.name();

@@ -1,9 +1,10 @@
 //! The sink that delivers to an inbox in another process.
 
 use std::error::Error as _;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use synod_proto::environment::Connector;
 use synod_proto::limits::{MAX_DELIVERIES_PER_REQUEST, MAX_MESSAGE_BYTES, MAX_TOPIC_BYTES};
 use synod_proto::v1;
 use synod_proto::v1::inbox_client::InboxClient;
@@ -13,8 +14,10 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, ConnectError, Status, Streaming};
 
 use crate::error::text::error_message;
-use crate::error::{BoxError, caused_by};
+use crate::error::{BoxError, caused_by, is_security_failure};
 use crate::outbox::{Delivery, OutboxError, SendError, SendErrorKind, Sink, check_name};
+#[cfg(feature = "tls")]
+use crate::tls::Tls;
 
 /// A silent consumer is detected after this interval plus [`KEEP_ALIVE_TIMEOUT`]. That is longer than for a replica,
 /// because handlers may block the consumer's runtime for a while.
@@ -37,6 +40,7 @@ const MAX_RUN_BYTES: usize = MAX_MESSAGE_BYTES - 2 * (MAX_TOPIC_BYTES + 8);
 /// ```
 #[derive(Debug)]
 pub struct InboxSink {
+    connector: Connector,
     endpoint: Endpoint,
     inbox: String,
     /// Started on first use, because that requires a runtime.
@@ -55,7 +59,10 @@ struct Dispatcher {
 struct RemoteInbox {
     address: String,
     name: String,
-    client: InboxClient<Channel>,
+    connector: Connector,
+    endpoint: Endpoint,
+    /// Created on first use, and again after a denial.
+    channel: Mutex<Option<Channel>>,
 }
 
 /// A run, or a part of one, that fits in a request.
@@ -84,9 +91,28 @@ impl InboxSink {
     /// # Errors
     /// [`OutboxError::Invalid`] if the address or the name is malformed.
     pub fn new(address: impl AsRef<str>, inbox: impl Into<String>) -> Result<Self, OutboxError> {
-        let (address, inbox) = (address.as_ref(), inbox.into());
+        Self::with_connector(address.as_ref(), inbox.into(), Connector::tcp())
+    }
+
+    /// Like [`new`](Self::new), with mutual TLS. The address may also start with `https://`, and the consumer's
+    /// certificate must be valid for its host. While the handshake fails or the inbox denies this sender, the
+    /// messages stay pending.
+    ///
+    /// # Errors
+    /// [`OutboxError::Invalid`] if the address or the name is malformed.
+    #[cfg(feature = "tls")]
+    #[allow(clippy::needless_pass_by_value, reason = "as in `ParticipantBuilder::tls`")]
+    pub fn with_tls(
+        address: impl AsRef<str>,
+        inbox: impl Into<String>,
+        tls: Tls,
+    ) -> Result<Self, OutboxError> {
+        Self::with_connector(address.as_ref(), inbox.into(), tls.connector())
+    }
+
+    fn with_connector(address: &str, inbox: String, connector: Connector) -> Result<Self, OutboxError> {
         check_name("inbox", &inbox).map_err(OutboxError::Invalid)?;
-        let endpoint = crate::session::endpoint(address).map_err(|error| {
+        let endpoint = crate::session::endpoint(&connector, address).map_err(|error| {
             OutboxError::Invalid(format!(
                 "invalid address `{address}` for the inbox `{inbox}`: {error}"
             ))
@@ -96,6 +122,7 @@ impl InboxSink {
             .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
             .keep_alive_while_idle(true);
         Ok(Self {
+            connector,
             endpoint,
             inbox,
             dispatcher: Mutex::new(None),
@@ -110,7 +137,9 @@ impl InboxSink {
             let remote = Arc::new(RemoteInbox {
                 address: self.endpoint.uri().to_string().trim_end_matches('/').to_owned(),
                 name: self.inbox.clone(),
-                client: InboxClient::new(self.endpoint.connect_lazy()),
+                connector: self.connector.clone(),
+                endpoint: self.endpoint.clone(),
+                channel: Mutex::default(),
             });
             let (queue, runs) = mpsc::unbounded_channel();
             tokio::spawn(dispatch(remote.clone(), runs));
@@ -293,12 +322,17 @@ impl RemoteInbox {
     ) -> Result<Streaming<v1::DeliverResponse>, SendError> {
         let inbox = self.name.clone();
         let request = v1::DeliverRequest::from(DeliverRequest { inbox, topic, runs });
-        let status = match self.client.clone().deliver(request).await {
+        let connect = || self.connector.connect_lazy(&self.endpoint);
+        let channel = self.channel().get_or_insert_with(connect).clone();
+        let status = match InboxClient::new(channel).deliver(request).await {
             Ok(response) => return Ok(response.into_inner()),
             Err(status) => status,
         };
-        // A status that the server sent has no source.
-        if status.source().is_some() && caused_by::<ConnectError>(&status).is_none() {
+        if is_security_failure(&status) {
+            // A connection keeps its certificate, which may have been replaced since.
+            *self.channel() = None;
+        } else if status.source().is_some() && caused_by::<ConnectError>(&status).is_none() {
+            // A status that the server sent has no source.
             return Err(self.interrupted(&status));
         }
         let address = &self.address;
@@ -306,6 +340,10 @@ impl RemoteInbox {
             Code::Unimplemented => format!("no inbox service at {address}; check the consumer's address"),
             _ => format!("{address}: {}", error_message(&status)),
         }))
+    }
+
+    fn channel(&self) -> MutexGuard<'_, Option<Channel>> {
+        self.channel.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn interrupted(&self, status: &Status) -> SendError {

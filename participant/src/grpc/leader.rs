@@ -1,11 +1,12 @@
 //! A client for the coordinator's RPCs outside a session, such as the administrative ones.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error as _;
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use synod_proto::environment::Connector;
 use synod_proto::v1;
 use synod_proto::v1::coordinator_client::CoordinatorClient;
 use synod_proto::wire::LEADER_METADATA_KEY;
@@ -13,13 +14,19 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use crate::error::is_security_failure;
 use crate::error::text::{error_message, impl_debug_as_display};
 use crate::session::endpoint;
+#[cfg(feature = "tls")]
+use crate::tls::Tls;
 
 impl_debug_as_display!(LeaderError);
 
 /// Delay before a replica is asked again, and before a call is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// Delay before a replica is asked again after it denied access. Certificates and roles are reloaded slowly.
+const DENIED_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Idle time before a ping is sent. With the timeout below, it detects a leader that is paused during a call
 /// early enough to retry at its successor.
@@ -27,7 +34,7 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// See [`KEEP_ALIVE_INTERVAL`].
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// A client that sends RPCs of `coordinator.proto` and `locks.proto` to the current leader. It is meant for
+/// A client that sends RPCs of the coordinator's gRPC services to the current leader. It is meant for
 /// tools; transactions and locks use a [`Participant`](crate::Participant).
 ///
 /// All replicas are asked concurrently who leads, so one that does not respond causes no delay.
@@ -35,6 +42,7 @@ const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(4);
 pub struct LeaderClient {
     addresses: Vec<String>,
     timeout: Duration,
+    connector: Connector,
 }
 
 /// A connection to the replica that was the leader when [`LeaderClient::find`] returned.
@@ -62,29 +70,44 @@ pub enum LeaderError {
         /// One of the addresses.
         address: String,
     },
-    /// The leader returned an error.
+    /// The leader returned an error, or a majority of the replicas denied access or failed the TLS handshake, and
+    /// the others are down.
     #[error("{address}: {}", error_message(&**status))]
     Rejected {
-        /// The leader's address.
+        /// The address of the leader, or of one of the replicas.
         address: String,
-        /// The leader's response.
+        /// Its response, or the reason why the handshake failed.
         status: Box<Status>,
     },
 }
 
 impl LeaderClient {
-    /// Creates a client without connecting. Each address is `host:port` or `http://host:port`; one live replica
-    /// is enough. `timeout` limits each [`find`](Self::find) and [`call`](Self::call).
+    /// Creates a client without connecting. The addresses are as for a
+    /// [participant](crate::ParticipantBuilder::coordinators). `timeout` limits each
+    /// [`find`](Self::find) and [`call`](Self::call).
     #[must_use]
     pub fn new(addresses: impl IntoIterator<Item = impl Into<String>>, timeout: Duration) -> Self {
         let addresses = addresses.into_iter().map(Into::into).collect();
-        Self { addresses, timeout }
+        Self {
+            addresses,
+            timeout,
+            connector: Connector::tcp(),
+        }
+    }
+
+    /// Uses mutual TLS for every connection.
+    #[cfg(feature = "tls")]
+    #[must_use]
+    #[allow(clippy::needless_pass_by_value, reason = "a builder owns its options")]
+    pub fn tls(mut self, tls: Tls) -> Self {
+        self.connector = tls.connector();
+        self
     }
 
     /// Connects to the leader, waiting for an election if necessary.
     ///
     /// # Errors
-    /// Returns [`LeaderError::Unavailable`] or [`LeaderError::NotAReplica`].
+    /// Returns any [`LeaderError`].
     pub async fn find(&self) -> Result<LeaderConnection, LeaderError> {
         self.find_until(Instant::now() + self.timeout).await
     }
@@ -100,7 +123,7 @@ impl LeaderClient {
         loop {
             let (address, channel) = match redirect.take() {
                 // Followed without asking for the status: the target of a leader transfer is still a follower.
-                Some(address) => (address.clone(), channel(&address)),
+                Some(address) => (address.clone(), self.channel(&address)),
                 None => {
                     let leader = self.find_until(deadline).await?;
                     (leader.address, Ok(leader.channel))
@@ -130,9 +153,13 @@ impl LeaderClient {
     async fn find_until(&self, deadline: Instant) -> Result<LeaderConnection, LeaderError> {
         let silent = |address: &String| (address.clone(), "no response".to_owned());
         let mut reasons: BTreeMap<_, _> = self.addresses.iter().map(silent).collect();
-        let first = |address: &String| probe(address.clone(), Duration::ZERO);
+        let first = |address: &String| self.probe(address.clone(), Duration::ZERO);
         let mut probes: FuturesUnordered<_> = reasons.keys().map(first).collect();
+        let (mut denying, mut unreachable) = (BTreeMap::new(), BTreeSet::new());
         while let Ok(Some((address, result))) = timeout_at(deadline, probes.next()).await {
+            let mut delay = RETRY_DELAY;
+            denying.remove(&address);
+            unreachable.remove(&address);
             let reason = match result {
                 Ok((channel, status)) if status.role == "leader" => {
                     return Ok(LeaderConnection {
@@ -158,36 +185,55 @@ impl LeaderClient {
                     reasons.insert(address, "not a coordinator replica".to_owned());
                     continue;
                 }
-                Err(status) => error_message(&status),
+                Err(status) if is_security_failure(&status) => {
+                    delay = DENIED_RETRY_DELAY;
+                    error_message(&*denying.entry(address.clone()).or_insert(status))
+                }
+                Err(status) => {
+                    unreachable.insert(address.clone());
+                    error_message(&status)
+                }
             };
-            probes.push(probe(address.clone(), RETRY_DELAY));
+            // Do not wait for a minority that is down: it would most likely deny access too.
+            if denying.len() > unreachable.len()
+                && denying.len() + unreachable.len() == reasons.len()
+                && let Some((address, status)) = denying.pop_first()
+            {
+                let status = Box::new(status);
+                return Err(LeaderError::Rejected { address, status });
+            }
+            probes.push(self.probe(address.clone(), delay));
             reasons.insert(address, reason);
         }
         let line = |(address, reason)| format!("{address}: {reason}");
         let reasons: Vec<_> = reasons.iter().map(line).collect();
         Err(LeaderError::Unavailable(reasons.join("; ")))
     }
-}
 
-/// Requests a replica's status after `delay`.
-async fn probe(address: String, delay: Duration) -> (String, Result<(Channel, v1::StatusResponse), Status>) {
-    sleep(delay).await;
-    let result = async {
-        let channel = channel(&address)?;
-        let mut client = CoordinatorClient::new(channel.clone());
-        Ok((channel, client.status(v1::StatusRequest {}).await?.into_inner()))
-    };
-    let result = result.await;
-    (address, result)
-}
+    /// Requests a replica's status after `delay`.
+    async fn probe(
+        &self,
+        address: String,
+        delay: Duration,
+    ) -> (String, Result<(Channel, v1::StatusResponse), Status>) {
+        sleep(delay).await;
+        let result = async {
+            let channel = self.channel(&address)?;
+            let mut client = CoordinatorClient::new(channel.clone());
+            Ok((channel, client.status(v1::StatusRequest {}).await?.into_inner()))
+        };
+        let result = result.await;
+        (address, result)
+    }
 
-/// Returns a channel that connects when it is first used.
-fn channel(address: &str) -> Result<Channel, Status> {
-    Ok(endpoint(address)
-        .map_err(Status::unavailable)?
-        .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
-        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
-        .connect_lazy())
+    /// Returns a channel that connects when it is first used.
+    fn channel(&self, address: &str) -> Result<Channel, Status> {
+        let endpoint = endpoint(&self.connector, address)
+            .map_err(Status::unavailable)?
+            .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
+            .keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
+        Ok(self.connector.connect_lazy(&endpoint))
+    }
 }
 
 /// Returns the address of the leader that a replica follows.

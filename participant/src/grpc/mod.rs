@@ -42,6 +42,7 @@
 //! | `INTERNAL` | the method panicked |
 //! | `UNKNOWN` | the method began a transaction of its own, which may have committed |
 
+mod access;
 mod admin;
 mod client;
 mod header_limits;
@@ -51,6 +52,7 @@ mod leader;
 mod server;
 mod status;
 
+pub use access::{AdminAccess, InboxAccess};
 pub use admin::AdminService;
 pub use client::{BoundChannel, ResponseBody, call_id};
 pub use inbox::InboxService;

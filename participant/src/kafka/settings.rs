@@ -53,12 +53,19 @@ pub(super) fn consumer_config(config: &ClientConfig, default_group: &str) -> Res
 }
 
 fn with_forced(config: &ClientConfig, settings: &[ForcedSetting]) -> Result<ClientConfig, String> {
-    if config
+    let Some(servers) = config
         .get("bootstrap.servers")
         .or(config.get("metadata.broker.list"))
-        .is_none()
-    {
+    else {
         return Err("the Kafka setting `bootstrap.servers` is missing; set it to HOST:PORT".into());
+    };
+    // librdkafka would take credentials for part of the host name, which it logs.
+    if servers.contains('@') {
+        return Err(
+            "the Kafka setting `bootstrap.servers` contains `@`; set credentials with `sasl.username` \
+                    and `sasl.password`"
+                .into(),
+        );
     }
     let given = config.config_map();
     let mut forced = config.clone();

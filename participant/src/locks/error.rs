@@ -21,6 +21,9 @@ pub enum LockError {
     /// The lease has ended, and all its locks are lost. Stop the work they protected and acquire a new lease.
     #[error(transparent)]
     Lost(#[from] LockLost),
+    /// The certificate's role does not permit the request, or the lease belongs to another identity.
+    #[error("{0}")]
+    Denied(String),
     /// The coordinator is at capacity. Back off, then retry.
     #[error("the coordinator is overloaded: {0}")]
     Overloaded(String),
@@ -81,6 +84,7 @@ impl From<RequestError> for LockError {
     fn from(failure: RequestError) -> Self {
         match failure {
             RequestError::Rejected(Rejection::Invalid { text }) => Self::Invalid(text),
+            RequestError::Rejected(Rejection::Denied { text }) => Self::Denied(text),
             RequestError::Rejected(Rejection::Overloaded { what }) => Self::Overloaded(what),
             RequestError::Overloaded { .. } => Self::Overloaded(failure.to_string()),
             failure => Self::Unavailable(failure.into()),

@@ -100,7 +100,8 @@ impl Participant {
     /// Acquires a lease with the given time to live, from 1 second to 24 hours. See [`locks`](crate::locks).
     ///
     /// # Errors
-    /// Returns [`LockError::Invalid`], [`LockError::Overloaded`] or [`LockError::Unavailable`].
+    /// Returns [`LockError::Invalid`], [`LockError::Denied`], [`LockError::Overloaded`] or
+    /// [`LockError::Unavailable`].
     ///
     /// # Panics
     /// Panics if called outside a tokio runtime.
@@ -128,6 +129,7 @@ impl Participant {
             ttl_ms: in_ms(ttl),
             lock_delay_ms: in_ms(lock_delay),
             holder,
+            owner: None,
         });
         let session = self.session().clone();
         let requested_at = uptime();

@@ -187,6 +187,7 @@ impl Watch {
     /// # Errors
     /// - [`LockError::Compacted`] if the watcher fell too far behind and some changes were compacted.
     /// - [`LockError::Unavailable`] if the participant was shut down.
+    /// - [`LockError::Denied`] if the certificate's role does not permit reading values.
     pub async fn next(&mut self) -> Result<ValueChange, LockError> {
         loop {
             if let Some(changed) = self.ready.next() {

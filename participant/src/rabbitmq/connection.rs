@@ -36,6 +36,7 @@ impl ConnectOptions {
     /// # Errors
     /// The URI is invalid.
     pub fn new(uri: &str) -> Result<Self, BoxError> {
+        synod_proto::secrets::check_url(uri)?;
         let mut uri: AMQPUri = uri.parse().map_err(|error| {
             format!("invalid RabbitMQ URI: {error}; the format is amqp://USER:PASSWORD@HOST:PORT/VHOST")
         })?;

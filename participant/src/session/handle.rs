@@ -20,7 +20,7 @@ use synod_proto::environment::{Connector, WallClock};
 use synod_proto::ids::{BranchId, ClusterId, Gtid, InstanceId, ResourceId, UnixMillis};
 use synod_proto::limits::MAX_RESOURCES;
 use synod_proto::locks::{LockServiceRequest, LockServiceResponse};
-use synod_proto::session::{Decision, TransactionStatus};
+use synod_proto::session::{Decision, Rejection, TransactionStatus};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -52,23 +52,21 @@ pub(crate) struct SessionHandle {
 }
 
 impl SessionHandle {
-    /// Starts the session driver, which connects in the background. Replica addresses have the form
-    /// `http://host:port`.
+    /// Starts the session driver, which connects in the background.
     ///
     /// # Errors
     /// Returns [`ConnectError::Invalid`] without starting the driver if there is no address or one is
     /// malformed.
-    pub(crate) fn start(addresses: Vec<String>, options: SessionOptions) -> Result<Self, ConnectError> {
-        Self::start_with(SessionConfig::new(addresses), options)
-    }
-
-    pub(crate) fn start_with(config: SessionConfig, options: SessionOptions) -> Result<Self, ConnectError> {
+    pub(crate) fn start(config: SessionConfig, options: SessionOptions) -> Result<Self, ConnectError> {
         let invalid = |text| Err(ConnectError::Invalid(text));
         if config.addresses.is_empty() {
-            return invalid("no coordinator address".to_owned());
+            return invalid(
+                "no coordinator address; call `coordinators`, or set SYNOD_ENDPOINTS for `from_env`"
+                    .to_owned(),
+            );
         }
         for address in &config.addresses {
-            if let Err(reason) = super::stream::endpoint(address) {
+            if let Err(reason) = super::stream::endpoint(&options.connector, address) {
                 return invalid(format!("invalid replica address `{address}`: {reason}"));
             }
         }
@@ -291,6 +289,11 @@ impl SessionHandle {
     pub(crate) fn attached_cluster_id(&self, resource: ResourceId) -> Option<ClusterId> {
         let core = self.shared.core();
         core.cluster_id().filter(|_| core.is_attached(resource))
+    }
+
+    /// Returns the reason why the coordinator currently rejects this database, if it does.
+    pub(crate) fn rejection(&self, resource: ResourceId) -> Option<Rejection> {
+        self.shared.core().rejection(resource).cloned()
     }
 
     /// Returns the prepared branches whose outcome is unknown or not yet applied, with their ages.

@@ -3,6 +3,7 @@
 use synod_participant_core::session::SessionNotice;
 use synod_proto::database::Database;
 use synod_proto::ids::{ClusterId, ResourceId};
+use synod_proto::session::Rejection;
 
 /// Maximum number of connection failures logged between two successful connections.
 const MAX_LOGGED_FAILURES: usize = 32;
@@ -46,6 +47,12 @@ fn write(notice: &SessionNotice, database: impl Fn(ResourceId) -> Database) {
         }
         SessionNotice::Outage(outage) => {
             tracing::warn!(%outage, "the coordinator is unavailable; rejecting new transactions, branches and calls until it is back");
+        }
+        SessionNotice::Rejected {
+            address,
+            rejection: Rejection::Denied { text },
+        } => {
+            tracing::warn!(%address, reason = %text, "authentication or authorization failed for the coordinator session; retrying");
         }
         SessionNotice::Rejected { address, rejection } => {
             tracing::warn!(%address, %rejection, "the coordinator rejected the session");

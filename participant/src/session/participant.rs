@@ -1,9 +1,11 @@
 //! The [`Participant`]: a process's connection to the coordinator, used to begin transactions and attach
 //! databases.
 
+use std::env::{self, VarError};
 use std::sync::Arc;
 use std::time::Duration;
 
+use synod_participant_core::session::SessionConfig;
 use synod_participant_core::shared_branch::SharedBranchLimits;
 use synod_proto::environment::{Connector, WallClock};
 use synod_proto::ids::{BranchId, Gtid, ResourceId, UnixMillis};
@@ -11,6 +13,8 @@ use synod_proto::session::TransactionStatus;
 
 use super::{SessionHandle, SessionOptions};
 use crate::error::{ConnectError, OutcomeError};
+#[cfg(feature = "tls")]
+use crate::tls::Tls;
 
 /// Default time that [`ParticipantBuilder::connect`] waits for a leader.
 const CONNECT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
@@ -39,18 +43,31 @@ impl std::fmt::Debug for Participant {
 /// Builder for a [`Participant`].
 #[derive(Clone, Debug)]
 pub struct ParticipantBuilder {
-    coordinators: Vec<String>,
+    config: SessionConfig,
     connect_timeout: Duration,
     session: SessionOptions,
 }
 
 impl ParticipantBuilder {
-    /// Sets the addresses of the coordinator's replicas, each as `http://host:port`. List all of them,
-    /// although one live replica is enough to find the leader. Once connected, the participant learns all
-    /// replica addresses from the leader, including those of replicas added later.
+    /// Sets the addresses of the coordinator's replicas, each as `host:port`. List all of them, although one
+    /// live replica is enough to find the leader. Once connected, the participant learns all replica addresses
+    /// from the leader, including those of replicas added later.
+    ///
+    /// An address may start with `http://`, or with `https://` if TLS is configured. The scheme does not select
+    /// the transport.
     #[must_use]
     pub fn coordinators(mut self, addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {
-        self.coordinators = addresses.into_iter().map(Into::into).collect();
+        self.config.addresses = addresses.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// Uses mutual TLS for every connection to the coordinator. The certificate needs the service role, and its
+    /// identity owns the databases that this process is the first to attach.
+    #[cfg(feature = "tls")]
+    #[must_use]
+    #[allow(clippy::needless_pass_by_value, reason = "a builder owns its options")]
+    pub fn tls(mut self, tls: Tls) -> Self {
+        self.session.connector = tls.connector();
         self
     }
 
@@ -76,6 +93,14 @@ impl ParticipantBuilder {
     #[must_use]
     pub fn shared_branch_idle_timeout(mut self, timeout: Duration) -> Self {
         self.session.shared_branch_idle_timeout = timeout;
+        self
+    }
+
+    /// Attaches databases without claiming those that have no owner. Used by `synod database recover`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_recovery(mut self) -> Self {
+        self.config.for_recovery = true;
         self
     }
 
@@ -130,8 +155,25 @@ impl ParticipantBuilder {
     /// # Panics
     /// Panics if called outside a tokio runtime.
     pub fn connect_lazy(self) -> Result<Participant, ConnectError> {
-        let session = Arc::new(SessionHandle::start(self.coordinators, self.session)?);
+        let session = Arc::new(SessionHandle::start(self.config, self.session)?);
         Ok(Participant { session })
+    }
+
+    #[cfg(feature = "tls")]
+    fn tls_from_env(self) -> Result<Self, ConnectError> {
+        let tls = Tls::from_env().map_err(|error| ConnectError::Invalid(error.to_string()))?;
+        Ok(tls.into_iter().fold(self, Self::tls))
+    }
+
+    #[cfg(not(feature = "tls"))]
+    fn tls_from_env(self) -> Result<Self, ConnectError> {
+        let mut names = synod_proto::environment::TLS_VARIABLES.into_iter();
+        match names.find(|name| env::var_os(name).is_some()) {
+            Some(name) => Err(ConnectError::Invalid(format!(
+                "{name} is set, but this binary was built without TLS; enable the feature `tls` of synod-participant"
+            ))),
+            None => Ok(self),
+        }
     }
 }
 
@@ -140,7 +182,7 @@ impl Participant {
     #[must_use]
     pub fn builder() -> ParticipantBuilder {
         ParticipantBuilder {
-            coordinators: Vec::new(),
+            config: SessionConfig::new(Vec::new()),
             connect_timeout: CONNECT_TIMEOUT_DEFAULT,
             session: SessionOptions {
                 outcome_timeout: OUTCOME_TIMEOUT_DEFAULT,
@@ -149,6 +191,36 @@ impl Participant {
                 shared_branch_idle_timeout: SharedBranchLimits::default().idle_timeout,
             },
         }
+    }
+
+    /// Returns a builder that is configured by the same environment variables as the CLI.
+    ///
+    /// | variable | value |
+    /// |---|---|
+    /// | `SYNOD_ENDPOINTS` | the [replica addresses](ParticipantBuilder::coordinators), separated by commas |
+    /// | `SYNOD_TLS_DIR` | a directory with `tls.crt`, `tls.key` and `ca.crt`, for mutual TLS |
+    /// | `SYNOD_TLS_CERT`, `SYNOD_TLS_KEY`, `SYNOD_TLS_CA` | individual files, which take precedence |
+    ///
+    /// If no TLS variable is set, connections are plaintext.
+    ///
+    /// ```no_run
+    /// # async fn run() -> Result<(), synod::ConnectError> {
+    /// let participant = synod::Participant::from_env()?.connect().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// Returns [`ConnectError::Invalid`] if a file cannot be loaded, or if a TLS variable is set without the
+    /// feature `tls`.
+    pub fn from_env() -> Result<ParticipantBuilder, ConnectError> {
+        let endpoints = match env::var("SYNOD_ENDPOINTS") {
+            Ok(endpoints) => endpoints,
+            Err(VarError::NotPresent) => String::new(),
+            Err(error) => return Err(ConnectError::Invalid(format!("SYNOD_ENDPOINTS: {error}"))),
+        };
+        let addresses = endpoints.split_terminator(',').map(str::trim);
+        Self::builder().coordinators(addresses).tls_from_env()
     }
 
     /// Returns whether this process can take part in global transactions, as far as the coordinator is

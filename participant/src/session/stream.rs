@@ -1,13 +1,14 @@
 //! The gRPC stream to one replica: connecting, batching requests, and decoding responses.
 
 use crate::error::text::error_message;
+use crate::error::{BoxError, is_security_failure};
 use futures::Stream;
 use prost::Message;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use synod_participant_core::session::{ConnectionId, SessionInput};
-use synod_proto::environment::{Connector, host_and_port};
+use synod_proto::environment::Connector;
 use synod_proto::ids::{InstanceTag, RequestId};
 use synod_proto::limits::{MAX_MESSAGE_BYTES, MAX_REPLICAS};
 use synod_proto::session::{Decision, Outcome, SessionRequest, SessionResponse};
@@ -19,7 +20,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tonic::transport::Endpoint;
 
-/// Timeout for establishing the TCP and HTTP/2 connection.
+/// Timeout for establishing the connection, including its handshakes.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Together with the timeout below, the time to detect a failed replica on an idle stream. Until then no
@@ -52,8 +53,8 @@ const _: () = assert!(
 ///
 /// # Errors
 /// Returns a message describing why the address is invalid.
-fn replica(address: &str) -> Result<Endpoint, String> {
-    Ok(endpoint(address)?
+fn replica(connector: &Connector, address: &str) -> Result<Endpoint, String> {
+    Ok(endpoint(connector, address)?
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
         .keep_alive_while_idle(true))
@@ -63,8 +64,8 @@ fn replica(address: &str) -> Result<Endpoint, String> {
 ///
 /// # Errors
 /// Returns a message describing why the address is invalid.
-pub(crate) fn endpoint(address: &str) -> Result<Endpoint, String> {
-    let address = format!("http://{}", host_and_port(address)?);
+pub(crate) fn endpoint(connector: &Connector, address: &str) -> Result<Endpoint, String> {
+    let address = format!("http://{}", connector.host_and_port(address)?);
     Ok(Endpoint::from_shared(address)
         .map_err(|error| error.to_string())?
         .connect_timeout(CONNECT_TIMEOUT)
@@ -73,8 +74,9 @@ pub(crate) fn endpoint(address: &str) -> Result<Endpoint, String> {
         .initial_connection_window_size(2 * WINDOW_BYTES))
 }
 
-/// Opens the stream and reads it until it ends. The last input is [`SessionInput::Lost`], unless the task is
-/// aborted. Dropping the sender of `requests` closes the stream gracefully.
+/// Opens the stream and reads it until it ends. The last input is [`SessionInput::Lost`] or
+/// [`SessionInput::Denied`], unless the task is aborted. Dropping the sender of `requests` closes the stream
+/// gracefully.
 pub(super) async fn run(
     connector: Connector,
     connection: ConnectionId,
@@ -82,11 +84,16 @@ pub(super) async fn run(
     requests: mpsc::UnboundedReceiver<SessionRequest>,
     inputs: mpsc::Sender<Vec<SessionInput>>,
 ) {
-    let reason = match run_stream(&connector, connection, &address, requests, &inputs).await {
-        Ok(()) => "the replica closed the stream".to_owned(),
-        Err(reason) => reason,
+    let result = run_stream(&connector, connection, &address, requests, &inputs).await;
+    let error = result
+        .err()
+        .unwrap_or_else(|| "the replica closed the stream".into());
+    let reason = error_message(&*error);
+    let last = match is_security_failure(&*error) {
+        true => SessionInput::Denied { connection, reason },
+        false => SessionInput::Lost { connection, reason },
     };
-    let _driver_is_gone = inputs.send(vec![SessionInput::Lost { connection, reason }]).await;
+    let _driver_is_gone = inputs.send(vec![last]).await;
 }
 
 async fn run_stream(
@@ -95,11 +102,8 @@ async fn run_stream(
     address: &str,
     requests: mpsc::UnboundedReceiver<SessionRequest>,
     inputs: &mpsc::Sender<Vec<SessionInput>>,
-) -> Result<(), String> {
-    let channel = connector
-        .connect(&replica(address)?)
-        .await
-        .map_err(|error| error_message(&error))?;
+) -> Result<(), BoxError> {
+    let channel = connector.connect(&replica(connector, address)?).await?;
     if inputs
         .send(vec![SessionInput::Opened { connection }])
         .await
@@ -110,27 +114,27 @@ async fn run_stream(
     // The replica may read the attach request before it sends response headers, so start sending requests
     // now.
     let mut client = CoordinatorClient::new(channel).max_decoding_message_size(4 * MAX_MESSAGE_BYTES);
-    let mut responses = client
-        .session(RequestBatcher::new(requests))
-        .await
-        .map_err(|status| error_message(&status))?
-        .into_inner();
-    while let Some(message) = responses
-        .message()
-        .await
-        .map_err(|status| error_message(&status))?
-    {
-        if inputs.send(read_all(connection, message)).await.is_err() {
+    let mut responses = client.session(RequestBatcher::new(requests)).await?.into_inner();
+    while let Some(message) = responses.message().await? {
+        if inputs
+            .send(read_all(connector, connection, message))
+            .await
+            .is_err()
+        {
             return Ok(());
         }
     }
     Ok(())
 }
 
-fn read_all(connection: ConnectionId, message: v1::SessionResponses) -> Vec<SessionInput> {
+fn read_all(
+    connector: &Connector,
+    connection: ConnectionId,
+    message: v1::SessionResponses,
+) -> Vec<SessionInput> {
     let mut inputs = Vec::with_capacity(message.responses.len());
     for response in message.responses {
-        read(connection, response, &mut inputs);
+        read(connector, connection, response, &mut inputs);
     }
     let received = |response| SessionInput::Received {
         connection,
@@ -161,7 +165,12 @@ fn read_all(connection: ConnectionId, message: v1::SessionResponses) -> Vec<Sess
 
 /// Decodes one response and the addresses in it: a rejection may carry the leader's, and an attach response
 /// carries those of all replicas.
-fn read(connection: ConnectionId, wire: v1::SessionResponse, inputs: &mut Vec<SessionInput>) {
+fn read(
+    connector: &Connector,
+    connection: ConnectionId,
+    wire: v1::SessionResponse,
+    inputs: &mut Vec<SessionInput>,
+) {
     let (mut leader, mut addresses) = (None, Vec::new());
     match &wire.response {
         Some(WireResponse::Rejected(v1::Rejected {
@@ -170,7 +179,11 @@ fn read(connection: ConnectionId, wire: v1::SessionResponse, inputs: &mut Vec<Se
         })) => leader = wire::leader_address(rejection).map(str::to_owned),
         Some(WireResponse::Attached(attached)) => {
             let valid = attached.addresses.iter().take(MAX_REPLICAS);
-            addresses.extend(valid.filter(|address| endpoint(address).is_ok()).cloned());
+            addresses.extend(
+                valid
+                    .filter(|address| endpoint(connector, address).is_ok())
+                    .cloned(),
+            );
         }
         _ => {}
     }

@@ -49,6 +49,10 @@ impl Participant {
     /// database, including those prepared by other processes. The coordinator lists the database under its
     /// [name](ResourceManager::name).
     ///
+    /// With TLS, the database belongs to the identity that first attached it. If an operator assigns it to another
+    /// one, new branches on it fail and its prepared branches are left to the new owner. The participant's other
+    /// databases are unaffected, and it resumes if the database is assigned back.
+    ///
     /// If the coordinator is unreachable, attachment completes in the background once it is reachable.
     ///
     /// # Errors

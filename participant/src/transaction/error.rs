@@ -71,7 +71,8 @@ pub enum Error {
     /// No work was started.
     InvalidContext(String),
     /// A bug or a faulty deployment, such as a second `begin` while the first guard is alive, more than 64
-    /// branches, a different coordinator, or a wrong clock. A retry would fail in the same way.
+    /// branches, a different coordinator, a wrong clock, or a certificate that lacks the service role or does not
+    /// own the database. A retry would fail in the same way.
     Invalid(String),
     /// The coordinator has not been reached yet, has been [lost](crate::Participant::is_ready), or did not
     /// accept the commit request.

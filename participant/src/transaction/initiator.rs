@@ -292,7 +292,7 @@ fn not_accepted_error(failure: RequestError) -> Error {
         Rejection::ForeignClusterId { expected } => Error::Invalid(format!(
             "the coordinator has been replaced; its cluster id is now {expected}"
         )),
-        Rejection::NotFound { text } => Error::Invalid(text),
+        Rejection::NotFound { text } | Rejection::Denied { text } => Error::Invalid(text),
         Rejection::NotLeader { .. } => Error::Unavailable("there is no leader".into()),
         Rejection::ReadOnly { text } => Error::Unavailable(format!("it cannot write: {text}").into()),
     }
@@ -403,7 +403,8 @@ impl InDoubt {
                     | RequestError::Rejected(
                         Rejection::Invalid { .. }
                         | Rejection::ForeignClusterId { .. }
-                        | Rejection::NotFound { .. },
+                        | Rejection::NotFound { .. }
+                        | Rejection::Denied { .. },
                     )),
                 ) => {
                     let message = failure.to_string();

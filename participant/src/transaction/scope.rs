@@ -17,7 +17,7 @@ use synod_participant_core::transaction::{
 };
 use synod_proto::command::RequiredLock;
 use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid, ResourceId, UnixMillis};
-use synod_proto::session::{AbortCause, AbortKind, Decision};
+use synod_proto::session::{AbortCause, AbortKind, Decision, Rejection};
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 
@@ -205,6 +205,9 @@ impl Scope {
         }
         self.participant.check_available()?;
         let cluster_id = session.attached_cluster_id(resource).ok_or_else(|| {
+            if let Some(Rejection::Denied { text }) = session.rejection(resource) {
+                return Error::Invalid(text);
+            }
             let last_seen = session.last_seen();
             Error::Unavailable(format!("the database is not yet registered with it ({last_seen})").into())
         })?;

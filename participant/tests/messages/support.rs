@@ -16,21 +16,21 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::redb_support::{in_memory, row};
 
 pub(crate) const TOPIC: &str = "orders.placed";
-pub(super) const OTHER_TOPIC: &str = "orders.rejected";
+pub(crate) const OTHER_TOPIC: &str = "orders.rejected";
 
-pub(super) const SECOND: Duration = Duration::from_secs(1);
+pub(crate) const SECOND: Duration = Duration::from_secs(1);
 const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Returns a wall-clock time that advances with tokio's clock.
-pub(super) fn now() -> UnixMillis {
+pub(crate) fn now() -> UnixMillis {
     static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
     // Another test's clock, which set the origin, may be ahead of this one.
     let elapsed = Instant::now() + 3600 * SECOND - *ORIGIN;
     UnixMillis(elapsed.as_millis().try_into().unwrap())
 }
 
-pub(super) fn options() -> RedbOptions {
+pub(crate) fn options() -> RedbOptions {
     RedbOptions::default().inline().clock(now)
 }
 
@@ -47,16 +47,16 @@ pub(crate) async fn eventually(what: &str, mut is_reached: impl AsyncFnMut() -> 
 }
 
 /// Returns `"1 2 … last"`.
-pub(super) fn numbers(last: usize) -> String {
+pub(crate) fn numbers(last: usize) -> String {
     Vec::from_iter((1..=last).map(|number| number.to_string())).join(" ")
 }
 
-pub(super) fn message(key: &str, body: impl std::fmt::Display) -> Message {
+pub(crate) fn message(key: &str, body: impl std::fmt::Display) -> Message {
     Message::new(TOPIC, key, body.to_string())
 }
 
 /// Returns a message from another producer, whose id is its key and body.
-pub(super) fn delivery(key: &str, body: &str) -> Delivery {
+pub(crate) fn delivery(key: &str, body: &str) -> Delivery {
     Delivery {
         source: "shop".into(),
         id: format!("{key}/{body}"),
@@ -69,7 +69,7 @@ pub(super) fn delivery(key: &str, body: &str) -> Delivery {
 }
 
 /// Returns a consumer of [`TOPIC`] with a short backoff.
-pub(super) fn consumer(name: &str, sink: impl Sink) -> Consumer {
+pub(crate) fn consumer(name: &str, sink: impl Sink) -> Consumer {
     Consumer::new(name, sink)
         .topic(TOPIC)
         .backoff(INITIAL_BACKOFF, MAX_BACKOFF)
@@ -77,18 +77,18 @@ pub(super) fn consumer(name: &str, sink: impl Sink) -> Consumer {
 
 /// A service with an outbox.
 #[derive(Clone)]
-pub(super) struct Sender {
-    pub(super) store: RedbResource,
-    pub(super) outbox: Outbox<RedbResource>,
-    pub(super) admin: Admin,
+pub(crate) struct Sender {
+    pub(crate) store: RedbResource,
+    pub(crate) outbox: Outbox<RedbResource>,
+    pub(crate) admin: Admin,
 }
 
 impl Sender {
-    pub(super) async fn open(store: &RedbResource, consumers: &[Consumer]) -> Self {
+    pub(crate) async fn open(store: &RedbResource, consumers: &[Consumer]) -> Self {
         Self::try_open(store, consumers).await.unwrap()
     }
 
-    pub(super) async fn try_open(store: &RedbResource, consumers: &[Consumer]) -> Result<Self, BoxError> {
+    pub(crate) async fn try_open(store: &RedbResource, consumers: &[Consumer]) -> Result<Self, BoxError> {
         let mut builder = Outbox::builder(store);
         for consumer in consumers {
             builder = builder.consumer(consumer.clone());
@@ -101,23 +101,23 @@ impl Sender {
     }
 
     /// Opens an outbox in a new store, and starts its relay.
-    pub(super) async fn start(consumer: Consumer) -> (Self, RelayTask) {
+    pub(crate) async fn start(consumer: Consumer) -> (Self, RelayTask) {
         let sender = Self::open(&memory(), &[consumer]).await;
         let relay = sender.relay();
         (sender, relay)
     }
 
-    pub(super) fn relay(&self) -> RelayTask {
+    pub(crate) fn relay(&self) -> RelayTask {
         RelayTask(AbortOnDropHandle::new(tokio::spawn(self.outbox.relay().run())))
     }
 
     /// Returns the message's id.
-    pub(super) async fn publish(&self, key: &str, body: &str) -> String {
+    pub(crate) async fn publish(&self, key: &str, body: &str) -> String {
         self.publish_all(vec![message(key, body)]).await.remove(0)
     }
 
     /// Publishes in one transaction, and returns the ids.
-    pub(super) async fn publish_all(&self, messages: Vec<Message>) -> Vec<String> {
+    pub(crate) async fn publish_all(&self, messages: Vec<Message>) -> Vec<String> {
         let mut tx = self.store.begin_local().unwrap();
         let mut ids = Vec::new();
         for message in messages {
@@ -128,18 +128,18 @@ impl Sender {
     }
 
     /// Returns the status of the first queue.
-    pub(super) async fn status(&self) -> QueueStatus {
+    pub(crate) async fn status(&self) -> QueueStatus {
         self.admin.status().await.unwrap().remove(0)
     }
 
     /// Waits until no message is left, and checks that no index entry is.
-    pub(super) async fn wait_until_empty(&self) {
+    pub(crate) async fn wait_until_empty(&self) {
         wait_for_counts(&self.admin, Counts::default()).await;
         assert_no_messages(&self.store);
     }
 }
 
-pub(super) fn assert_no_messages(store: &RedbResource) {
+pub(crate) fn assert_no_messages(store: &RedbResource) {
     for suffix in ["", "_content", "_key", "_head", "_due", "_parked"] {
         let table = format!("synod:outbox{suffix}");
         assert_eq!(store.snapshot().unwrap().scan(&table, "").unwrap(), [], "{table}");
@@ -147,10 +147,10 @@ pub(super) fn assert_no_messages(store: &RedbResource) {
 }
 
 /// A running relay, which stops when this is dropped.
-pub(super) struct RelayTask(AbortOnDropHandle<std::convert::Infallible>);
+pub(crate) struct RelayTask(AbortOnDropHandle<std::convert::Infallible>);
 
 impl RelayTask {
-    pub(super) async fn kill(self) {
+    pub(crate) async fn kill(self) {
         self.0.abort();
         assert!(self.0.await.is_err_and(|error| error.is_cancelled()));
         // Lets the workers end and the leases be released.
@@ -160,30 +160,30 @@ impl RelayTask {
 
 /// The numbers of stored messages in all queues.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Counts {
-    pub(super) pending: u64,
-    pub(super) scheduled: u64,
-    pub(super) dead: u64,
+pub(crate) struct Counts {
+    pub(crate) pending: u64,
+    pub(crate) scheduled: u64,
+    pub(crate) dead: u64,
 }
 
 impl Counts {
-    pub(super) fn pending(pending: u64) -> Self {
+    pub(crate) fn pending(pending: u64) -> Self {
         Self::default().and_pending(pending)
     }
 
-    pub(super) fn dead(dead: u64) -> Self {
+    pub(crate) fn dead(dead: u64) -> Self {
         Self {
             dead,
             ..Self::default()
         }
     }
 
-    pub(super) fn and_pending(self, pending: u64) -> Self {
+    pub(crate) fn and_pending(self, pending: u64) -> Self {
         Self { pending, ..self }
     }
 
     /// Returns `None` if the store has failed.
-    pub(super) async fn of(admin: &Admin) -> Option<Self> {
+    pub(crate) async fn of(admin: &Admin) -> Option<Self> {
         let mut counts = Self::default();
         for queue in admin.status().await.ok()? {
             counts.pending += queue.pending_count;
@@ -194,19 +194,19 @@ impl Counts {
     }
 }
 
-pub(super) async fn wait_for_counts(admin: &Admin, counts: Counts) {
+pub(crate) async fn wait_for_counts(admin: &Admin, counts: Counts) {
     eventually(&format!("{counts:?}"), async || {
         Counts::of(admin).await == Some(counts)
     })
     .await;
 }
 
-pub(super) async fn list(admin: &Admin) -> Vec<StoredMessage> {
+pub(crate) async fn list(admin: &Admin) -> Vec<StoredMessage> {
     admin.list(&MessageFilter::default()).await.unwrap()
 }
 
 /// Requeues all dead letters, and returns their number.
-pub(super) async fn requeue(admin: &Admin, force: bool) -> u64 {
+pub(crate) async fn requeue(admin: &Admin, force: bool) -> u64 {
     let all = MessageFilter::default();
     admin.requeue(&all, force, "ops", "repaired").await.unwrap()
 }
@@ -215,30 +215,30 @@ type Script = dyn Fn(&Delivery) -> Result<(), SendError> + Send + Sync;
 
 /// A sink that decides on each message with a closure, and records its calls.
 #[derive(Clone)]
-pub(super) struct RecordingSink {
+pub(crate) struct RecordingSink {
     script: Arc<Script>,
     attempts: Arc<Mutex<Vec<(Delivery, bool)>>>,
 }
 
 impl RecordingSink {
-    pub(super) fn new(script: impl Fn(&Delivery) -> Result<(), SendError> + Send + Sync + 'static) -> Self {
+    pub(crate) fn new(script: impl Fn(&Delivery) -> Result<(), SendError> + Send + Sync + 'static) -> Self {
         Self {
             script: Arc::new(script),
             attempts: Arc::default(),
         }
     }
 
-    pub(super) fn accepting() -> Self {
+    pub(crate) fn accepting() -> Self {
         Self::new(|_| Ok(()))
     }
 
     /// Returns every attempt, and whether it succeeded.
-    pub(super) fn attempts(&self) -> Vec<(Delivery, bool)> {
+    pub(crate) fn attempts(&self) -> Vec<(Delivery, bool)> {
         self.attempts.lock().unwrap().clone()
     }
 
     /// Returns the delivered bodies of a key, with duplicates.
-    pub(super) fn delivered(&self, key: &str) -> String {
+    pub(crate) fn delivered(&self, key: &str) -> String {
         let mut attempts = self.attempts();
         attempts.retain(|(message, is_delivered)| *is_delivered && message.key == key);
         let bodies = attempts
@@ -276,24 +276,24 @@ pub(crate) fn effects(store: &RedbResource, key: &str) -> String {
     row(store, "effects", key).unwrap_or_default()
 }
 
-pub(super) async fn wait_for_effects(store: &RedbResource, key: &str, expected: &str) {
+pub(crate) async fn wait_for_effects(store: &RedbResource, key: &str, expected: &str) {
     let what = format!("the effects `{expected}` of the key `{key}`");
     eventually(&what, async || effects(store, key) == expected).await;
 }
 
 /// A service whose handler appends every message, and then fails for the body `poison` until it is repaired.
-pub(super) struct Receiver {
-    pub(super) store: RedbResource,
-    pub(super) inbox: Inbox,
+pub(crate) struct Receiver {
+    pub(crate) store: RedbResource,
+    pub(crate) inbox: Inbox,
     is_repaired: Arc<AtomicBool>,
 }
 
 impl Receiver {
-    pub(super) async fn start() -> Self {
+    pub(crate) async fn start() -> Self {
         Self::open(&memory(), |builder| builder).await
     }
 
-    pub(super) async fn open(
+    pub(crate) async fn open(
         store: &RedbResource,
         configure: fn(InboxBuilder<RedbResource>) -> InboxBuilder<RedbResource>,
     ) -> Self {
@@ -315,19 +315,19 @@ impl Receiver {
         }
     }
 
-    pub(super) fn consumer(&self) -> Consumer {
+    pub(crate) fn consumer(&self) -> Consumer {
         consumer("billing", self.inbox.clone())
     }
 
-    pub(super) fn repair(&self) {
+    pub(crate) fn repair(&self) {
         self.is_repaired.store(true, Ordering::SeqCst);
     }
 
-    pub(super) fn effects(&self, key: &str) -> String {
+    pub(crate) fn effects(&self, key: &str) -> String {
         effects(&self.store, key)
     }
 
-    pub(super) async fn wait_for(&self, key: &str, expected: &str) {
+    pub(crate) async fn wait_for(&self, key: &str, expected: &str) {
         wait_for_effects(&self.store, key, expected).await;
     }
 }

@@ -130,6 +130,10 @@ pub struct Attach {
     /// its shared branches is sent to this session. Absent if the client runs no branches.
     #[prost(bytes = "bytes", optional, tag = "5")]
     pub instance: ::core::option::Option<::prost::bytes::Bytes>,
+    /// Attach only to finish prepared branches. Otherwise, a service becomes the owner of each of these databases
+    /// that has none.
+    #[prost(bool, tag = "6")]
+    pub for_recovery: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Decide {
@@ -410,7 +414,7 @@ pub struct AbortCause {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Rejection {
-    #[prost(oneof = "rejection::Rejection", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
+    #[prost(oneof = "rejection::Rejection", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
     pub rejection: ::core::option::Option<rejection::Rejection>,
 }
 /// Nested message and enum types in `Rejection`.
@@ -436,6 +440,9 @@ pub mod rejection {
         /// The coordinator's clocks are this many milliseconds ahead of log time and need confirmation.
         #[prost(uint64, tag = "8")]
         ClocksUnconfirmedMs(u64),
+        /// The client's identity may not send this request. Retrying does not help.
+        #[prost(string, tag = "9")]
+        Denied(::prost::alloc::string::String),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -502,15 +509,6 @@ pub mod branch_status {
         Settled(super::Empty),
     }
 }
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct TransactionSummary {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub gtid: ::prost::bytes::Bytes,
-    #[prost(message, optional, tag = "2")]
-    pub status: ::core::option::Option<TransactionStatus>,
-    #[prost(uint64, tag = "3")]
-    pub recorded_at_unix_ms: u64,
-}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BranchRef {
     #[prost(fixed64, tag = "1")]
@@ -571,232 +569,6 @@ pub struct AbortRequest {
 pub struct OutcomeRequest {
     #[prost(bytes = "bytes", tag = "1")]
     pub gtid: ::prost::bytes::Bytes,
-}
-/// Manual resolution of a transaction. Every action is recorded in the log with author and reason.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ResolveRequest {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub gtid: ::prost::bytes::Bytes,
-    #[prost(string, tag = "2")]
-    pub author: ::prost::alloc::string::String,
-    #[prost(string, tag = "3")]
-    pub reason: ::prost::alloc::string::String,
-    #[prost(oneof = "resolve_request::Action", tags = "4, 5, 6")]
-    pub action: ::core::option::Option<resolve_request::Action>,
-}
-/// Nested message and enum types in `ResolveRequest`.
-pub mod resolve_request {
-    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Action {
-        /// Propose to abort. If the transaction has already committed, the response is committed and nothing
-        /// changes.
-        #[prost(message, tag = "4")]
-        Abort(super::Empty),
-        /// Mark this branch as settled, so that the outcome is no longer delivered to its database.
-        #[prost(message, tag = "5")]
-        Settle(super::SettleBranch),
-        /// After a restore: commit the inquiring branches, because another database has committed this
-        /// transaction.
-        #[prost(message, tag = "6")]
-        Commit(super::Empty),
-    }
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SettleBranch {
-    #[prost(fixed64, tag = "1")]
-    pub call: u64,
-    #[prost(fixed64, tag = "2")]
-    pub execution: u64,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ConfirmClocksRequest {
-    #[prost(string, tag = "1")]
-    pub author: ::prost::alloc::string::String,
-    #[prost(string, tag = "2")]
-    pub reason: ::prost::alloc::string::String,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct BackupRequest {}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct BackupChunk {
-    /// The next bytes of the backup file.
-    #[prost(bytes = "bytes", tag = "1")]
-    pub bytes: ::prost::bytes::Bytes,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct EndRestoreRequest {
-    #[prost(string, tag = "1")]
-    pub author: ::prost::alloc::string::String,
-    #[prost(string, tag = "2")]
-    pub reason: ::prost::alloc::string::String,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ChangeMembersRequest {
-    #[prost(enumeration = "MemberAction", tag = "1")]
-    pub action: i32,
-    #[prost(uint32, tag = "2")]
-    pub replica: u32,
-    #[prost(string, tag = "3")]
-    pub author: ::prost::alloc::string::String,
-    #[prost(string, tag = "4")]
-    pub reason: ::prost::alloc::string::String,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ChangeMembersResponse {
-    /// The slot of the change. An admitted replica participates once it has caught up to this slot.
-    #[prost(uint64, tag = "1")]
-    pub slot: u64,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListRequest {
-    /// Pagination cursor: the last gtid of the previous page.
-    #[prost(bytes = "bytes", optional, tag = "1")]
-    pub after: ::core::option::Option<::prost::bytes::Bytes>,
-    #[prost(enumeration = "TransactionFilter", tag = "2")]
-    pub filter: i32,
-    /// Page size, at most 1000; 0 means the default of 100.
-    #[prost(uint32, tag = "3")]
-    pub max_count: u32,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ListResponse {
-    /// May be shorter than requested. An empty page marks the end.
-    #[prost(message, repeated, tag = "1")]
-    pub transactions: ::prost::alloc::vec::Vec<TransactionSummary>,
-}
-/// Lists the transactions that databases are waiting on. Served by the leader after a quorum has confirmed its
-/// leadership.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListInDoubtRequest {
-    /// Pagination cursor: list only gtids greater than this.
-    #[prost(bytes = "bytes", optional, tag = "1")]
-    pub after: ::core::option::Option<::prost::bytes::Bytes>,
-    /// Page size, at most 1000; 0 means the default of 100.
-    #[prost(uint32, tag = "2")]
-    pub max_count: u32,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ListInDoubtResponse {
-    /// Sorted by gtid. May be shorter than requested; an empty page marks the end.
-    #[prost(message, repeated, tag = "1")]
-    pub transactions: ::prost::alloc::vec::Vec<InDoubtTransaction>,
-    /// Time since which the leader has tracked inquiries, by its own clock. Inquiries are kept only in its
-    /// memory.
-    #[prost(uint64, tag = "2")]
-    pub inquiries_since_unix_ms: u64,
-    /// Number of inquiries that were not tracked because the limit was reached.
-    #[prost(uint64, tag = "3")]
-    pub inquiries_dropped_count: u64,
-    /// Present after a restore until an operator ends it.
-    #[prost(message, optional, tag = "4")]
-    pub restore: ::core::option::Option<PendingRestore>,
-}
-/// A restore that has not been ended. Outcomes may have been lost for transactions that began in
-/// \[from_unix_ms, up_to_unix_ms).
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct PendingRestore {
-    #[prost(uint64, tag = "1")]
-    pub from_unix_ms: u64,
-    /// Absent until the clocks are confirmed.
-    #[prost(uint64, optional, tag = "2")]
-    pub up_to_unix_ms: ::core::option::Option<u64>,
-    /// Databases that have not yet reported on the undecided transactions to this leader. At most 1000.
-    #[prost(message, repeated, tag = "3")]
-    pub unreported: ::prost::alloc::vec::Vec<UnreportedDatabase>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct UnreportedDatabase {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub resource: ::prost::bytes::Bytes,
-    /// Display name of the database; empty if it has none.
-    #[prost(string, tag = "2")]
-    pub resource_name: ::prost::alloc::string::String,
-    /// Whether a service that uses the database is connected.
-    #[prost(bool, tag = "3")]
-    pub connected: bool,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct InDoubtTransaction {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub gtid: ::prost::bytes::Bytes,
-    #[prost(oneof = "in_doubt_transaction::State", tags = "2, 3")]
-    pub state: ::core::option::Option<in_doubt_transaction::State>,
-}
-/// Nested message and enum types in `InDoubtTransaction`.
-pub mod in_doubt_transaction {
-    #[derive(Clone, PartialEq, ::prost::Oneof)]
-    pub enum State {
-        #[prost(message, tag = "2")]
-        Unfinished(super::UnfinishedCommit),
-        #[prost(message, tag = "3")]
-        Undecided(super::UndecidedTransaction),
-    }
-}
-/// A committed transaction with unacknowledged branches, according to the log.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct UnfinishedCommit {
-    #[prost(uint64, tag = "1")]
-    pub recorded_at_unix_ms: u64,
-    /// The branches that have not acknowledged.
-    #[prost(message, repeated, tag = "2")]
-    pub branches: ::prost::alloc::vec::Vec<BranchStatus>,
-}
-/// A transaction without an outcome whose prepared branches have inquired. Tracked only in the leader's
-/// memory.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct UndecidedTransaction {
-    #[prost(uint64, tag = "1")]
-    pub inquired_since_unix_ms: u64,
-    /// The earliest deadline reported by the branches. An inquiry after it aborts the transaction.
-    #[prost(uint64, tag = "2")]
-    pub deadline_unix_ms: u64,
-    #[prost(message, repeated, tag = "3")]
-    pub branches: ::prost::alloc::vec::Vec<InquiringBranch>,
-    /// After a restore: branches that their databases have proven to be committed.
-    #[prost(message, repeated, tag = "4")]
-    pub committed: ::prost::alloc::vec::Vec<InquiringBranch>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct InquiringBranch {
-    #[prost(fixed64, tag = "1")]
-    pub call: u64,
-    #[prost(fixed64, tag = "2")]
-    pub execution: u64,
-    #[prost(bytes = "bytes", tag = "3")]
-    pub resource: ::prost::bytes::Bytes,
-    /// Display name of the database; empty if it has none.
-    #[prost(string, tag = "4")]
-    pub resource_name: ::prost::alloc::string::String,
-}
-/// Requests a page of an audit log: the coordinator's, or a service's (`MessageAdmin.ListAuditRecords`).
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListAuditRecordsRequest {
-    /// Pagination cursor: list only records with a lower number. Absent to start with the latest.
-    #[prost(uint64, optional, tag = "1")]
-    pub before: ::core::option::Option<u64>,
-    /// Page size, at most 1000; 0 means the default of 100.
-    #[prost(uint32, tag = "2")]
-    pub max_count: u32,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ListAuditRecordsResponse {
-    #[prost(message, repeated, tag = "1")]
-    pub records: ::prost::alloc::vec::Vec<AuditRecord>,
-    /// Cursor for the next page; absent on the last page.
-    #[prost(uint64, optional, tag = "2")]
-    pub next_before: ::core::option::Option<u64>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AuditRecord {
-    /// Increases with each record.
-    #[prost(uint64, tag = "1")]
-    pub number: u64,
-    /// By the database's clock for a service, or log time for the coordinator.
-    #[prost(uint64, tag = "2")]
-    pub recorded_at_unix_ms: u64,
-    /// The author, the action and the reason.
-    #[prost(string, tag = "3")]
-    pub text: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StatusRequest {}
@@ -878,6 +650,10 @@ pub struct StatusResponse {
     /// The protocol version of the log. A binary that does not support it cannot follow the log.
     #[prost(uint32, tag = "28")]
     pub protocol_version: u32,
+    /// Set for a client with the role service, which receives only what it needs to find the leader: `cluster`,
+    /// `replica`, `cluster_id`, `role`, `leader`, `admission`, `peers` and `version`.
+    #[prost(bool, tag = "29")]
+    pub redacted: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MemberStatus {
@@ -911,6 +687,9 @@ pub struct DatabaseStatus {
     pub unacknowledged_count: u64,
     #[prost(uint64, tag = "5")]
     pub hazard_count: u64,
+    /// The service identity that the database belongs to; empty if it has none.
+    #[prost(string, tag = "6")]
+    pub owner: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PeerStatus {
@@ -1036,84 +815,6 @@ impl AbortKind {
             "ABORT_KIND_OPERATOR" => Some(Self::Operator),
             "ABORT_KIND_LOCK_LOST" => Some(Self::LockLost),
             "ABORT_KIND_INITIATOR_LOST" => Some(Self::InitiatorLost),
-            _ => None,
-        }
-    }
-}
-/// A membership or leadership change.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum MemberAction {
-    Unspecified = 0,
-    /// Readmit a replica that was rejected, or that lost its data directory and was restarted on an empty one.
-    Readmit = 1,
-    /// Add a new or previously removed replica as a non-voting learner. It must be running, with the other
-    /// replicas in its `peers`.
-    Add = 2,
-    /// Make a learner a voter once it has caught up.
-    Promote = 3,
-    /// Remove the replica from the cluster. It can then be deleted.
-    Remove = 4,
-    /// Transfer leadership to the replica.
-    Lead = 5,
-}
-impl MemberAction {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "MEMBER_ACTION_UNSPECIFIED",
-            Self::Readmit => "MEMBER_ACTION_READMIT",
-            Self::Add => "MEMBER_ACTION_ADD",
-            Self::Promote => "MEMBER_ACTION_PROMOTE",
-            Self::Remove => "MEMBER_ACTION_REMOVE",
-            Self::Lead => "MEMBER_ACTION_LEAD",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "MEMBER_ACTION_UNSPECIFIED" => Some(Self::Unspecified),
-            "MEMBER_ACTION_READMIT" => Some(Self::Readmit),
-            "MEMBER_ACTION_ADD" => Some(Self::Add),
-            "MEMBER_ACTION_PROMOTE" => Some(Self::Promote),
-            "MEMBER_ACTION_REMOVE" => Some(Self::Remove),
-            "MEMBER_ACTION_LEAD" => Some(Self::Lead),
-            _ => None,
-        }
-    }
-}
-/// Selects the transactions to list from the outcome table, and their order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum TransactionFilter {
-    /// All transactions, newest first.
-    All = 0,
-    /// Committed transactions with an unacknowledged branch, oldest first.
-    Unfinished = 1,
-    /// Aborted transactions, newest first.
-    Aborted = 2,
-}
-impl TransactionFilter {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::All => "TRANSACTION_FILTER_ALL",
-            Self::Unfinished => "TRANSACTION_FILTER_UNFINISHED",
-            Self::Aborted => "TRANSACTION_FILTER_ABORTED",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "TRANSACTION_FILTER_ALL" => Some(Self::All),
-            "TRANSACTION_FILTER_UNFINISHED" => Some(Self::Unfinished),
-            "TRANSACTION_FILTER_ABORTED" => Some(Self::Aborted),
             _ => None,
         }
     }
@@ -1303,196 +1004,6 @@ pub mod coordinator_client {
                 .insert(GrpcMethod::new("synod.v1.Coordinator", "Outcome"));
             self.inner.unary(req, path, codec).await
         }
-        pub async fn resolve(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ResolveRequest>,
-        ) -> std::result::Result<tonic::Response<super::Decision>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/synod.v1.Coordinator/Resolve",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("synod.v1.Coordinator", "Resolve"));
-            self.inner.unary(req, path, codec).await
-        }
-        pub async fn list(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/synod.v1.Coordinator/List",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("synod.v1.Coordinator", "List"));
-            self.inner.unary(req, path, codec).await
-        }
-        pub async fn list_in_doubt(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListInDoubtRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListInDoubtResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/synod.v1.Coordinator/ListInDoubt",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("synod.v1.Coordinator", "ListInDoubt"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Lists the coordinator's audit log of operator actions. `MessageAdmin.ListAuditRecords` does the same for
-        /// an outbox.
-        pub async fn list_audit_records(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListAuditRecordsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListAuditRecordsResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/synod.v1.Coordinator/ListAuditRecords",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("synod.v1.Coordinator", "ListAuditRecords"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Confirms clocks that are further ahead of log time than the coordinator accepts automatically. Recorded
-        /// in the log with author and reason.
-        pub async fn confirm_clocks(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ConfirmClocksRequest>,
-        ) -> std::result::Result<tonic::Response<super::Decision>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/synod.v1.Coordinator/ConfirmClocks",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("synod.v1.Coordinator", "ConfirmClocks"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Changes the membership or the leader; see MemberAction. Recorded in the log with author and reason.
-        /// Returns INVALID_ARGUMENT if the change has no effect, could not be decided, or would leave no reachable
-        /// majority. Safe to retry.
-        pub async fn change_members(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ChangeMembersRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ChangeMembersResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/synod.v1.Coordinator/ChangeMembers",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("synod.v1.Coordinator", "ChangeMembers"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Streams a snapshot of the leader's entire state, in the file format that `synod restore directory` reads.
-        /// Does not block other requests.
-        pub async fn backup(
-            &mut self,
-            request: impl tonic::IntoRequest<super::BackupRequest>,
-        ) -> std::result::Result<
-            tonic::Response<tonic::codec::Streaming<super::BackupChunk>>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/synod.v1.Coordinator/Backup",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("synod.v1.Coordinator", "Backup"));
-            self.inner.server_streaming(req, path, codec).await
-        }
-        /// Ends a restore after the operator has resolved the transactions whose outcomes were lost. Undecided
-        /// transactions can then be aborted again. Recorded in the log with author and reason.
-        pub async fn end_restore(
-            &mut self,
-            request: impl tonic::IntoRequest<super::EndRestoreRequest>,
-        ) -> std::result::Result<tonic::Response<super::Decision>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/synod.v1.Coordinator/EndRestore",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("synod.v1.Coordinator", "EndRestore"));
-            self.inner.unary(req, path, codec).await
-        }
         /// Returns this replica's status. Served by every replica.
         pub async fn status(
             &mut self,
@@ -1559,64 +1070,6 @@ pub mod coordinator_server {
             tonic::Response<super::TransactionStatus>,
             tonic::Status,
         >;
-        async fn resolve(
-            &self,
-            request: tonic::Request<super::ResolveRequest>,
-        ) -> std::result::Result<tonic::Response<super::Decision>, tonic::Status>;
-        async fn list(
-            &self,
-            request: tonic::Request<super::ListRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListResponse>, tonic::Status>;
-        async fn list_in_doubt(
-            &self,
-            request: tonic::Request<super::ListInDoubtRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListInDoubtResponse>,
-            tonic::Status,
-        >;
-        /// Lists the coordinator's audit log of operator actions. `MessageAdmin.ListAuditRecords` does the same for
-        /// an outbox.
-        async fn list_audit_records(
-            &self,
-            request: tonic::Request<super::ListAuditRecordsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListAuditRecordsResponse>,
-            tonic::Status,
-        >;
-        /// Confirms clocks that are further ahead of log time than the coordinator accepts automatically. Recorded
-        /// in the log with author and reason.
-        async fn confirm_clocks(
-            &self,
-            request: tonic::Request<super::ConfirmClocksRequest>,
-        ) -> std::result::Result<tonic::Response<super::Decision>, tonic::Status>;
-        /// Changes the membership or the leader; see MemberAction. Recorded in the log with author and reason.
-        /// Returns INVALID_ARGUMENT if the change has no effect, could not be decided, or would leave no reachable
-        /// majority. Safe to retry.
-        async fn change_members(
-            &self,
-            request: tonic::Request<super::ChangeMembersRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ChangeMembersResponse>,
-            tonic::Status,
-        >;
-        /// Server streaming response type for the Backup method.
-        type BackupStream: tonic::codegen::tokio_stream::Stream<
-                Item = std::result::Result<super::BackupChunk, tonic::Status>,
-            >
-            + std::marker::Send
-            + 'static;
-        /// Streams a snapshot of the leader's entire state, in the file format that `synod restore directory` reads.
-        /// Does not block other requests.
-        async fn backup(
-            &self,
-            request: tonic::Request<super::BackupRequest>,
-        ) -> std::result::Result<tonic::Response<Self::BackupStream>, tonic::Status>;
-        /// Ends a restore after the operator has resolved the transactions whose outcomes were lost. Undecided
-        /// transactions can then be aborted again. Recorded in the log with author and reason.
-        async fn end_restore(
-            &self,
-            request: tonic::Request<super::EndRestoreRequest>,
-        ) -> std::result::Result<tonic::Response<super::Decision>, tonic::Status>;
         /// Returns this replica's status. Served by every replica.
         async fn status(
             &self,
@@ -1880,366 +1333,6 @@ pub mod coordinator_server {
                     };
                     Box::pin(fut)
                 }
-                "/synod.v1.Coordinator/Resolve" => {
-                    #[allow(non_camel_case_types)]
-                    struct ResolveSvc<T: Coordinator>(pub Arc<T>);
-                    impl<
-                        T: Coordinator,
-                    > tonic::server::UnaryService<super::ResolveRequest>
-                    for ResolveSvc<T> {
-                        type Response = super::Decision;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ResolveRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Coordinator>::resolve(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ResolveSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/synod.v1.Coordinator/List" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListSvc<T: Coordinator>(pub Arc<T>);
-                    impl<T: Coordinator> tonic::server::UnaryService<super::ListRequest>
-                    for ListSvc<T> {
-                        type Response = super::ListResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Coordinator>::list(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/synod.v1.Coordinator/ListInDoubt" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListInDoubtSvc<T: Coordinator>(pub Arc<T>);
-                    impl<
-                        T: Coordinator,
-                    > tonic::server::UnaryService<super::ListInDoubtRequest>
-                    for ListInDoubtSvc<T> {
-                        type Response = super::ListInDoubtResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListInDoubtRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Coordinator>::list_in_doubt(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListInDoubtSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/synod.v1.Coordinator/ListAuditRecords" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListAuditRecordsSvc<T: Coordinator>(pub Arc<T>);
-                    impl<
-                        T: Coordinator,
-                    > tonic::server::UnaryService<super::ListAuditRecordsRequest>
-                    for ListAuditRecordsSvc<T> {
-                        type Response = super::ListAuditRecordsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListAuditRecordsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Coordinator>::list_audit_records(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListAuditRecordsSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/synod.v1.Coordinator/ConfirmClocks" => {
-                    #[allow(non_camel_case_types)]
-                    struct ConfirmClocksSvc<T: Coordinator>(pub Arc<T>);
-                    impl<
-                        T: Coordinator,
-                    > tonic::server::UnaryService<super::ConfirmClocksRequest>
-                    for ConfirmClocksSvc<T> {
-                        type Response = super::Decision;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ConfirmClocksRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Coordinator>::confirm_clocks(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ConfirmClocksSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/synod.v1.Coordinator/ChangeMembers" => {
-                    #[allow(non_camel_case_types)]
-                    struct ChangeMembersSvc<T: Coordinator>(pub Arc<T>);
-                    impl<
-                        T: Coordinator,
-                    > tonic::server::UnaryService<super::ChangeMembersRequest>
-                    for ChangeMembersSvc<T> {
-                        type Response = super::ChangeMembersResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ChangeMembersRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Coordinator>::change_members(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ChangeMembersSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/synod.v1.Coordinator/Backup" => {
-                    #[allow(non_camel_case_types)]
-                    struct BackupSvc<T: Coordinator>(pub Arc<T>);
-                    impl<
-                        T: Coordinator,
-                    > tonic::server::ServerStreamingService<super::BackupRequest>
-                    for BackupSvc<T> {
-                        type Response = super::BackupChunk;
-                        type ResponseStream = T::BackupStream;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::ResponseStream>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::BackupRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Coordinator>::backup(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = BackupSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.server_streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/synod.v1.Coordinator/EndRestore" => {
-                    #[allow(non_camel_case_types)]
-                    struct EndRestoreSvc<T: Coordinator>(pub Arc<T>);
-                    impl<
-                        T: Coordinator,
-                    > tonic::server::UnaryService<super::EndRestoreRequest>
-                    for EndRestoreSvc<T> {
-                        type Response = super::Decision;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::EndRestoreRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Coordinator>::end_restore(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = EndRestoreSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
                 "/synod.v1.Coordinator/Status" => {
                     #[allow(non_camel_case_types)]
                     struct StatusSvc<T: Coordinator>(pub Arc<T>);
@@ -2325,6 +1418,1516 @@ pub mod coordinator_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
+/// Manual resolution of a transaction. Every action is recorded in the log with author and reason.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ResolveRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub gtid: ::prost::bytes::Bytes,
+    #[prost(string, tag = "2")]
+    pub author: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub reason: ::prost::alloc::string::String,
+    #[prost(oneof = "resolve_request::Action", tags = "4, 5, 6")]
+    pub action: ::core::option::Option<resolve_request::Action>,
+}
+/// Nested message and enum types in `ResolveRequest`.
+pub mod resolve_request {
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Action {
+        /// Propose to abort. If the transaction has already committed, the response is committed and nothing
+        /// changes.
+        #[prost(message, tag = "4")]
+        Abort(super::Empty),
+        /// Mark this branch as settled, so that the outcome is no longer delivered to its database.
+        #[prost(message, tag = "5")]
+        Settle(super::SettleBranch),
+        /// After a restore: commit the inquiring branches, because another database has committed this
+        /// transaction.
+        #[prost(message, tag = "6")]
+        Commit(super::Empty),
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SettleBranch {
+    #[prost(fixed64, tag = "1")]
+    pub call: u64,
+    #[prost(fixed64, tag = "2")]
+    pub execution: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetOwnerRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub resource: ::prost::bytes::Bytes,
+    /// A SPIFFE ID or a DNS name.
+    #[prost(string, tag = "2")]
+    pub owner: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub author: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub reason: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConfirmClocksRequest {
+    #[prost(string, tag = "1")]
+    pub author: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupChunk {
+    /// The next bytes of the backup file.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub bytes: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EndRestoreRequest {
+    #[prost(string, tag = "1")]
+    pub author: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeMembersRequest {
+    #[prost(enumeration = "MemberAction", tag = "1")]
+    pub action: i32,
+    #[prost(uint32, tag = "2")]
+    pub replica: u32,
+    #[prost(string, tag = "3")]
+    pub author: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub reason: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeMembersResponse {
+    /// The slot of the change. An admitted replica participates once it has caught up to this slot.
+    #[prost(uint64, tag = "1")]
+    pub slot: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListRequest {
+    /// Pagination cursor: the last gtid of the previous page.
+    #[prost(bytes = "bytes", optional, tag = "1")]
+    pub after: ::core::option::Option<::prost::bytes::Bytes>,
+    #[prost(enumeration = "TransactionFilter", tag = "2")]
+    pub filter: i32,
+    /// Page size, at most 1000; 0 means the default of 100.
+    #[prost(uint32, tag = "3")]
+    pub max_count: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListResponse {
+    /// May be shorter than requested. An empty page marks the end.
+    #[prost(message, repeated, tag = "1")]
+    pub transactions: ::prost::alloc::vec::Vec<TransactionSummary>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TransactionSummary {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub gtid: ::prost::bytes::Bytes,
+    #[prost(message, optional, tag = "2")]
+    pub status: ::core::option::Option<TransactionStatus>,
+    #[prost(uint64, tag = "3")]
+    pub recorded_at_unix_ms: u64,
+}
+/// Lists the transactions that databases are waiting on. Served by the leader after a quorum has confirmed its
+/// leadership.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListInDoubtRequest {
+    /// Pagination cursor: list only gtids greater than this.
+    #[prost(bytes = "bytes", optional, tag = "1")]
+    pub after: ::core::option::Option<::prost::bytes::Bytes>,
+    /// Page size, at most 1000; 0 means the default of 100.
+    #[prost(uint32, tag = "2")]
+    pub max_count: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListInDoubtResponse {
+    /// Sorted by gtid. May be shorter than requested; an empty page marks the end.
+    #[prost(message, repeated, tag = "1")]
+    pub transactions: ::prost::alloc::vec::Vec<InDoubtTransaction>,
+    /// Time since which the leader has tracked inquiries, by its own clock. Inquiries are kept only in its
+    /// memory.
+    #[prost(uint64, tag = "2")]
+    pub inquiries_since_unix_ms: u64,
+    /// Number of inquiries that were not tracked because the limit was reached.
+    #[prost(uint64, tag = "3")]
+    pub inquiries_dropped_count: u64,
+    /// Present after a restore until an operator ends it.
+    #[prost(message, optional, tag = "4")]
+    pub restore: ::core::option::Option<PendingRestore>,
+}
+/// A restore that has not been ended. Outcomes may have been lost for transactions that began in
+/// \[from_unix_ms, up_to_unix_ms).
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PendingRestore {
+    #[prost(uint64, tag = "1")]
+    pub from_unix_ms: u64,
+    /// Absent until the clocks are confirmed.
+    #[prost(uint64, optional, tag = "2")]
+    pub up_to_unix_ms: ::core::option::Option<u64>,
+    /// Databases that have not yet reported on the undecided transactions to this leader. At most 1000.
+    #[prost(message, repeated, tag = "3")]
+    pub unreported: ::prost::alloc::vec::Vec<UnreportedDatabase>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UnreportedDatabase {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub resource: ::prost::bytes::Bytes,
+    /// Display name of the database; empty if it has none.
+    #[prost(string, tag = "2")]
+    pub resource_name: ::prost::alloc::string::String,
+    /// Whether a service that uses the database is connected.
+    #[prost(bool, tag = "3")]
+    pub connected: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct InDoubtTransaction {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub gtid: ::prost::bytes::Bytes,
+    #[prost(oneof = "in_doubt_transaction::State", tags = "2, 3")]
+    pub state: ::core::option::Option<in_doubt_transaction::State>,
+}
+/// Nested message and enum types in `InDoubtTransaction`.
+pub mod in_doubt_transaction {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum State {
+        #[prost(message, tag = "2")]
+        Unfinished(super::UnfinishedCommit),
+        #[prost(message, tag = "3")]
+        Undecided(super::UndecidedTransaction),
+    }
+}
+/// A committed transaction with unacknowledged branches, according to the log.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UnfinishedCommit {
+    #[prost(uint64, tag = "1")]
+    pub recorded_at_unix_ms: u64,
+    /// The branches that have not acknowledged.
+    #[prost(message, repeated, tag = "2")]
+    pub branches: ::prost::alloc::vec::Vec<BranchStatus>,
+}
+/// A transaction without an outcome whose prepared branches have inquired. Tracked only in the leader's
+/// memory.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UndecidedTransaction {
+    #[prost(uint64, tag = "1")]
+    pub inquired_since_unix_ms: u64,
+    /// The earliest deadline reported by the branches. An inquiry after it aborts the transaction.
+    #[prost(uint64, tag = "2")]
+    pub deadline_unix_ms: u64,
+    #[prost(message, repeated, tag = "3")]
+    pub branches: ::prost::alloc::vec::Vec<InquiringBranch>,
+    /// After a restore: branches that their databases have proven to be committed.
+    #[prost(message, repeated, tag = "4")]
+    pub committed: ::prost::alloc::vec::Vec<InquiringBranch>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InquiringBranch {
+    #[prost(fixed64, tag = "1")]
+    pub call: u64,
+    #[prost(fixed64, tag = "2")]
+    pub execution: u64,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub resource: ::prost::bytes::Bytes,
+    /// Display name of the database; empty if it has none.
+    #[prost(string, tag = "4")]
+    pub resource_name: ::prost::alloc::string::String,
+}
+/// Requests a page of an audit log: the coordinator's, or a service's (`MessageAdmin.ListAuditRecords`).
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListAuditRecordsRequest {
+    /// Pagination cursor: list only records with a lower number. Absent to start with the latest.
+    #[prost(uint64, optional, tag = "1")]
+    pub before: ::core::option::Option<u64>,
+    /// Page size, at most 1000; 0 means the default of 100.
+    #[prost(uint32, tag = "2")]
+    pub max_count: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListAuditRecordsResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub records: ::prost::alloc::vec::Vec<AuditRecord>,
+    /// Cursor for the next page; absent on the last page.
+    #[prost(uint64, optional, tag = "2")]
+    pub next_before: ::core::option::Option<u64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AuditRecord {
+    /// Increases with each record.
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    /// By the database's clock for a service, or log time for the coordinator.
+    #[prost(uint64, tag = "2")]
+    pub recorded_at_unix_ms: u64,
+    /// The author, the action and the reason.
+    #[prost(string, tag = "3")]
+    pub text: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListLocksRequest {
+    #[prost(string, tag = "1")]
+    pub prefix: ::prost::alloc::string::String,
+    /// Pagination cursor: the last name of the previous page.
+    #[prost(string, tag = "2")]
+    pub after: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListLocksResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub locks: ::prost::alloc::vec::Vec<LockStatus>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LockStatus {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "2")]
+    pub holders: ::prost::alloc::vec::Vec<LockHolder>,
+    #[prost(uint32, tag = "3")]
+    pub waiting_count: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LockHolder {
+    #[prost(uint64, tag = "1")]
+    pub token: u64,
+    /// Empty if the lease has released the lock and only transactions still pin it.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub lease: ::prost::bytes::Bytes,
+    #[prost(string, tag = "3")]
+    pub holder: ::prost::alloc::string::String,
+    #[prost(bool, tag = "4")]
+    pub shared: bool,
+    #[prost(uint32, tag = "5")]
+    pub permits: u32,
+    /// Number of committed transactions that required the lock and still have unacknowledged branches.
+    #[prost(uint32, tag = "6")]
+    pub pin_count: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListLeasesRequest {
+    /// Pagination cursor: the last lease of the previous page, or empty.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub after: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListLeasesResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub leases: ::prost::alloc::vec::Vec<LeaseStatus>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeaseStatus {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub lease: ::prost::bytes::Bytes,
+    #[prost(string, tag = "2")]
+    pub holder: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "3")]
+    pub ttl_ms: u32,
+    #[prost(uint32, tag = "4")]
+    pub remaining_ms: u32,
+    /// The lease has expired, and its locks are unavailable until the lock delay has passed.
+    #[prost(bool, tag = "5")]
+    pub expired: bool,
+    #[prost(uint32, tag = "6")]
+    pub claim_count: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ForceReleaseRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub author: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub reason: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ForceReleaseResponse {}
+/// A membership or leadership change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum MemberAction {
+    Unspecified = 0,
+    /// Readmit a replica that was rejected, or that lost its data directory and was restarted on an empty one.
+    Readmit = 1,
+    /// Add a new or previously removed replica as a non-voting learner. It must be running, with the other
+    /// replicas in its `peers`.
+    Add = 2,
+    /// Make a learner a voter once it has caught up.
+    Promote = 3,
+    /// Remove the replica from the cluster. It can then be deleted.
+    Remove = 4,
+    /// Transfer leadership to the replica.
+    Lead = 5,
+}
+impl MemberAction {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "MEMBER_ACTION_UNSPECIFIED",
+            Self::Readmit => "MEMBER_ACTION_READMIT",
+            Self::Add => "MEMBER_ACTION_ADD",
+            Self::Promote => "MEMBER_ACTION_PROMOTE",
+            Self::Remove => "MEMBER_ACTION_REMOVE",
+            Self::Lead => "MEMBER_ACTION_LEAD",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "MEMBER_ACTION_UNSPECIFIED" => Some(Self::Unspecified),
+            "MEMBER_ACTION_READMIT" => Some(Self::Readmit),
+            "MEMBER_ACTION_ADD" => Some(Self::Add),
+            "MEMBER_ACTION_PROMOTE" => Some(Self::Promote),
+            "MEMBER_ACTION_REMOVE" => Some(Self::Remove),
+            "MEMBER_ACTION_LEAD" => Some(Self::Lead),
+            _ => None,
+        }
+    }
+}
+/// Selects the transactions to list from the outcome table, and their order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum TransactionFilter {
+    /// All transactions, newest first.
+    All = 0,
+    /// Committed transactions with an unacknowledged branch, oldest first.
+    Unfinished = 1,
+    /// Aborted transactions, newest first.
+    Aborted = 2,
+}
+impl TransactionFilter {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::All => "TRANSACTION_FILTER_ALL",
+            Self::Unfinished => "TRANSACTION_FILTER_UNFINISHED",
+            Self::Aborted => "TRANSACTION_FILTER_ABORTED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "TRANSACTION_FILTER_ALL" => Some(Self::All),
+            "TRANSACTION_FILTER_UNFINISHED" => Some(Self::Unfinished),
+            "TRANSACTION_FILTER_ABORTED" => Some(Self::Aborted),
+            _ => None,
+        }
+    }
+}
+/// Generated client implementations.
+pub mod admin_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    #[derive(Debug, Clone)]
+    pub struct AdminClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl AdminClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> AdminClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> AdminClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            AdminClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        pub async fn list(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListRequest>,
+        ) -> std::result::Result<tonic::Response<super::ListResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/synod.v1.Admin/List");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("synod.v1.Admin", "List"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn list_in_doubt(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListInDoubtRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListInDoubtResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/synod.v1.Admin/ListInDoubt",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("synod.v1.Admin", "ListInDoubt"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns a page sorted by name. An empty page marks the end.
+        pub async fn list_locks(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListLocksRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListLocksResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/synod.v1.Admin/ListLocks");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("synod.v1.Admin", "ListLocks"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns a page sorted by id. An empty page marks the end.
+        pub async fn list_leases(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListLeasesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListLeasesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/synod.v1.Admin/ListLeases",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("synod.v1.Admin", "ListLeases"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists the coordinator's audit log of operator actions. `MessageAdmin.ListAuditRecords` does the same for
+        /// an outbox.
+        pub async fn list_audit_records(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListAuditRecordsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListAuditRecordsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/synod.v1.Admin/ListAuditRecords",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("synod.v1.Admin", "ListAuditRecords"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn resolve(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ResolveRequest>,
+        ) -> std::result::Result<tonic::Response<super::Decision>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/synod.v1.Admin/Resolve");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("synod.v1.Admin", "Resolve"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Forcibly releases a lock from its holders. The lock stays unavailable while a committed transaction that
+        /// required it has unacknowledged branches.
+        pub async fn force_release(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ForceReleaseRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ForceReleaseResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/synod.v1.Admin/ForceRelease",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("synod.v1.Admin", "ForceRelease"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Assigns a database to another service identity. The previous owner's sessions stop serving it
+        /// immediately. Returns NOT_FOUND if the database was never attached.
+        pub async fn set_owner(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetOwnerRequest>,
+        ) -> std::result::Result<tonic::Response<super::Decision>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/synod.v1.Admin/SetOwner");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("synod.v1.Admin", "SetOwner"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Confirms clocks that are further ahead of log time than the coordinator accepts automatically.
+        pub async fn confirm_clocks(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ConfirmClocksRequest>,
+        ) -> std::result::Result<tonic::Response<super::Decision>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/synod.v1.Admin/ConfirmClocks",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("synod.v1.Admin", "ConfirmClocks"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Changes the membership or the leader; see MemberAction. Returns INVALID_ARGUMENT if the change has no
+        /// effect, could not be decided, or would leave no reachable majority. Safe to retry.
+        pub async fn change_members(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ChangeMembersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeMembersResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/synod.v1.Admin/ChangeMembers",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("synod.v1.Admin", "ChangeMembers"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Streams a snapshot of the leader's entire state, in the file format that `synod restore directory` reads.
+        /// Does not block other requests.
+        pub async fn backup(
+            &mut self,
+            request: impl tonic::IntoRequest<super::BackupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::BackupChunk>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/synod.v1.Admin/Backup");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("synod.v1.Admin", "Backup"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+        /// Ends a restore after the operator has resolved the transactions whose outcomes were lost. Undecided
+        /// transactions can then be aborted again.
+        pub async fn end_restore(
+            &mut self,
+            request: impl tonic::IntoRequest<super::EndRestoreRequest>,
+        ) -> std::result::Result<tonic::Response<super::Decision>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/synod.v1.Admin/EndRestore",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("synod.v1.Admin", "EndRestore"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod admin_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with AdminServer.
+    #[async_trait]
+    pub trait Admin: std::marker::Send + std::marker::Sync + 'static {
+        async fn list(
+            &self,
+            request: tonic::Request<super::ListRequest>,
+        ) -> std::result::Result<tonic::Response<super::ListResponse>, tonic::Status>;
+        async fn list_in_doubt(
+            &self,
+            request: tonic::Request<super::ListInDoubtRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListInDoubtResponse>,
+            tonic::Status,
+        >;
+        /// Returns a page sorted by name. An empty page marks the end.
+        async fn list_locks(
+            &self,
+            request: tonic::Request<super::ListLocksRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListLocksResponse>,
+            tonic::Status,
+        >;
+        /// Returns a page sorted by id. An empty page marks the end.
+        async fn list_leases(
+            &self,
+            request: tonic::Request<super::ListLeasesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListLeasesResponse>,
+            tonic::Status,
+        >;
+        /// Lists the coordinator's audit log of operator actions. `MessageAdmin.ListAuditRecords` does the same for
+        /// an outbox.
+        async fn list_audit_records(
+            &self,
+            request: tonic::Request<super::ListAuditRecordsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListAuditRecordsResponse>,
+            tonic::Status,
+        >;
+        async fn resolve(
+            &self,
+            request: tonic::Request<super::ResolveRequest>,
+        ) -> std::result::Result<tonic::Response<super::Decision>, tonic::Status>;
+        /// Forcibly releases a lock from its holders. The lock stays unavailable while a committed transaction that
+        /// required it has unacknowledged branches.
+        async fn force_release(
+            &self,
+            request: tonic::Request<super::ForceReleaseRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ForceReleaseResponse>,
+            tonic::Status,
+        >;
+        /// Assigns a database to another service identity. The previous owner's sessions stop serving it
+        /// immediately. Returns NOT_FOUND if the database was never attached.
+        async fn set_owner(
+            &self,
+            request: tonic::Request<super::SetOwnerRequest>,
+        ) -> std::result::Result<tonic::Response<super::Decision>, tonic::Status>;
+        /// Confirms clocks that are further ahead of log time than the coordinator accepts automatically.
+        async fn confirm_clocks(
+            &self,
+            request: tonic::Request<super::ConfirmClocksRequest>,
+        ) -> std::result::Result<tonic::Response<super::Decision>, tonic::Status>;
+        /// Changes the membership or the leader; see MemberAction. Returns INVALID_ARGUMENT if the change has no
+        /// effect, could not be decided, or would leave no reachable majority. Safe to retry.
+        async fn change_members(
+            &self,
+            request: tonic::Request<super::ChangeMembersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeMembersResponse>,
+            tonic::Status,
+        >;
+        /// Server streaming response type for the Backup method.
+        type BackupStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::BackupChunk, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Streams a snapshot of the leader's entire state, in the file format that `synod restore directory` reads.
+        /// Does not block other requests.
+        async fn backup(
+            &self,
+            request: tonic::Request<super::BackupRequest>,
+        ) -> std::result::Result<tonic::Response<Self::BackupStream>, tonic::Status>;
+        /// Ends a restore after the operator has resolved the transactions whose outcomes were lost. Undecided
+        /// transactions can then be aborted again.
+        async fn end_restore(
+            &self,
+            request: tonic::Request<super::EndRestoreRequest>,
+        ) -> std::result::Result<tonic::Response<super::Decision>, tonic::Status>;
+    }
+    #[derive(Debug)]
+    pub struct AdminServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> AdminServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for AdminServer<T>
+    where
+        T: Admin,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/synod.v1.Admin/List" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::ListRequest>
+                    for ListSvc<T> {
+                        type Response = super::ListResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::list(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/synod.v1.Admin/ListInDoubt" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListInDoubtSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::ListInDoubtRequest>
+                    for ListInDoubtSvc<T> {
+                        type Response = super::ListInDoubtResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListInDoubtRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::list_in_doubt(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListInDoubtSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/synod.v1.Admin/ListLocks" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListLocksSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::ListLocksRequest>
+                    for ListLocksSvc<T> {
+                        type Response = super::ListLocksResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListLocksRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::list_locks(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListLocksSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/synod.v1.Admin/ListLeases" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListLeasesSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::ListLeasesRequest>
+                    for ListLeasesSvc<T> {
+                        type Response = super::ListLeasesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListLeasesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::list_leases(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListLeasesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/synod.v1.Admin/ListAuditRecords" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListAuditRecordsSvc<T: Admin>(pub Arc<T>);
+                    impl<
+                        T: Admin,
+                    > tonic::server::UnaryService<super::ListAuditRecordsRequest>
+                    for ListAuditRecordsSvc<T> {
+                        type Response = super::ListAuditRecordsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListAuditRecordsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::list_audit_records(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListAuditRecordsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/synod.v1.Admin/Resolve" => {
+                    #[allow(non_camel_case_types)]
+                    struct ResolveSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::ResolveRequest>
+                    for ResolveSvc<T> {
+                        type Response = super::Decision;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ResolveRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::resolve(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ResolveSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/synod.v1.Admin/ForceRelease" => {
+                    #[allow(non_camel_case_types)]
+                    struct ForceReleaseSvc<T: Admin>(pub Arc<T>);
+                    impl<
+                        T: Admin,
+                    > tonic::server::UnaryService<super::ForceReleaseRequest>
+                    for ForceReleaseSvc<T> {
+                        type Response = super::ForceReleaseResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ForceReleaseRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::force_release(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ForceReleaseSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/synod.v1.Admin/SetOwner" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetOwnerSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::SetOwnerRequest>
+                    for SetOwnerSvc<T> {
+                        type Response = super::Decision;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetOwnerRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::set_owner(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetOwnerSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/synod.v1.Admin/ConfirmClocks" => {
+                    #[allow(non_camel_case_types)]
+                    struct ConfirmClocksSvc<T: Admin>(pub Arc<T>);
+                    impl<
+                        T: Admin,
+                    > tonic::server::UnaryService<super::ConfirmClocksRequest>
+                    for ConfirmClocksSvc<T> {
+                        type Response = super::Decision;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ConfirmClocksRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::confirm_clocks(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ConfirmClocksSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/synod.v1.Admin/ChangeMembers" => {
+                    #[allow(non_camel_case_types)]
+                    struct ChangeMembersSvc<T: Admin>(pub Arc<T>);
+                    impl<
+                        T: Admin,
+                    > tonic::server::UnaryService<super::ChangeMembersRequest>
+                    for ChangeMembersSvc<T> {
+                        type Response = super::ChangeMembersResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ChangeMembersRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::change_members(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ChangeMembersSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/synod.v1.Admin/Backup" => {
+                    #[allow(non_camel_case_types)]
+                    struct BackupSvc<T: Admin>(pub Arc<T>);
+                    impl<
+                        T: Admin,
+                    > tonic::server::ServerStreamingService<super::BackupRequest>
+                    for BackupSvc<T> {
+                        type Response = super::BackupChunk;
+                        type ResponseStream = T::BackupStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::BackupRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::backup(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = BackupSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/synod.v1.Admin/EndRestore" => {
+                    #[allow(non_camel_case_types)]
+                    struct EndRestoreSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::EndRestoreRequest>
+                    for EndRestoreSvc<T> {
+                        type Response = super::Decision;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::EndRestoreRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::end_restore(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = EndRestoreSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for AdminServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "synod.v1.Admin";
+    impl<T> tonic::server::NamedService for AdminServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
 /// The part of both messages whose meaning never changes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CallHeaderVersion {
@@ -2390,8 +2993,8 @@ pub struct CallVotes {
     /// notified immediately.
     #[prost(message, repeated, tag = "8")]
     pub excluded: ::prost::alloc::vec::Vec<BranchRef>,
-    /// If present, the call votes to abort. A reader treats a missing or unknown `kind` as
-    /// `ABORT_KIND_ROLLBACK_ONLY`, and truncates `text` to 512 bytes.
+    /// If present, the call votes to abort. A reader treats a `kind` that is missing, unknown or reserved for
+    /// operators and the coordinator as `ABORT_KIND_ROLLBACK_ONLY`, and truncates `text` to 512 bytes.
     #[prost(message, optional, tag = "9")]
     pub failure: ::core::option::Option<AbortCause>,
     /// Whether the failure is known to be a conflict or an outage, so that a new transaction may succeed.
@@ -2581,72 +3184,6 @@ pub struct ValueChange {
     pub value: ::core::option::Option<::prost::bytes::Bytes>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListLocksRequest {
-    #[prost(string, tag = "1")]
-    pub prefix: ::prost::alloc::string::String,
-    /// Pagination cursor: the last name of the previous page.
-    #[prost(string, tag = "2")]
-    pub after: ::prost::alloc::string::String,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ListLocksResponse {
-    #[prost(message, repeated, tag = "1")]
-    pub locks: ::prost::alloc::vec::Vec<LockStatus>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct LockStatus {
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    #[prost(message, repeated, tag = "2")]
-    pub holders: ::prost::alloc::vec::Vec<LockHolder>,
-    #[prost(uint32, tag = "3")]
-    pub waiting_count: u32,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LockHolder {
-    #[prost(uint64, tag = "1")]
-    pub token: u64,
-    /// Empty if the lease has released the lock and only transactions still pin it.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub lease: ::prost::bytes::Bytes,
-    #[prost(string, tag = "3")]
-    pub holder: ::prost::alloc::string::String,
-    #[prost(bool, tag = "4")]
-    pub shared: bool,
-    #[prost(uint32, tag = "5")]
-    pub permits: u32,
-    /// Number of committed transactions that required the lock and still have unacknowledged branches.
-    #[prost(uint32, tag = "6")]
-    pub pin_count: u32,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListLeasesRequest {
-    /// Pagination cursor: the last lease of the previous page, or empty.
-    #[prost(bytes = "bytes", tag = "1")]
-    pub after: ::prost::bytes::Bytes,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ListLeasesResponse {
-    #[prost(message, repeated, tag = "1")]
-    pub leases: ::prost::alloc::vec::Vec<LeaseStatus>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LeaseStatus {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub lease: ::prost::bytes::Bytes,
-    #[prost(string, tag = "2")]
-    pub holder: ::prost::alloc::string::String,
-    #[prost(uint32, tag = "3")]
-    pub ttl_ms: u32,
-    #[prost(uint32, tag = "4")]
-    pub remaining_ms: u32,
-    /// The lease has expired, and its locks are unavailable until the lock delay has passed.
-    #[prost(bool, tag = "5")]
-    pub expired: bool,
-    #[prost(uint32, tag = "6")]
-    pub claim_count: u32,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListValuesRequest {
     #[prost(string, tag = "1")]
     pub prefix: ::prost::alloc::string::String,
@@ -2662,17 +3199,6 @@ pub struct ListValuesResponse {
     #[prost(uint64, tag = "2")]
     pub version: u64,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ForceReleaseRequest {
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    #[prost(string, tag = "2")]
-    pub author: ::prost::alloc::string::String,
-    #[prost(string, tag = "3")]
-    pub reason: ::prost::alloc::string::String,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ForceReleaseResponse {}
 /// Generated client implementations.
 pub mod locks_client {
     #![allow(
@@ -2931,51 +3457,7 @@ pub mod locks_client {
                 .insert(GrpcMethod::new("synod.v1.Locks", "WatchValues"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// The List calls return pages sorted by name or id. An empty page marks the end.
-        pub async fn list_locks(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListLocksRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListLocksResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/synod.v1.Locks/ListLocks");
-            let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("synod.v1.Locks", "ListLocks"));
-            self.inner.unary(req, path, codec).await
-        }
-        pub async fn list_leases(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListLeasesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListLeasesResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/synod.v1.Locks/ListLeases",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("synod.v1.Locks", "ListLeases"));
-            self.inner.unary(req, path, codec).await
-        }
+        /// Returns a page sorted by name. An empty page marks the end.
         pub async fn list_values(
             &mut self,
             request: impl tonic::IntoRequest<super::ListValuesRequest>,
@@ -2997,32 +3479,6 @@ pub mod locks_client {
             );
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("synod.v1.Locks", "ListValues"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Forcibly releases a lock from its holders. Recorded in the log with author and reason. The lock stays
-        /// unavailable while a committed transaction that required it has unacknowledged branches.
-        pub async fn force_release(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ForceReleaseRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ForceReleaseResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/synod.v1.Locks/ForceRelease",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("synod.v1.Locks", "ForceRelease"));
             self.inner.unary(req, path, codec).await
         }
     }
@@ -3098,35 +3554,12 @@ pub mod locks_server {
             tonic::Response<Self::WatchValuesStream>,
             tonic::Status,
         >;
-        /// The List calls return pages sorted by name or id. An empty page marks the end.
-        async fn list_locks(
-            &self,
-            request: tonic::Request<super::ListLocksRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListLocksResponse>,
-            tonic::Status,
-        >;
-        async fn list_leases(
-            &self,
-            request: tonic::Request<super::ListLeasesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListLeasesResponse>,
-            tonic::Status,
-        >;
+        /// Returns a page sorted by name. An empty page marks the end.
         async fn list_values(
             &self,
             request: tonic::Request<super::ListValuesRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ListValuesResponse>,
-            tonic::Status,
-        >;
-        /// Forcibly releases a lock from its holders. Recorded in the log with author and reason. The lock stays
-        /// unavailable while a committed transaction that required it has unacknowledged branches.
-        async fn force_release(
-            &self,
-            request: tonic::Request<super::ForceReleaseRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ForceReleaseResponse>,
             tonic::Status,
         >;
     }
@@ -3553,92 +3986,6 @@ pub mod locks_server {
                     };
                     Box::pin(fut)
                 }
-                "/synod.v1.Locks/ListLocks" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListLocksSvc<T: Locks>(pub Arc<T>);
-                    impl<T: Locks> tonic::server::UnaryService<super::ListLocksRequest>
-                    for ListLocksSvc<T> {
-                        type Response = super::ListLocksResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListLocksRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Locks>::list_locks(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListLocksSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/synod.v1.Locks/ListLeases" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListLeasesSvc<T: Locks>(pub Arc<T>);
-                    impl<T: Locks> tonic::server::UnaryService<super::ListLeasesRequest>
-                    for ListLeasesSvc<T> {
-                        type Response = super::ListLeasesResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListLeasesRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Locks>::list_leases(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListLeasesSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
                 "/synod.v1.Locks/ListValues" => {
                     #[allow(non_camel_case_types)]
                     struct ListValuesSvc<T: Locks>(pub Arc<T>);
@@ -3667,51 +4014,6 @@ pub mod locks_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListValuesSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/synod.v1.Locks/ForceRelease" => {
-                    #[allow(non_camel_case_types)]
-                    struct ForceReleaseSvc<T: Locks>(pub Arc<T>);
-                    impl<
-                        T: Locks,
-                    > tonic::server::UnaryService<super::ForceReleaseRequest>
-                    for ForceReleaseSvc<T> {
-                        type Response = super::ForceReleaseResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ForceReleaseRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Locks>::force_release(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ForceReleaseSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -3895,7 +4197,7 @@ pub struct MessageContent {
 pub struct ChangeMessagesRequest {
     #[prost(message, optional, tag = "1")]
     pub selector: ::core::option::Option<MessageSelector>,
-    /// Both are recorded in the audit log, and must not be empty.
+    /// Both are recorded in the audit log, and must not be empty. With TLS, the client's identity replaces the author.
     #[prost(string, tag = "2")]
     pub author: ::prost::alloc::string::String,
     #[prost(string, tag = "3")]
@@ -3922,7 +4224,7 @@ pub mod message_admin_client {
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
     /// Served by a service whose store is redb, because no other process can open the file. The tables of a SQL
-    /// database are accessed directly.
+    /// database are accessed directly. With TLS, every RPC requires the operator role.
     ///
     /// An unknown consumer or message results in NOT_FOUND. A message in the wrong state, or an id that different
     /// messages share, results in FAILED_PRECONDITION.
@@ -4316,7 +4618,7 @@ pub mod message_admin_server {
         >;
     }
     /// Served by a service whose store is redb, because no other process can open the file. The tables of a SQL
-    /// database are accessed directly.
+    /// database are accessed directly. With TLS, every RPC requires the operator role.
     ///
     /// An unknown consumer or message results in NOT_FOUND. A message in the wrong state, or an id that different
     /// messages share, results in FAILED_PRECONDITION.
@@ -5050,7 +5352,8 @@ pub mod inbox_client {
         /// after the last result. A request without runs only checks the inbox name and the topic.
         ///
         /// An inbox that has another name or no handler for the topic returns FAILED_PRECONDITION, and a request that
-        /// exceeds a limit results in INVALID_ARGUMENT. Nothing is applied in these cases.
+        /// exceeds a limit results in INVALID_ARGUMENT, and one from a sender that the inbox does not name in
+        /// PERMISSION_DENIED. Nothing is applied in these cases.
         pub async fn deliver(
             &mut self,
             request: impl tonic::IntoRequest<super::DeliverRequest>,
@@ -5097,7 +5400,8 @@ pub mod inbox_server {
         /// after the last result. A request without runs only checks the inbox name and the topic.
         ///
         /// An inbox that has another name or no handler for the topic returns FAILED_PRECONDITION, and a request that
-        /// exceeds a limit results in INVALID_ARGUMENT. Nothing is applied in these cases.
+        /// exceeds a limit results in INVALID_ARGUMENT, and one from a sender that the inbox does not name in
+        /// PERMISSION_DENIED. Nothing is applied in these cases.
         async fn deliver(
             &self,
             request: tonic::Request<super::DeliverRequest>,

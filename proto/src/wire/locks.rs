@@ -32,6 +32,7 @@ impl TryFrom<v1::GrantRequest> for LockServiceRequest {
             ttl_ms: wire.ttl_ms,
             lock_delay_ms: wire.lock_delay_ms,
             holder: wire.holder,
+            owner: None,
         })))
     }
 }

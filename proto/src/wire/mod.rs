@@ -37,7 +37,7 @@ pub use message::{DeliverRequest, DeliverResponse, RunResult, check_delivery, ma
 pub use packed::{BranchPacker, responses, unpack_branches};
 pub use session::{request_id, response};
 pub use status::{leader_address, rejection};
-pub use unary::{change_members, confirm_clocks, end_restore, list, list_in_doubt, resolve};
+pub use unary::{change_members, confirm_clocks, end_restore, list, list_in_doubt, resolve, set_owner};
 
 /// Metadata key in which a non-leader returns the leader's `host:port` when it rejects a unary RPC.
 pub const LEADER_METADATA_KEY: &str = "synod-leader";
@@ -62,6 +62,8 @@ pub enum MalformedReason {
     InvalidGtid,
     /// A name is too long or contains control characters.
     InvalidName,
+    /// The string is neither a SPIFFE ID nor a DNS name.
+    InvalidIdentity,
     /// An enum value or number is not recognized.
     Unknown { value: i64 },
     Limit {
@@ -92,6 +94,7 @@ impl fmt::Display for MalformedReason {
             Self::Missing => f.write_str("is missing or has a type unknown to this version"),
             Self::Length { expected, actual } => write!(f, "has {actual} bytes instead of {expected}"),
             Self::InvalidName => f.write_str("has a name that is too long or contains control characters"),
+            Self::InvalidIdentity => f.write_str("is neither a SPIFFE ID nor a DNS name"),
             Self::InvalidGtid => f.write_str("is not a gtid (UUID version 7)"),
             Self::Unknown { value } => write!(f, "has the unknown value {value}"),
             Self::Limit { unit, max, actual } => write!(f, "has {actual} {unit}, more than {max}"),
@@ -250,14 +253,15 @@ fn gtids(field: &'static str, wire: &[Bytes], max: usize) -> Result<Vec<Gtid>, M
     wire.iter().map(|bytes| gtid(field, bytes)).collect()
 }
 
-/// Reads an operator's author and reason, which are never truncated.
+/// Reads an operator's author and reason, which are never truncated. The author may be empty: the core
+/// replaces it with the authenticated identity, and requires it only if there is none.
 fn audit_info(
     fields: [&'static str; 2],
     author: String,
     reason: String,
 ) -> Result<AuditInfo, MalformedMessage> {
     Ok(AuditInfo {
-        author: required_text(fields[0], author)?,
+        author: text(fields[0], author)?,
         reason: required_text(fields[1], reason)?,
     })
 }

@@ -51,7 +51,9 @@ impl From<SessionRequest> for v1::SessionRequest {
                 cluster_id,
                 resources,
                 instance,
+                for_recovery,
             } => WireRequest::Attach(v1::Attach {
+                for_recovery,
                 instance: instance.map(Into::into),
                 request: request.0,
                 cluster_id: cluster_id.map(Into::into),
@@ -160,6 +162,7 @@ impl TryFrom<v1::SessionRequest> for SessionRequest {
                     cluster_id: optional_cluster_id("Attach.cluster_id", wire.cluster_id.as_ref())?,
                     resources: resources.collect::<Result<_, _>>()?,
                     instance: optional_instance("Attach.instance", wire.instance.as_ref())?,
+                    for_recovery: wire.for_recovery,
                 }
             }
             WireRequest::Decide(wire) => {

@@ -58,6 +58,7 @@ pub fn rejection(rejection: Rejection, address: impl Fn(ReplicaId) -> Option<Str
         Rejection::ForeignClusterId { expected } => WireRejection::ForeignClusterId(expected.into()),
         Rejection::NotFound { text } => WireRejection::NotFound(truncate_text(text)),
         Rejection::ReadOnly { text } => WireRejection::ReadOnly(truncate_text(text)),
+        Rejection::Denied { text } => WireRejection::Denied(truncate_text(text)),
     };
     v1::Rejection {
         rejection: Some(rejection),
@@ -104,6 +105,9 @@ impl TryFrom<v1::Rejection> for Rejection {
             },
             WireRejection::ReadOnly(reason) => Self::ReadOnly {
                 text: text("Rejection.read_only", reason)?,
+            },
+            WireRejection::Denied(reason) => Self::Denied {
+                text: text("Rejection.denied", reason)?,
             },
         })
     }

@@ -237,6 +237,17 @@ pub fn end_restore(
     })
 }
 
+pub fn set_owner(call: v1::SetOwnerRequest, request: RequestId) -> Result<SessionRequest, MalformedMessage> {
+    const AUDIT_FIELDS: [&str; 2] = ["SetOwnerRequest.author", "SetOwnerRequest.reason"];
+    let resource = resource("SetOwnerRequest.resource", &call.resource)?;
+    let invalid = |_| malformed("SetOwnerRequest.owner", MalformedReason::InvalidIdentity);
+    Ok(SessionRequest::Intervene {
+        request,
+        action: OperatorAction::SetOwner(resource, call.owner.parse().map_err(invalid)?),
+        audit_info: audit_info(AUDIT_FIELDS, call.author, call.reason)?,
+    })
+}
+
 pub fn change_members(
     call: v1::ChangeMembersRequest,
     request: RequestId,

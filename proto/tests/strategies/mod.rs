@@ -4,6 +4,7 @@ use bytes::Bytes;
 use proptest::collection::{btree_map, btree_set, vec};
 use proptest::option;
 use proptest::prelude::*;
+use synod_proto::auth::Identity;
 use synod_proto::command::{
     BranchRef, Command, Decide, MAX_DELIVERED_GTIDS, MembershipChange, Proposal, RequiredLock,
 };
@@ -41,6 +42,10 @@ pub(crate) fn cluster_id() -> impl Strategy<Value = ClusterId> {
 }
 
 /// Generates databases with and without a name.
+fn identity() -> impl Strategy<Value = Identity> {
+    "(spiffe://[a-z]{1,9}/)?[A-Za-z.]{1,40}".prop_map(|text| text.parse().expect("an identity"))
+}
+
 pub(crate) fn database() -> impl Strategy<Value = Database> {
     (resource(), prop_oneof!["", "\\PC{1,80}"]).prop_map(|(id, name)| Database {
         id,
@@ -203,7 +208,8 @@ fn lock_command() -> impl Strategy<Value = LockCommand> {
                 lease,
                 ttl_ms,
                 lock_delay_ms,
-                holder
+                holder,
+                owner: None,
             })
         ),
         lease().prop_map(LockCommand::Revoke),
@@ -289,7 +295,9 @@ pub(crate) fn command() -> impl Strategy<Value = Command> {
         2 => vec(gtid(), 0..40).prop_map(Command::Delivered),
         1 => gtid().prop_map(|gtid| Command::Delivered(vec![gtid; MAX_DELIVERED_GTIDS])),
         2 => (branch(), audit_info()).prop_map(|(branch, by)| Command::Settle(branch, by)),
-        2 => vec(database(), 0..=MAX_RESOURCES).prop_map(Command::Attach),
+        2 => (vec(database(), 0..=MAX_RESOURCES), option::of(identity()))
+            .prop_map(|(databases, claimant)| Command::Attach(databases, claimant)),
+        1 => (resource(), identity(), audit_info()).prop_map(|(id, owner, by)| Command::SetOwner(id, owner, by)),
         1 => millis().prop_map(Command::AbortBefore),
         1 => (millis(), audit_info()).prop_map(|(time, by)| Command::ConfirmClocks(time, by)),
         2 => (change, audit_info()).prop_map(|(change, by)| Command::ChangeMembers(change, by)),
@@ -304,13 +312,15 @@ pub(crate) fn request() -> impl Strategy<Value = SessionRequest> {
         option::of(cluster_id()),
         vec(database(), 0..=MAX_RESOURCES),
         proptest::option::of(instance()),
+        any::<bool>(),
     )
         .prop_map(
-            |(request, cluster_id, resources, instance)| SessionRequest::Attach {
+            |(request, cluster_id, resources, instance, for_recovery)| SessionRequest::Attach {
                 instance,
                 request,
                 cluster_id,
                 resources,
+                for_recovery,
             },
         );
     // The command is opaque here, so any bytes are valid. The maximum length is rare.
@@ -440,6 +450,7 @@ pub(crate) fn rejection() -> impl Strategy<Value = Rejection> {
         cluster_id().prop_map(|expected| Rejection::ForeignClusterId { expected }),
         text().prop_map(|text| Rejection::NotFound { text }),
         text().prop_map(|text| Rejection::ReadOnly { text }),
+        text().prop_map(|text| Rejection::Denied { text }),
     ]
 }
 

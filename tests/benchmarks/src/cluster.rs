@@ -3,10 +3,13 @@
 use crate::{BenchWorkload, ComparisonError, WorkloadKind, etcd};
 use serde_json::Value;
 use std::net::TcpListener;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
+use synod_processes::certificates::{Certificates, OPERATOR, roles_file, tls_dir};
 use synod_processes::process::{ChildProcess, Signal, run};
+use synod_proto::environment::Connector;
+use synod_tls::{Tls, TlsFiles};
 use tempfile::TempDir;
 use tokio::process::Command;
 
@@ -15,6 +18,10 @@ const START_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a replica or a load generator may take to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The names of the certificates that all replicas share, and that the load generators use.
+const REPLICA: &str = "replica/all";
+const SERVICE: &str = "service/bench";
 
 /// Paths of the binaries to compare and of their data directory.
 #[derive(Debug, clap::Args)]
@@ -41,20 +48,35 @@ pub(crate) enum System {
     /// etcd with Synod's timers: heartbeats every 50 ms and an election timeout of 250 to 500 ms. etcd
     /// randomizes the timeout up to twice the configured value.
     EtcdSynodTimers,
+    /// etcd with mutual TLS for clients and peers.
+    EtcdTls,
     Synod,
+    /// Synod with mutual TLS for clients and peers.
+    SynodTls,
     Older,
 }
 
 impl System {
-    pub(crate) const ALL: [Self; 4] = [Self::Etcd, Self::EtcdSynodTimers, Self::Synod, Self::Older];
+    /// The systems of the main comparison, which uses no TLS.
+    pub(crate) const PLAINTEXT: [Self; 4] = [Self::Etcd, Self::EtcdSynodTimers, Self::Synod, Self::Older];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Etcd => "etcd",
             Self::EtcdSynodTimers => "etcd with Synod's timers",
+            Self::EtcdTls => "etcd with mutual TLS",
             Self::Synod => "Synod",
+            Self::SynodTls => "Synod with mutual TLS",
             Self::Older => "older Synod",
         }
+    }
+
+    pub(crate) fn is_etcd(self) -> bool {
+        matches!(self, Self::Etcd | Self::EtcdSynodTimers | Self::EtcdTls)
+    }
+
+    fn has_tls(self) -> bool {
+        matches!(self, Self::EtcdTls | Self::SynodTls)
     }
 }
 
@@ -62,11 +84,11 @@ impl ComparisonPaths {
     pub(crate) fn systems(&self, load: BenchWorkload) -> Vec<System> {
         let takes = |system: &System| match system {
             System::Etcd => load.kind != WorkloadKind::Databases,
-            System::EtcdSynodTimers => false,
+            System::EtcdSynodTimers | System::EtcdTls | System::SynodTls => false,
             System::Synod => true,
             System::Older => self.has(System::Older) && load.kind == WorkloadKind::Decisions,
         };
-        System::ALL.into_iter().filter(takes).collect()
+        System::PLAINTEXT.into_iter().filter(takes).collect()
     }
 
     /// Returns whether a binary is available for `system`.
@@ -81,6 +103,10 @@ pub(crate) struct BenchCluster {
     system: System,
     synod: PathBuf,
     endpoints: Vec<String>,
+    /// The addresses of etcd's metrics, which are always plaintext.
+    metrics: Vec<String>,
+    /// Connects this process to the replicas.
+    connector: Connector,
     replicas: Vec<ChildProcess>,
     directory: TempDir,
 }
@@ -97,18 +123,27 @@ impl BenchCluster {
     /// Starts three replicas and waits for a leader to be elected.
     pub(crate) async fn start(paths: &ComparisonPaths, system: System) -> Result<Self, ComparisonError> {
         let older = paths.older.as_ref().filter(|_| system == System::Older);
+        let directory = tempfile::tempdir_in(&paths.data)?;
+        let mut connector = Connector::tcp();
+        if system.has_tls() {
+            let certificates = Certificates::create(directory.path());
+            certificates.issue(REPLICA, &["127.0.0.1".to_owned()]);
+            connector = Tls::from_dir(certificates.issue(SERVICE, &[]))?.connector();
+        }
+        let [endpoints, peers, metrics] = free_addresses()?;
         let mut cluster = Self {
             system,
             synod: older.unwrap_or(&paths.synod).clone(),
-            endpoints: free_addresses()?,
+            endpoints,
+            metrics,
+            connector,
             replicas: Vec::new(),
-            directory: tempfile::tempdir_in(&paths.data)?,
+            directory,
         };
-        let peers = free_addresses()?;
         for index in 0..peers.len() {
-            let command = match system {
-                System::Etcd | System::EtcdSynodTimers => cluster.etcd(&paths.etcd, index, &peers),
-                System::Synod | System::Older => cluster.synod(index),
+            let command = match system.is_etcd() {
+                true => cluster.etcd(&paths.etcd, index, &peers),
+                false => cluster.synod(index),
             };
             cluster.replicas.push(ChildProcess::spawn(system.name(), command));
         }
@@ -123,13 +158,14 @@ impl BenchCluster {
     }
 
     fn etcd(&self, binary: &PathBuf, index: usize, peers: &[String]) -> Command {
+        let scheme = if self.system.has_tls() { "https" } else { "http" };
         let members = peers.iter().enumerate();
         let members: Vec<_> = members
-            .map(|(index, peer)| format!("m{index}=http://{peer}"))
+            .map(|(index, peer)| format!("m{index}={scheme}://{peer}"))
             .collect();
         let (client, peer) = (
-            format!("http://{}", self.endpoints[index]),
-            format!("http://{}", peers[index]),
+            format!("{scheme}://{}", self.endpoints[index]),
+            format!("{scheme}://{}", peers[index]),
         );
         let mut command = Command::new(binary);
         command.args([
@@ -156,6 +192,15 @@ impl BenchCluster {
             &peer,
         ]);
         command.args(["--initial-cluster", &members.join(",")]);
+        command.arg(format!("--listen-metrics-urls=http://{}", self.metrics[index]));
+        if let Some(TlsFiles { cert, key, ca }) = self.tls_dir(REPLICA).map(TlsFiles::in_dir) {
+            for prefix in ["--", "--peer-"] {
+                command.arg(format!("{prefix}client-cert-auth"));
+                command.arg(format!("{prefix}cert-file")).arg(&cert);
+                command.arg(format!("{prefix}key-file")).arg(&key);
+                command.arg(format!("{prefix}trusted-ca-file")).arg(&ca);
+            }
+        }
         if self.system == System::EtcdSynodTimers {
             command.args(["--heartbeat-interval", "50", "--election-timeout", "250"]);
         }
@@ -163,7 +208,10 @@ impl BenchCluster {
     }
 
     fn synod(&self, index: usize) -> Command {
-        let mut command = Command::new(&self.synod);
+        let mut command = self.command(&self.synod, REPLICA);
+        if self.system.has_tls() {
+            command.env("SYNOD_ROLES", roles_file(self.directory.path()));
+        }
         // `--older` may name a build from before `SYNOD_TRACE` was renamed.
         command.envs([("SYNOD_LOG", "error"), ("SYNOD_TRACE", "error")]);
         command.args(["start", "--cluster", "compare"]);
@@ -177,9 +225,21 @@ impl BenchCluster {
         command
     }
 
+    /// Returns a command that uses the named certificate if the cluster has TLS.
+    fn command(&self, binary: &Path, certificate: &str) -> Command {
+        let mut command = Command::new(binary);
+        command.envs(self.tls_dir(certificate).map(|dir| ("SYNOD_TLS_DIR", dir)));
+        command
+    }
+
+    fn tls_dir(&self, certificate: &str) -> Option<PathBuf> {
+        let dir = tls_dir(self.directory.path(), certificate);
+        self.system.has_tls().then_some(dir)
+    }
+
     /// Returns the status that each Synod replica reports for itself.
     async fn status(&self) -> Result<Vec<Value>, ComparisonError> {
-        let mut command = Command::new(&self.synod);
+        let mut command = self.command(&self.synod, OPERATOR);
         command.args(["status", "--json", "--endpoints", &self.endpoints.join(",")]);
         let output = run(command).await;
         Ok(serde_json::from_slice(&output.stdout)?)
@@ -187,9 +247,9 @@ impl BenchCluster {
 
     /// Returns the index of the leader, if there is one.
     pub(crate) async fn leader(&self) -> Result<Option<usize>, ComparisonError> {
-        match self.system {
-            System::Etcd | System::EtcdSynodTimers => Ok(etcd::find_leader(&self.endpoints).await),
-            System::Synod | System::Older => Ok(self
+        match self.system.is_etcd() {
+            true => Ok(etcd::find_leader(&self.connector, &self.endpoints).await),
+            false => Ok(self
                 .status()
                 .await?
                 .iter()
@@ -277,12 +337,12 @@ impl BenchCluster {
     pub(crate) async fn usage(&self) -> Result<ResourceUsage, ComparisonError> {
         let cpu = self.replicas.iter().map(|replica| cpu_of(replica.id()));
         let cpu = cpu.sum::<Result<_, _>>()?;
-        let sync_count = match self.system {
-            System::Etcd | System::EtcdSynodTimers => {
-                let counts = self.endpoints.iter().map(|endpoint| etcd::sync_count(endpoint));
+        let sync_count = match self.system.is_etcd() {
+            true => {
+                let counts = self.metrics.iter().map(|address| etcd::sync_count(address));
                 counts.sum::<Result<u64, _>>()?
             }
-            System::Synod | System::Older => {
+            false => {
                 let counts = self.status().await?;
                 counts
                     .iter()
@@ -294,8 +354,7 @@ impl BenchCluster {
     }
 
     pub(crate) fn load(&self, load: BenchWorkload, seconds: f64) -> Result<LoadProcess, ComparisonError> {
-        let is_etcd = matches!(self.system, System::Etcd | System::EtcdSynodTimers);
-        let subcommand = match (load.kind, is_etcd) {
+        let subcommand = match (load.kind, self.system.is_etcd()) {
             (WorkloadKind::Decisions, false) => "bench",
             (WorkloadKind::Decisions, true) => "etcd-load",
             (WorkloadKind::Databases, _) => "databases-load",
@@ -306,7 +365,7 @@ impl BenchCluster {
             "bench" => self.synod.clone(),
             _ => std::env::current_exe()?,
         };
-        let mut command = Command::new(binary);
+        let mut command = self.command(&binary, SERVICE);
         command.args([subcommand, "--json", "--endpoints", &self.endpoints.join(",")]);
         for (option, value) in [
             ("--sessions", load.sessions.to_string()),
@@ -402,13 +461,14 @@ fn parent_and_cpu(process: u32) -> Result<(u32, [Duration; 2]), ComparisonError>
     Ok((parent.parse()?, [cpu(11)?, cpu(13)?]))
 }
 
-/// Returns three loopback addresses that were free at the time of the call.
-fn free_addresses() -> Result<Vec<String>, ComparisonError> {
-    let listeners: Vec<_> = (0..3)
+/// Returns `N` groups of three distinct loopback addresses that were free at the time of the call.
+fn free_addresses<const N: usize>() -> Result<[Vec<String>; N], ComparisonError> {
+    let listeners: Vec<_> = (0..3 * N)
         .map(|_| TcpListener::bind("127.0.0.1:0"))
         .collect::<Result<_, _>>()?;
     let addresses = listeners
         .iter()
         .map(|listener| Ok(listener.local_addr()?.to_string()));
-    addresses.collect()
+    let addresses: Vec<_> = addresses.collect::<Result<_, ComparisonError>>()?;
+    Ok(std::array::from_fn(|group| addresses[3 * group..][..3].to_vec()))
 }

@@ -10,6 +10,8 @@ use std::cell::{Cell, RefCell};
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
+use synod_proto::environment::Connector;
+use synod_tls::Tls;
 use tokio::time::sleep;
 use tonic::Request;
 use tonic::transport::{Channel, Endpoint};
@@ -48,6 +50,7 @@ struct ResponseHeader {
 
 /// Runs the put workload. Each session has its own connection to the leader and an equal share of the puts.
 pub(crate) async fn load(args: &LoadArgs) -> Result<serde_json::Value, ComparisonError> {
+    let connector = connector()?;
     let since = Instant::now() + Duration::from_secs_f64(args.warm_up);
     let ends = since + Duration::from_secs_f64(args.seconds);
     let tally = RefCell::new(StatsCollector::new(since));
@@ -68,7 +71,7 @@ pub(crate) async fn load(args: &LoadArgs) -> Result<serde_json::Value, Compariso
     let session = async |put_count: u32| {
         // If the leader fails, all puts on the connection fail and the loop locates the new leader.
         while Instant::now() < ends {
-            if let Some((_, leader)) = leader(&args.endpoints).await {
+            if let Some((_, leader)) = leader(&connector, &args.endpoints).await {
                 join_all((0..put_count).map(|_| put(leader.clone()))).await;
             }
             sleep(Duration::from_millis(10)).await;
@@ -116,7 +119,9 @@ struct UnlockRequest {
 pub(crate) async fn load_locks(args: &LoadArgs) -> Result<serde_json::Value, ComparisonError> {
     let mut clients = Vec::new();
     for _ in 0..args.sessions {
-        let (_, mut leader) = leader(&args.endpoints).await.ok_or("the cluster has no leader")?;
+        let (_, mut leader) = leader(&connector()?, &args.endpoints)
+            .await
+            .ok_or("the cluster has no leader")?;
         for _ in 0..args.in_flight / args.sessions {
             let grant = LeaseGrantRequest { ttl: 600 };
             let lease: LeaseGrantResponse =
@@ -134,15 +139,20 @@ pub(crate) async fn load_locks(args: &LoadArgs) -> Result<serde_json::Value, Com
 }
 
 /// Returns the index of the leader, if there is one.
-pub(crate) async fn find_leader(endpoints: &[String]) -> Option<usize> {
-    leader(endpoints).await.map(|(index, _)| index)
+pub(crate) async fn find_leader(connector: &Connector, endpoints: &[String]) -> Option<usize> {
+    leader(connector, endpoints).await.map(|(index, _)| index)
 }
 
-async fn leader(endpoints: &[String]) -> Option<(usize, Channel)> {
+/// Returns a connector that uses TLS if the environment configures it, as `synod bench` does.
+fn connector() -> Result<Connector, ComparisonError> {
+    Ok(Tls::from_env()?.map_or_else(Connector::tcp, |tls| tls.connector()))
+}
+
+async fn leader(connector: &Connector, endpoints: &[String]) -> Option<(usize, Channel)> {
     for (index, endpoint) in endpoints.iter().enumerate() {
         let endpoint = Endpoint::from_shared(format!("http://{endpoint}")).ok()?;
         let endpoint = endpoint.timeout(CALL_TIMEOUT).tcp_nodelay(true);
-        let Ok(mut member) = endpoint.connect().await else {
+        let Ok(mut member) = connector.connect(&endpoint).await else {
             continue;
         };
         let status = call::<_, StatusResponse>(&mut member, "/etcdserverpb.Maintenance/Status", Empty {});

@@ -19,6 +19,7 @@ mod postgres;
 mod results;
 mod shop;
 mod soak;
+mod tls;
 // Other systems are measured with the same code as `synod bench`.
 #[path = "../../../coordinator/cli/src/stats.rs"]
 mod stats;
@@ -43,6 +44,17 @@ enum ComparisonSubcommand {
         #[command(flatten)]
         paths: ComparisonPaths,
         /// Measure only uncontended purchases, in three rounds
+        #[arg(long)]
+        quick: bool,
+        /// Print one line of JSON at the end
+        #[arg(long)]
+        json: bool,
+    },
+    /// Compare Synod with mutual TLS to Synod without it, and to etcd with mutual TLS
+    Tls {
+        #[command(flatten)]
+        paths: ComparisonPaths,
+        /// Run three rounds instead of five
         #[arg(long)]
         quick: bool,
         /// Print one line of JSON at the end
@@ -189,6 +201,9 @@ fn main() -> Result<(), ComparisonError> {
     let stats = match ComparisonSubcommand::parse() {
         ComparisonSubcommand::Run(args) => return runtime.block_on(compare(&args)),
         ComparisonSubcommand::Soak(args) => return runtime.block_on(soak::soak(&args)),
+        ComparisonSubcommand::Tls { paths, quick, json } => {
+            return runtime.block_on(tls::compare(&paths, quick, json));
+        }
         ComparisonSubcommand::Outbox(args) => return outbox::compare(&args),
         // Use a multi-threaded runtime, as a service would.
         ComparisonSubcommand::Postgres { paths, quick, json } => {
@@ -236,7 +251,7 @@ async fn compare(args: &CompareArgs) -> Result<(), ComparisonError> {
             Ok(gap_ms) => results.leader_pauses_ms.push(gap_ms),
             Err(error) => results.fail(format!("pause of the Synod leader: {error}")),
         }
-        for system in System::ALL.into_iter().filter(|system| paths.has(*system)) {
+        for system in System::PLAINTEXT.into_iter().filter(|system| paths.has(*system)) {
             match measure_failover(paths, system, BenchCluster::kill).await {
                 Ok(gap_ms) => results.add_gap(system, gap_ms),
                 Err(error) => results.fail(format!("failover of {}: {error}", system.name())),
@@ -378,6 +393,10 @@ mod tests {
         let run = measure(&binaries, System::Synod, WORKLOADS[4], 0.3)
             .await
             .expect("the measurement succeeds");
+        assert!(run.iter().all(|metric| *metric > 0.0), "{run:?}");
+        let run = measure(&binaries, System::SynodTls, WORKLOADS[2], 0.3)
+            .await
+            .expect("the measurement with TLS succeeds");
         assert!(run.iter().all(|metric| *metric > 0.0), "{run:?}");
         let gap_ms = measure_failover(&binaries, System::Synod, BenchCluster::kill)
             .await

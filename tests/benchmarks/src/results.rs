@@ -60,9 +60,9 @@ pub(crate) fn run(
 /// Extracts the failover time from a load generator's output.
 pub(crate) fn gap_ms(system: System, stats: &Value) -> Result<f64, ComparisonError> {
     let (lost, resent) = (&stats["aborted"], &stats["resent"]);
-    let (was_leader, is_harmless) = match system {
-        System::Etcd | System::EtcdSynodTimers => (lost != 0, true),
-        System::Synod | System::Older => (resent != 0, lost == 0),
+    let (was_leader, is_harmless) = match system.is_etcd() {
+        true => (lost != 0, true),
+        false => (resent != 0, lost == 0),
     };
     if !was_leader {
         return Err("no request was in flight to the killed replica".into());
@@ -160,11 +160,15 @@ impl ComparisonResults {
         Spread::of(runs.map(|run| run[metric]))
     }
 
-    /// Returns the per-round ratio of Synod's metric to another system's.
-    fn ratio(&self, load: BenchWorkload, other: System, metric: usize) -> Option<Spread> {
-        let ratio = |round: &BTreeMap<_, RunMetrics>| {
-            Some(round.get(&System::Synod)?[metric] / round.get(&other)?[metric])
-        };
+    /// Returns the per-round ratio of one system's metric to another's.
+    pub(crate) fn ratio(
+        &self,
+        load: BenchWorkload,
+        [system, other]: [System; 2],
+        metric: usize,
+    ) -> Option<Spread> {
+        let ratio =
+            |round: &BTreeMap<_, RunMetrics>| Some(round.get(&system)?[metric] / round.get(&other)?[metric]);
         Spread::of(self.rounds.get(&load)?.iter().filter_map(ratio))
     }
 
@@ -172,7 +176,8 @@ impl ComparisonResults {
         Spread::of(self.gaps_ms.get(&system)?.iter().copied())
     }
 
-    pub(crate) fn text(&self) -> String {
+    /// Returns the table of these systems' metrics, and of the ratios of these pairs.
+    pub(crate) fn table(&self, systems: &[System], pairs: &[[System; 2]]) -> String {
         let names = METRICS.map(|(_, _, name)| name).join(" | ");
         let row = |cells: [Option<Spread>; METRICS.len()]| {
             cells
@@ -181,21 +186,28 @@ impl ComparisonResults {
         };
         let mut text = format!("| workload | | {names} |\n|---|---|--:|--:|--:|--:|--:|\n");
         for load in WORKLOADS {
-            for system in System::ALL {
+            for &system in systems {
                 let stats = std::array::from_fn(|metric| self.metric(load, system, metric));
                 if stats[0].is_some() {
                     text += &format!("| {} | {} | {} |\n", load.name, system.name(), row(stats));
                 }
             }
-            for other in [System::Etcd, System::Older] {
-                let ratios = std::array::from_fn(|metric| self.ratio(load, other, metric));
+            for &pair in pairs {
+                let ratios = std::array::from_fn(|metric| self.ratio(load, pair, metric));
                 if ratios[0].is_some() {
-                    text += &format!("| | ratio of Synod to {} | {} |\n", other.name(), row(ratios));
+                    let [system, other] = pair.map(System::name);
+                    text += &format!("| | ratio of {system} to {other} | {} |\n", row(ratios));
                 }
             }
         }
+        text
+    }
+
+    pub(crate) fn text(&self) -> String {
+        let pairs = [System::Etcd, System::Older].map(|other| [System::Synod, other]);
+        let mut text = self.table(&System::PLAINTEXT, &pairs);
         text += "\n| leader killed under load | failover time in ms |\n|---|--:|\n";
-        for system in System::ALL {
+        for system in System::PLAINTEXT {
             if let Some(gap) = self.gap(system) {
                 text += &format!("| {} | {gap} |\n", system.name());
             }
@@ -226,11 +238,11 @@ impl ComparisonResults {
                 );
                 put(
                     format!("{ratio}_ratio_{}", load.key),
-                    self.ratio(load, System::Etcd, index),
+                    self.ratio(load, [System::Synod, System::Etcd], index),
                 );
                 put(
                     format!("{ratio}_ratio_older_{}", load.key),
-                    self.ratio(load, System::Older, index),
+                    self.ratio(load, [System::Synod, System::Older], index),
                 );
             }
         }
@@ -270,7 +282,7 @@ mod tests {
             let round = vec![(System::Synod, [synod; 5]), (System::Etcd, [etcd; 5])];
             results.add(WORKLOADS[2], round);
         }
-        let ratio = results.ratio(WORKLOADS[2], System::Etcd, 0);
+        let ratio = results.ratio(WORKLOADS[2], [System::Synod, System::Etcd], 0);
         assert_eq!(
             ratio,
             Some(Spread {

@@ -19,6 +19,7 @@ mod proxy;
 mod retryable_outages;
 mod safe_defaults;
 mod savepoints;
+mod secrets;
 mod shop;
 mod steps;
 mod tutorial;

@@ -240,8 +240,10 @@ async fn configuration_errors_name_the_cause_but_not_the_password() {
         }
         assert!(!format!("{sink:?}").contains("secret"));
     }
-    let error = ConnectOptions::new("amqp://user:secret@host:port").unwrap_err();
-    assert!(!format!("{error:?}").contains("secret"), "{error}");
+    for invalid in ["amqp://user:secret@host:port", "amqp://user:1/secret@host"] {
+        let error = ConnectOptions::new(invalid).unwrap_err();
+        assert!(!format!("{error:?}").contains("secret"), "{error}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,7 +1,7 @@
 //! Handle to a bank service: a `test_service` process that serves `Bank`.
 
 use std::ops::{Deref, DerefMut};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use synod_proto::ids::Gtid;
@@ -26,6 +26,8 @@ pub struct BankService {
     pub outcome_timeout: Duration,
     /// Overrides the library's default from the next start.
     pub shared_branch_idle_timeout: Option<Duration>,
+    /// The directory of the certificate for the coordinator, from the next start. `None` means plaintext.
+    pub tls_dir: Option<PathBuf>,
 }
 
 impl Deref for BankService {
@@ -53,6 +55,7 @@ impl BankService {
             other,
             outcome_timeout: OUTCOME_TIMEOUT,
             shared_branch_idle_timeout: None,
+            tls_dir: None,
         })
     }
 
@@ -76,6 +79,7 @@ impl BankService {
         if let Some(timeout) = self.shared_branch_idle_timeout {
             serve.arg(format!("--shared-branch-idle-timeout-ms={}", timeout.as_millis()));
         }
+        serve.envs(self.tls_dir.iter().map(|dir| ("SYNOD_TLS_DIR", dir)));
         self.service.start_with(serve).await;
     }
 

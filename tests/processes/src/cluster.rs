@@ -6,13 +6,16 @@ use std::time::Duration;
 
 use serde_json::Value;
 use synod::Participant;
+use synod_proto::environment::Connector;
 use synod_proto::ids::{ClusterId, Gtid};
 use synod_proto::session::TransactionStatus;
 use synod_proto::v1;
 use synod_proto::v1::coordinator_client::CoordinatorClient;
+use synod_tls::Tls;
 use tokio::process::Command;
 use tonic::transport::{Channel, Endpoint};
 
+use super::certificates::{OPERATOR, replica_host, roles_file, tls_dir};
 use super::eventually;
 use super::process::{ChildProcess, ReservedPort, Signal, command, run};
 
@@ -30,6 +33,8 @@ pub struct Cluster {
     ports: BTreeMap<u32, ReservedPort>,
     running: BTreeMap<u32, ChildProcess>,
     paused: Option<u32>,
+    /// The operator's credentials, if the cluster uses TLS.
+    tls: Option<Tls>,
 }
 
 impl Cluster {
@@ -41,15 +46,36 @@ impl Cluster {
             ports: REPLICAS.map(|id| (id, ReservedPort::take())).into(),
             running: BTreeMap::new(),
             paused: None,
+            tls: None,
+        }
+    }
+
+    /// Like [`new`](Self::new), with mutual TLS and these replicas. Their [certificates](super::certificates), the
+    /// operator's and the roles file must exist.
+    pub fn with_tls(name: &str, directory: &Path, ids: &[u32]) -> Self {
+        let port = |id: &u32| (*id, ReservedPort::take_on(&replica_host(*id)));
+        Self {
+            ports: ids.iter().map(port).collect(),
+            tls: Some(Tls::from_dir(tls_dir(directory, OPERATOR)).unwrap()),
+            ..Self::new(name, directory)
         }
     }
 
     pub async fn start(name: &str, directory: &Path) -> Self {
         let mut cluster = Self::new(name, directory);
-        for id in REPLICAS {
-            cluster.start_replica(id).await;
-        }
+        cluster.start_all().await;
         cluster
+    }
+
+    /// Starts every replica.
+    pub async fn start_all(&mut self) {
+        for id in self.ports.keys().copied().collect::<Vec<_>>() {
+            self.start_replica(id).await;
+        }
+    }
+
+    pub fn name(&self) -> &str {
+        &self.name
     }
 
     /// Returns the directory that holds the log files.
@@ -67,6 +93,13 @@ impl Cluster {
         let mut start = command("synod");
         start.arg("start");
         self.add_replica_args(&mut start, id, data);
+        if self.tls.is_some() {
+            start.env(
+                "SYNOD_TLS_DIR",
+                tls_dir(&self.directory, &format!("replica/{id}")),
+            );
+            start.env("SYNOD_ROLES", roles_file(&self.directory));
+        }
         start
     }
 
@@ -117,8 +150,12 @@ impl Cluster {
 
     /// Starts additional replicas. Their `--peer` options list all replicas.
     pub async fn expand(&mut self, ids: &[u32]) {
-        self.ports
-            .extend(ids.iter().map(|id| (*id, ReservedPort::take())));
+        let take = |id: u32| match self.tls {
+            Some(_) => ReservedPort::take_on(&replica_host(id)),
+            None => ReservedPort::take(),
+        };
+        let ports: Vec<_> = ids.iter().map(|id| (*id, take(*id))).collect();
+        self.ports.extend(ports);
         for id in ids {
             self.start_replica(*id).await;
         }
@@ -178,13 +215,24 @@ impl Cluster {
 
     /// Runs a `synod` subcommand against this cluster and returns its exit code and JSON output.
     pub async fn cli(&self, arguments: &[&str]) -> (Option<i32>, Value) {
-        let mut synod = command("synod");
-        synod
-            .args(arguments)
-            .args(["--endpoints", &self.addresses(), "--json"]);
+        let mut synod = self.cli_command(self.tls.as_ref().map(|_| OPERATOR), arguments);
+        synod.arg("--json");
         let output = run(synod).await;
         let json = serde_json::from_slice(&output.stdout).unwrap_or_default();
         (output.status.code(), json)
+    }
+
+    /// Returns the command of a `synod` subcommand against this cluster, with the named certificate or without TLS.
+    pub fn cli_command(&self, certificate: Option<&str>, arguments: &[&str]) -> Command {
+        let mut synod = command("synod");
+        synod.args(arguments).env("SYNOD_ENDPOINTS", self.addresses());
+        synod.envs(certificate.map(|name| ("SYNOD_TLS_DIR", tls_dir(&self.directory, name))));
+        synod
+    }
+
+    /// Returns the process id of a running replica.
+    pub fn process_id(&self, id: u32) -> u32 {
+        self.running[&id].id()
     }
 
     /// Returns the log output (stderr) of a running replica.
@@ -192,15 +240,16 @@ impl Cluster {
         self.running[&id].log_output()
     }
 
-    pub async fn client(&self, id: u32) -> Option<CoordinatorClient<Channel>> {
+    /// Connects to a replica, with the operator's certificate if the cluster uses TLS.
+    pub async fn channel(&self, id: u32) -> Option<Channel> {
         let endpoint = Endpoint::from_shared(format!("http://{}", self.address(id))).ok()?;
-        let channel = endpoint
-            .connect_timeout(REQUEST_TIMEOUT)
-            .timeout(REQUEST_TIMEOUT)
-            .connect()
-            .await
-            .ok()?;
-        Some(CoordinatorClient::new(channel))
+        let endpoint = endpoint.connect_timeout(REQUEST_TIMEOUT).timeout(REQUEST_TIMEOUT);
+        let connector = self.tls.as_ref().map_or_else(Connector::tcp, Tls::connector);
+        connector.connect(&endpoint).await.ok()
+    }
+
+    pub async fn client(&self, id: u32) -> Option<CoordinatorClient<Channel>> {
+        self.channel(id).await.map(CoordinatorClient::new)
     }
 
     pub async fn status(&self, id: u32) -> Option<v1::StatusResponse> {

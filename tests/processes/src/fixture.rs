@@ -11,6 +11,7 @@ use tonic::Status;
 
 use super::bank::{TransferRequest, TransferResponse, Verdict};
 use super::bank_service::BankService;
+use super::certificates::tls_dir;
 use super::cluster::{Cluster, REPLICAS};
 use super::ledger::{self, BankLedger};
 use super::{Failpoint, account, eventually};
@@ -39,7 +40,17 @@ pub struct BankFixture {
 
 /// A temporary directory whose logs are printed if the test fails.
 #[derive(Debug)]
-struct LogDirectory(TempDir);
+pub struct LogDirectory(TempDir);
+
+impl LogDirectory {
+    pub fn create() -> Self {
+        Self(tempfile::tempdir().unwrap())
+    }
+
+    pub fn path(&self) -> &Path {
+        self.0.path()
+    }
+}
 
 impl Drop for LogDirectory {
     fn drop(&mut self) {
@@ -72,10 +83,26 @@ fn print_log_tails(directory: &Path) {
 impl BankFixture {
     /// Starts the three replicas but not the bank services.
     pub async fn without_services(cluster: &str) -> Self {
-        let directory = LogDirectory(tempfile::tempdir().unwrap());
-        let path = directory.0.path();
-        let cluster = Cluster::start(cluster, path).await;
-        let [source, destination] = BankService::pair(["here", "there"], &cluster.addresses(), path);
+        let directory = LogDirectory::create();
+        Self::on(Cluster::new(cluster, directory.path()), directory).await
+    }
+
+    /// Like [`start`](Self::start), with mutual TLS. `directory` must have the
+    /// [certificates](super::certificates) of the cluster, `service/here` and `service/there`.
+    pub async fn start_with_tls(cluster: &str, directory: LogDirectory) -> Self {
+        let mut fixture = Self::on(Cluster::with_tls(cluster, directory.path(), &REPLICAS), directory).await;
+        for service in [&mut fixture.source, &mut fixture.destination] {
+            let name = format!("service/{}", service.name());
+            service.tls_dir = Some(tls_dir(fixture.directory.path(), &name));
+            service.start().await;
+        }
+        fixture
+    }
+
+    async fn on(mut cluster: Cluster, directory: LogDirectory) -> Self {
+        cluster.start_all().await;
+        let [source, destination] =
+            BankService::pair(["here", "there"], &cluster.addresses(), directory.path());
         let fixture = Self {
             cluster,
             source,
@@ -95,7 +122,7 @@ impl BankFixture {
     }
 
     pub fn path(&self) -> &Path {
-        self.directory.0.path()
+        self.directory.path()
     }
 
     /// Starts a transfer of 1 on an account, in the background.

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | [`process`] | one child process: its output, signals, exit status and log |
 //! | [`proxy`] | a TCP proxy that can drop all traffic in one direction |
+//! | [`certificates`] | the CA, certificates and roles file of a test with TLS |
 //! | [`cluster`] | three `synod start` processes |
 //! | [`service`] | one `test_service`: its port, database file and [failpoints](Failpoint) |
 //! | [`bank_service`] | a `test_service` that keeps accounts and initiates transfers |
@@ -20,6 +21,7 @@
 //! Ids such as T11 refer to `tests/FAILURE_MODES.md`.
 
 pub mod bank_service;
+pub mod certificates;
 pub mod cluster;
 pub mod fixture;
 pub mod ledger;

@@ -12,10 +12,14 @@ use super::bank::bank_client::BankClient;
 use super::bank::{TransferRequest, TransferResponse, Verdict};
 use super::bank_service::BankService;
 use super::eventually;
+use super::fixture::LONG_DEADLINE_MS;
 use super::{ACCOUNT_COUNT, account};
 
 /// Backoff after a transfer that did not commit.
 const BACKOFF: Duration = Duration::from_millis(20);
+
+/// Time between a client's transfers in a light load.
+const LIGHT_PAUSE: Duration = Duration::from_millis(50);
 
 /// Numbers the transfers of all loads, so that concurrent loads use distinct names.
 static BEGUN_COUNT: AtomicUsize = AtomicUsize::new(0);
@@ -35,17 +39,37 @@ struct TransferLoadState {
     responses: Mutex<TransferResponses>,
     is_over: AtomicBool,
     deadline_ms: u64,
+    is_shared: bool,
+    /// Time between a client's transfers.
+    pause: Duration,
 }
 
 impl TransferLoad {
     /// Starts `caller_count` clients of a bank service. Each runs transfers sequentially on its own accounts,
     /// so there is no lock contention.
     pub fn start(service: &BankService, caller_count: usize, deadline_ms: u64) -> Self {
-        assert!(caller_count <= ACCOUNT_COUNT, "each client needs its own account");
-        let shared = Arc::new(TransferLoadState {
+        let state = TransferLoadState {
             deadline_ms,
             ..TransferLoadState::default()
-        });
+        };
+        Self::spawn(service, caller_count, state)
+    }
+
+    /// Starts a load that leaves most of the CPU idle, for tests that run for seconds. With `is_shared`, the
+    /// destination uses shared branches.
+    pub fn start_light(service: &BankService, is_shared: bool) -> Self {
+        let state = TransferLoadState {
+            deadline_ms: LONG_DEADLINE_MS,
+            is_shared,
+            pause: LIGHT_PAUSE,
+            ..TransferLoadState::default()
+        };
+        Self::spawn(service, 2, state)
+    }
+
+    fn spawn(service: &BankService, caller_count: usize, state: TransferLoadState) -> Self {
+        assert!(caller_count <= ACCOUNT_COUNT, "each client needs its own account");
+        let shared = Arc::new(state);
         let mut callers = JoinSet::new();
         for caller in 0..caller_count {
             callers.spawn(call(service.client(), caller, caller_count, shared.clone()));
@@ -104,7 +128,7 @@ async fn call(
             amount: 1,
             deadline_ms: shared.deadline_ms,
             extra_branch_count: 0,
-            is_shared: false,
+            is_shared: shared.is_shared,
         };
         let response = bank.transfer(request).await.ok().map(tonic::Response::into_inner);
         if response
@@ -119,5 +143,8 @@ async fn call(
             sleep(BACKOFF).await;
         }
         shared.responses.lock().unwrap().insert(transfer, response);
+        if !shared.pause.is_zero() {
+            sleep(shared.pause).await;
+        }
     }
 }

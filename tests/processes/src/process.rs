@@ -75,15 +75,20 @@ pub struct ReservedPort {
 impl ReservedPort {
     /// Reserves a free port.
     pub fn take() -> Self {
+        Self::take_on("127.0.0.1")
+    }
+
+    /// Reserves a free port on a loopback IPv4 address.
+    pub fn take_on(host: &str) -> Self {
         let socket = TcpSocket::new_v4().expect("a socket");
         socket
             .set_reuseaddr(true)
             .expect("every socket supports SO_REUSEADDR");
-        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        socket.bind(format!("{host}:0").parse().unwrap()).unwrap();
         Self { socket }
     }
 
-    /// Returns the address as `127.0.0.1:PORT`.
+    /// Returns the address as `HOST:PORT`.
     pub fn address(&self) -> String {
         self.socket
             .local_addr()

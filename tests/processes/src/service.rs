@@ -49,6 +49,14 @@ impl ServiceProcess {
         self.directory.join(format!("{}.redb", self.name))
     }
 
+    /// Returns the log output (stderr) of the running service.
+    pub fn log_output(&self) -> String {
+        self.process
+            .as_ref()
+            .map(ChildProcess::log_output)
+            .unwrap_or_default()
+    }
+
     /// Returns whether the test has started the service and not stopped it.
     pub fn is_running(&self) -> bool {
         self.process.is_some()

@@ -308,7 +308,10 @@ async fn invalid_requests_are_rejected_without_side_effects() {
         "{status}"
     );
 
-    let list = client
+    let leader = fixture.cluster.address(fixture.cluster.leader().await);
+    let admin = v1::admin_client::AdminClient::connect(format!("http://{leader}")).await;
+    let list = admin
+        .unwrap()
         .list(v1::ListRequest::default())
         .await
         .unwrap()

@@ -42,7 +42,7 @@ async fn close_and_check(mut fixture: BankFixture, responses: &TransferResponses
 }
 
 /// Checks that every transfer committed.
-fn assert_none_lost(responses: &TransferResponses) {
+pub(crate) fn assert_none_lost(responses: &TransferResponses) {
     for (transfer, response) in responses {
         let reply = response
             .as_ref()

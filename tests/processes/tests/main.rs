@@ -18,3 +18,4 @@ mod lost_initiator;
 mod members;
 mod operator;
 mod outbox;
+mod security;

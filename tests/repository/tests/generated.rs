@@ -10,6 +10,7 @@ const PACKAGES: [(&str, &[&str]); 3] = [
     (
         "proto",
         &[
+            "proto/synod/v1/admin.proto",
             "proto/synod/v1/call.proto",
             "proto/synod/v1/coordinator.proto",
             "proto/synod/v1/locks.proto",

@@ -30,6 +30,7 @@ pub mod disk_model;
 pub mod explore;
 pub mod faults;
 pub mod host;
+pub mod identities;
 pub mod log_disk;
 pub mod network;
 pub mod panics;

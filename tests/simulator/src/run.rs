@@ -3,7 +3,7 @@
 
 use crate::actors::ActorId;
 use crate::checkers::directories::DirectoryChecker;
-use crate::checkers::{CheckKind, Violation, require};
+use crate::checkers::{CheckKind, require};
 use crate::clocks::true_wall;
 use crate::faults::{self, Fault, client_links, corruption, members, stalled_links, storm};
 use crate::network::NetworkConditions;
@@ -431,21 +431,11 @@ fn check_ballot_rate(world: &World) -> CheckKind {
 }
 
 fn await_quiescence(world: &mut World, what: &str) -> CheckKind {
-    let is_quiescent = |world: &World| {
-        world.is_idle() && world.databases.prepared().next().is_none() && has_converged(world)
-    };
-    let rest = world.wait_until(CONVERGENCE_US, what, is_quiescent);
-    rest.map_err(|violation| {
-        let left: Vec<String> = world
-            .unfinished()
-            .map(|(actor, what)| format!("service {} has {what}", actor.0))
-            .collect();
-        Violation(format!("{violation}; {}", left.join(", ")))
-    })?;
+    world.wait_until_idle(CONVERGENCE_US, what, has_converged)?;
     // The world must stay quiescent, except for an idle leader's empty entries, which followers learn
     // slightly later.
     world.run_for(1_000_000)?;
-    world.wait_until(1_000_000, "a quiescent world stays quiescent", is_quiescent)?;
+    world.wait_until_idle(1_000_000, "a quiescent world stays quiescent", has_converged)?;
     check_final(world)
 }
 

@@ -1,13 +1,15 @@
 //! Helpers for scripted tests: a stable world, test-owned sessions and proposals.
 
 use crate::actors::databases::proof_of;
-use crate::actors::{ActorId, participant};
+use crate::actors::{ActorId, SessionTransport, participant};
 use crate::checkers::Violation;
 use crate::clocks::true_wall;
+use crate::identities::subject;
 use crate::run::{populate, resource};
 use crate::schedule::Micros;
 use crate::world::{World, WorldSetup};
 use synod_coordinator_core::replica::Config;
+use synod_proto::auth::Role;
 use synod_proto::command::{BranchRef, Decide, Proposal};
 use synod_proto::ids::{
     BranchId, CallId, ClusterId, ExecutionId, Gtid, ReplicaId, RequestId, ResourceId, SessionId, UnixMillis,
@@ -32,7 +34,8 @@ pub fn settled_with(
     settle(World::with_config(setup, adapt)?, participant_count)
 }
 
-fn settle(mut world: World, participant_count: u32) -> Result<(World, Vec<ActorId>), Violation> {
+/// Waits for a leader, and attaches `participant_count` participants to it.
+pub(crate) fn settle(mut world: World, participant_count: u32) -> Result<(World, Vec<ActorId>), Violation> {
     world.wait_until(ELECTION_US, "an initial leader", |world| {
         world.serving().is_some()
     })?;
@@ -80,6 +83,15 @@ impl TestSession {
     pub fn open(world: &mut World, replica: ReplicaId) -> Self {
         Self {
             session: world.open_session(replica),
+            next_request: 0,
+        }
+    }
+
+    /// Like [`open`](Self::open), but as an operator in a run with authentication.
+    pub fn of_operator(world: &mut World, replica: ReplicaId) -> Self {
+        let operator = subject(Role::Operator, "admin");
+        Self {
+            session: world.open_session_as(replica, operator, SessionTransport::Unordered),
             next_request: 0,
         }
     }

@@ -6,6 +6,8 @@ use synod_simulator::trace::TraceDetail;
 fn spec(seed: u64) -> RunSpec {
     let mut spec = RunSpec::new(seed, TraceDetail::Hash);
     (spec.sizes.has_messages, spec.sizes.has_steps) = (true, false);
+    // The seeds were chosen for the paths that they reach, which an intruder changes. Random seeds combine both.
+    spec.sizes.has_intruder = false;
     spec
 }
 

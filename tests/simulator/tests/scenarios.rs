@@ -134,6 +134,11 @@ fn t5_restored_cluster_never_aborts_partially_committed_transaction() -> CheckKi
 }
 
 #[test]
+fn t20_intruder_cannot_influence_a_restore() -> CheckKind {
+    run_scenario("restored-with-intruder")
+}
+
+#[test]
 fn c3_resource_manager_rejects_work_after_abort() -> CheckKind {
     run_scenario("late-work-in-a-store")
 }

@@ -54,6 +54,8 @@ pub(super) struct LoadGenerator {
     pub(super) last_rejection: String,
     /// Reason why the last connection closed.
     pub(super) end_reason: String,
+    /// Reason why the coordinator denied a connection or a request, which ends the run.
+    pub(super) denial: Option<String>,
 }
 
 #[derive(Debug)]
@@ -110,6 +112,7 @@ impl LoadGenerator {
             rejected_count: 0,
             last_rejection: String::new(),
             end_reason: "no replica responded".to_owned(),
+            denial: None,
         }
     }
 
@@ -163,6 +166,7 @@ impl LoadGenerator {
                 id: one.database,
                 name: DatabaseName::new("bench"),
             }],
+            for_recovery: false,
         };
         one.message = v1::SessionRequests {
             requests: vec![attach.into()],
@@ -217,6 +221,9 @@ impl LoadGenerator {
                 }
                 SessionResponse::Rejected { rejection, .. } => {
                     let text = rejection.to_string();
+                    if matches!(rejection, Rejection::Denied { .. }) {
+                        self.denial = Some(text.clone());
+                    }
                     if !matches!(rejection, Rejection::NotLeader { .. }) {
                         self.rejected_count += 1;
                         self.last_rejection.clone_from(&text);

@@ -17,7 +17,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
-use synod::grpc::LeaderClient;
+use synod::grpc::{LeaderClient, LeaderError};
 use synod_proto::v1;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -71,7 +71,7 @@ fn seconds(text: &str) -> Result<Duration, String> {
 }
 
 pub(super) fn run(args: &BenchArgs) -> Result<ExitKind, CliError> {
-    let load = client::block_on(measure(args))?;
+    let load = client::block_on(run_sessions(args))?;
     let load = lock(&load);
     let stats = load.collector.stats();
     let exit = match (stats.transactions, load.rejected_count) {
@@ -121,10 +121,8 @@ pub(super) fn run(args: &BenchArgs) -> Result<ExitKind, CliError> {
 }
 
 /// Runs the benchmark and returns its final state.
-async fn measure(args: &BenchArgs) -> Result<SharedLoad, CliError> {
-    let failed = |exit, what: &str, load: &SharedLoad| {
-        CliError::new(exit, format!("{what}: {}", lock(load).end_reason))
-    };
+async fn run_sessions(args: &BenchArgs) -> Result<SharedLoad, CliError> {
+    let client = args.endpoints.leader_client(REPLICA_TIMEOUT)?;
     let seed = getrandom::u64().map_err(|error| {
         CliError::new(
             ExitKind::Failed,
@@ -136,15 +134,32 @@ async fn measure(args: &BenchArgs) -> Result<SharedLoad, CliError> {
     let load = Arc::new(Mutex::new(load));
     let mut sessions = JoinSet::new();
     for session in 0..session_count {
-        sessions.spawn(run_session(session, args.endpoints.list.clone(), load.clone()));
+        sessions.spawn(run_session(session, client.clone(), load.clone()));
     }
+    // Until the run is over, a session ends only if it is denied.
+    tokio::select! {
+        measured = measure(args, &load) => measured?,
+        _ = sessions.join_next() => {
+            let denial = lock(&load).denial.take();
+            return Err(CliError::new(ExitKind::Failed, denial.unwrap_or_default()));
+        }
+    }
+    // Close the connections gracefully: the leader retains a commit forever if its acknowledgement is lost.
+    lock(&load).end();
+    let _ = timeout(END_TIMEOUT, sessions.join_all()).await;
+    Ok(load)
+}
+
+/// Waits for the sessions to attach, starts transactions for the given time, and waits for them to finish.
+async fn measure(args: &BenchArgs, load: &SharedLoad) -> Result<(), CliError> {
+    let failed = |exit, what: &str| CliError::new(exit, format!("{what}: {}", lock(load).end_reason));
     if !wait_until(args.endpoints.timeout_or(LEADER_TIMEOUT), || {
-        lock(&load).is_attached()
+        lock(load).is_attached()
     })
     .await
     {
-        let what = format!("no leader found at {}", args.endpoints.list.join(", "));
-        return Err(failed(ExitKind::Unreachable, &what, &load));
+        let what = format!("no leader found at {}", args.endpoints.addresses()?.join(", "));
+        return Err(failed(ExitKind::Unreachable, &what));
     }
     let now = Instant::now();
     let since = now + args.warm_up;
@@ -152,25 +167,22 @@ async fn measure(args: &BenchArgs) -> Result<SharedLoad, CliError> {
     let pause = args
         .per_second
         .map(|count| Duration::from_secs(1) * args.in_flight.into() / count);
-    lock(&load).begin(now, since, ends, pause.unwrap_or_default());
+    lock(load).begin(now, since, ends, pause.unwrap_or_default());
     let interrupted = CancellationToken::new();
     shut_down_on_signal(interrupted.clone())?;
     // Without a rate limit, each transaction starts when its predecessor ends, so a timer would only waste
     // CPU.
     let pace = pause.map_or(ends - now, |_| PACING_INTERVAL);
     while Instant::now() < ends && timeout(pace, interrupted.cancelled()).await.is_err() {
-        lock(&load).begin_due(Instant::now());
+        lock(load).begin_due(Instant::now());
     }
-    lock(&load).stop_starting(Instant::now());
-    if !wait_until(END_TIMEOUT, || lock(&load).in_flight_count() == 0).await {
-        let count = lock(&load).in_flight_count();
+    lock(load).stop_starting(Instant::now());
+    if !wait_until(END_TIMEOUT, || lock(load).in_flight_count() == 0).await {
+        let count = lock(load).in_flight_count();
         let what = format!("no results: {count} transactions did not finish");
-        return Err(failed(ExitKind::Failed, &what, &load));
+        return Err(failed(ExitKind::Failed, &what));
     }
-    // Close the connections gracefully: the leader retains a commit forever if its acknowledgement is lost.
-    lock(&load).end();
-    let _ = timeout(END_TIMEOUT, sessions.join_all()).await;
-    Ok(load)
+    Ok(())
 }
 
 /// Polls a condition until it holds. Returns `false` on timeout.
@@ -183,10 +195,11 @@ async fn wait_until(limit: Duration, mut condition: impl FnMut() -> bool) -> boo
     timeout(limit, come).await.is_ok()
 }
 
-/// Keeps a session connected to the current leader.
-async fn run_session(session: usize, endpoints: Vec<String>, load: SharedLoad) {
-    while !lock(&load).is_over() {
-        if let Err(reason) = connect(session, &endpoints, &load).await {
+/// Keeps a session connected to the current leader, until the run is over or is denied.
+async fn run_session(session: usize, client: LeaderClient, load: SharedLoad) {
+    let is_running = |load: &LoadGenerator| !load.is_over() && load.denial.is_none();
+    while is_running(&lock(&load)) {
+        if let Err(reason) = connect(session, &client, &load).await {
             lock(&load).end_reason = reason;
             sleep(RECONNECT_DELAY).await;
         }
@@ -194,15 +207,26 @@ async fn run_session(session: usize, endpoints: Vec<String>, load: SharedLoad) {
 }
 
 /// Runs one connection of a session until it closes.
-async fn connect(session: usize, endpoints: &[String], load: &SharedLoad) -> Result<(), String> {
-    let leader = LeaderClient::new(endpoints, REPLICA_TIMEOUT).find().await;
-    let mut leader = ReplicaClient::new(leader.map_err(|error| error.to_string())?.channel);
+async fn connect(session: usize, client: &LeaderClient, load: &SharedLoad) -> Result<(), String> {
+    let leader = client.find().await.map_err(|error| {
+        if matches!(error, LeaderError::Rejected { .. }) {
+            lock(load).denial = Some(error.to_string());
+        }
+        error.to_string()
+    });
+    let mut leader = ReplicaClient::new(leader?.channel);
     let messages = RequestStream {
         session,
         connection: lock(load).connect(session),
         load: load.clone(),
     };
-    let format_status = |status| errors::format_status(&status);
+    let format_status = |status: tonic::Status| {
+        let text = errors::format_status(&status);
+        if errors::exit_kind(&status) == ExitKind::Failed {
+            lock(load).denial = Some(text.clone());
+        }
+        text
+    };
     let mut responses = leader
         .coordinator
         .session(messages)

@@ -32,7 +32,7 @@ const MAX_OUTCOMES_RANGE: RangeInclusive<u64> = 10_000..=250_000_000;
 #[error("{0}")]
 pub(crate) struct ConfigError(String);
 
-/// Unvalidated values from the file and the flags. Each value from the file carries its span.
+/// Unvalidated values from the file and the flags. A span locates an invalid value in the file.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct RawConfig {
@@ -40,6 +40,11 @@ pub(crate) struct RawConfig {
     pub(crate) replica: Option<Spanned<u64>>,
     pub(crate) data: Option<Spanned<PathBuf>>,
     pub(crate) listen: Option<Spanned<String>>,
+    pub(crate) tls_dir: Option<PathBuf>,
+    pub(crate) tls_cert: Option<PathBuf>,
+    pub(crate) tls_key: Option<PathBuf>,
+    pub(crate) tls_ca: Option<PathBuf>,
+    pub(crate) roles: Option<PathBuf>,
     #[serde(default)]
     peers: BTreeMap<String, Spanned<String>>,
     heartbeat_ms: Option<Spanned<u64>>,

@@ -1,9 +1,10 @@
-//! `synod database`: subcommands that work on a service's database itself, and so need no running service.
+//! `synod database`: subcommands for a service's database that need no running service.
 
 mod location;
+mod owner;
 mod recover;
 
-pub(super) use location::{LocationArgs, Store, redact_urls};
+pub(super) use location::{LocationArgs, Store};
 
 use crate::client::block_on;
 use crate::databases::{DatabaseLabel, DatabaseNames};
@@ -29,6 +30,10 @@ pub(super) enum DatabaseSubcommand {
     Recover(recover::RecoverArgs),
     /// Bind a stopped service's database to another coordinator cluster.
     Rebind(RebindArgs),
+    /// Assign a database to another service identity, for example after renaming the service.
+    ///
+    /// The previous owner's instances stop receiving its outcomes immediately. Contacts only the coordinator.
+    SetOwner(owner::SetOwnerArgs),
     /// Print the SQL that creates Synod's tables. Does not connect: only the URL's scheme is used.
     Schema(LocationArgs),
 }
@@ -75,6 +80,7 @@ pub(super) fn run(subcommand: DatabaseSubcommand) -> Result<ExitKind, CliError> 
         DatabaseSubcommand::InDoubt(args) => block_on(in_doubt(&args)),
         DatabaseSubcommand::Recover(args) => block_on(recover::run(&args)),
         DatabaseSubcommand::Rebind(args) => block_on(rebind(&args)),
+        DatabaseSubcommand::SetOwner(args) => block_on(owner::run(args)),
         DatabaseSubcommand::Schema(args) => schema(&args),
     }
 }
@@ -83,7 +89,7 @@ async fn in_doubt(args: &InDoubtArgs) -> Result<ExitKind, CliError> {
     let prepared = match args.location.parse()? {
         // Opening the file as a store would write to it.
         Location::Redb(path) => {
-            let snapshot = RedbFile::open(path)?.snapshot()?;
+            let snapshot = RedbFile::open(&path)?.snapshot()?;
             PreparedBranches {
                 name: path
                     .file_stem()
@@ -94,8 +100,8 @@ async fn in_doubt(args: &InDoubtArgs) -> Result<ExitKind, CliError> {
                 branches: snapshot.in_doubt()?,
             }
         }
-        Location::Postgres(options, url) => PreparedBranches::of(&options.open_existing(url).await?).await?,
-        Location::MySql(options, url) => PreparedBranches::of(&options.open_existing(url).await?).await?,
+        Location::Postgres(options, url) => PreparedBranches::of(&options.open_existing(&url).await?).await?,
+        Location::MySql(options, url) => PreparedBranches::of(&options.open_existing(&url).await?).await?,
     };
     prepared.show(args.json)
 }
@@ -148,7 +154,7 @@ impl RebindArgs {
             from: self.from,
             to: self.to,
             settled,
-            author: self.audit.author.clone(),
+            author: self.audit.author(false)?,
             reason: self.audit.reason.clone(),
         })
     }

@@ -3,7 +3,7 @@
 
 use super::PreparedBranches;
 use super::location::{LocationArgs, Store};
-use crate::client::ClientArgs;
+use crate::client::{self, ClientArgs};
 use crate::exit::{CliError, ExitKind};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -28,6 +28,8 @@ pub(crate) struct RecoverArgs {
 }
 
 pub(super) async fn run(args: &RecoverArgs) -> Result<ExitKind, CliError> {
+    // Report invalid flags even if there is nothing to recover.
+    args.client.endpoints.addresses()?;
     let until = Instant::now() + Duration::from_secs(args.timeout.into());
     let opened = timeout_at(until, args.location.parse()?.open()).await;
     match opened.map_err(|_| no_response(args))?? {
@@ -66,13 +68,18 @@ async fn finish(
     let endpoints = &args.client.endpoints;
     // Rounded up to whole seconds for the error message.
     let left = Duration::from_secs((until - Instant::now()).as_secs() + 1);
-    let connecting = Participant::builder()
-        .coordinators(endpoints.list.iter().map(|address| format!("http://{address}")))
+    let connecting = endpoints
+        .participant(None)?
+        .for_recovery()
         .connect_timeout(endpoints.timeout_or(left).min(left));
-    let participant = connecting.connect().await.map_err(|error| {
+    let connected = tokio::select! {
+        connected = connecting.connect() => connected,
+        denial = client::session_denial(endpoints) => return Err(denial),
+    };
+    let participant = connected.map_err(|error| {
         CliError::new(
             ExitKind::Failed,
-            format!("{error}; check `--endpoints` and `synod status`"),
+            endpoints.adapt_commands(&format!("{error}; check `--endpoints` and `synod status`")),
         )
     })?;
     let finished = timeout_at(until, attach_and_wait(&participant, store, branches)).await;

@@ -88,11 +88,15 @@ fn command(command: &Command) -> Value {
             "call": number(branch.call.0),
             "execution": number(branch.execution.0),
         }),
-        Command::Attach(databases) => json!({
+        Command::Attach(databases, claimant) => json!({
             "kind": "attach",
             "resources": databases.iter().map(|database| database.id).collect::<Vec<_>>(),
             "names": texts(databases.iter().map(|database| &database.name)),
+            "owner": claimant,
         }),
+        Command::SetOwner(resource, owner, _) => {
+            json!({ "kind": "set_owner", "resource": resource, "owner": owner })
+        }
         Command::AbortBefore(time) => json!({ "kind": "abort_before", "unix_ms": time }),
         Command::ConfirmClocks(time, _) => json!({ "kind": "confirm_clocks", "unix_ms": time }),
         Command::ChangeMembers(change, _) => json!({
@@ -127,6 +131,7 @@ fn locks(change: &LockCommand) -> Value {
             "ttl_ms": grant.ttl_ms,
             "lock_delay_ms": grant.lock_delay_ms,
             "holder": grant.holder,
+            "owner": grant.owner,
         }),
         LockCommand::Revoke(lease) => json!({ "kind": "revoke_lease", "lease": lease }),
         LockCommand::Expire(lease, version) => {
@@ -205,7 +210,9 @@ fn number(number: u64) -> String {
 fn render_text(command: &Value) -> Vec<String> {
     let mut lines = vec![format!("command   {}", plain(&command["kind"]))];
     let fields = command.as_object().into_iter().flatten();
-    for (name, value) in fields.filter(|(name, _)| *name != "kind") {
+    for (name, value) in
+        fields.filter(|(name, value)| *name != "kind" && (*name != "owner" || !value.is_null()))
+    {
         let line = |value: &Value| format!("          {name}: {}", plain(value));
         match value {
             Value::Array(items) => lines.extend(items.iter().map(line)),

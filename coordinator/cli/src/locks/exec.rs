@@ -60,6 +60,7 @@ pub(super) fn run(args: &ExecArgs, endpoints: &Endpoints, value: Option<&str>) -
         let acquired = tokio::select! {
             lock = waiting => lock.map(Ok),
             signal = signals.next() => Ok(Err(signal)),
+            denial = client::session_denial(endpoints), if endpoints.tls.is_enabled() => Err(denial),
         };
         let exit = match acquired {
             Ok(Ok(lock)) => {
@@ -96,10 +97,7 @@ impl ExecArgs {
             }
             Err(error) => return Err(error),
         };
-        // A session tries its addresses in order, and would wait for a silent one that precedes the leader.
-        let others = endpoints.list.iter().filter(|one| Some(*one) != leader.as_ref());
-        let addresses = leader.iter().chain(others).map(|one| format!("http://{one}"));
-        let participant = Participant::builder().coordinators(addresses).connect_lazy();
+        let participant = endpoints.participant(leader)?.connect_lazy();
         participant.map_err(|error| CliError::new(ExitKind::Usage, error.to_string()))
     }
 
@@ -118,7 +116,7 @@ impl ExecArgs {
                     LockError::Lost(_) | LockError::Unavailable(_) => ExitKind::Unreachable,
                     _ => ExitKind::Failed,
                 };
-                if self.within == Some(0) || matches!(error, LockError::Invalid(_)) {
+                if self.within == Some(0) || matches!(error, LockError::Invalid(_) | LockError::Denied(_)) {
                     return Err(CliError::new(exit, error.to_string()));
                 }
                 if !std::mem::replace(&mut is_reported, true) {

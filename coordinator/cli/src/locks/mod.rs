@@ -146,11 +146,11 @@ fn run_subcommand(subcommand: LockSubcommand) -> Result<ExitKind, CliError> {
         } => {
             let request = v1::ForceReleaseRequest {
                 name: name.to_string(),
-                author: audit.author,
+                author: audit.author(client_args.endpoints.tls.is_enabled())?,
                 reason: audit.reason,
             };
             client::block_on(client::call_leader(&client_args.endpoints, async |client| {
-                client.locks.force_release(request.clone()).await
+                client.admin.force_release(request.clone()).await
             }))?;
             let found = json!({ "name": name.as_str(), "released": true });
             show(client_args.json, &found, &format!("{name}: released\n"))
@@ -183,7 +183,7 @@ fn locks(prefix: &str, endpoints: &Endpoints) -> Result<Vec<v1::LockStatus>, Cli
             after,
         };
         let reply = client::call_leader(endpoints, async |client| {
-            client.locks.list_locks(request.clone()).await
+            client.admin.list_locks(request.clone()).await
         });
         let locks = reply.await?.locks;
         let next = locks.last().map(|last| last.name.clone());
@@ -252,7 +252,7 @@ pub(super) fn lease(subcommand: LeaseSubcommand) -> Result<ExitKind, CliError> {
     let page = async |after, _| {
         let request = v1::ListLeasesRequest { after };
         let reply = client::call_leader(&client_args.endpoints, async |client| {
-            client.locks.list_leases(request.clone()).await
+            client.admin.list_leases(request.clone()).await
         });
         let leases = reply.await?.leases;
         let next = leases.last().map(|last| last.lease.clone());

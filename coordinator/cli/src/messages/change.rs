@@ -64,8 +64,8 @@ pub(crate) struct UnsubscribeArgs {
     /// Make the change. Without this flag, the messages are only counted.
     #[arg(long)]
     yes: bool,
-    /// Your name, for the audit log. Required with `--yes`.
-    #[arg(long, required_if_eq("yes", "true"), value_parser = audit_text)]
+    /// Your name, for the audit log. Required with `--yes`, unless a TLS certificate identifies you to the service.
+    #[arg(long, value_parser = audit_text)]
     author: Option<String>,
     /// The reason, for the audit log. Required with `--yes`.
     #[arg(long, required_if_eq("yes", "true"), value_parser = audit_text)]
@@ -78,7 +78,7 @@ pub(super) async fn requeue(target: &Target, args: RequeueArgs) -> Result<ExitKi
         sequence: args.sequence,
         ..target.selector(args.consumer, args.topic)
     };
-    let mut request = change_request(&selector, args.audit);
+    let mut request = change_request(target, &selector, args.audit)?;
     request.force = args.force;
     let count = call!(target, requeue, request)?.count;
     if args.force && count > 0 {
@@ -92,14 +92,14 @@ pub(super) async fn requeue(target: &Target, args: RequeueArgs) -> Result<ExitKi
 pub(super) async fn discard(target: &Target, args: DiscardArgs) -> Result<ExitKind, CliError> {
     let mut selector = args.message.selector(target);
     selector.consumer = args.consumer;
-    let count = call!(target, discard, change_request(&selector, args.audit))?.count;
+    let count = call!(target, discard, change_request(target, &selector, args.audit)?)?.count;
     show_change(target, "discarded", &selector, count)
 }
 
 pub(super) async fn cancel(target: &Target, args: CancelArgs) -> Result<ExitKind, CliError> {
     let mut selector = target.selector(None, None);
     selector.id = Some(args.id);
-    let count = call!(target, cancel, change_request(&selector, args.audit))?.count;
+    let count = call!(target, cancel, change_request(target, &selector, args.audit)?)?.count;
     show_change(target, "cancelled", &selector, count)
 }
 
@@ -107,8 +107,8 @@ pub(super) async fn unsubscribe(target: &Target, args: UnsubscribeArgs) -> Resul
     let (consumer, topic) = (&args.consumer, &args.topic);
     let selector = target.selector(Some(consumer.clone()), topic.clone());
     let count = match (args.yes, args.author, args.reason) {
-        (true, Some(author), Some(reason)) => {
-            let request = change_request(&selector, AuditInfoArgs { author, reason });
+        (true, author, Some(reason)) => {
+            let request = change_request(target, &selector, AuditInfoArgs { author, reason })?;
             call!(target, unsubscribe, request)?.count
         }
         _ => call!(target, count_undelivered, selector)?.count,
@@ -140,13 +140,17 @@ pub(super) async fn unsubscribe(target: &Target, args: UnsubscribeArgs) -> Resul
     Err(CliError::new(ExitKind::Failed, text))
 }
 
-fn change_request(selector: &v1::MessageSelector, audit: AuditInfoArgs) -> v1::ChangeMessagesRequest {
-    v1::ChangeMessagesRequest {
+fn change_request(
+    target: &Target,
+    selector: &v1::MessageSelector,
+    audit: AuditInfoArgs,
+) -> Result<v1::ChangeMessagesRequest, CliError> {
+    Ok(v1::ChangeMessagesRequest {
         selector: Some(selector.clone()),
-        author: audit.author,
+        author: audit.author(target.is_authenticated())?,
         reason: audit.reason,
         force: false,
-    }
+    })
 }
 
 fn show_change(
@@ -180,18 +184,14 @@ mod tests {
     }
 
     #[test]
-    fn author_and_reason_are_required_only_with_yes() {
+    fn reason_is_required_only_with_yes() {
         let parsed = |more: &[&str]| TestCli::try_parse_from([&["unsubscribe", "billing"], more].concat());
         assert!(parsed(&[]).is_ok());
         let by = ["--author", "ada", "--reason", "gone"];
         let line = parsed(&[&["--yes"], &by[..]].concat()).expect("complete");
         assert_eq!(line.unsubscribe.author.as_deref(), Some("ada"));
-        for missing in [
-            &["--yes"][..],
-            &["--yes", "--author", "ada"],
-            &["--yes", "--reason", "gone"],
-        ] {
-            let rejected = parsed(missing).expect_err("author and reason are required");
+        for missing in [&["--yes"][..], &["--yes", "--author", "ada"]] {
+            let rejected = parsed(missing).expect_err("a reason is required");
             assert_eq!(rejected.kind(), clap::error::ErrorKind::MissingRequiredArgument);
         }
     }

@@ -6,13 +6,14 @@ use crate::database_admin::{LocationArgs, Store};
 use crate::errors;
 use crate::exit::{CliError, ExitKind};
 use crate::output::{self, printable};
+use crate::tls::TlsArgs;
 use serde_json::Value;
 use std::error::Error as _;
 use std::time::Duration;
 use std::{env, fmt};
-use synod::grpc::AdminService;
+use synod::grpc::{AdminAccess, AdminService};
 use synod::outbox::store::Side;
-use synod_proto::environment::host_and_port;
+use synod_proto::environment::Connector;
 use synod_proto::v1;
 use synod_proto::v1::message_admin_client::MessageAdminClient;
 use tokio::time::timeout;
@@ -30,7 +31,7 @@ pub(crate) struct TargetArgs {
     #[arg(long, value_name = "NAME")]
     schema: Option<String>,
     /// Address of a service whose store is redb, as HOST:PORT [env: SYNOD_SERVICE].
-    #[arg(long, value_name = "ADDR", value_parser = host_and_port, conflicts_with_all = ["database", "schema"])]
+    #[arg(long, value_name = "ADDR", conflicts_with_all = ["database", "schema"])]
     service: Option<String>,
     /// Request timeout in milliseconds. A large backlog may need a longer one.
     #[arg(long, env = "SYNOD_TIMEOUT_MS", value_name = "MS", default_value_t = 10_000)]
@@ -38,6 +39,8 @@ pub(crate) struct TargetArgs {
     /// Print JSON.
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    tls: TlsArgs,
 }
 
 pub(super) struct Target {
@@ -56,6 +59,8 @@ pub(super) enum Backend {
     Service {
         client: Box<MessageAdminClient<Channel>>,
         address: String,
+        connector: Connector,
+        is_tls: bool,
     },
 }
 
@@ -87,11 +92,7 @@ impl TargetArgs {
         };
         let backend = match location {
             (Some(database), None) => Backend::open(&LocationArgs::new(database, self.schema)).await?,
-            (None, Some(address)) => {
-                let address =
-                    host_and_port(&address).map_err(|error| usage(format!("SYNOD_SERVICE: {error}")))?;
-                Backend::connect(address, timeout).await?
-            }
+            (None, Some(address)) => Backend::connect(&self.tls, &address, timeout).await?,
             _ => {
                 let text = "specify `--database URL` for a database server, or `--service ADDR` for redb; or set \
                             exactly one of SYNOD_DATABASE_URL and SYNOD_SERVICE";
@@ -118,24 +119,36 @@ impl Backend {
     async fn open(location: &LocationArgs) -> Result<Self, CliError> {
         let store = location.open().await?;
         let service = match &store {
-            Store::Postgres(store) => AdminService::new(store),
-            Store::MySql(store) => AdminService::new(store),
-            Store::Redb(store) => AdminService::new(store),
+            Store::Postgres(store) => AdminService::new(store, AdminAccess::Insecure),
+            Store::MySql(store) => AdminService::new(store, AdminAccess::Insecure),
+            Store::Redb(store) => AdminService::new(store, AdminAccess::Insecure),
         };
         let _store = Box::new(store);
         Ok(Self::Database { service, _store })
     }
 
-    async fn connect(address: String, timeout: Duration) -> Result<Self, CliError> {
-        let channel = client::connect(&address, timeout).await.map_err(|_| {
-            let text = format!(
-                "cannot connect to a service at {address}; check the address and that the service is running"
-            );
-            CliError::new(ExitKind::Unreachable, text)
+    async fn connect(tls: &TlsArgs, address: &str, timeout: Duration) -> Result<Self, CliError> {
+        let connector = tls.connector()?;
+        let address = client::parse_address(&connector, "--service", address)?;
+        let channel = client::connect(&connector, &address, timeout).await;
+        let channel = channel.map_err(|CliError { exit, message }| {
+            let advice = match exit {
+                ExitKind::Unreachable => "; check the address and that the service is running",
+                _ => "",
+            };
+            CliError::new(
+                exit,
+                format!("cannot connect to a service at {address}: {message}{advice}"),
+            )
         })?;
         // Only its broker limits the size of a parked message.
         let client = Box::new(MessageAdminClient::new(channel).max_decoding_message_size(usize::MAX));
-        Ok(Self::Service { client, address })
+        Ok(Self::Service {
+            client,
+            address,
+            connector,
+            is_tls: tls.is_enabled(),
+        })
     }
 }
 
@@ -148,6 +161,11 @@ impl Target {
             id: None,
             sequence: None,
         }
+    }
+
+    /// Returns whether the target knows the operator's identity. A database knows only the service's role.
+    pub(super) fn is_authenticated(&self) -> bool {
+        matches!(self.backend, Backend::Service { is_tls: true, .. })
     }
 
     /// Prints a result, as [`output::show`] does.
@@ -180,7 +198,10 @@ impl Target {
     }
 
     async fn explain(&self, status: &Status) -> String {
-        let Backend::Service { address, .. } = &self.backend else {
+        let Backend::Service {
+            address, connector, ..
+        } = &self.backend
+        else {
             return status.message().to_owned();
         };
         if status.code() != Code::Unimplemented {
@@ -190,7 +211,7 @@ impl Target {
                 None => errors::format_status(status),
             };
         }
-        match client::fetch_status(address, REPLICA_TIMEOUT).await {
+        match client::fetch_status(connector, address, REPLICA_TIMEOUT).await {
             Ok(_) => format!(
                 "{address} is a coordinator replica, which has no outbox or inbox; `--service` takes the address \
                  of the service that owns the messages"

@@ -193,6 +193,7 @@ fn advice(lost: &[LostTransaction]) -> Vec<String> {
 /// Finishes the restore. Proven commits are decided first, since finishing a restore aborts every undecided
 /// transaction.
 pub(super) fn release(operator: &OperatorArgs, yes: bool) -> Result<ExitKind, CliError> {
+    let author = operator.author()?;
     let count = client::block_on(async {
         let found = find(&operator.client.endpoints).await?;
         let missing = missing(&found);
@@ -210,11 +211,11 @@ pub(super) fn release(operator: &OperatorArgs, yes: bool) -> Result<ExitKind, Cl
             count += usize::from(decision == Decision::Committed);
         }
         let request = v1::EndRestoreRequest {
-            author: operator.audit.author.clone(),
+            author,
             reason: operator.audit.reason.clone(),
         };
         client::call_leader(&operator.client.endpoints, async |client| {
-            client.coordinator.end_restore(request.clone()).await
+            client.admin.end_restore(request.clone()).await
         })
         .await?;
         Ok(count)

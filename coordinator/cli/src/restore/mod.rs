@@ -93,7 +93,7 @@ pub(super) fn backup(args: &BackupArgs) -> Result<ExitKind, CliError> {
     let mut output = output.map_err(cannot)?;
     let written = client::block_on(async {
         let mut chunks = client::call_leader(&args.client.endpoints, async |client| {
-            client.coordinator.backup(v1::BackupRequest {}).await
+            client.admin.backup(v1::BackupRequest {}).await
         })
         .await?;
         // Decode while streaming, to verify that the backup is usable.
@@ -138,7 +138,7 @@ pub(super) fn run(subcommand: RestoreSubcommand) -> Result<ExitKind, CliError> {
 
 fn directory(from: &Path, number: u32, replica: start::StartArgs) -> Result<ExitKind, CliError> {
     let configuration = |text: String| CliError::new(ExitKind::Configuration, text);
-    let (settings, _) = start::settings(replica)?;
+    let settings = replica.merge()?.finish()?;
     let decoder = read_with(CheckpointDecoder::default(), from)?;
     let (cluster, machine) = decoder.finish().map_err(unreadable)?;
     if cluster != settings.cluster {

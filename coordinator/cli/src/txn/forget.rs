@@ -48,6 +48,7 @@ async fn unacknowledged(
 
 /// Settles every delivery to the database, with one log entry each. Without `is_confirmed`, only counts them.
 pub(super) fn run(database: &str, is_confirmed: bool, operator: &OperatorArgs) -> Result<ExitKind, CliError> {
+    operator.author()?;
     let count = client::block_on(async {
         let unacknowledged = unacknowledged(database, &operator.client.endpoints).await?;
         let count = unacknowledged.len();

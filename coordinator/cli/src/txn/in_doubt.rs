@@ -81,7 +81,7 @@ pub(crate) async fn collect(
             max_count,
         };
         let reply = client::call_leader(endpoints, async |client| {
-            client.coordinator.list_in_doubt(request.clone()).await
+            client.admin.list_in_doubt(request.clone()).await
         });
         let mut page: InDoubtPage = reply.await?.try_into().map_err(unreadable)?;
         // The leader may have changed between pages. The list is complete only for the period that both

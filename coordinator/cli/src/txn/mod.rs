@@ -227,7 +227,7 @@ fn list(
             max_count,
         };
         let reply = client::call_leader(&client_args.endpoints, async |client| {
-            client.coordinator.list(request.clone()).await
+            client.admin.list(request.clone()).await
         });
         let page: Vec<TransactionSummary> = reply.await?.try_into().map_err(unreadable)?;
         // A page may be shorter than requested; only an empty page ends the list.
@@ -276,12 +276,12 @@ pub(super) async fn decide(
 ) -> Result<Decision, CliError> {
     let request = v1::ResolveRequest {
         gtid: gtid.into(),
-        author: operator.audit.author.clone(),
+        author: operator.author()?,
         reason: operator.audit.reason.clone(),
         action: Some(action),
     };
     let decision = client::call_leader(&operator.client.endpoints, async |client| {
-        client.coordinator.resolve(request.clone()).await
+        client.admin.resolve(request.clone()).await
     });
     decision.await?.try_into().map_err(unreadable)
 }

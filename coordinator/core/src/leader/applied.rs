@@ -2,7 +2,9 @@
 //! (steps 4 and 5). The leader starts serving once its own first entry is applied.
 
 use super::deliveries::CompletionSource;
+use super::ownership::check_attach;
 use super::queue::CommandOrigin;
+use super::requests::Requester;
 use super::restore_recovery::RestoreRecovery;
 use super::{LeaderContext, LeaderState};
 use crate::clocks::LogClock;
@@ -11,7 +13,7 @@ use crate::paxos::Slot;
 use crate::state_machine::ApplyResult;
 use alloc::format;
 use synod_proto::command::BranchRef;
-use synod_proto::ids::Gtid;
+use synod_proto::ids::{Gtid, ResourceId};
 use synod_proto::routing::{RoutedBranch, RoutingHints};
 use synod_proto::session::{Decision, Rejection, SessionResponse};
 
@@ -45,7 +47,10 @@ impl LeaderState {
                             .respond(session, SessionResponse::Recorded { request, decision });
                     }
                     CommandOrigin::Inquiry(gtid) => self.respond_to_inquiries(cx, gtid),
-                    CommandOrigin::Internal | CommandOrigin::Votes(_) | CommandOrigin::Attach(..) => {}
+                    CommandOrigin::Internal
+                    | CommandOrigin::Votes(_)
+                    | CommandOrigin::Attach(..)
+                    | CommandOrigin::Grant(..) => {}
                 }
             }
             (ApplyResult::Settled(branch, is_settled), CommandOrigin::Session(session, request)) => {
@@ -65,10 +70,25 @@ impl LeaderState {
                 cx.effects
                     .respond(session, SessionResponse::MembersChanged { request, slot });
             }
-            (ApplyResult::Attached, CommandOrigin::Attach(session, request, resources))
-                if self.attaching.contains(&session) =>
-            {
-                self.attach(cx, (session, request), &resources);
+            (ApplyResult::Attached, CommandOrigin::Attach(session, request, resources)) => {
+                self.on_attach_applied(cx, (session, request), &resources);
+            }
+            (ApplyResult::OwnerSet(resource, is_known), CommandOrigin::Session(session, request)) => {
+                let response = if is_known {
+                    self.detach_foreign_sessions(cx, resource);
+                    let decision = Decision::Done;
+                    SessionResponse::Recorded { request, decision }
+                } else {
+                    let text = format!("database {resource} was never attached to this coordinator");
+                    let rejection = Rejection::NotFound { text };
+                    SessionResponse::Rejected { request, rejection }
+                };
+                cx.effects.respond(session, response);
+            }
+            (ApplyResult::Locks(body), CommandOrigin::Grant(session, request, lease)) => {
+                self.pending_grants.remove(lease);
+                cx.effects
+                    .respond(session, SessionResponse::Locks { request, body });
             }
             (ApplyResult::Locks(body), CommandOrigin::Session(session, request)) => {
                 cx.effects
@@ -98,6 +118,25 @@ impl LeaderState {
                     .respond(session, SessionResponse::Recorded { request, decision });
             }
             _ => {}
+        }
+    }
+
+    /// Completes an `Attach` that went through the log, unless another identity became an owner first.
+    fn on_attach_applied(
+        &mut self,
+        cx: &mut LeaderContext<'_>,
+        (session, request): Requester,
+        resources: &[ResourceId],
+    ) {
+        for resource in resources {
+            self.detach_foreign_sessions(cx, *resource);
+        }
+        let Some(client) = self.clients.get(&session) else {
+            return;
+        };
+        match check_attach(cx.machine, &client.principal, resources.iter().copied()) {
+            Ok(()) => self.attach(cx, (session, request), resources),
+            Err(denial) => self.deny(cx, session, Some(request), denial),
         }
     }
 
@@ -151,8 +190,8 @@ impl LeaderState {
 
     /// Retries all parked requests.
     pub(super) fn retry_parked(&mut self, cx: &mut LeaderContext<'_>) {
-        for (session, request) in self.parked.take() {
-            self.on_request(cx, session, request);
+        for (session, principal, request) in self.parked.take() {
+            self.on_request(cx, (session, &principal), request);
         }
     }
 }

@@ -10,6 +10,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::hash::{Hash, Hasher};
 use core::ops::Bound::{Excluded, Unbounded};
+use synod_proto::auth::Principal;
 use synod_proto::command::{BranchRef, Decide, Proposal};
 use synod_proto::database::Database;
 use synod_proto::ids::{BranchId, CallId, ClusterId, ExecutionId, Gtid, ResourceId, SessionId, UnixMillis};
@@ -56,7 +57,7 @@ impl LeaderState {
     pub(super) fn on_inquire(
         &mut self,
         cx: &mut LeaderContext<'_>,
-        session: SessionId,
+        (session, principal): (SessionId, &Principal),
         (branch, resource): (BranchId, ResourceId),
         cluster_id: ClusterId,
         deadline: UnixMillis,
@@ -102,8 +103,16 @@ impl LeaderState {
         } else {
             None
         };
-        let propose =
-            |cause| self.propose_abort(cx, session, (branch, resource), cluster_id, deadline, cause);
+        let propose = |cause| {
+            self.propose_abort(
+                cx,
+                (session, principal),
+                (branch, resource),
+                cluster_id,
+                deadline,
+                cause,
+            )
+        };
         if !cause.is_some_and(propose) {
             respond(cx.effects, session, branch, InquiryResult::Undecided);
         }
@@ -135,7 +144,7 @@ impl LeaderState {
     fn propose_abort(
         &mut self,
         cx: &LeaderContext<'_>,
-        session: SessionId,
+        (session, principal): (SessionId, &Principal),
         (branch, resource): (BranchId, ResourceId),
         cluster_id: ClusterId,
         deadline: UnixMillis,
@@ -155,7 +164,7 @@ impl LeaderState {
                     cluster_id,
                     deadline,
                 };
-                return self.parked.push(session, again, limits).is_ok();
+                return self.parked.push((session, principal), again, limits).is_ok();
             }
             let decide = Decide {
                 cluster_id,
@@ -281,7 +290,8 @@ impl UnresolvedTransactions {
         undecided.deadline = undecided.deadline.min(deadline);
         let key = (branch.call, branch.execution);
         if undecided.branches.len() < MAX_BRANCHES || undecided.branches.contains_key(&key) {
-            undecided.branches.insert(key, resource);
+            // The first inquiry counts, so that a later one cannot move the branch to another service's database.
+            undecided.branches.entry(key).or_insert(resource);
         } else {
             self.dropped_count += 1;
         }

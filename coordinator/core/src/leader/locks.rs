@@ -15,10 +15,11 @@ use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::mem::take;
+use synod_proto::auth::Principal;
 use synod_proto::command::Command;
 use synod_proto::ids::{ClaimId, LeaseId, SessionId, Version};
 use synod_proto::locks::{
-    ForceRelease, ListKind, LockClaim, LockCommand, LockServiceRequest, LockServiceResponse,
+    ForceRelease, LeaseGrant, ListKind, LockClaim, LockCommand, LockServiceRequest, LockServiceResponse,
 };
 use synod_proto::session::{Rejection, SessionResponse};
 use synod_proto::time::Timers;
@@ -90,6 +91,7 @@ impl LeaderState {
         &mut self,
         cx: &mut LeaderContext<'_>,
         requester: Requester,
+        principal: &Principal,
         lock_request: LockServiceRequest,
     ) -> Result<(), Rejection> {
         let change = match lock_request {
@@ -110,13 +112,35 @@ impl LeaderState {
                 return Ok(());
             }
             lock_request => {
-                self.read(cx, requester, ReadQuery::Locks(lock_request));
+                self.read(cx, requester, ReadQuery::Locks(principal.clone(), lock_request));
                 return Ok(());
             }
         };
         change.check().map_err(invalid)?;
-        let change = admit(cx, change)?;
-        self.push(cx, &Command::Locks(change), requester)
+        match admit(cx, change)? {
+            LockCommand::Grant(grant) => self.push_grant(cx, requester, principal, grant),
+            change => self.push(cx, &Command::Locks(change), requester),
+        }
+    }
+
+    /// Queues a lease grant with the sender as its owner, whatever the request says (T21).
+    fn push_grant(
+        &mut self,
+        cx: &LeaderContext<'_>,
+        (session, request): Requester,
+        principal: &Principal,
+        grant: LeaseGrant,
+    ) -> Result<(), Rejection> {
+        let lease = grant.lease;
+        let command = |owner| Command::Locks(LockCommand::Grant(LeaseGrant { owner, ..grant }));
+        let Principal::Authenticated(subject) = principal else {
+            return self.push(cx, &command(None), (session, request));
+        };
+        let command = command(Some(subject.identity().clone())).encode();
+        let origin = CommandOrigin::Grant(session, request, lease);
+        self.queue.push(command, origin, &cx.config.limits)?;
+        self.pending_grants.insert(lease, subject.identity().clone());
+        Ok(())
     }
 
     /// Serves a lock query after a quorum has confirmed leadership.

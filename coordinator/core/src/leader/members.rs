@@ -72,7 +72,7 @@ impl LeaderState {
                 if !cx.members.contains(replica) {
                     return Err(invalid(format!(
                         "replica {replica} is not a member; add it with `synod member add {replica} \
-                         --author WHO --reason WHY`"
+                         --reason WHY`"
                     )));
                 }
                 incarnation = Some(applicant(cx, replica)?);
@@ -81,7 +81,7 @@ impl LeaderState {
                 if voters.contains(&replica) {
                     return Err(invalid(format!(
                         "replica {replica} is already a voter; start it if it is down, or run `synod \
-                         member readmit {replica} --author WHO --reason WHY` if its data directory was \
+                         member readmit {replica} --reason WHY` if its data directory was \
                          lost or rejected"
                     )));
                 }
@@ -158,7 +158,7 @@ impl LeaderState {
     ) -> Result<(), Rejection> {
         if !cx.members.contains(replica) {
             return Err(invalid(format!(
-                "replica {replica} is not a member; run `synod member add {replica} --author WHO \
+                "replica {replica} is not a member; run `synod member add {replica} \
                  --reason WHY` first"
             )));
         }

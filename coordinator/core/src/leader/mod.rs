@@ -6,6 +6,7 @@
 //!
 //! | module | contents |
 //! |---|---|
+//! | `ownership` | checks that a database or lease is the sender's |
 //! | `queue` | commands queued for the log and their proposers; parked requests |
 //! | `reads` | linearizable reads, served once a quorum has confirmed leadership |
 //! | `voting` | commits whose shared branches are asked to prepare (step 3) |
@@ -25,9 +26,9 @@ mod bulk_abort;
 mod deliveries;
 mod initiators;
 pub(crate) mod inquiries;
-mod instances;
 mod locks;
 mod members;
+mod ownership;
 mod proposals;
 mod queue;
 mod reads;
@@ -41,8 +42,10 @@ pub(crate) use deliveries::DeferredDrop;
 #[cfg(test)]
 pub(crate) use deliveries::RESUME_BATCH_SIZE;
 pub use deliveries::{DatabaseStatus, MAX_DELIVERY_BURST};
+pub(crate) use ownership::check_database;
 pub(crate) use queue::CommandOrigin;
 pub use queue::MAX_PARKED;
+pub(crate) use requests::validate_audit_info;
 
 use crate::clocks::{LogClock, SteadyClock, is_stale};
 use crate::config::Config;
@@ -55,7 +58,7 @@ use crate::paxos::{PeerMessage, Slot};
 use crate::peers::PeerTable;
 use crate::state_machine::StateMachine;
 use crate::time::{Now, Timestamp};
-use alloc::collections::BTreeSet;
+use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use bulk_abort::BulkAbort;
 use bytes::Bytes;
@@ -63,12 +66,13 @@ use core::hash::{Hash, Hasher};
 use deliveries::Deliveries;
 use initiators::Initiators;
 use inquiries::Inquiries;
-use instances::InstanceSessions;
 use locks::LeaderLockState;
+use ownership::PendingGrants;
 use queue::{ParkedRequests, ProposalQueue};
 use reads::ReadQueue;
 use restore_recovery::RestoreRecovery;
-use synod_proto::ids::{ClusterId, ReplicaId, SessionId};
+use synod_proto::auth::Principal;
+use synod_proto::ids::{ClusterId, InstanceId, ReplicaId, SessionId};
 use synod_proto::session::{Rejection, SessionResponse};
 use synod_proto::version::ProtocolVersion;
 use voting::VoteCollector;
@@ -119,6 +123,15 @@ impl LeaderContext<'_> {
     }
 }
 
+/// The client behind a session.
+#[derive(Clone, Debug, Hash)]
+struct SessionClient {
+    principal: Principal,
+    /// The first instance that the session announced: one run of a participant process, which outlives its
+    /// sessions. A client can announce any id, so it only selects among the sessions of one database.
+    instance: Option<InstanceId>,
+}
+
 #[derive(Clone, Debug)]
 pub(crate) struct LeaderState {
     /// The leader's Paxos state.
@@ -132,16 +145,16 @@ pub(crate) struct LeaderState {
     parked: ParkedRequests,
     reads: ReadQueue,
     voting: VoteCollector,
-    instances: InstanceSessions,
     inquiries: Inquiries,
     restore_recovery: RestoreRecovery,
     bulk_abort: BulkAbort,
     initiators: Initiators,
     deliveries: Deliveries,
     locks: LeaderLockState,
-    /// Open sessions whose `Attach` command is not applied yet. A session that closes first must not receive
-    /// deliveries.
-    attaching: BTreeSet<SessionId>,
+    pending_grants: PendingGrants,
+    /// The open sessions that have sent an `Attach`. A session that closes before its `Attach` is applied must
+    /// not receive deliveries.
+    clients: BTreeMap<SessionId, SessionClient>,
     watermark_sent_at: Timestamp,
     /// Set when an operator asks to remove this replica. It steps down, and the next leader removes it.
     should_step_down: bool,
@@ -162,14 +175,14 @@ impl Hash for LeaderState {
             parked,
             reads,
             voting,
-            instances,
             inquiries,
             restore_recovery,
             bulk_abort,
             initiators,
             deliveries,
             locks,
-            attaching,
+            pending_grants,
+            clients,
             watermark_sent_at: _,
             should_step_down,
             newer_since: _,
@@ -177,13 +190,13 @@ impl Hash for LeaderState {
         (paxos, queue, clock, first_own_slot, is_serving, parked, reads).hash(state);
         (
             voting,
-            instances,
             inquiries,
             restore_recovery,
             bulk_abort,
             deliveries,
             locks,
-            attaching,
+            pending_grants,
+            clients,
         )
             .hash(state);
         (initiators, should_step_down).hash(state);
@@ -202,14 +215,14 @@ impl LeaderState {
             parked: ParkedRequests::default(),
             reads: ReadQueue::default(),
             voting: VoteCollector::default(),
-            instances: InstanceSessions::default(),
             inquiries: Inquiries::default(),
             restore_recovery: RestoreRecovery::new(now),
             bulk_abort: BulkAbort::default(),
             initiators: Initiators::default(),
             deliveries: Deliveries::new(seed),
             locks: LeaderLockState::default(),
-            attaching: BTreeSet::new(),
+            pending_grants: PendingGrants::default(),
+            clients: BTreeMap::new(),
             watermark_sent_at: now,
             should_step_down: false,
             newer_since: None,
@@ -334,8 +347,7 @@ impl LeaderState {
     pub(crate) fn close_session(&mut self, session: SessionId) {
         self.deliveries.close_session(session);
         self.voting.close_session(session);
-        self.instances.close_session(session);
-        self.attaching.remove(&session);
+        self.clients.remove(&session);
         self.parked.close_session(session);
         self.reads.close_session(session);
         self.inquiries.close_session(session);
@@ -354,12 +366,13 @@ impl LeaderState {
         for origin in self.queue.take_all() {
             if let CommandOrigin::Session(session, request)
             | CommandOrigin::Proposal(session, request, _)
+            | CommandOrigin::Grant(session, request, _)
             | CommandOrigin::Attach(session, request, _) = origin
             {
                 reject(session, request);
             }
         }
-        for (session, request) in self.parked.take() {
+        for (session, _, request) in self.parked.take() {
             if let Some(request) = request.id() {
                 reject(session, request);
             }
@@ -398,7 +411,7 @@ impl LeaderState {
     }
 
     pub(crate) fn databases(&self, machine: &StateMachine) -> Vec<DatabaseStatus> {
-        self.deliveries.databases(|id| machine.databases().get(id))
+        self.deliveries.databases(machine.databases())
     }
 
     pub(crate) fn hazard_count(&self) -> usize {

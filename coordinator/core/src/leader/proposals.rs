@@ -1,20 +1,23 @@
 //! Validation and admission control for proposed outcomes (step 4).
 
+use super::ownership::check_required_locks;
 use super::queue::CommandOrigin;
 use super::reads::ReadQuery;
-use super::requests::{Requester, invalid, overloaded};
+use super::requests::{Requester, invalid, missing_audit_info, overloaded};
 use super::{LeaderContext, LeaderState};
+use crate::authorization::{Action, authorize};
 use crate::effects::{Effects, Unsynced};
 use crate::state_machine::StateMachine;
 use crate::state_machine::audit::is_operator_abort;
 use alloc::format;
 use alloc::vec::Vec;
 use bytes::Bytes;
+use synod_proto::auth::Principal;
 use synod_proto::command::{Decide, Proposal};
-use synod_proto::ids::Gtid;
-use synod_proto::limits::{MAX_BRANCHES, MAX_DEADLINE_MS};
+use synod_proto::ids::{Gtid, SessionId};
+use synod_proto::limits::{MAX_BRANCHES, MAX_DEADLINE_MS, MAX_TEXT_BYTES};
 use synod_proto::routing::{RoutedBranch, RoutingHints};
-use synod_proto::session::{Decision, Rejection, SessionRequest, SessionResponse, SharedBranch};
+use synod_proto::session::{AbortCause, Decision, Rejection, SessionRequest, SessionResponse, SharedBranch};
 
 /// A full outcome table still accepts operator aborts, up to its limit divided by this number beyond the
 /// limit. Nothing else can abort a transaction whose start time is in the future.
@@ -26,11 +29,18 @@ impl LeaderState {
         &mut self,
         cx: &mut LeaderContext<'_>,
         requester: Requester,
-        command: Bytes,
+        principal: &Principal,
+        mut command: Bytes,
         hints: RoutingHints,
     ) -> Result<(), Rejection> {
-        let decide = decode(&command)?;
-        if self.try_respond_without_entry(cx, requester, &decide, &[], &hints)? {
+        let mut decide = decode_authorized(cx, (requester.0, principal), &command)?;
+        if is_operator_abort(&decide)
+            && let Proposal::Abort { cause, .. } = &mut decide.proposal
+        {
+            stamp_author(principal, cause)?;
+            command = decide.encode();
+        }
+        if self.try_respond_without_entry(cx, requester, principal, &decide, &[], &hints)? {
             return Ok(());
         }
         let (limits, (session, request)) = (&cx.config.limits, requester);
@@ -55,7 +65,7 @@ impl LeaderState {
                     command,
                     hints,
                 };
-                self.parked.push(session, again, limits)
+                self.parked.push((session, principal), again, limits)
             }
         }
     }
@@ -66,13 +76,14 @@ impl LeaderState {
         &mut self,
         cx: &mut LeaderContext<'_>,
         requester: Requester,
+        principal: &Principal,
         command: Bytes,
         shared: Vec<SharedBranch>,
         hints: RoutingHints,
     ) -> Result<(), Rejection> {
-        let decide = decode(&command)?;
+        let decide = decode_authorized(cx, (requester.0, principal), &command)?;
         check_shared_branches(&decide, &shared)?;
-        if self.try_respond_without_entry(cx, requester, &decide, &shared, &hints)? {
+        if self.try_respond_without_entry(cx, requester, principal, &decide, &shared, &hints)? {
             return Ok(());
         }
         if !self.has_outcome_capacity(cx, 0) {
@@ -85,7 +96,7 @@ impl LeaderState {
             requester,
             (command, decide, hints),
             shared,
-            &self.instances,
+            &self.deliveries,
             cx.effects,
         )
     }
@@ -96,6 +107,7 @@ impl LeaderState {
         &mut self,
         cx: &mut LeaderContext<'_>,
         requester: Requester,
+        principal: &Principal,
         decide: &Decide,
         shared: &[SharedBranch],
         hints: &RoutingHints,
@@ -103,6 +115,10 @@ impl LeaderState {
         let record = cx.machine.outcomes().record(decide.gtid);
         let known = record.map(|record| record.decision_for(&decide.proposal, shared));
         self.check_decide(cx, decide, shared, known.as_ref())?;
+        if let Err(denial) = check_required_locks(cx.machine.locks(), principal, &decide.guards) {
+            self.deny(cx, requester.0, Some(requester.1), denial);
+            return Ok(true);
+        }
         // A deposed leader may not know about a newly attached database, so reject only after a quorum has
         // confirmed leadership.
         if let Some(rejection) = check_attached(cx.machine, decide, shared) {
@@ -203,8 +219,41 @@ impl LeaderState {
     }
 }
 
-fn decode(command: &Bytes) -> Result<Decide, Rejection> {
-    Decide::decode(command).map_err(|error| invalid(format!("malformed proposal: {error}")))
+/// Decodes a proposal, and checks that the principal's role permits what it contains (T19).
+fn decode_authorized(
+    cx: &mut LeaderContext<'_>,
+    (session, principal): (SessionId, &Principal),
+    command: &Bytes,
+) -> Result<Decide, Rejection> {
+    let decide = Decide::decode(command).map_err(|error| invalid(format!("malformed proposal: {error}")))?;
+    authorize(principal, Action::of_proposal(&decide))
+        .map_err(|denial| denial.report(session, cx.effects))?;
+    Ok(decide)
+}
+
+/// Makes the authenticated identity the author of an operator's abort, whose message is `AUTHOR: REASON` (T22).
+fn stamp_author(principal: &Principal, cause: &mut AbortCause) -> Result<(), Rejection> {
+    let claimed = cause.text.split_once(": ");
+    let Principal::Authenticated(subject) = principal else {
+        let lacks_author = claimed.is_some_and(|(author, _)| author.trim().is_empty());
+        return if lacks_author {
+            Err(missing_audit_info())
+        } else {
+            Ok(())
+        };
+    };
+    let reason = claimed.map_or(cause.text.as_str(), |(_, reason)| reason);
+    if reason.trim().is_empty() {
+        return Err(missing_audit_info());
+    }
+    let text = format!("{}: {reason}", subject.identity());
+    if text.len() > MAX_TEXT_BYTES {
+        return Err(invalid(format!(
+            "the author and the reason of an abort exceed {MAX_TEXT_BYTES} bytes; shorten the reason"
+        )));
+    }
+    cause.text = text;
+    Ok(())
 }
 
 /// Returns a rejection if the commit refers to a database that was never attached.

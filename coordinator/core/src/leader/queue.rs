@@ -8,8 +8,9 @@ use alloc::string::ToString;
 use alloc::vec;
 use alloc::vec::Vec;
 use bytes::Bytes;
+use synod_proto::auth::Principal;
 use synod_proto::command::{Command, MAX_DELIVERED_GTIDS, MembershipChange};
-use synod_proto::ids::{Gtid, RequestId, ResourceId, SessionId};
+use synod_proto::ids::{Gtid, LeaseId, RequestId, ResourceId, SessionId};
 use synod_proto::routing::RoutingHints;
 use synod_proto::session::{Rejection, SessionRequest};
 use synod_proto::text::AuditInfo;
@@ -32,6 +33,8 @@ pub(crate) enum CommandOrigin {
     Votes(RoutingHints),
     /// A session waiting for these databases to be attached.
     Attach(SessionId, RequestId, Vec<ResourceId>),
+    /// An authenticated session waiting for this lease.
+    Grant(SessionId, RequestId, LeaseId),
     /// Branches that inquired after the deadline, or after their initiator was lost.
     Inquiry(Gtid),
 }
@@ -219,14 +222,14 @@ impl ProposalQueue {
 /// Requests that the leader cannot handle yet. They have the same byte limit as the proposal queue.
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct ParkedRequests {
-    requests: VecDeque<(SessionId, SessionRequest)>,
+    requests: VecDeque<(SessionId, Principal, SessionRequest)>,
     bytes: usize,
 }
 
 impl ParkedRequests {
     pub(super) fn push(
         &mut self,
-        session: SessionId,
+        (session, principal): (SessionId, &Principal),
         request: SessionRequest,
         limits: &Limits,
     ) -> Result<(), Rejection> {
@@ -237,17 +240,17 @@ impl ParkedRequests {
             });
         }
         self.bytes = bytes;
-        self.requests.push_back((session, request));
+        self.requests.push_back((session, principal.clone(), request));
         Ok(())
     }
 
-    pub(super) fn take(&mut self) -> VecDeque<(SessionId, SessionRequest)> {
+    pub(super) fn take(&mut self) -> VecDeque<(SessionId, Principal, SessionRequest)> {
         core::mem::take(self).requests
     }
 
     pub(super) fn close_session(&mut self, session: SessionId) {
-        self.requests.retain(|(parked, _)| *parked != session);
-        self.bytes = self.requests.iter().map(|(_, one)| proposed_bytes(one)).sum();
+        self.requests.retain(|(parked, ..)| *parked != session);
+        self.bytes = self.requests.iter().map(|(.., one)| proposed_bytes(one)).sum();
     }
 
     pub(super) fn count(&self) -> usize {

@@ -10,6 +10,7 @@ use crate::state_machine::queries::MAX_LIST_BRANCHES;
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use core::hash::{Hash, Hasher};
+use synod_proto::auth::Principal;
 use synod_proto::ids::{Gtid, SessionId};
 use synod_proto::locks::LockServiceRequest;
 use synod_proto::routing::RoutedBranch;
@@ -38,7 +39,7 @@ pub(super) enum ReadQuery {
     /// The same, for the inquiring branches in `inquiries`.
     Inquiries(Gtid),
     /// A query about leases, locks or values.
-    Locks(LockServiceRequest),
+    Locks(Principal, LockServiceRequest),
     /// A deferred rejection for something that this replica does not know, but a newer leader might.
     Rejected(Rejection),
 }
@@ -173,9 +174,14 @@ impl LeaderState {
                     let status = status.unwrap_or(TransactionStatus::Undecided);
                     SessionResponse::Status { request, status }
                 }
-                ReadQuery::Locks(lock_request) => {
-                    self.serve_lock_query(cx, requester, lock_request);
-                    continue;
+                ReadQuery::Locks(principal, lock_request) => {
+                    // The lease may have been granted to another identity since the request arrived.
+                    let Err(denial) = self.check_lease(cx.machine.locks(), &principal, &lock_request) else {
+                        self.serve_lock_query(cx, requester, lock_request);
+                        continue;
+                    };
+                    let rejection = denial.report(session, cx.effects);
+                    SessionResponse::Rejected { request, rejection }
                 }
                 ReadQuery::Transactions {
                     after,

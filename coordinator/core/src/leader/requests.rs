@@ -4,7 +4,7 @@ use super::deliveries::CompletionSource;
 use super::proposals::maybe_lost;
 use super::queue::CommandOrigin;
 use super::reads::ReadQuery;
-use super::{LeaderContext, LeaderState};
+use super::{LeaderContext, LeaderState, SessionClient};
 use crate::effects::Notice;
 use crate::ignored::IgnoreReason;
 use crate::state_machine::outcomes::RecordedOutcome;
@@ -12,6 +12,7 @@ use crate::state_machine::queries::page_length;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
+use synod_proto::auth::{Principal, Role};
 use synod_proto::command::Command;
 use synod_proto::database::Database;
 use synod_proto::ids::{BranchId, ClusterId, Gtid, InstanceId, RequestId, ResourceId, SessionId};
@@ -24,15 +25,24 @@ use synod_proto::text::{AuditInfo, truncate_text};
 /// The requesting session and the request id for the response.
 pub(super) type Requester = (SessionId, RequestId);
 
+/// The fields of an `Attach` request.
+struct Attachment {
+    cluster_id: Option<ClusterId>,
+    databases: Vec<Database>,
+    instance: Option<InstanceId>,
+    for_recovery: bool,
+}
+
 impl LeaderState {
+    /// Handles a request that the principal's role permits.
     pub(crate) fn on_request(
         &mut self,
         cx: &mut LeaderContext<'_>,
-        session: SessionId,
+        (session, principal): (SessionId, &Principal),
         request: SessionRequest,
     ) {
         let number = request.id();
-        if let Err(rejection) = self.dispatch_request(cx, session, request)
+        if let Err(rejection) = self.dispatch_request(cx, (session, principal), request)
             && let Some(request) = number
         {
             cx.effects
@@ -43,15 +53,22 @@ impl LeaderState {
     fn dispatch_request(
         &mut self,
         cx: &mut LeaderContext<'_>,
-        session: SessionId,
+        (session, principal): (SessionId, &Principal),
         request: SessionRequest,
     ) -> Result<(), Rejection> {
-        if let Some(response) = cx.machine.query(&request, &|branch| self.delivery(branch)) {
+        let ownership = self.check_ownership(cx.machine, (session, principal), &request);
+        if ownership.is_ok()
+            && let Some(response) = cx.machine.query(&request, &|branch| self.delivery(branch))
+        {
             cx.effects.respond(session, response);
             return Ok(());
         }
         if !self.is_serving {
-            return self.parked.push(session, request, &cx.config.limits);
+            return self.parked.push((session, principal), request, &cx.config.limits);
+        }
+        if let Err(denial) = ownership {
+            self.deny(cx, session, request.id(), denial);
+            return Ok(());
         }
         match request {
             SessionRequest::Attach {
@@ -59,27 +76,38 @@ impl LeaderState {
                 cluster_id,
                 resources,
                 instance,
-            } => return self.on_attach(cx, (session, request), cluster_id, resources, instance),
+                for_recovery,
+            } => {
+                let attachment = Attachment {
+                    cluster_id,
+                    databases: resources,
+                    instance,
+                    for_recovery,
+                };
+                return self.on_attach(cx, (session, request), principal, attachment);
+            }
             SessionRequest::Decide {
                 request,
                 command,
                 hints,
             } => {
-                return self.on_decide(cx, (session, request), command, hints);
+                return self.on_decide(cx, (session, request), principal, command, hints);
             }
             SessionRequest::PrepareAndDecide {
                 request,
                 command,
                 shared,
                 hints,
-            } => return self.on_prepare_and_decide(cx, (session, request), command, shared, hints),
+            } => {
+                return self.on_prepare_and_decide(cx, (session, request), principal, command, shared, hints);
+            }
             SessionRequest::Voted(voted) => self.on_voted(cx, session, voted),
             SessionRequest::Inquire {
                 branch,
                 resource,
                 cluster_id,
                 deadline,
-            } => self.on_inquire(cx, session, (branch, resource), cluster_id, deadline),
+            } => self.on_inquire(cx, (session, principal), (branch, resource), cluster_id, deadline),
             SessionRequest::Acknowledge { branch, resource } => self.on_acknowledge(cx, branch, resource),
             SessionRequest::Hazard {
                 branch,
@@ -132,7 +160,9 @@ impl LeaderState {
                     validate_audit_info(audit_info)?,
                 );
             }
-            SessionRequest::Locks { request, body } => return self.on_locks(cx, (session, request), body),
+            SessionRequest::Locks { request, body } => {
+                return self.on_locks(cx, (session, request), principal, body);
+            }
         }
         Ok(())
     }
@@ -171,6 +201,7 @@ impl LeaderState {
                 self.check_release(cx)?;
                 Command::EndRestore(audit_info)
             }
+            OperatorAction::SetOwner(resource, owner) => Command::SetOwner(resource, owner, audit_info),
             OperatorAction::ChangeMember(action, replica) => {
                 return self.on_change_member(cx, requester, (action, replica), audit_info);
             }
@@ -194,10 +225,15 @@ impl LeaderState {
         &mut self,
         cx: &mut LeaderContext<'_>,
         (session, request): Requester,
-        cluster_id: Option<ClusterId>,
-        databases: Vec<Database>,
-        instance: Option<InstanceId>,
+        principal: &Principal,
+        attachment: Attachment,
     ) -> Result<(), Rejection> {
+        let Attachment {
+            cluster_id,
+            databases,
+            instance,
+            for_recovery,
+        } = attachment;
         let expected = cx.cluster_id();
         if cluster_id.is_some_and(|cluster_id| cluster_id != expected) {
             return Err(Rejection::ForeignClusterId { expected });
@@ -210,26 +246,42 @@ impl LeaderState {
         let (known, limits) = (cx.machine.databases(), &cx.config.limits);
         let resources: Vec<ResourceId> = databases.iter().map(|database| database.id).collect();
         let unknown_count = resources.iter().filter(|id| !known.contains(**id)).count();
-        if known.count() + unknown_count > limits.max_resources {
+        // Attachments in flight can take the registry past its limit. That must not lock out known databases.
+        if unknown_count > 0 && known.count() + unknown_count > limits.max_resources {
             return Err(overloaded("attached databases"));
         }
+        // Only services run branches and begin transactions, so the instances of other roles are ignored.
+        let (instance, service) = match principal {
+            Principal::Insecure => (instance, None),
+            Principal::Authenticated(subject) if subject.role() == Role::Service => (instance, Some(subject)),
+            Principal::Authenticated(_) => (None, None),
+        };
+        let client = self.clients.entry(session).or_insert_with(|| SessionClient {
+            principal: principal.clone(),
+            instance: None,
+        });
         if let Some(instance) = instance {
-            self.instances.insert(session, instance);
+            client.instance.get_or_insert(instance);
             self.initiators.on_attach(session, instance.tag(), &resources);
         }
+        let is_unowned = |id: &ResourceId| known.owner(*id).is_none();
+        let claimant = service.filter(|_| !for_recovery && resources.iter().any(is_unowned));
         let changed: Vec<Database> = databases
             .into_iter()
-            .filter(|one| known.would_change(one))
+            .filter(|one| known.would_change(one) || claimant.is_some() && is_unowned(&one.id))
             .collect();
         if changed.is_empty() {
             self.attach(cx, (session, request), &resources);
             return Ok(());
         }
+        let command = Command::Attach(changed, claimant.map(|subject| subject.identity().clone()));
         let origin = CommandOrigin::Attach(session, request, resources);
-        self.queue
-            .push(Command::Attach(changed).encode(), origin, limits)?;
-        self.attaching.insert(session);
-        Ok(())
+        self.queue.push(command.encode(), origin, limits)
+    }
+
+    /// Returns the instance that the session announced.
+    pub(super) fn instance_of(&self, session: SessionId) -> Option<InstanceId> {
+        self.clients.get(&session)?.instance
     }
 
     /// Attaches the session to these databases, so that it receives their deliveries.
@@ -247,12 +299,12 @@ impl LeaderState {
             restore_count: cx.machine.restore_count(),
         };
         cx.effects.respond(session, attached);
-        let instance = self.instances.instance_of(session);
+        let instance = self.instance_of(session);
         self.deliveries
             .attach(session, instance, resources, cx.now.monotonic, cx.effects);
         if let Some(instance) = instance {
             self.voting
-                .resend_prepares(instance, &self.instances, cx.now.monotonic, cx.effects);
+                .resend_prepares(instance, &self.deliveries, cx.now.monotonic, cx.effects);
         }
     }
 
@@ -339,12 +391,16 @@ impl LeaderState {
 }
 
 /// Checks that an operator command has an author and a reason, and truncates them for the log.
-pub(super) fn validate_audit_info(audit_info: AuditInfo) -> Result<AuditInfo, Rejection> {
+pub(crate) fn validate_audit_info(audit_info: AuditInfo) -> Result<AuditInfo, Rejection> {
     let AuditInfo { author, reason } = audit_info;
     if author.trim().is_empty() || reason.trim().is_empty() {
-        return Err(invalid("an operator command requires an author and a reason"));
+        return Err(missing_audit_info());
     }
     Ok(AuditInfo::new(truncate_text(author), truncate_text(reason)))
+}
+
+pub(super) fn missing_audit_info() -> Rejection {
+    invalid("an operator command requires an author and a reason")
 }
 
 /// Returns the rejection for an invalid request.

@@ -151,7 +151,7 @@ impl LeaderState {
         let unresponsive = databases.filter(|database| !self.restore_recovery.has_responded(database.id));
         let unresponsive = unresponsive.take(MAX_PAGE_SIZE as usize);
         let unresponsive = unresponsive.map(|database| UnreportedDatabase {
-            is_connected: self.deliveries.is_served(database.id),
+            is_connected: !self.deliveries.sessions_of(database.id).is_empty(),
             database,
         });
         Some(PendingRestore {

@@ -7,7 +7,7 @@
 //! failover, the initiator resends its request, the new leader asks again, and the instances repeat their
 //! votes. Votes decide nothing: the first outcome in the log wins, regardless of later votes.
 
-use super::instances::InstanceSessions;
+use super::deliveries::Deliveries;
 use super::queue::CommandOrigin;
 use super::requests::{Requester, invalid, overloaded};
 use super::{LeaderContext, LeaderState};
@@ -141,7 +141,7 @@ impl VoteCollector {
         requester: Requester,
         (command, decide, hints): (Bytes, Decide, RoutingHints),
         shared_branches: Vec<SharedBranch>,
-        instances: &InstanceSessions,
+        deliveries: &Deliveries,
         effects: &mut Effects<Unsynced>,
     ) -> Result<(), Rejection> {
         let gtid = decide.gtid;
@@ -179,7 +179,7 @@ impl VoteCollector {
             is_proposed: false,
         };
         for one in pending.awaited.values_mut() {
-            send_prepare(instances, gtid, one, now, effects);
+            send_prepare(deliveries, gtid, one, now, effects);
         }
         self.pending.insert(gtid, pending);
         Ok(())
@@ -189,14 +189,14 @@ impl VoteCollector {
     pub(super) fn resend_prepares(
         &mut self,
         instance: InstanceId,
-        instances: &InstanceSessions,
+        deliveries: &Deliveries,
         now: Timestamp,
         effects: &mut Effects<Unsynced>,
     ) {
         for (gtid, pending) in &mut self.pending {
             for one in pending.awaited.values_mut() {
                 if one.shared.instance == instance && one.vote.is_none() {
-                    send_prepare(instances, *gtid, one, now, effects);
+                    send_prepare(deliveries, *gtid, one, now, effects);
                 }
             }
         }
@@ -236,7 +236,7 @@ impl VoteCollector {
         &mut self,
         now: Timestamp,
         clock: DeadlineClock,
-        instances: &InstanceSessions,
+        deliveries: &Deliveries,
         effects: &mut Effects<Unsynced>,
     ) {
         for (gtid, pending) in &mut self.pending {
@@ -258,10 +258,13 @@ impl VoteCollector {
                     ));
                     break;
                 }
-                if instances.session_of(one.shared.instance).is_some() {
+                if deliveries
+                    .session_of(one.shared.resource, one.shared.instance)
+                    .is_some()
+                {
                     one.absent_since = None;
                     if one.sent_at.is_none_or(|at| now.since(at) >= PREPARE_RETRY_US) {
-                        send_prepare(instances, *gtid, one, now, effects);
+                        send_prepare(deliveries, *gtid, one, now, effects);
                     }
                 } else if now.since(*one.absent_since.get_or_insert(now)) >= ABSENCE_US {
                     let text = "the instance that holds the shared branch is gone";
@@ -303,7 +306,7 @@ impl VoteCollector {
 impl LeaderState {
     pub(super) fn on_voted(&mut self, cx: &mut LeaderContext<'_>, session: SessionId, voted: BranchVote) {
         let gtid = voted.branch.gtid;
-        match self.voting.note_vote(self.instances.instance_of(session), voted) {
+        match self.voting.note_vote(self.instance_of(session), voted) {
             Ok(()) => self.propose_prepared(cx, gtid),
             Err(reason) => cx.ignore(reason),
         }
@@ -317,7 +320,7 @@ impl LeaderState {
         }
         let clock = self.deadline_clock(cx);
         self.voting
-            .on_heartbeat(cx.now.monotonic, clock, &self.instances, cx.effects);
+            .on_heartbeat(cx.now.monotonic, clock, &self.deliveries, cx.effects);
         for gtid in self.voting.pending.keys().copied().collect::<Vec<_>>() {
             self.propose_prepared(cx, gtid);
         }
@@ -364,16 +367,17 @@ impl LeaderState {
     }
 }
 
-/// Sends `Prepare` to the branch's instance, if it has a session.
+/// Sends `Prepare` to the branch's instance, if it has a session that is attached to the branch's database. Any
+/// service can announce an instance id, but only the owner can attach the database (T20).
 fn send_prepare(
-    instances: &InstanceSessions,
+    deliveries: &Deliveries,
     gtid: Gtid,
     one: &mut AwaitedVote,
     now: Timestamp,
     effects: &mut Effects<Unsynced>,
 ) {
     let shared = one.shared;
-    let Some(session) = instances.session_of(shared.instance) else {
+    let Some(session) = deliveries.session_of(shared.resource, shared.instance) else {
         return;
     };
     one.sent_at = Some(now);

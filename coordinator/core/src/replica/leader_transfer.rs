@@ -6,10 +6,12 @@
 
 use super::{AdmissionState, PaxosRole, Replica, StorageState};
 use crate::effects::{Effects, Notice, Unsynced};
+use crate::leader::validate_audit_info;
 use crate::time::Now;
 use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::String;
+use synod_proto::auth::Principal;
 use synod_proto::ids::{ReplicaId, SessionId};
 use synod_proto::session::{Rejection, SessionRequest, SessionResponse};
 use synod_proto::text::AuditInfo;
@@ -20,10 +22,14 @@ impl Replica {
     pub(super) fn on_transfer_request(
         &mut self,
         now: Now,
-        session: SessionId,
-        (request, AuditInfo { author, reason }): (SessionRequest, AuditInfo),
+        (session, principal): (SessionId, &Principal),
+        (request, audit_info): (SessionRequest, AuditInfo),
         effects: &mut Effects<Unsynced>,
     ) {
+        let AuditInfo { author, reason } = match validate_audit_info(audit_info) {
+            Ok(audit_info) => audit_info,
+            Err(rejection) => return reject(session, &request, rejection, effects),
+        };
         let own = self.config.replica;
         let is_following = matches!(self.role, PaxosRole::Follower { leader: Some(_) });
         let rejection = match self.transfer_blocker(now) {
@@ -36,7 +42,7 @@ impl Replica {
                 let slot = self.acceptor.meta().decided_up_to;
                 let text = format!("{author} requested a leader transfer to replica {own}: {reason}");
                 effects.notice(Notice::Intervention { slot, text });
-                self.transfer_request = Some((session, request));
+                self.transfer_request = Some((session, principal.clone(), request));
                 return self.begin_phase_one(now, effects);
             }
         };
@@ -45,14 +51,14 @@ impl Replica {
 
     /// Handles the pending transfer request now that this replica is the leader.
     pub(super) fn complete_transfer(&mut self, now: Now, effects: &mut Effects<Unsynced>) {
-        if let Some((session, request)) = self.transfer_request.take() {
-            self.on_request(now, session, request, effects);
+        if let Some((session, principal, request)) = self.transfer_request.take() {
+            self.on_request(now, (session, &principal), request, effects);
         }
     }
 
     /// Rejects the pending transfer request, because this replica is no longer a candidate.
     pub(super) fn reject_transfer(&mut self, reason: &str, effects: &mut Effects<Unsynced>) {
-        if let Some((session, request)) = self.transfer_request.take() {
+        if let Some((session, _, request)) = self.transfer_request.take() {
             let own = self.config.replica;
             let text = format!("replica {own} lost the election: {reason}");
             reject(session, &request, Rejection::Invalid { text }, effects);

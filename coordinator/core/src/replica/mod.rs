@@ -29,9 +29,10 @@ use checkpoints::CheckpointState;
 use divergence::DivergenceDetector;
 use scrub::Scrubber;
 
+use crate::authorization::{Action, authorize, stamp_author};
 use crate::clocks::SteadyClock;
 use crate::effects::{Effects, Fetch, Notice, OutgoingResponse, StepId, Unsynced};
-use crate::leader::{DeferredDrop, LeaderContext, LeaderState};
+use crate::leader::{DeferredDrop, LeaderContext, LeaderState, check_database};
 use crate::paxos::acceptor::Acceptor;
 use crate::paxos::durable::RecoveredState;
 use crate::paxos::election::ElectionState;
@@ -49,6 +50,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 use bytes::Bytes;
+use synod_proto::auth::Principal;
 use synod_proto::command::Command;
 use synod_proto::ids::{ProcessNonce, ReplicaId, SessionId};
 use synod_proto::session::{DeliveryStatus, MemberAction, OperatorAction, Rejection, SessionRequest};
@@ -75,6 +77,8 @@ pub enum ReplicaInput {
     },
     Request {
         session: SessionId,
+        /// The sender, as authenticated by the transport. The same for all requests of a session.
+        principal: Principal,
         request: SessionRequest,
     },
     SessionClosed(SessionId),
@@ -193,7 +197,7 @@ pub struct Replica {
     storage: StorageState,
     is_draining: bool,
     /// A pending leader transfer request, which gets its response once this replica leads.
-    transfer_request: Option<(SessionId, SessionRequest)>,
+    transfer_request: Option<(SessionId, Principal, SessionRequest)>,
     ignored: Vec<IgnoreReason>,
     deferred_drop: DeferredDrop,
     /// Reused buffer for an entry's commands. Empty between entries.
@@ -376,7 +380,11 @@ impl Replica {
             ReplicaInput::PeerDisconnected { peer, process } => {
                 self.on_peer_disconnected(peer, process, effects);
             }
-            ReplicaInput::Request { session, request } => self.on_request(now, session, request, effects),
+            ReplicaInput::Request {
+                session,
+                principal,
+                request,
+            } => self.on_request(now, (session, &principal), request, effects),
             ReplicaInput::SessionClosed(session) => {
                 if let PaxosRole::Leader(leadership) = &mut self.role {
                     leadership.close_session(session);
@@ -475,12 +483,17 @@ impl Replica {
     fn on_request(
         &mut self,
         now: Now,
-        session: SessionId,
-        request: SessionRequest,
+        (session, principal): (SessionId, &Principal),
+        mut request: SessionRequest,
         effects: &mut Effects<Unsynced>,
     ) {
+        if let Err(denial) = authorize(principal, Action::of(&request)) {
+            let rejection = denial.report(session, effects);
+            return leader_transfer::reject(session, &request, rejection, effects);
+        }
+        stamp_author(principal, &mut request);
         if let Some((leadership, mut cx)) = self.leading(now, effects) {
-            return leadership.on_request(&mut cx, session, request);
+            return leadership.on_request(&mut cx, (session, principal), request);
         }
         if let SessionRequest::Intervene {
             action: OperatorAction::ChangeMember(MemberAction::Lead, replica),
@@ -490,9 +503,13 @@ impl Replica {
             && *replica == self.config.replica
         {
             let audit_info = audit_info.clone();
-            return self.on_transfer_request(now, session, (request, audit_info), effects);
+            return self.on_transfer_request(now, (session, principal), (request, audit_info), effects);
         }
+        // This replica may not know the latest owner, so it leaves the denial to the leader.
+        let is_foreign = matches!(&request, SessionRequest::Inquire { resource, .. }
+            if check_database(&self.machine, principal, Action::Inquire, *resource, || false).is_err());
         if !self.has_diverged
+            && !is_foreign
             && let Some(response) = self.machine.query(&request, &|_| DeliveryStatus::Pending)
         {
             return effects.respond(session, response);

@@ -1,6 +1,7 @@
 //! The audit log: operator commands with their authors and reasons. It is part of the state, so it survives
 //! log compaction.
 
+use super::MAX_COUNTER;
 use crate::paxos::Slot;
 use alloc::collections::VecDeque;
 use alloc::format;
@@ -36,6 +37,16 @@ pub struct AuditRecord {
 }
 
 impl AuditLog {
+    /// Returns whether a decoded log is consistent.
+    pub(super) fn is_valid(&self) -> bool {
+        (self.latest.len() as u64..=MAX_COUNTER).contains(&self.count)
+            && self.latest.len() <= MAX_RECORDS
+            && self
+                .latest
+                .iter()
+                .all(|record| record.merged_count <= MAX_COUNTER)
+    }
+
     /// Records the command if it is an operator command.
     pub(super) fn note(&mut self, slot: Slot, at: UnixMillis, command: &Command) {
         if !is_operator_command(command) {
@@ -113,6 +124,7 @@ impl AuditRecord {
                 format!("{} replica {}", action_name(change), change.replica)
             }
             Command::Lead(replica, _) => format!("transferred leadership to replica {replica}"),
+            Command::SetOwner(resource, owner, _) => format!("assigned database {resource} to {owner}"),
             Command::Locks(LockCommand::ForceRelease(take)) => {
                 format!("force-released lock {}", take.name)
             }

@@ -3,9 +3,12 @@
 //! The state is split into chunks, so that neither writer nor reader holds a second copy of a large state.
 //! The first chunk holds everything except the bulk of the outcomes. Each further chunk holds some time
 //! buckets of outcomes.
+//!
+//! A checksum does not show that Synod wrote a checkpoint. The decoder therefore also checks the invariants that the
+//! state machine relies on, so that an invalid state is rejected instead of causing a panic later.
 
-use super::StateMachine;
 use super::outcome_table::TimeBucket;
+use super::{MAX_COUNTER, StateMachine};
 use alloc::borrow::Cow;
 use alloc::vec::Vec;
 use bytes::{Bytes, BytesMut};
@@ -34,6 +37,7 @@ impl StateMachine {
             outcomes: rest,
             ..self.clone()
         };
+        debug_assert!(first.is_valid(), "the decoder would reject this checkpoint");
         let records = self.outcomes.records.buckets().map(Cow::Borrowed);
         let mut buckets = passed.map(Cow::Owned).chain(records).peekable();
         let outcomes = core::iter::from_fn(move || {
@@ -47,6 +51,14 @@ impl StateMachine {
             Some(part.freeze())
         });
         core::iter::once_with(move || codec::encode(&first)).chain(outcomes)
+    }
+
+    /// Checks the first chunk. Time buckets check themselves.
+    fn is_valid(&self) -> bool {
+        self.applied_up_to.0 <= MAX_COUNTER
+            && self.outcomes.is_valid()
+            && self.locks.is_valid()
+            && self.audit_log().is_valid()
     }
 }
 
@@ -73,10 +85,14 @@ impl StateDecoder {
     /// Fails if the bytes are not a checkpoint chunk in this format.
     pub fn push_chunk(&mut self, part: &[u8]) -> Result<(), codec::Error> {
         let Some(machine) = &mut self.machine else {
-            self.machine = Some(StateMachine {
+            let machine = StateMachine {
                 version: self.version,
                 ..codec::decode(part)?
-            });
+            };
+            if !machine.is_valid() {
+                return Err(codec::Error::DeserializeBadEncoding);
+            }
+            self.machine = Some(machine);
             return Ok(());
         };
         let buckets: Vec<TimeBucket> = codec::decode_all(part)?;

@@ -26,6 +26,7 @@ use bytes::{Buf as _, BufMut as _, Bytes};
 use hashbrown::HashTable;
 use synod_proto::codec;
 use synod_proto::ids::{CallId, ExecutionId, Gtid, ResourceId, UnixMillis};
+use synod_proto::limits::MAX_BRANCHES;
 use synod_proto::session::{AbortCause, AbortKind};
 
 /// Stride of the sparse index. A lookup scans from the nearest indexed record.
@@ -37,10 +38,11 @@ const RANDOM_BITS: [u32; 2] = [12, 62];
 /// A gtid without its version, its variant and the time prefix common to its bucket.
 type GtidSuffix = u128;
 
+const SUFFIX_BITS: u32 = BUCKET_MS_BITS + RANDOM_BITS[0] + RANDOM_BITS[1];
 const SUFFIX_BYTES: usize = 10;
 
 const _: () = assert!(
-    (BUCKET_MS_BITS + RANDOM_BITS[0] + RANDOM_BITS[1]) as usize <= 8 * SUFFIX_BYTES,
+    SUFFIX_BITS as usize <= 8 * SUFFIX_BYTES,
     "the suffix is unique within a time bucket"
 );
 
@@ -140,11 +142,18 @@ impl CompressedRecords {
     }
 
     pub(super) fn from_stored((dictionary, sorted): EncodedRecords) -> Result<Self, codec::Error> {
+        const INVALID: codec::Error = codec::Error::DeserializeBadEncoding;
+        let entries = valid_entry_offsets(&dictionary).ok_or(INVALID)?;
         let mut left = &sorted[..];
         let mut sparse_index = SparseIndex::default();
+        let mut later_suffixes = 0..1 << SUFFIX_BITS;
         while !left.is_empty() {
             sparse_index.next(sorted.len() - left.len());
-            next(&dictionary, &mut left).ok_or(codec::Error::DeserializeBadEncoding)?;
+            let record = next(&dictionary, &mut left).ok_or(INVALID)?;
+            if !later_suffixes.contains(&record.suffix) || entries.binary_search(&record.head.0).is_err() {
+                return Err(INVALID);
+            }
+            later_suffixes.start = record.suffix + 1;
         }
         sparse_index.offsets.shrink_to_fit();
         Ok(Self {
@@ -317,7 +326,7 @@ impl CompressedRecords {
         let (offset, after) = part.head;
         let mut rest = part.rest;
         let mut common = &entry_at(&self.dictionary, offset)[LENGTHS_BYTES..];
-        let kind: Option<AbortKind> = codec::take(&mut common).expect("written by this process");
+        let kind: Option<AbortKind> = codec::take(&mut common).expect("written or validated by this process");
         let verdict = match kind {
             None => {
                 let read_only_count = common.get_u32_le();
@@ -378,6 +387,28 @@ fn parts<'a>(dictionary: &[u8], mut records: &'a [u8]) -> impl Iterator<Item = R
 fn entry_at(dictionary: &[u8], at: u32) -> &[u8] {
     let entry = &dictionary[at as usize..];
     &entry[..LENGTHS_BYTES + usize::from(u16::from_le_bytes([entry[2], entry[3]]))]
+}
+
+/// Returns the offsets of a decoded dictionary's entries, or `None` unless all are as [`intern`] writes them.
+fn valid_entry_offsets(dictionary: &[u8]) -> Option<Vec<u32>> {
+    let (mut offsets, mut left) = (Vec::new(), dictionary);
+    while !left.is_empty() {
+        offsets.push(offset(dictionary.len() - left.len()));
+        let payload_bytes = usize::from(left.try_get_u16_le().ok()?);
+        let body_bytes = usize::from(left.try_get_u16_le().ok()?);
+        let mut body = left.split_off(..body_bytes)?;
+        let is_valid = match codec::take::<Option<AbortKind>>(&mut body).ok()? {
+            None => {
+                let count = body.len().checked_sub(size_of::<u32>())? / size_of::<ResourceId>();
+                count <= MAX_BRANCHES && payload_bytes == count * size_of::<BranchDigest>()
+            }
+            Some(_) => [0, 2 * size_of::<u64>()].contains(&payload_bytes),
+        };
+        if !is_valid {
+            return None;
+        }
+    }
+    Some(offsets)
 }
 
 /// Builds a table of dictionary entry offsets, by hash of their bytes.

@@ -5,7 +5,7 @@
 //! | component | contents | changed by |
 //! |---|---|---|
 //! | [`outcomes`] | the outcome of each transaction | `Decide`, `Delivered`, `Settle`, `AbortBefore`, `CommitLost`, `EndRestore`, the watermark |
-//! | [`databases`] | the databases that may take part | `Attach` |
+//! | [`databases`] | the databases that may take part, and their owners | `Attach`, `SetOwner` |
 //! | [`locks`] | leases, locks and values | `Locks`; a commit guarded by locks, and its `Delivered` |
 //! | [`members`](crate::paxos::members) | cluster membership | `ChangeMembers` |
 //! | [`audit`] | the audit log | operator commands |
@@ -46,7 +46,7 @@ use locks::LockTable;
 use outcomes::OutcomeState;
 use serde::{Deserialize, Serialize};
 use synod_proto::command::{Command, Decide, Proposal};
-use synod_proto::ids::{BranchId, ClaimId, ClusterId, Gtid, LeaseId, ReplicaId, UnixMillis};
+use synod_proto::ids::{BranchId, ClaimId, ClusterId, Gtid, LeaseId, ReplicaId, ResourceId, UnixMillis};
 use synod_proto::locks::LockServiceResponse;
 use synod_proto::session::{AbortCause, AbortKind, Decision};
 use synod_proto::version::ProtocolVersion;
@@ -54,6 +54,9 @@ use synod_proto::version::ProtocolVersion;
 /// Slots skipped by a restore: more than a cluster can fill between a backup and its loss (115 days at 10,000
 /// per second). Allows 2,800 restores.
 const RESTORED_SLOTS: u64 = 100_000_000_000;
+
+/// Upper bound on a checkpoint's counters. No cluster reaches it, and one that continues from it does not overflow.
+const MAX_COUNTER: u64 = u64::MAX - (1 << 48);
 
 /// Interval, in slots, at which replicas compare their state digests.
 const MILESTONE_SLOTS: u64 = 64;
@@ -115,6 +118,8 @@ pub enum ApplyResult {
     /// Result of a `Settle`; `false` if the branch is not part of an unfinished commit.
     Settled(BranchId, bool),
     Attached,
+    /// Result of a `SetOwner`; `false` if the database was never attached.
+    OwnerSet(ResourceId, bool),
     ClocksConfirmed,
     RestoreEnded,
     MembersChanged,
@@ -323,7 +328,8 @@ impl StateMachine {
             Command::Locks(change) => self.locks.apply(change),
             Command::Settle(branch, _) => ApplyResult::Settled(branch, self.outcomes.settle(branch)),
             Command::AbortBefore(time) => self.outcomes.apply_abort_before(time),
-            Command::Attach(databases) => self.databases.apply_attach(databases),
+            Command::Attach(databases, claimant) => self.databases.apply_attach(databases, claimant.as_ref()),
+            Command::SetOwner(resource, owner, _) => self.databases.apply_set_owner(resource, owner),
             Command::CommitLost(gtid, branches, _) => {
                 let commit = Proposal::Commit {
                     branches,

@@ -367,6 +367,13 @@ impl OutcomeState {
         (rest, outcome_table::buckets_of(all().filter(is_apart)))
     }
 
+    /// Returns whether the records outside the outcome table are valid, after decoding.
+    pub(super) fn is_valid(&self) -> bool {
+        let all = (Unbounded, Unbounded);
+        let mut records = self.retained.range(all).chain(self.settled.range(all));
+        records.all(|(_, record)| record.is_valid_uncompressed())
+    }
+
     /// Drops finished records below the watermark. Unfinished and settled commits are retained regardless of
     /// age. After a restore, so is everything that began before the end of the lost range.
     pub(super) fn drop_expired(&mut self) {

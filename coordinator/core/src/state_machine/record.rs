@@ -10,6 +10,7 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 use synod_proto::command::{BranchRef, Proposal};
 use synod_proto::ids::{CallId, ExecutionId, ResourceId, UnixMillis};
+use synod_proto::limits::MAX_BRANCHES;
 use synod_proto::session::{AbortCause, Decision, InquiryResult, SharedBranch};
 
 /// The outcome record of one gtid.
@@ -74,6 +75,11 @@ impl OutcomeRecord {
     #[must_use]
     pub fn is_committed(&self) -> bool {
         !matches!(self.verdict, RecordedOutcome::Aborted(_))
+    }
+
+    /// Returns whether a decoded record is a commit with branches to deliver to, as every uncompressed record is.
+    pub(super) fn is_valid_uncompressed(&self) -> bool {
+        matches!(self.verdict, RecordedOutcome::Committed { .. }) && self.branch_count() <= MAX_BRANCHES
     }
 
     /// Marks all branches as acknowledged, keeping only their digests.

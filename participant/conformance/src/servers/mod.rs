@@ -12,6 +12,7 @@ use std::os::unix::fs::{MetadataExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -442,11 +443,19 @@ fn find_binary(
 }
 
 /// Returns a free port on a loopback address unique to this process, so that no other process takes the port
-/// while the server is down.
+/// while the server is down. The kernel would also assign such a port a second time, so the ports are counted
+/// here, below its ephemeral range.
 fn free_address() -> io::Result<SocketAddr> {
+    static NEXT_PORT: AtomicU16 = AtomicU16::new(20_000);
     // A process id has at most 22 bits.
     let [_, high, middle, low] = std::process::id().to_be_bytes();
-    TcpListener::bind((Ipv4Addr::new(127, 64 | high, middle, low), 0))?.local_addr()
+    let host = Ipv4Addr::new(127, 64 | high, middle, low);
+    loop {
+        match TcpListener::bind((host, NEXT_PORT.fetch_add(1, Ordering::Relaxed))) {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
+            bound => return bound?.local_addr(),
+        }
+    }
 }
 
 /// Runs a command to completion and returns its standard output.

@@ -14,6 +14,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::hash::{Hash, Hasher};
+use core::time::Duration;
 use synod_proto::database::Database;
 use synod_proto::ids::{ClusterId, RequestId, ResourceId};
 use synod_proto::session::{Rejection, SessionRequest};
@@ -22,6 +23,10 @@ use synod_proto::time::{Now, Timestamp};
 /// Maximum number of leader hints followed without backoff. A fresh hint is almost always right, but replicas
 /// that have missed an election can cause a redirect loop.
 const MAX_REDIRECTS: u32 = 3;
+
+/// Maximum backoff after a denial. Every attempt costs the replica a TLS handshake, and certificates and roles
+/// take about this long to reload.
+const MAX_DENIED_BACKOFF: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ConnectionState {
@@ -55,6 +60,9 @@ pub(super) struct SessionConnection {
     hint: Option<String>,
     hop_count: u32,
     attempt_count: u32,
+    /// The address and reason of the last denial, until that replica responds differently. It stays in the
+    /// status, where another replica's redirect or outage would otherwise hide it.
+    denial: Option<(String, String)>,
 }
 
 /// For model checking; see [`Session::hash_state`].
@@ -82,6 +90,7 @@ impl SessionConnection {
             hint: None,
             hop_count: 0,
             attempt_count: 0,
+            denial: None,
         }
     }
 
@@ -105,6 +114,10 @@ impl SessionConnection {
         } else {
             Timestamp(0)
         }
+    }
+
+    fn is_open(&self, connection: ConnectionId) -> bool {
+        connection == self.id && self.state != ConnectionState::Waiting
     }
 
     pub(super) fn is_attaching(&self, connection: ConnectionId) -> bool {
@@ -153,7 +166,7 @@ impl Session {
         let taken = self
             .resources
             .iter()
-            .filter(|(_, state)| state.attachment != AttachmentState::Rejected);
+            .filter(|(_, state)| !matches!(state.attachment, AttachmentState::Rejected(_)));
         let resources: Vec<ResourceId> = taken.map(|(resource, _)| *resource).collect();
         self.attach(request, resources, effects);
     }
@@ -172,6 +185,7 @@ impl Session {
             cluster_id: self.cluster_id,
             resources: resources.iter().map(database).collect(),
             instance: Some(self.instance),
+            for_recovery: self.config.for_recovery,
         }));
         self.connection.attachments.insert(request, resources);
     }
@@ -224,6 +238,7 @@ impl Session {
         };
         self.connection.hop_count = 0;
         self.connection.attempt_count = 0;
+        self.connection.denial = None;
         self.timers.cancel(SessionTimer::Connection);
         self.last_status = format!("connected to {}", self.connection.address);
         effects.push(SessionEffect::Ready(cluster_id));
@@ -294,10 +309,23 @@ impl Session {
         reason: String,
         effects: &mut Vec<SessionEffect>,
     ) {
-        if connection != self.connection.id || self.connection.state == ConnectionState::Waiting {
+        if !self.connection.is_open(connection) {
             return effects.push(SessionEffect::Ignored(SessionIgnoreReason::StaleConnection));
         }
         self.reconnect(now, reason, None, effects);
+    }
+
+    pub(super) fn on_denied(
+        &mut self,
+        now: Now,
+        connection: ConnectionId,
+        text: String,
+        effects: &mut Vec<SessionEffect>,
+    ) {
+        if !self.connection.is_open(connection) {
+            return effects.push(SessionEffect::Ignored(SessionIgnoreReason::StaleConnection));
+        }
+        self.on_session_rejected(now, &Rejection::Denied { text }, None, effects);
     }
 
     /// Handles a rejected `Attach`. The session disconnects if the replica is not the leader or rejects the
@@ -312,6 +340,13 @@ impl Session {
     ) {
         let offered = self.connection.attachments.remove(&request).unwrap_or_default();
         let is_first = self.connection.serving().is_none();
+        // A denial does not say which database has another owner. The session attaches without any, and then
+        // offers each one separately.
+        if is_first && !offered.is_empty() && matches!(rejection, Rejection::Denied { .. }) {
+            let request = self.next_request();
+            self.connection.state = ConnectionState::Attaching { request };
+            return self.attach(request, Vec::new(), effects);
+        }
         if !matches!(rejection, Rejection::NotLeader { .. }) {
             self.mark_attachment_rejected(&offered, rejection, effects);
             if !is_first {
@@ -340,6 +375,9 @@ impl Session {
                     address,
                     rejection: rejection.clone(),
                 }));
+                if let Rejection::Denied { text } = rejected {
+                    return self.reconnect_after_denial(now, text, effects);
+                }
                 (format!("the replica rejected the session: {rejected}"), None)
             }
         };
@@ -391,7 +429,7 @@ impl Session {
         }
     }
 
-    /// Offers the databases that were added during the first attachment or were previously rejected.
+    /// Offers the databases that the first attachment omitted.
     fn attach_missing(&mut self, offered: &[ResourceId], effects: &mut Vec<SessionEffect>) {
         let missing: Vec<ResourceId> = self
             .resources
@@ -423,7 +461,13 @@ impl Session {
         self.connection.attachments.clear();
         self.connection.deferred_attach = None;
         let address = self.connection.address.clone();
-        self.last_status = format!("{address}: {reason}");
+        self.connection
+            .denial
+            .take_if(|(denied_at, _)| *denied_at == address);
+        self.last_status = match &self.connection.denial {
+            Some((denied_at, denial)) => format!("{denied_at}: {denial}; {address}: {reason}"),
+            None => format!("{address}: {reason}"),
+        };
         effects.push(SessionEffect::Notice(SessionNotice::Lost { address, reason }));
 
         self.connection.hint = hint
@@ -434,9 +478,20 @@ impl Session {
             self.connection.hop_count += 1;
             return self.connect(now, effects);
         }
-        let (first, cap) = (self.config.connect_backoff, self.config.max_connect_backoff);
-        let delay = self.random.backoff(self.connection.attempt_count, first, cap);
+        self.back_off(now, self.config.max_connect_backoff);
         self.connection.attempt_count = self.connection.attempt_count.saturating_add(1);
+    }
+
+    fn reconnect_after_denial(&mut self, now: Now, reason: &str, effects: &mut Vec<SessionEffect>) {
+        self.connection.denial = None;
+        self.reconnect(now, reason.into(), None, effects);
+        self.connection.denial = Some((self.connection.address.clone(), reason.into()));
+        self.back_off(now, MAX_DENIED_BACKOFF);
+    }
+
+    fn back_off(&mut self, now: Now, max_backoff: Duration) {
+        let (attempt_count, first) = (self.connection.attempt_count, self.config.connect_backoff);
+        let delay = self.random.backoff(attempt_count, first, max_backoff);
         self.timers
             .set(SessionTimer::Connection, now.monotonic.plus_duration(delay));
     }

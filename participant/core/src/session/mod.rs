@@ -138,11 +138,16 @@ impl Session {
         let mut effects = Vec::new();
         match input {
             SessionInput::Opened { connection } if self.is_probe(connection) => {}
-            SessionInput::Lost { connection, .. } if self.is_probe(connection) => {
+            SessionInput::Lost { connection, .. } | SessionInput::Denied { connection, .. }
+                if self.is_probe(connection) =>
+            {
                 self.close_probe(&mut effects);
             }
             SessionInput::Opened { connection } => self.on_opened(connection, &mut effects),
             SessionInput::Lost { connection, reason } => self.on_lost(now, connection, reason, &mut effects),
+            SessionInput::Denied { connection, reason } => {
+                self.on_denied(now, connection, reason, &mut effects);
+            }
             SessionInput::Received {
                 connection,
                 response,
@@ -372,6 +377,15 @@ impl Session {
     pub fn is_attached(&self, resource: ResourceId) -> bool {
         let known = self.resources.get(&resource);
         known.is_some_and(|known| known.attachment == AttachmentState::Attached)
+    }
+
+    /// Returns the reason why the coordinator rejected the database, unless it has attached it since.
+    #[must_use]
+    pub fn rejection(&self, resource: ResourceId) -> Option<&Rejection> {
+        match &self.resources.get(&resource)?.attachment {
+            AttachmentState::Rejected(rejection) => Some(rejection),
+            AttachmentState::New | AttachmentState::Attached => None,
+        }
     }
 
     /// Returns a human-readable description of the last observed connection status.

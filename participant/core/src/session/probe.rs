@@ -179,6 +179,7 @@ impl Session {
             cluster_id: self.cluster_id,
             resources: Vec::new(),
             instance: None,
+            for_recovery: false,
         }
     }
 

@@ -5,6 +5,7 @@ use super::{
     CallerReply, CallerRequest, ConnectionId, RequestError, RequestTicket, Session, SessionEffect,
     SessionIgnoreReason, SessionTimer,
 };
+use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::hash::{Hash, Hasher};
@@ -133,6 +134,9 @@ impl PendingRequest {
     fn failure(self, last_seen: &str) -> RequestError {
         let last_status = String::from(last_seen);
         match self.last_rejection {
+            Some(Rejection::Denied { text }) if !self.outstanding.is_empty() => RequestError::NoResponse {
+                last_status: format!("the request was denied when it was sent again: {text}"),
+            },
             _ if !self.outstanding.is_empty() => RequestError::NoResponse { last_status },
             Some(rejection) => RequestError::Rejected(rejection),
             None => RequestError::NotSent { last_status },

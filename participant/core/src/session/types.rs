@@ -164,6 +164,11 @@ pub enum SessionInput {
         connection: ConnectionId,
         reason: String,
     },
+    /// Replaces [`Lost`](Self::Lost) if the TLS handshake failed, or if the replica denied the whole stream.
+    Denied {
+        connection: ConnectionId,
+        reason: String,
+    },
     Received {
         connection: ConnectionId,
         response: SessionResponse,
@@ -301,8 +306,8 @@ pub enum SessionEffect {
     /// The database is permanently registered with the coordinator, so commits may include its branches.
     /// Emitted once per attachment.
     Attached { resource: ResourceId },
-    /// The coordinator rejected the database for now. The session resolves its branches by inquiry and
-    /// periodically offers it again.
+    /// The coordinator rejected the database for now, and the session periodically offers it again. Until then
+    /// its branches are resolved by inquiry or, if it has another owner, stay prepared.
     AttachmentRejected {
         resource: ResourceId,
         rejection: Rejection,
@@ -320,7 +325,7 @@ pub enum SessionNotice {
     Lost { address: String, reason: String },
     /// The grace period has elapsed without a leader. Emitted once per outage.
     Outage(CoordinatorOutage),
-    /// A replica rejected the session.
+    /// A replica rejected the session, or the TLS handshake with it failed.
     Rejected { address: String, rejection: Rejection },
     /// The replica at this address belongs to a different coordinator than the session.
     ForeignCoordinator {
@@ -440,6 +445,8 @@ pub struct SessionQueueSizes {
 pub struct SessionConfig {
     /// Replica URIs; at least one is required.
     pub addresses: Vec<String>,
+    /// Whether databases are attached without claiming those that have no owner.
+    pub for_recovery: bool,
     /// Initial backoff before trying another replica.
     pub connect_backoff: Duration,
     /// Maximum reconnect backoff. It stays below the failover time of about half a second.
@@ -479,6 +486,7 @@ impl SessionConfig {
     pub fn new(addresses: Vec<String>) -> Self {
         Self {
             addresses,
+            for_recovery: false,
             connect_backoff: Duration::from_millis(10),
             max_connect_backoff: Duration::from_millis(100),
             attach_timeout: Duration::from_secs(2),

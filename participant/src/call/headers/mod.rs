@@ -163,8 +163,10 @@ pub(super) fn read_votes(
 
 /// Reads a failure leniently. Rejecting the header would lose `retryable` and the branches to notify.
 fn read_failure(mut wire: v1::AbortCause) -> Result<AbortCause, String> {
-    if wire.kind() == v1::AbortKind::Unspecified {
-        wire.set_kind(v1::AbortKind::RollbackOnly);
+    use v1::AbortKind::{Dropped, Requested, RollbackOnly, VotedAbort};
+    // The initiator proposes this cause, and the coordinator denies a service every other kind.
+    if !matches!(wire.kind(), Requested | VotedAbort | Dropped) {
+        wire.set_kind(RollbackOnly);
     }
     wire.text = truncate_text(wire.text);
     convert(wire)

@@ -131,6 +131,7 @@ impl FakeStream {
             cluster_id,
             resources,
             instance: Some(_),
+            for_recovery: false,
         } = self.request().await
         else {
             panic!("expected an attach request");

@@ -48,7 +48,7 @@ fn options(outcome_timeout: Duration) -> SessionOptions {
 }
 
 fn start(addresses: &[&str]) -> SessionHandle {
-    SessionHandle::start_with(config(addresses), options(TIMEOUT)).expect("a session starts")
+    SessionHandle::start(config(addresses), options(TIMEOUT)).expect("a session starts")
 }
 
 fn committed(request: RequestId) -> SessionResponse {
@@ -259,7 +259,7 @@ async fn session_follows_redirects_to_the_leader() {
 async fn timeout_reports_whether_the_proposal_was_sent() {
     let mut fake = FakeReplica::start().await;
     let short_timeout = Duration::from_millis(300);
-    let session = SessionHandle::start_with(config(&[&fake.address]), options(short_timeout)).unwrap();
+    let session = SessionHandle::start(config(&[&fake.address]), options(short_timeout)).unwrap();
     let waiting = within(session.decide(decide(1))).await;
     assert!(
         matches!(&waiting, Err(RequestError::NotSent { .. })),
@@ -535,14 +535,14 @@ async fn j2_shutdown_completes_in_flight_commits() {
 #[tokio::test]
 async fn invalid_address_is_rejected_at_startup() {
     for address in ["", "localhost", "http://", "ftp://a:1"] {
-        let started = SessionHandle::start(vec![address.to_owned()], options(TIMEOUT));
+        let started = SessionHandle::start(SessionConfig::new(vec![address.to_owned()]), options(TIMEOUT));
         assert!(
             matches!(started, Err(ConnectError::Invalid { .. })),
             "{address}: {started:?}"
         );
     }
     assert!(matches!(
-        SessionHandle::start(vec![], options(TIMEOUT)),
+        SessionHandle::start(config(&[]), options(TIMEOUT)),
         Err(ConnectError::Invalid { .. })
     ));
 }

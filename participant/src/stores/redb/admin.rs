@@ -4,13 +4,12 @@ use synod_proto::limits::MAX_MESSAGE_BYTES;
 use synod_proto::v1::message_admin_server::MessageAdminServer;
 
 use super::RedbResource;
-use crate::grpc::AdminService;
+use crate::grpc::{AdminAccess, AdminService};
 
 impl RedbResource {
-    /// Returns the gRPC service that `synod outbox` and `synod inbox` call with `--service` (feature `grpc`). It has no
-    /// authentication, so expose it only to operators.
+    /// Returns the gRPC service that `synod outbox` and `synod inbox` call with `--service` (feature `grpc`).
     #[must_use]
-    pub fn admin_server(&self) -> MessageAdminServer<AdminService> {
-        MessageAdminServer::new(AdminService::new(self)).max_decoding_message_size(MAX_MESSAGE_BYTES)
+    pub fn admin_server(&self, access: AdminAccess) -> MessageAdminServer<AdminService> {
+        MessageAdminServer::new(AdminService::new(self, access)).max_decoding_message_size(MAX_MESSAGE_BYTES)
     }
 }

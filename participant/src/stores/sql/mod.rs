@@ -115,5 +115,6 @@ pub(super) fn parse_url<O: FromStr<Err = sqlx::Error>>(
             "expected a URL of the form `{scheme}://user@host/database`"
         )));
     }
+    synod_proto::secrets::check_url(url).map_err(|text| ResourceError::Invalid(text.to_owned()))?;
     O::from_str(url).map_err(|error| ResourceError::Invalid(format!("invalid database URL: {error}")))
 }

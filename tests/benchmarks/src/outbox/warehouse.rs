@@ -8,7 +8,7 @@ use crate::ComparisonError;
 use crate::shop::remove_stock;
 use sqlx::{Connection as _, PgConnection, query_as};
 use std::time::Duration;
-use synod::grpc::InboxSink;
+use synod::grpc::{InboxAccess, InboxSink};
 use synod::inbox::Inbox;
 use synod::outbox::Sink;
 use synod::stores::postgres::PostgresResource;
@@ -57,7 +57,7 @@ impl Destination for Warehouse {
         }
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = format!("http://{}", listener.local_addr()?);
-        let server = Server::builder().add_service(inbox.open().await?.server());
+        let server = Server::builder().add_service(inbox.open().await?.server(InboxAccess::Insecure));
         tokio::spawn(server.serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true))));
         Ok(InboxSink::new(address, INBOX_NAME)?)
     }

@@ -8,7 +8,7 @@ mod quick_start;
 use std::time::Duration;
 
 use synod::Participant;
-use synod::grpc::InboxSink;
+use synod::grpc::{InboxAccess, InboxSink};
 use synod::inbox::Inbox;
 use synod::outbox::{Admin, Consumer, Relay, Sink};
 use synod_processes::cluster::Cluster;
@@ -46,7 +46,7 @@ impl Drop for Task {
 async fn serve(inbox: &Inbox) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = format!("http://{}", listener.local_addr().unwrap());
-    let router = tonic::transport::Server::builder().add_service(inbox.server());
+    let router = tonic::transport::Server::builder().add_service(inbox.server(InboxAccess::Insecure));
     tokio::spawn(router.serve_with_incoming(TcpListenerStream::new(listener)));
     address
 }

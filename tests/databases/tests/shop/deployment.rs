@@ -72,7 +72,7 @@ impl ShopDeployment {
             start.args(["service", service]).envs([
                 ("LISTEN", &*self.ports[&instance].address()),
                 ("DATABASE_URL", &self.databases[service]),
-                ("COORDINATORS", &coordinators.join(",")),
+                ("SYNOD_ENDPOINTS", &coordinators.join(",")),
                 ("INVENTORY_URL", &self.urls["inventory"]),
                 ("PAYMENTS_URL", &self.urls["payments"]),
                 ("SHIPPING_URL", &self.urls["shipping"]),

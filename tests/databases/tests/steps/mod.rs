@@ -15,6 +15,7 @@ use synod::{Participant, Resource, Transaction, TransactionHandle, TransactionOp
 use synod_coordinator::config::ReplicaSettings;
 use synod_coordinator::connection_limit::ConnectionLimiter;
 use synod_coordinator::log::{Log, LogIdentity, LogOptions, MemoryDisk, Storage};
+use synod_coordinator::security::Security;
 use synod_coordinator::server::{Platform, load, run_on};
 use synod_processes::process::{ChildProcess, ReservedPort, command};
 use synod_proto::environment::{Connector, WallClock};
@@ -150,6 +151,7 @@ impl Coordinator {
             connector: Connector::tcp(),
             incoming: TcpListenerStream::new(listener),
             limiter: ConnectionLimiter::global(),
+            security: Security::Loopback,
             routes: tonic::service::Routes::default(),
         };
         tokio::spawn(async move { run_on(platform, &settings, replica, CancellationToken::new()).await });

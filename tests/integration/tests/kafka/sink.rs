@@ -198,7 +198,7 @@ async fn wrong_password_is_named() {
             ("security.protocol", "sasl_plaintext"),
             ("sasl.mechanism", "PLAIN"),
             ("sasl.username", USER),
-            ("sasl.password", "wrong"),
+            ("sasl.password", "hunter2"),
         ]
         .map(|(name, value)| (name.to_owned(), value.to_owned())),
     );
@@ -216,7 +216,9 @@ async fn wrong_password_is_named() {
         opened.unwrap_err().to_string(),
     ] {
         assert!(error.contains("Invalid username or password"), "{error}");
+        assert!(!error.contains("hunter2"), "{error}");
     }
+    assert!(!format!("{sink:?}").contains("hunter2"));
 
     fixture.config.set("sasl.password", PASSWORD);
     fixture
@@ -258,10 +260,12 @@ async fn unsafe_settings_are_rejected_under_every_name() {
         ("delivery.report.only.error", "true"),
         ("allow.auto.create.topics", "true"),
         ("transactional.id", "a"),
+        ("bootstrap.servers", "user:secret@host:9092"),
         ("no.such.setting", "a"),
     ] {
         let error = KafkaSink::new(&with(name, value)).unwrap_err().to_string();
         assert!(error.contains(&format!("Kafka setting `{name}`")), "{error}");
+        assert!(!error.contains("secret"), "{error}");
     }
     KafkaSink::new(&with("request.required.acks", "-1")).unwrap();
 

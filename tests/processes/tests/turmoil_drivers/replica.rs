@@ -7,6 +7,7 @@ use std::time::Duration;
 use synod_coordinator::config::ReplicaSettings;
 use synod_coordinator::connection_limit::ConnectionLimiter;
 use synod_coordinator::log::{Disk as _, Log, LogIdentity, LogOptions, MemoryDisk, Storage};
+use synod_coordinator::security::Security;
 use synod_coordinator::server::{Platform, load, run_on};
 use synod_proto::environment::WallClock;
 use synod_proto::ids::{Incarnation, ProcessNonce, ReplicaId};
@@ -132,6 +133,7 @@ pub async fn run(start: ReplicaHostConfig) -> turmoil::Result {
         connector: net::connector(),
         incoming: net::listen(PORT).await?,
         limiter: ConnectionLimiter::with_file_limit(MAX_FILES),
+        security: Security::Loopback,
         routes: tonic::service::Routes::default(),
     };
     run_on(platform, &settings, replica, shutdown).await?;

@@ -177,6 +177,7 @@ impl LeaderSession {
                 cluster_id,
                 instance: self.instance,
                 resources: self.resources.iter().copied().map(Into::into).collect(),
+                for_recovery: false,
             },
         );
         self.wait(context, ATTACH_TIMEOUT_US);

@@ -20,7 +20,7 @@ use synod_proto::locks::{
     LockServiceResponse,
 };
 use synod_proto::routing::RoutingHints;
-use synod_proto::session::{SessionRequest, SessionResponse};
+use synod_proto::session::{Rejection, SessionRequest, SessionResponse};
 
 use super::databases::proof_of;
 
@@ -192,6 +192,7 @@ impl LockClient {
             ttl_ms: u32::try_from(current.ttl.as_millis()).unwrap_or(u32::MAX),
             lock_delay_ms: if current.id.0[0] % 4 == 0 { 800 } else { 0 },
             holder: "a lock client".to_string(),
+            owner: None,
         };
         self.send(context, LockServiceRequest::Command(LockCommand::Grant(grant)));
     }
@@ -389,8 +390,12 @@ impl Actor for LockClient {
                     self.on_lock_response(context, requested_at, &lock_request, body);
                 }
             }
-            LeaderSessionEvent::Response(SessionResponse::Rejected { request, .. }) => {
-                self.pending.remove(&request);
+            LeaderSessionEvent::Response(SessionResponse::Rejected { request, rejection }) => {
+                // Another identity has requested a lease with this id first, or after this one ended.
+                if self.pending.remove(&request).is_some() && matches!(rejection, Rejection::Denied { .. }) {
+                    self.history.borrow_mut().count("lease id taken");
+                    self.current = None;
+                }
             }
             LeaderSessionEvent::Response(_) | LeaderSessionEvent::Nothing => {}
         }

@@ -12,12 +12,14 @@ pub mod participant;
 pub mod provider;
 pub mod service;
 
+use crate::identities;
 use crate::schedule::Micros;
 use databases::ModelDatabases;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use synod_coordinator_core::random::Random;
 use synod_participant_core::session::SessionQueueSizes;
+use synod_proto::auth::{Role, Subject};
 use synod_proto::ids::{CallId, ClusterId, Gtid, ReplicaId, SessionId, UnixMillis};
 use synod_proto::routing::RoutedBranch;
 use synod_proto::session::{SessionRequest, SessionResponse};
@@ -77,8 +79,11 @@ pub(crate) enum ActorCommand {
 #[derive(Debug)]
 pub struct ActorContext<'a> {
     pub own: ActorId,
+    /// The machine's monotonic clock. It drifts, so it is not the simulation's time.
     pub now: Micros,
+    /// The machine's wall clock, which may be skewed.
     pub wall: UnixMillis,
+    pub true_wall: UnixMillis,
     /// The actor's source of randomness.
     pub random: &'a mut Random,
     /// The databases, which are durable and shared by all actors that can reach them.
@@ -131,6 +136,11 @@ impl ActorContext<'_> {
 
 /// A simulated service process. Its own state is lost in a crash; the contents of the [`ModelDatabases`] are not.
 pub trait Actor: fmt::Debug {
+    /// Returns the subject of the actor's sessions in a run with authentication.
+    fn subject(&self, own: ActorId) -> Subject {
+        identities::subject(Role::Service, &own.0.to_string())
+    }
+
     /// Called when the process starts, initially or after a crash. Must discard all volatile state.
     fn on_start(&mut self, context: &mut ActorContext<'_>);
 

@@ -3,8 +3,10 @@
 //! delivery reported a heuristic hazard, and settles them under its name after checking the database (J7).
 
 use super::leader_session::{LeaderSession, LeaderSessionEvent};
-use super::{Actor, ActorContext};
+use super::{Actor, ActorContext, ActorId};
+use crate::identities;
 use crate::schedule::Micros;
+use synod_proto::auth::{Role, Subject};
 use synod_proto::command::{Decide, Proposal};
 use synod_proto::ids::{BranchId, ClusterId, Gtid, ReplicaId, SessionId};
 use synod_proto::routing::RoutingHints;
@@ -118,6 +120,10 @@ impl OperatorActor {
 }
 
 impl Actor for OperatorActor {
+    fn subject(&self, _: ActorId) -> Subject {
+        identities::subject(Role::Operator, "on-call")
+    }
+
     fn on_start(&mut self, context: &mut ActorContext<'_>) {
         self.link.start(context);
         context.wake_after(POLL_INTERVAL_US, POLL);

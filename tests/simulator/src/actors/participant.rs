@@ -7,7 +7,9 @@
 use super::databases::{RowState, proof_of};
 use super::leader_session::{LeaderSession, LeaderSessionEvent};
 use super::{Actor, ActorContext, ActorId, ActorMessage, CallVote};
+use crate::identities;
 use crate::schedule::Micros;
+use synod_proto::auth::Subject;
 use synod_proto::command::BranchRef;
 use synod_proto::ids::{
     BranchId, ClusterId, ExecutionId, Gtid, ReplicaId, ResourceId, SessionId, UnixMillis,
@@ -50,6 +52,7 @@ const POLL: u64 = 1;
 #[derive(Debug)]
 pub struct ScriptedParticipant {
     resource: ResourceId,
+    subject: Subject,
     profile: ParticipantProfile,
     link: LeaderSession,
     /// A newly started process inquires about every prepared branch, regardless of its deadline.
@@ -60,10 +63,17 @@ impl ScriptedParticipant {
     pub fn new(resource: ResourceId, replicas: Vec<ReplicaId>, profile: ParticipantProfile) -> Self {
         Self {
             resource,
+            subject: identities::service_of(resource),
             profile,
             link: LeaderSession::new(replicas, vec![resource]),
             is_fresh: true,
         }
+    }
+
+    /// Makes the participant another service than the database's own.
+    #[must_use]
+    pub fn with_subject(self, subject: Subject) -> Self {
+        Self { subject, ..self }
     }
 
     fn on_call(
@@ -150,6 +160,10 @@ impl ScriptedParticipant {
 }
 
 impl Actor for ScriptedParticipant {
+    fn subject(&self, _: ActorId) -> Subject {
+        self.subject.clone()
+    }
+
     fn on_start(&mut self, context: &mut ActorContext<'_>) {
         self.is_fresh = true;
         self.link.start(context);

@@ -341,6 +341,7 @@ fn name_of_response(response: &SessionResponse) -> &'static str {
             Rejection::ForeignClusterId { .. } => "rejected: foreign cluster id",
             Rejection::NotFound { .. } => "rejected: not found",
             Rejection::ReadOnly { .. } => "rejected: read-only",
+            Rejection::Denied { .. } => "rejected: denied",
         },
     }
 }
@@ -368,6 +369,7 @@ fn name_of_notice(notice: &Notice) -> &'static str {
         Notice::ClockJumped { .. } => "clock jumped",
         Notice::ClocksUnconfirmed { .. } => "clocks unconfirmed",
         Notice::Hazard { .. } => "hazard",
+        Notice::Denied { .. } => "denied",
     }
 }
 

@@ -38,7 +38,7 @@ impl InitiatorChecker {
     pub fn on_input(&mut self, now: Micros, host: &Host, input: &ReplicaInput) {
         let sessions = self.replicas.entry((host.id(), host.start_count)).or_default();
         match input {
-            ReplicaInput::Request { session, request } => match request {
+            ReplicaInput::Request { session, request, .. } => match request {
                 SessionRequest::Attach {
                     instance: Some(instance),
                     ..

@@ -81,6 +81,13 @@ impl LogChecker {
         self.values.get(&slot)
     }
 
+    /// Returns the decided values of the later slots. A restore skips slots.
+    pub fn values_after(&self, slot: Slot) -> impl Iterator<Item = (Slot, &Bytes)> {
+        self.values
+            .range(slot.next()..)
+            .map(|(slot, value)| (*slot, value))
+    }
+
     /// Returns the last slot that any replica has decided.
     pub fn decided_up_to(&self) -> Slot {
         self.reference.applied_up_to()

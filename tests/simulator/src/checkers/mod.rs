@@ -2,6 +2,7 @@
 //! messages that replicas send, the contents of their disks and the responses to services, and compare them.
 
 mod alarms;
+pub mod authorization;
 pub mod ballots;
 pub mod clocks;
 pub mod coverage;
@@ -77,6 +78,8 @@ pub struct Checkers {
     pub reads: reads::ReadChecker,
     /// Aborts for lost initiators.
     pub initiators: initiators::InitiatorChecker,
+    /// Roles, owners and authors; `None` without authentication.
+    pub authorization: Option<authorization::AuthorizationChecker>,
     pub queues: queues::QueueChecker,
     /// Which instance received each outcome.
     pub routing: routing::RoutingObserver,
@@ -110,6 +113,8 @@ impl Checkers {
             }
             self.outcomes.on_decided(gtid, record).map_err(by("outcomes"))?;
         }
+        self.check_authorization(host, output, databases)
+            .map_err(by("authorization"))?;
         let aborted_before = self.log.reference().outcomes().aborted_before();
         self.outcomes.on_aborted_before(aborted_before);
         let status = host.replica().map(Replica::status);
@@ -145,7 +150,26 @@ impl Checkers {
         Ok(())
     }
 
+    fn check_authorization(
+        &mut self,
+        host: &Host,
+        output: &HostOutput,
+        databases: &ModelDatabases,
+    ) -> CheckKind {
+        let Some(checker) = &mut self.authorization else {
+            return Ok(());
+        };
+        // A forged acknowledgement would end a delivery before its branch has committed.
+        for gtid in checker.check_log(&self.log, &mut self.coverage)? {
+            self.outcomes.check_delivered(gtid, databases)?;
+        }
+        checker.after_turn(host, output, &mut self.coverage)
+    }
+
     pub fn on_request(&mut self, now: Micros, session: SessionId, request: &SessionRequest) {
+        if let Some(checker) = &mut self.authorization {
+            checker.on_request(session, request, &self.log);
+        }
         if let SessionRequest::Acknowledge { branch, .. } = request {
             let reference = self.log.reference();
             let is_kept = reference.outcomes().record(branch.gtid).is_some();

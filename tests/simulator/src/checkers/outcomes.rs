@@ -83,9 +83,6 @@ impl OutcomeChecker {
             _ => None,
         };
         self.to_commit.extend(to_commit);
-        if let SessionRequest::Voted(voted) = request {
-            self.shared_branch_votes.on_voted(voted);
-        }
         let Some(number) = request.id() else {
             return;
         };
@@ -93,13 +90,17 @@ impl OutcomeChecker {
     }
 
     /// T8: a commit is acknowledged only once the tables contain it, and a hazard is reported only for a
-    /// branch that was rolled back manually.
+    /// branch that was rolled back manually. Only a service's votes count, not an intruder's.
     pub(super) fn on_service_request(
-        &self,
+        &mut self,
         request: &SessionRequest,
         databases: &ModelDatabases,
     ) -> CheckKind {
         match request {
+            SessionRequest::Voted(voted) => {
+                self.shared_branch_votes.on_voted(voted);
+                Ok(())
+            }
             SessionRequest::Acknowledge { branch, resource } => {
                 let state = databases.state(*resource, *branch);
                 require(state == Some(RowState::Committed), || {
@@ -430,7 +431,7 @@ impl OutcomeChecker {
     }
 
     /// T16: "delivered" means that every named branch has committed or was settled by an operator.
-    fn check_delivered(&self, gtid: Gtid, databases: &ModelDatabases) -> CheckKind {
+    pub(super) fn check_delivered(&self, gtid: Gtid, databases: &ModelDatabases) -> CheckKind {
         let Some(RecordedOutcome::Committed { branches, .. }) =
             self.records.get(&gtid).map(|record| &record.verdict)
         else {

@@ -168,6 +168,7 @@ pub(super) fn lease_during_clock_jump() -> CheckKind {
         ttl_ms: 10_000,
         lock_delay_ms: 0,
         holder: "the test".to_string(),
+        owner: None,
     };
     expect(
         &mut world,

@@ -18,7 +18,7 @@ use crate::checkers::CheckKind;
 /// Runs a scenario. Fails if a checker reports a violation or the scenario's rule is broken.
 pub type Scenario = fn() -> CheckKind;
 
-pub const ALL: [(&str, Scenario); 26] = [
+pub const ALL: [(&str, Scenario); 27] = [
     ("last-record-lost", log::last_record_lost),
     ("lost-record-with-lower-value", log::lost_record_with_lower_value),
     ("each-lacks-a-record", log::each_lacks_a_record),
@@ -70,6 +70,7 @@ pub const ALL: [(&str, Scenario); 26] = [
         restore::restored_with_stale_replica,
     ),
     ("restored-with-proofs", restore::restored_with_proofs),
+    ("restored-with-intruder", restore::restored_with_intruder),
     (
         "steps-return-after-watermark",
         steps::steps_return_after_watermark,

@@ -24,6 +24,7 @@ fn attached(world: &mut World) -> Result<TestSession, Violation> {
         cluster_id: Some(cluster_id),
         instance: None,
         resources: vec![ABSENT_RESOURCE.into()],
+        for_recovery: false,
     })?;
     require(matches!(reply, SessionResponse::Attached { .. }), || {
         format!("an attach request got the response {reply:?}")

@@ -1,16 +1,21 @@
 //! Restore scenarios: only an operator can resolve transactions that may have been decided after the backup.
 
 use crate::actors::databases::RowState;
-use crate::actors::{initiator, participant};
+use crate::actors::participant::{ParticipantProfile, ScriptedParticipant};
+use crate::actors::{SessionTransport, initiator, participant};
+use crate::checkers::authorization::AuthorizationChecker;
 use crate::checkers::{CheckKind, Violation, require};
 use crate::disk_model::{DiskModel, UnsyncedWrite};
 use crate::faults::Fault;
+use crate::identities::{intruder, service_of, successor};
 use crate::run::{converge_after, populate, resource};
-use crate::script::{ELECTION_US, TestSession, abort, branch, commit, gtid, named, prepare, settled};
+use crate::script::{ELECTION_US, TestSession, abort, branch, commit, gtid, named, prepare, settle, settled};
 use crate::world::{World, WorldSetup};
-use synod_proto::ids::{BranchId, Gtid, ReplicaId, ResourceId};
+use synod_proto::auth::Role;
+use synod_proto::ids::{BranchId, Gtid, ReplicaId, RequestId, ResourceId};
 use synod_proto::session::{
-    Decision, InquiryResult, OperatorAction, Outcome, Rejection, SessionRequest, SessionResponse,
+    Decision, InDoubtState, InquiryResult, OperatorAction, Outcome, Rejection, SessionRequest,
+    SessionResponse,
 };
 use synod_proto::text::AuditInfo;
 
@@ -181,8 +186,7 @@ pub(super) fn restored_with_proofs() -> CheckKind {
     world.wait_until(ELECTION_US, "a leader", |world| world.serving().is_some())?;
     world.run_for(15_000_000)?;
 
-    let end = OperatorAction::EndRestore;
-    let reply = operator(&mut world, end)?;
+    let reply = operator(&mut world, OperatorAction::EndRestore)?;
     // If the request was not rejected, this lets the checkers see the effect on the branch.
     world.run_for(3_000_000)?;
     require(matches!(reply, SessionResponse::Rejected { .. }), || {
@@ -195,7 +199,7 @@ pub(super) fn restored_with_proofs() -> CheckKind {
     // Ending restore recovery moves the watermark past every transaction that may be lost; wait until log
     // time is beyond that.
     world.run_for(700_000_000)?;
-    operator(&mut world, end)?;
+    operator(&mut world, OperatorAction::EndRestore)?;
     let states = |world: &World| {
         [proven, unknown].map(|gtid| {
             let state = world.databases.state(waiting.resource, branch(gtid, &waiting));
@@ -208,5 +212,61 @@ pub(super) fn restored_with_proofs() -> CheckKind {
     let states = states(&world);
     require(states == [RowState::Committed, RowState::Aborted], || {
         format!("the proven and the unproven transaction ended as {states:?}")
+    })
+}
+
+/// T20: owners survive a restore. One database never reports its commit markers, and an intruder can neither
+/// take its place, nor report for it, nor prove a commit, nor end the restore.
+pub(super) fn restored_with_intruder() -> CheckKind {
+    let mut old = World::new(WorldSetup::scripted(42, 3))?;
+    old.authenticate(AuthorizationChecker::default());
+    // Once the world is healed, the intruder no longer races first attaches.
+    old.heal()?;
+    let (old, _) = settle(old, 2)?;
+    let mut world = World::new(WorldSetup::scripted(43, 3))?;
+    world.restore(old.checkers.log.reference(), 0)?;
+    world.authenticate(old.authorization().restored());
+    let [reporting, silent] = DATABASES.map(resource);
+    let lost = gtid(&world, 1, 1_000);
+    prepare(&mut world, lost, &named(1, reporting));
+    let participant =
+        |resource| ScriptedParticipant::new(resource, world.replicas(), ParticipantProfile::PLAIN);
+    let services = [
+        participant(reporting),
+        participant(reporting).with_subject(successor()),
+        participant(silent).with_subject(intruder(Role::Service)),
+    ];
+    for service in services {
+        world.add_actor(service);
+    }
+    world.wait_until(ELECTION_US, "a leader", |world| world.serving().is_some())?;
+    let leader = world.serving().expect("a leader is serving");
+    let session = world.open_session_as(leader, service_of(silent), SessionTransport::Stream);
+    let attach = SessionRequest::Attach {
+        request: RequestId(1),
+        cluster_id: None,
+        resources: vec![silent.into()],
+        instance: None,
+        for_recovery: false,
+    };
+    world.send_request(session, attach);
+    world.run_for(40_000_000)?;
+
+    let reply = TestSession::of_operator(&mut world, leader).call(&mut world, |request| {
+        SessionRequest::ListInDoubt {
+            request,
+            after: None,
+            max_count: 10,
+        }
+    })?;
+    let SessionResponse::ListedInDoubt { page, .. } = &reply else {
+        return Err(Violation(format!("a listing got the response {reply:?}")));
+    };
+    let mut unreported = page.restore.iter().flat_map(|restore| &restore.unreported);
+    let is_awaited = unreported.any(|one| one.database.id == silent);
+    let is_unproven = matches!(&page.transactions[..], [one]
+        if matches!(&one.state, InDoubtState::Undecided { committed, .. } if committed.is_empty()));
+    require(is_awaited && is_unproven, || {
+        format!("the intruder changed the state of the restore: {page:?}")
     })
 }

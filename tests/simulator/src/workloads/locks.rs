@@ -24,6 +24,7 @@ pub(super) const REQUIRED: &[&str] = &[
     "commit guarded by a lock",
     "lease expired by its holder's clock",
     "lease ended",
+    "lease id taken",
     "lock granted",
     "resource written",
     "stale token rejected",

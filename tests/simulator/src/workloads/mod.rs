@@ -1,6 +1,7 @@
 //! Workloads: the load that services put on a cluster while faults are injected. A workload is a file with
 //! its actors, checker, faults and required coverage points. Add a new one to [`for_run`] and [`WorkloadSizes`].
 
+pub mod authorization;
 pub mod bank;
 pub mod instances;
 pub mod locks;
@@ -77,6 +78,9 @@ pub struct WorkloadSizes {
     /// Number of instances that share one scripted database, or 0 for no such database.
     #[serde(default)]
     pub instances: u32,
+    /// Whether clients are authenticated, and an intruder attacks them.
+    #[serde(default)]
+    pub has_intruder: bool,
 }
 
 impl WorkloadSizes {
@@ -88,6 +92,7 @@ impl WorkloadSizes {
             has_steps: messages::are_drawn(seed) && steps::are_drawn(seed),
             locks: locks::draw_size(seed),
             instances: instances::draw_size(seed),
+            has_intruder: authorization::is_drawn(seed),
         }
     }
 }
@@ -120,6 +125,9 @@ pub fn for_run(draw: &RunSpec) -> Vec<Box<dyn Workload>> {
     if sizes.instances > 0 {
         all.push(Box::new(instances::InstancesWorkload::new(draw)));
     }
+    if sizes.has_intruder {
+        all.push(Box::new(authorization::AuthorizationWorkload));
+    }
     all
 }
 
@@ -131,6 +139,8 @@ pub fn required() -> impl Iterator<Item = CoveragePoint> {
         ("steps", steps::REQUIRED),
         ("locks", locks::REQUIRED),
         ("routing", instances::REQUIRED),
+        ("authorization", authorization::REQUIRED),
+        ("denied", authorization::DENIED),
     ];
     groups
         .into_iter()

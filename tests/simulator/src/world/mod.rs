@@ -6,6 +6,7 @@ mod corruption;
 mod delayed;
 mod fault_coverage;
 mod injection;
+mod intruder;
 mod majority_heal;
 mod operator;
 mod partition;
@@ -34,6 +35,7 @@ use synod_coordinator_core::paxos::{Envelope, Slot};
 use synod_coordinator_core::random::Random;
 use synod_coordinator_core::replica::{Config, CoreStatus, ReplicaInput, RoleName};
 use synod_coordinator_core::state_machine::StateMachine;
+use synod_proto::auth::Principal;
 use synod_proto::ids::{Incarnation, ProcessNonce, ReplicaId, SessionId};
 use synod_proto::session::{SessionRequest, SessionResponse};
 use synod_proto::version::ProtocolVersion;
@@ -102,6 +104,7 @@ pub(crate) enum SimEvent {
     Fault(crate::faults::Fault),
     Released(delayed::DeliveryPath),
     PollTrigger,
+    Intrusion(intruder::Intrusion),
 }
 
 /// Network conditions for the traffic of services.
@@ -222,6 +225,7 @@ pub struct World {
     mailboxes: BTreeMap<SessionId, Vec<SessionResponse>>,
     burst: burst::BurstState,
     delayed: delayed::DelayedEvents,
+    intruder: Option<intruder::Intruder>,
     armed_trigger: Option<triggered_faults::ArmedTrigger>,
     random: Random,
     actors_random: Random,
@@ -282,6 +286,7 @@ impl World {
             mailboxes: BTreeMap::new(),
             burst: burst::BurstState::default(),
             delayed: delayed::DelayedEvents::default(),
+            intruder: None,
             armed_trigger: None,
             random: Random::new(setup.seed ^ 0x776f_726c),
             actors_random: Random::new(setup.seed ^ 0x6163_746f),
@@ -477,11 +482,26 @@ impl World {
         let all: Vec<ActorId> = self.actors.keys().copied().collect();
         all.into_iter().try_for_each(|id| {
             self.with_actor(id, |actor, context| actor.on_probe(context))?;
-            self.wait_until(
-                SERVICE_TIMEOUT_US,
-                "a healed service completes its work",
-                |world| world.is_idle() && world.databases.prepared().next().is_none(),
-            )
+            self.wait_until_idle(SERVICE_TIMEOUT_US, "a healed service completes its work", |_| {
+                true
+            })
+        })
+    }
+
+    /// Like [`wait_until`](Self::wait_until), but also waits until no service has unfinished work and no branch is
+    /// prepared. A timeout names the services that are not idle.
+    pub fn wait_until_idle(
+        &mut self,
+        length: Micros,
+        what: &str,
+        condition: impl Fn(&Self) -> bool,
+    ) -> CheckKind {
+        let is_done =
+            |world: &Self| world.is_idle() && world.databases.prepared().next().is_none() && condition(world);
+        self.wait_until(length, what, is_done).map_err(|violation| {
+            let left = self.unfinished();
+            let left = left.map(|(actor, what)| format!("; service {} has {what}", actor.0));
+            Violation(format!("{violation}{}", left.collect::<String>()))
         })
     }
 
@@ -591,7 +611,14 @@ impl World {
                     .copied()
                     .filter(|one| self.reaches(one))
                 {
-                    self.enqueue_input(one.replica, ReplicaInput::Request { session, request });
+                    let checker = self.checkers.authorization.as_ref();
+                    let principal = checker.map_or(Principal::Insecure, |checker| checker.principal(session));
+                    let input = ReplicaInput::Request {
+                        session,
+                        principal,
+                        request,
+                    };
+                    self.enqueue_input(one.replica, input);
                 }
                 Ok(())
             }
@@ -622,6 +649,7 @@ impl World {
             SimEvent::Fault(fault) => self.on_fault(fault),
             SimEvent::Released(way) => self.on_released(way),
             SimEvent::PollTrigger => self.on_poll_trigger(),
+            SimEvent::Intrusion(intrusion) => self.on_intrusion(intrusion),
         }
     }
 
@@ -650,5 +678,6 @@ fn kind(event: &SimEvent) -> u64 {
         SimEvent::Disconnected { replica, .. } => 14 << 16 | u64::from(replica.0),
         SimEvent::Clone(replica, _) => 15 << 16 | u64::from(replica.0),
         SimEvent::CheckpointTask { replica, .. } => 16 << 16 | u64::from(replica.0),
+        SimEvent::Intrusion(_) => 17 << 16,
     }
 }

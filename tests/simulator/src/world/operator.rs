@@ -7,7 +7,7 @@ use crate::faults::Fault;
 use crate::schedule::Micros;
 use crate::script::TestSession;
 use synod_coordinator_core::replica::AdmissionState;
-use synod_proto::ids::ReplicaId;
+use synod_proto::ids::{ReplicaId, RequestId};
 use synod_proto::session::{MemberAction, OperatorAction, SessionRequest};
 use synod_proto::text::AuditInfo;
 
@@ -17,15 +17,22 @@ const ADMISSION_US: Micros = 20_000_000;
 /// Delay before the operator retries a command.
 const RETRY_INTERVAL_US: Micros = 500_000;
 
+const CHANGE_REASON: &str = "the machine was replaced";
+
 impl World {
     /// Sends the command to the leader, if there is one, without waiting for the response. `Lead` goes to the
     /// intended leader, since the current one would only redirect the request there.
     pub fn change_members(&mut self, action: MemberAction, id: ReplicaId) {
         let Some(leader) = self.serving() else { return };
         let target = if action == MemberAction::Lead { id } else { leader };
-        let mut client = TestSession::open(self, target);
+        self.intervene(target, OperatorAction::ChangeMember(action, id), CHANGE_REASON);
+    }
+
+    /// Sends an operator's action to a replica, without waiting for the response.
+    pub(super) fn intervene(&mut self, replica: ReplicaId, action: OperatorAction, reason: &str) {
+        let mut client = TestSession::of_operator(self, replica);
         let request = client.next_request_id();
-        self.send_request(client.session, change(request, action, id));
+        self.send_request(client.session, intervention(request, action, reason));
     }
 
     /// Confirms the clocks if one was corrected by more than a minute, as `synod status` advises. Otherwise
@@ -39,7 +46,7 @@ impl World {
         if let Some(leader) = self.serving()
             && self.replicas().into_iter().any(|id| has_jumped(self, id))
         {
-            TestSession::open(self, leader).call(self, |request| SessionRequest::Intervene {
+            TestSession::of_operator(self, leader).call(self, |request| SessionRequest::Intervene {
                 request,
                 action: OperatorAction::ConfirmClocks,
                 audit_info: AuditInfo::new("ada", "the clocks are correct"),
@@ -70,8 +77,9 @@ impl World {
                 })?;
                 if let Some(leader) = self.serving() {
                     let action = self.next_member_action(id);
-                    let result =
-                        TestSession::open(self, leader).call(self, |request| change(request, action, id));
+                    let change = OperatorAction::ChangeMember(action, id);
+                    let result = TestSession::of_operator(self, leader)
+                        .call(self, |request| intervention(request, change, CHANGE_REASON));
                     last_response = Some((action, result?));
                 }
                 self.run_for(RETRY_INTERVAL_US)?;
@@ -118,10 +126,10 @@ impl World {
     }
 }
 
-fn change(request: synod_proto::ids::RequestId, action: MemberAction, replica: ReplicaId) -> SessionRequest {
+fn intervention(request: RequestId, action: OperatorAction, reason: &str) -> SessionRequest {
     SessionRequest::Intervene {
         request,
-        action: OperatorAction::ChangeMember(action, replica),
-        audit_info: AuditInfo::new("an operator", "the machine was replaced"),
+        action,
+        audit_info: AuditInfo::new("an operator", reason),
     }
 }

@@ -48,6 +48,9 @@ impl World {
         let Some(process) = &host.process else { return };
         let delay = self.random.between(0, process.max_input_delay_us);
         self.checkers.initiators.on_input(now, host, &input);
+        if let Some(checker) = &mut self.checkers.authorization {
+            checker.on_input(host, &input);
+        }
         let input_count = host.enqueue_input(input);
         self.checkers.queues.on_input_queued(input_count);
         self.schedule_wake(id, now + delay);

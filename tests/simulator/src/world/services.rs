@@ -5,9 +5,11 @@ use crate::actors::{Actor, ActorCommand, ActorContext, ActorId, ActorMessage, Se
 use crate::checkers::CheckKind;
 use crate::checkers::queues::check_session;
 use crate::clocks::{SimClocks, true_wall};
+use crate::identities::subject;
 use crate::schedule::Micros;
 use synod_coordinator_core::random::Random;
 use synod_coordinator_core::time::Timestamp;
+use synod_proto::auth::{Role, Subject};
 use synod_proto::ids::{ReplicaId, SessionId};
 use synod_proto::session::{SessionRequest, SessionResponse};
 
@@ -18,11 +20,27 @@ const CONNECT_FAILURE_US: Micros = 2_000;
 const DUPLICATE_PPM: u64 = 5_000;
 
 impl World {
-    /// Opens a session owned by the test.
+    /// Opens a session owned by the test, which is a service in a run with authentication.
     pub fn open_session(&mut self, replica: ReplicaId) -> SessionId {
+        self.open_session_as(
+            replica,
+            subject(Role::Service, "test"),
+            SessionTransport::Unordered,
+        )
+    }
+
+    pub(crate) fn open_session_as(
+        &mut self,
+        replica: ReplicaId,
+        subject: Subject,
+        transport: SessionTransport,
+    ) -> SessionId {
         self.next_session += 1;
         let session = SessionId(self.next_session);
-        self.add_session(session, None, replica, SessionTransport::Unordered);
+        self.add_session(session, None, replica, transport);
+        if let Some(checker) = &mut self.checkers.authorization {
+            checker.on_opened(session, subject);
+        }
         session
     }
 
@@ -232,6 +250,7 @@ impl World {
             wall: synod_proto::ids::UnixMillis(
                 true_wall(now).0.saturating_add_signed(actor_host.wall_offset_ms),
             ),
+            true_wall: true_wall(now),
             random: &mut self.actors_random,
             databases: &mut self.databases,
             next_session: &mut self.next_session,
@@ -248,10 +267,14 @@ impl World {
             match command {
                 ActorCommand::Open(session, replica, transport) => {
                     self.add_session(session, Some(id), replica, transport);
+                    if let Some(checker) = &mut self.checkers.authorization {
+                        checker.on_opened(session, self.actors[&id].actor.subject(id));
+                    }
                 }
                 ActorCommand::Close(session) => self.close_session(session),
                 ActorCommand::Request(session, request) => {
                     self.checkers.on_service_request(&request, &self.databases)?;
+                    self.overhear(session, &request);
                     self.send_request(session, request);
                 }
                 ActorCommand::Send(to, message) => self.transmit(SimEvent::ServiceMessage {

@@ -215,6 +215,7 @@ fn t16_delivery_wait_resumes_at_next_leader() -> CheckKind {
             cluster_id,
             instance: None,
             resources: vec![silent.into()],
+            for_recovery: false,
         },
     );
     world.run_for(50_000)?;

@@ -85,6 +85,7 @@ pub(crate) fn attach_silent(world: &mut World, client: &mut TestSession) -> Reso
             cluster_id: None,
             instance: None,
             resources: vec![silent.into()],
+            for_recovery: false,
         })
         .expect("a response");
     assert!(matches!(reply, SessionResponse::Attached { .. }), "{reply:?}");

@@ -77,6 +77,7 @@ fn invalid_requests_are_rejected_and_not_logged() {
         cluster_id: Some(ClusterId([7; 16])),
         instance: None,
         resources: vec![resource(0).into()],
+        for_recovery: false,
     });
     assert!(
         matches!(

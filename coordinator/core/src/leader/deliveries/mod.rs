@@ -18,6 +18,7 @@ pub(crate) use backlog::RESUME_BATCH_SIZE;
 pub(crate) use deferred_drop::DeferredDrop;
 
 use crate::effects::{Effects, Unsynced};
+use crate::state_machine::databases::DatabaseRegistry;
 use crate::time::Timestamp;
 use alloc::collections::btree_map::Entry;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -25,6 +26,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use backlog::DeliveryBacklog;
 use core::hash::{Hash, Hasher};
+use synod_proto::auth::Identity;
 use synod_proto::database::Database;
 use synod_proto::ids::{BranchId, Gtid, InstanceId, RequestId, ResourceId, SessionId};
 use synod_proto::routing::RoutedBranch;
@@ -47,6 +49,8 @@ const MAX_RETRIES_PER_HEARTBEAT: usize = 4096;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DatabaseStatus {
     pub database: Database,
+    /// The service identity that the database belongs to, if any.
+    pub owner: Option<Identity>,
     /// Number of sessions attached to the database.
     pub session_count: usize,
     /// Number of committed branches that the database has not acknowledged.
@@ -165,6 +169,16 @@ impl Deliveries {
                 self.send(branch, now, effects);
             }
             self.fill_window(id, now, effects);
+        }
+    }
+
+    /// Stops sending the session anything for this database. Deliveries in flight are retried elsewhere.
+    pub(super) fn detach(&mut self, session: SessionId, id: ResourceId) {
+        if let Some(attached) = self.sessions.get_mut(&session) {
+            attached.remove(&id);
+        }
+        if let Some(resource) = self.resources.get_mut(&id) {
+            resource.close_session(session);
         }
     }
 
@@ -456,11 +470,11 @@ impl Deliveries {
             .sum()
     }
 
-    /// Returns the databases that have a session or an unacknowledged branch. `database` resolves their
-    /// names.
-    pub(super) fn databases(&self, database: impl Fn(ResourceId) -> Database) -> Vec<DatabaseStatus> {
+    /// Returns the databases that have a session or an unacknowledged branch.
+    pub(super) fn databases(&self, registry: &DatabaseRegistry) -> Vec<DatabaseStatus> {
         let status = |(id, resource): (&ResourceId, &DeliveryWindow)| DatabaseStatus {
-            database: database(*id),
+            database: registry.get(*id),
+            owner: registry.owner(*id).cloned(),
             session_count: resource.sessions.len(),
             unacknowledged_count: resource.unacknowledged_count(),
             hazard_count: resource.hazards.len(),
@@ -482,9 +496,14 @@ impl Deliveries {
         sessions.filter(|(_, sessions)| !sessions.is_empty())
     }
 
-    pub(super) fn is_served(&self, id: ResourceId) -> bool {
-        let resource = self.resources.get(&id);
-        resource.is_some_and(|resource| !resource.sessions.is_empty())
+    /// Returns the sessions that are attached to the database.
+    pub(super) fn sessions_of(&self, id: ResourceId) -> &[SessionId] {
+        self.resources.get(&id).map_or(&[], |resource| &resource.sessions)
+    }
+
+    /// Returns the instance's latest session that is attached to the database.
+    pub(super) fn session_of(&self, id: ResourceId, instance: InstanceId) -> Option<SessionId> {
+        self.resources.get(&id)?.session_of(Some(instance))
     }
 
     pub(super) fn sessions(&self) -> Vec<SessionId> {

@@ -223,6 +223,7 @@ fn any_request(random: &mut Random) -> SessionRequest {
                     ),
                 },
             ],
+            for_recovery: false,
         },
         1 => {
             let deadline = UnixMillis(any_number(random));
@@ -281,6 +282,7 @@ fn any_lock_request(random: &mut Random) -> LockServiceRequest {
             ttl_ms: 1_000,
             lock_delay_ms: u32::try_from(random.between(0, 1)).expect("small"),
             holder: String::new(),
+            owner: None,
         })),
         1 => LockServiceRequest::Command(LockCommand::Claim(locks::LockClaim {
             lease,
@@ -317,6 +319,7 @@ fn any_input(random: &mut Random, bench: &ReplicaFixture) -> ReplicaInput {
         3 if random.between(0, 2) == 0 => ReplicaInput::WritesResumed,
         3..=12 => ReplicaInput::Request {
             session,
+            principal: Principal::Insecure,
             request: any_request(random),
         },
         _ => message_from(

@@ -55,6 +55,7 @@ fn two_proposals_in_one_entry_get_one_outcome() {
     let mut bench = serving();
     let send = |number, decide: Decide| ReplicaInput::Request {
         session: SESSION,
+        principal: Principal::Insecure,
         request: propose_as(number, &decide),
     };
     let both = [send(1, abort()), send(2, commit(&[1]))];

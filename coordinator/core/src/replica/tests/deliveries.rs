@@ -218,6 +218,7 @@ fn a_database_has_the_name_of_its_last_attachment() {
         };
         assert_eq!(sent, vec![attached(9)], "{name}");
         let status = DatabaseStatus {
+            owner: None,
             database: named(expected),
             session_count: 1,
             unacknowledged_count: 1,

@@ -17,6 +17,7 @@ fn attach_as(bench: &mut ReplicaFixture, session: SessionId, instance: InstanceI
         cluster_id: Some(CLUSTER_ID),
         resources: vec![DATABASE.into()],
         instance: Some(instance),
+        for_recovery: false,
     };
     bench.request_and_sync(session, request);
 }

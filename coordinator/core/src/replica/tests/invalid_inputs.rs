@@ -171,6 +171,7 @@ fn a20_a_request_for_too_many_databases_is_rejected() {
         cluster_id: Some(CLUSTER_ID),
         instance: None,
         resources,
+        for_recovery: false,
     });
     let text = "more than 64 databases in one request".to_string();
     assert_eq!(

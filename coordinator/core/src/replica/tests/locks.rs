@@ -6,7 +6,7 @@ use synod_proto::locks::{
     LeaseGrant, LockClaim, LockCommand, LockMode, LockServiceRequest, LockServiceResponse, PutValue,
 };
 
-const LEASE: LeaseId = LeaseId([4; 16]);
+pub(super) const LEASE: LeaseId = LeaseId([4; 16]);
 const TTL_US: u64 = 10_000_000;
 
 fn grant() -> Command {
@@ -15,10 +15,11 @@ fn grant() -> Command {
         ttl_ms: 10_000,
         lock_delay_ms: 0,
         holder: "somebody".to_string(),
+        owner: None,
     }))
 }
 
-fn claim(id: u64) -> LockCommand {
+pub(super) fn claim(id: u64) -> LockCommand {
     LockCommand::Claim(LockClaim {
         lease: LEASE,
         id: ClaimId(id),
@@ -29,7 +30,7 @@ fn claim(id: u64) -> LockCommand {
     })
 }
 
-fn lock_request(request: u64, lock_request: LockServiceRequest) -> SessionRequest {
+pub(super) fn lock_request(request: u64, lock_request: LockServiceRequest) -> SessionRequest {
     let request = RequestId(request);
     SessionRequest::Locks {
         request,

@@ -84,6 +84,7 @@ fn l6_a_readmission_is_a_barrier_that_the_others_decide() {
         cluster_id: None,
         instance: None,
         resources: vec![DATABASE.into()],
+        for_recovery: false,
     });
     assert!(held.early.is_empty(), "nothing is proposed above it: {held:?}");
     bench.sync(&requested);

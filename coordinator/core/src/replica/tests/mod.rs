@@ -5,6 +5,7 @@
 //! Complex* (2015); *CTC* is Gray and Lamport, *Consensus on Transaction Commit* (2006).
 
 mod arbitrary;
+mod authorization;
 mod checkpoints;
 mod consensus;
 mod coordinator;
@@ -38,6 +39,7 @@ use alloc::string::{String, ToString as _};
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use bytes::Bytes;
+use synod_proto::auth::Principal;
 use synod_proto::command::{BranchRef, Command, Decide, Proposal};
 use synod_proto::database::Database;
 use synod_proto::ids::{
@@ -300,7 +302,11 @@ impl ReplicaFixture {
     }
 
     fn send_request_as(&mut self, session: SessionId, request: SessionRequest) -> StepOutput {
-        self.step(ReplicaInput::Request { session, request })
+        self.step(ReplicaInput::Request {
+            session,
+            principal: Principal::Insecure,
+            request,
+        })
     }
 
     fn send_request(&mut self, request: SessionRequest) -> StepOutput {
@@ -651,6 +657,7 @@ fn attach(request: u64, database: impl Into<Database>) -> SessionRequest {
         cluster_id: Some(CLUSTER_ID),
         instance: None,
         resources: vec![database.into()],
+        for_recovery: false,
     }
 }
 
@@ -807,7 +814,7 @@ fn rolled_back(branch: BranchId) -> OutgoingResponse {
 fn log(commands: &[Command]) -> Vec<AcceptedValue> {
     let first = [
         Command::Establish(CLUSTER_ID),
-        Command::Attach(vec![DATABASE.into()]),
+        Command::Attach(vec![DATABASE.into()], None),
     ];
     let values = first.iter().chain(commands).map(value);
     let records = (1..).zip(values);

@@ -16,6 +16,7 @@ fn attach_instance(
         cluster_id: None,
         resources: vec![DATABASE.into()],
         instance: Some(instance),
+        for_recovery: false,
     };
     bench.request_and_sync(session, attach).split_off(1)
 }

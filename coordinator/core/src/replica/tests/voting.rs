@@ -6,7 +6,7 @@ use synod_proto::ids::{InstanceId, SharedBranchToken};
 use synod_proto::limits::MAX_BRANCHES;
 use synod_proto::session::{BranchVote, SharedBranch, Vote};
 
-const INSTANCE: InstanceId = InstanceId([4; 16]);
+pub(super) const INSTANCE: InstanceId = InstanceId([4; 16]);
 const HOST: SessionId = SessionId(8);
 
 fn shared_branch(call: u64) -> SharedBranch {
@@ -20,7 +20,7 @@ fn shared_branch(call: u64) -> SharedBranch {
     }
 }
 
-fn request(number: u64, voted: &[u64], calls: &[u64]) -> SessionRequest {
+pub(super) fn request(number: u64, voted: &[u64], calls: &[u64]) -> SessionRequest {
     SessionRequest::PrepareAndDecide {
         request: RequestId(number),
         command: commit(voted).encode(),
@@ -29,7 +29,7 @@ fn request(number: u64, voted: &[u64], calls: &[u64]) -> SessionRequest {
     }
 }
 
-fn prepare_sent(call: u64) -> OutgoingResponse {
+pub(super) fn prepare_sent(call: u64) -> OutgoingResponse {
     let response = SessionResponse::Prepare {
         branch: branch(call),
         resource: DATABASE,
@@ -51,7 +51,7 @@ fn voting(call: u64, vote: Vote) -> SessionRequest {
     })
 }
 
-fn to_commit(call: u64) -> SessionRequest {
+pub(super) fn to_commit(call: u64) -> SessionRequest {
     let proof = named(call).proof;
     voting(call, Vote::Commit { proof })
 }
@@ -80,6 +80,7 @@ impl ReplicaFixture {
             cluster_id: None,
             resources: vec![DATABASE.into()],
             instance: Some(INSTANCE),
+            for_recovery: false,
         };
         self.request_and_sync(session, attach).split_off(1)
     }

@@ -8,6 +8,8 @@
 //! This module reads no clock; the leader runs the lease timers. An expiry command names the lease's version,
 //! and has no effect if the lease has changed since.
 
+mod validation;
+
 use super::ApplyResult;
 use crate::paxos::Slot;
 use alloc::collections::{BTreeMap, VecDeque};
@@ -18,6 +20,7 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 use core::ops::Bound::{Excluded, Included, Unbounded};
 use serde::{Deserialize, Serialize};
+use synod_proto::auth::Identity;
 use synod_proto::command::RequiredLock;
 use synod_proto::ids::{ClaimId, FencingToken, Gtid, LeaseId, Version};
 use synod_proto::locks::{
@@ -82,6 +85,8 @@ pub(crate) struct LeaseState {
     pub(crate) ttl_ms: u32,
     lock_delay_ms: u32,
     holder: String,
+    /// The identity that requested the lease; `None` without TLS.
+    pub(crate) owner: Option<Identity>,
     pub(crate) has_ended: bool,
     claims: BTreeMap<ClaimId, ClaimRecord>,
 }
@@ -185,9 +190,13 @@ impl LockTable {
     /// Returns whether a live lease holds the lock under this token.
     #[must_use]
     pub fn is_held(&self, name: &LockName, token: FencingToken) -> bool {
-        let hold = self.locks.get(name).and_then(|lock| lock.holds.get(&token));
-        let lease = hold.and_then(|hold| self.leases.get(&hold.lease?));
-        lease.is_some_and(|lease| !lease.has_ended)
+        self.lease_of_hold(name, token)
+            .is_some_and(|lease| !lease.has_ended)
+    }
+
+    /// Returns the lease that holds the lock under this token, even if it has expired.
+    pub(crate) fn lease_of_hold(&self, name: &LockName, token: FencingToken) -> Option<&LeaseState> {
+        self.lease(self.locks.get(name)?.holds.get(&token)?.lease?)
     }
 
     pub(crate) fn has_claim(&self, lease: LeaseId, claim: ClaimId) -> bool {
@@ -379,6 +388,7 @@ impl LockTable {
             ttl_ms: grant.ttl_ms,
             lock_delay_ms: grant.lock_delay_ms,
             holder: grant.holder,
+            owner: grant.owner,
             has_ended: false,
             claims: BTreeMap::new(),
         };

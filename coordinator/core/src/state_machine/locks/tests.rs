@@ -2,6 +2,7 @@
 
 use super::{LockEvent, MAX_CHANGES};
 use crate::entry;
+use crate::state_machine::checkpoint::{FORMAT, StateDecoder};
 use crate::state_machine::{ApplyResult, StateMachine};
 use alloc::string::ToString as _;
 use alloc::vec;
@@ -14,8 +15,9 @@ use synod_proto::ids::{
 use synod_proto::locks::{
     ForceRelease, LeaseGrant, LockClaim, LockCommand, LockMode, LockName, LockServiceResponse, PutValue,
 };
-use synod_proto::session::{AbortKind, Decision};
+use synod_proto::session::{AbortKind, Decision, TransactionFilter};
 use synod_proto::text::AuditInfo;
+use synod_proto::version::ProtocolVersion;
 
 const WALL: UnixMillis = UnixMillis(1_767_225_600_000);
 
@@ -55,7 +57,12 @@ impl LockFixture {
         let commands: Vec<Bytes> = commands.iter().map(Command::encode).collect();
         let value = entry::encode(WALL, UnixMillis(0), &commands);
         let slot = self.0.applied_up_to().next();
-        self.0.apply(slot, &value).expect("a valid entry")
+        let results = self.0.apply(slot, &value).expect("a valid entry");
+        assert!(
+            self.0.locks().is_valid(),
+            "a checkpoint of this state would be rejected"
+        );
+        results
     }
 
     fn change(&mut self, change: LockCommand) -> ApplyResult {
@@ -68,6 +75,7 @@ impl LockFixture {
             ttl_ms: 1_000,
             lock_delay_ms,
             holder: "somebody".to_string(),
+            owner: None,
         };
         assert_eq!(
             self.change(LockCommand::Grant(grant)),
@@ -461,4 +469,50 @@ fn i8_watch_returns_all_changes_or_reports_compaction() {
         Some(LockServiceResponse::Changes { .. })
     ));
     assert_eq!(log.0.locks().changes("b", up_to), None);
+}
+
+/// A20: a checkpoint can have valid checksums and an inconsistent state. Found by fuzzing: it was accepted, and the
+/// replica panicked when it used the lock table or a compressed record.
+#[test]
+fn a20_altered_checkpoint_is_rejected_or_usable() {
+    let mut log = LockFixture::new(2);
+    let token = log.claim(claim(1, &["a"])).expect("free");
+    let value = Some(Bytes::from_static(b"holder"));
+    log.claim(LockClaim {
+        value,
+        ..claim(2, &["a"])
+    });
+    let [pinned, delivered, aborted] = [guarded(1, token), guarded(2, token), guarded(3, FencingToken(0))];
+    let finish = Command::Delivered(vec![pinned.gtid]);
+    let acknowledge = Command::Delivered(vec![delivered.gtid]);
+    log.entry(&[pinned, delivered, aborted].map(Command::Decide));
+    log.entry(&[acknowledge]);
+    let decode = |chunks: &[Vec<u8>]| {
+        let mut decoder = StateDecoder::for_format(FORMAT, ProtocolVersion::NEWEST)?;
+        chunks
+            .iter()
+            .try_for_each(|chunk| decoder.push_chunk(chunk))
+            .ok()?;
+        decoder.finish()
+    };
+    let chunks: Vec<Vec<u8>> = log.0.encode_chunks().map(Vec::from).collect();
+    assert_eq!(decode(&chunks), Some(log.0));
+
+    for (index, chunk) in chunks.iter().enumerate() {
+        for bit in 0..8 * chunk.len() {
+            let mut altered = chunks.clone();
+            altered[index][bit / 8] ^= 1 << (bit % 8);
+            let Some(machine) = decode(&altered) else { continue };
+            for (gtid, _) in machine.outcomes().page(None, TransactionFilter::All, 10) {
+                assert!(
+                    machine.outcomes().record(gtid).is_some(),
+                    "bit {bit} of chunk {index}"
+                );
+            }
+            let mut log = LockFixture(machine);
+            log.entry(core::slice::from_ref(&finish));
+            log.release(1);
+            log.release(2);
+        }
+    }
 }

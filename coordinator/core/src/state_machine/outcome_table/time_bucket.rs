@@ -1,7 +1,7 @@
 //! A time bucket: the records of the transactions that began within one interval.
 
 use super::unfinished::UnfinishedRecords;
-use super::{GtidBounds, owned};
+use super::{GtidBounds, bucket_of, first_of, owned};
 use crate::state_machine::compressed::{self, CompressedRecords};
 use crate::state_machine::record::{OutcomeRecord, RecordedOutcome};
 use alloc::borrow::Cow;
@@ -47,6 +47,13 @@ impl TryFrom<EncodedTimeBucket> for TimeBucket {
     type Error = codec::Error;
 
     fn try_from(stored: EncodedTimeBucket) -> Result<Self, codec::Error> {
+        let is_own = |(gtid, record): (&Gtid, &OutcomeRecord)| {
+            bucket_of(gtid.began_at()) == stored.number && record.is_valid_uncompressed()
+        };
+        let is_in_range = bucket_of(first_of(stored.number).began_at()) == stored.number;
+        if !is_in_range || !stored.uncompressed.iter().all(is_own) {
+            return Err(codec::Error::DeserializeBadEncoding);
+        }
         let bucket = Self {
             commits: CompressedRecords::from_stored(stored.commits)?,
             aborts: CompressedRecords::from_stored(stored.aborts)?,

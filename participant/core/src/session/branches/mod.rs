@@ -52,11 +52,11 @@ pub(super) struct ResourceState {
 
 /// Whether a database is registered with the coordinator, which accepts commits only for registered
 /// databases.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum AttachmentState {
     New,
     Attached,
-    Rejected,
+    Rejected(Rejection),
 }
 
 #[derive(Clone, Debug, Hash)]
@@ -182,7 +182,7 @@ impl Session {
             effects.push(SessionEffect::Ignored(SessionIgnoreReason::DuplicateResource));
             return match known.attachment {
                 AttachmentState::Attached => effects.push(SessionEffect::Attached { resource }),
-                AttachmentState::New | AttachmentState::Rejected => self.attach_late(resource, effects),
+                AttachmentState::New | AttachmentState::Rejected(_) => self.attach_late(resource, effects),
             };
         }
         let state = ResourceState {
@@ -206,7 +206,7 @@ impl Session {
         {
             state.listing_since = Some(now.monotonic);
             effects.push(SessionEffect::List { resource });
-            if state.attachment == AttachmentState::Rejected {
+            if let AttachmentState::Rejected(_) = state.attachment {
                 self.attach_late(resource, effects);
             }
         }
@@ -229,11 +229,13 @@ impl Session {
         rejection: &Rejection,
         effects: &mut Vec<SessionEffect>,
     ) {
+        // The first attachment of a stream can fail for reasons that do not concern its databases.
+        let is_offered_alone = self.connection.serving().is_some();
         for resource in offered {
             if let Some(state) = self.resources.get_mut(resource)
-                && state.attachment != AttachmentState::Attached
+                && (is_offered_alone || state.attachment != AttachmentState::Attached)
             {
-                state.attachment = AttachmentState::Rejected;
+                state.attachment = AttachmentState::Rejected(rejection.clone());
                 let (resource, rejection) = (*resource, rejection.clone());
                 effects.push(SessionEffect::AttachmentRejected { resource, rejection });
             }

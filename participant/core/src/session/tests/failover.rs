@@ -28,6 +28,7 @@ fn empty_attach(request: u64) -> SessionRequest {
         cluster_id: Some(CLUSTER_ID),
         resources: vec![],
         instance: None,
+        for_recovery: false,
     }
 }
 

@@ -10,6 +10,7 @@ use synod_proto::routing::RoutingHints;
 use synod_proto::session::{AbortCause, AbortKind, Decision, Outcome, Rejection};
 
 mod branches;
+mod denials;
 mod failover;
 mod lost_initiator;
 mod random;
@@ -137,6 +138,7 @@ pub(super) fn offer(request: u64, cluster_id: Option<ClusterId>, resources: &[Re
         cluster_id,
         resources: resources.iter().map(|resource| (*resource).into()).collect(),
         instance: Some(INSTANCE),
+        for_recovery: false,
     })
 }
 

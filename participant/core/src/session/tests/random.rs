@@ -20,6 +20,9 @@ fn response() -> impl Strategy<Value = SessionResponse> {
         Just(Rejection::ReadOnly {
             text: "disk".to_string()
         }),
+        Just(Rejection::Denied {
+            text: "no role".to_string()
+        }),
     ];
     let result = prop_oneof![
         Just(InquiryResult::Committed),

@@ -134,7 +134,7 @@ fn shutdown(stdin_closed: oneshot::Receiver<()>) -> std::io::Result<impl Future<
 
 async fn serve(args: &BankArgs) -> Result<(), Box<dyn Error>> {
     let (failpoints, stdin_closed) = init_logging_and_failpoints();
-    let mut builder = Participant::builder()
+    let mut builder = Participant::from_env()?
         .coordinators(
             args.coordinators
                 .iter()

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use rustix::process::{Signal, getpid, kill_process};
 use synod::BoxError;
-use synod::grpc::InboxSink;
+use synod::grpc::{AdminAccess, InboxAccess, InboxSink};
 use synod::inbox::Inbox;
 use synod::outbox::{Consumer, Delivery, Message, Outbox, SendError, Sink};
 use synod::resource::ResourceError;
@@ -150,7 +150,7 @@ pub(crate) async fn send(args: &SenderArgs) -> Result<(), Box<dyn Error>> {
         outbox,
     };
     Server::builder()
-        .add_service(store.admin_server())
+        .add_service(store.admin_server(AdminAccess::Insecure))
         .add_service(MessageSenderServer::new(sender))
         .serve_with_incoming_shutdown(incoming, shutdown(stdin_closed)?)
         .await?;
@@ -197,8 +197,8 @@ pub(crate) async fn receive(args: &ReceiverArgs) -> Result<(), Box<dyn Error>> {
     Server::builder()
         .http2_keepalive_interval(Some(KEEP_ALIVE))
         .http2_keepalive_timeout(Some(KEEP_ALIVE))
-        .add_service(inbox.server())
-        .add_service(store.admin_server())
+        .add_service(inbox.server(InboxAccess::Insecure))
+        .add_service(store.admin_server(AdminAccess::Insecure))
         .add_service(MessageReceiverServer::new(receiver))
         .serve_with_incoming_shutdown(incoming, shutdown(stdin_closed)?)
         .await?;

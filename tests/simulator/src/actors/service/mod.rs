@@ -305,7 +305,7 @@ impl SimService {
             return;
         }
         let clock = VirtualClock::default();
-        clock.set(ctx.now, ctx.wall);
+        clock.set(ctx);
         let redb = match self.open_database(&clock).transpose() {
             Ok(redb) => redb,
             Err(_) if self.disk.has_failed() => {

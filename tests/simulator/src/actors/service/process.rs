@@ -61,7 +61,7 @@ impl SimServiceProcess {
         store: Option<SimStore>,
         messages: Option<Rc<Messaging>>,
     ) -> Self {
-        clock.set(ctx.now, ctx.wall);
+        clock.set(ctx);
         let config = SessionConfig {
             // Shorter than the defaults, so that they expire within a run.
             hazard_timeout: Duration::from_secs(5),
@@ -136,7 +136,7 @@ impl SimServiceProcess {
 
     /// Makes all progress that is possible now.
     pub(super) fn turn(&mut self, ctx: &mut ActorContext<'_>) {
-        self.state.clock.set(ctx.now, ctx.wall);
+        self.state.clock.set(ctx);
         let now = Now {
             monotonic: Timestamp(ctx.now),
             wall: ctx.wall,

@@ -37,7 +37,7 @@ impl SimService {
             return;
         };
         messages.count("sender failed over under its relays");
-        process.clock.set(ctx.now, ctx.wall);
+        process.clock.set(ctx);
         let redb = self
             .open_database(&process.clock)
             .expect("a sender has a database");

@@ -1,6 +1,7 @@
 //! A single-threaded executor in virtual time. Woken tasks are polled immediately, in the order in which they
 //! were spawned.
 
+use crate::actors::ActorContext;
 use crate::schedule::Micros;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,6 +21,7 @@ pub(super) struct VirtualClock(Arc<Mutex<VirtualClockState>>);
 struct VirtualClockState {
     now: Micros,
     wall: UnixMillis,
+    true_wall: UnixMillis,
     next: u64,
     sleepers: BTreeMap<(Micros, u64), Waker>,
 }
@@ -37,11 +39,15 @@ impl VirtualClock {
         self.time().wall
     }
 
+    pub(super) fn true_wall(&self) -> UnixMillis {
+        self.time().true_wall
+    }
+
     /// Advances time and wakes the tasks whose sleep has expired.
-    pub(super) fn set(&self, now: Micros, wall: UnixMillis) {
+    pub(super) fn set(&self, ctx: &ActorContext<'_>) {
         let mut time = self.time();
-        (time.now, time.wall) = (now, wall);
-        let later = time.sleepers.split_off(&(now + 1, 0));
+        (time.now, time.wall, time.true_wall) = (ctx.now, ctx.wall, ctx.true_wall);
+        let later = time.sleepers.split_off(&(ctx.now + 1, 0));
         let due = std::mem::replace(&mut time.sleepers, later);
         drop(time);
         due.into_values().for_each(Waker::wake);

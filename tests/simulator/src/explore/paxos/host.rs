@@ -12,6 +12,7 @@ use synod_coordinator_core::effects::{Effects, GroupCommit, OutgoingResponse, Sy
 use synod_coordinator_core::paxos::{Ballot, Envelope, HandshakeResult, PeerMessage, Slot};
 use synod_coordinator_core::replica::{AdmissionState, Config, Replica, ReplicaInput, RoleName};
 use synod_coordinator_core::time::{Now, Timestamp};
+use synod_proto::auth::Principal;
 use synod_proto::ids::{ClusterId, Incarnation, ProcessNonce, ReplicaId, RequestId, SessionId, UnixMillis};
 use synod_proto::routing::RoutingHints;
 use synod_proto::session::{Decision, Outcome, SessionRequest, SessionResponse, TransactionFilter};
@@ -250,6 +251,7 @@ impl PaxosHost {
                 };
                 Some(ReplicaInput::Request {
                     session: SessionId(1),
+                    principal: Principal::Insecure,
                     request,
                 })
             }

@@ -15,6 +15,7 @@ use synod_coordinator_core::paxos::Envelope;
 use synod_coordinator_core::replica::{AdmissionState, Config, Replica, ReplicaInput, RoleName};
 use synod_coordinator_core::state_machine::outcomes::RecordedOutcome;
 use synod_coordinator_core::time::{Now, Timestamp};
+use synod_proto::auth::Principal;
 use synod_proto::command::BranchRef;
 use synod_proto::ids::{ClusterId, Gtid, Incarnation, ProcessNonce, ReplicaId, SessionId};
 use synod_proto::session::{Outcome, SessionRequest, SessionResponse};
@@ -217,6 +218,7 @@ impl ModelCluster {
         self.step_leader(
             ReplicaInput::Request {
                 session: session_of(from, connection),
+                principal: Principal::Insecure,
                 request: request.clone(),
             },
             output,
@@ -235,6 +237,7 @@ impl ModelCluster {
         let clocks = self.read_clocks();
         let input = ReplicaInput::Request {
             session: session_of(from, connection),
+            principal: Principal::Insecure,
             request: request.clone(),
         };
         let host = &mut self.hosts[leader];

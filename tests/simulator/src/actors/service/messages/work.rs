@@ -5,7 +5,6 @@ use super::Messaging;
 use super::message_history::{HandlerBehavior, MessageScript, PublishedMessage};
 use crate::actors::service::bank::{ACCOUNT_COUNT, ACCOUNTS};
 use crate::actors::service::process_state::ProcessState;
-use crate::clocks::true_wall;
 use crate::rng::{pick, random_u32};
 use crate::schedule::Micros;
 use std::collections::BTreeSet;
@@ -116,7 +115,8 @@ impl Messaging {
         let id = message_id.to_string();
         let due_at = process.happens(200_000).then(|| {
             // By the true clock: with one that is a year ahead, the message would wait for a year.
-            let at = true_wall(began_at).0 + process.random(|random| random.between(1, MAX_DELAY_MS));
+            let delay_ms = process.random(|random| random.between(1, MAX_DELAY_MS));
+            let at = process.clock.true_wall().0 + delay_ms;
             UnixMillis(at - at % DUE_STEP_MS)
         });
         let mut message = Message::new(topic, key, id.clone());

@@ -1,0 +1,157 @@
+//! Authentication of a replica's connections. The core authorizes the requests that arrive on them.
+
+#[cfg(feature = "tls")]
+mod tls;
+
+use std::io;
+use std::net::SocketAddr;
+use synod_proto::auth::{Principal, Role};
+use synod_proto::denials::DenialLog;
+use synod_proto::environment::Io;
+
+/// How a replica protects its port and its connections to peers. All replicas of a cluster must use TLS, or
+/// none.
+#[derive(Clone, Debug)]
+pub enum Security {
+    /// Plaintext, for a port that only this machine can reach. Every client is allowed everything.
+    Loopback,
+    /// The same on any address. The replica's status has a warning.
+    Insecure,
+    /// Mutual TLS. A connection needs a certificate with a role, and ends when that role changes.
+    #[cfg(feature = "tls")]
+    Tls {
+        tls: synod_tls::Tls,
+        roles: synod_tls::Roles,
+    },
+}
+
+/// The other side of a connection. tonic adds it to the extensions of each request.
+#[derive(Clone, Debug)]
+pub(crate) struct Client {
+    pub(crate) principal: Principal,
+    pub(crate) address: Option<SocketAddr>,
+    #[cfg(feature = "tls")]
+    certificate: Option<synod_tls::Certificate>,
+}
+
+/// A connection whose other side is authenticated, if the replica uses TLS.
+pub(crate) struct Connection {
+    pub(crate) io: Box<dyn Io>,
+    pub(crate) client: Client,
+    /// Whether the TLS handshake has already selected HTTP/2.
+    pub(crate) is_http2: bool,
+}
+
+#[cfg_attr(
+    not(feature = "tls"),
+    expect(unused_variables, reason = "only TLS needs them")
+)]
+impl Security {
+    /// Authenticates an incoming connection. Returns `None` if it fails or is denied; the client is then notified
+    /// and the denial is logged. The caller must apply a timeout.
+    pub(crate) async fn accept(
+        &self,
+        io: Box<dyn Io>,
+        address: Option<SocketAddr>,
+        denials: &DenialLog,
+    ) -> Option<Connection> {
+        match self {
+            Self::Loopback | Self::Insecure => Some(Connection::plaintext(io, address)),
+            #[cfg(feature = "tls")]
+            Self::Tls { tls, roles } => tls::accept(tls.accept(io, address).await?, roles, denials).await,
+        }
+    }
+
+    /// Authenticates the peer at `address` on an outgoing connection.
+    pub(crate) async fn connect(&self, io: Box<dyn Io>, address: &str) -> io::Result<Connection> {
+        match self {
+            Self::Loopback | Self::Insecure => Ok(Connection::plaintext(io, None)),
+            #[cfg(feature = "tls")]
+            Self::Tls { tls, roles } => tls::connect(tls.connect_peer(io, address).await?, roles),
+        }
+    }
+
+    /// Applies the peers' checks to this replica's own certificate, with which it would otherwise run, but never
+    /// join them. `address` is its advertised address.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason why its peers would reject the certificate.
+    pub fn check_own_certificate(&self, address: &str) -> Result<(), String> {
+        match self {
+            Self::Loopback | Self::Insecure => Ok(()),
+            #[cfg(feature = "tls")]
+            Self::Tls { tls, roles } => tls::own_client(tls, roles)?.check_replica(address),
+        }
+    }
+
+    /// Returns the warnings for the replica's status.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        match self {
+            Self::Loopback => Vec::new(),
+            Self::Insecure => vec![
+                "this replica runs with --insecure: traffic is not encrypted, and any client that reaches its \
+                 port is allowed everything. Set up TLS with `synod cert`"
+                    .to_owned(),
+            ],
+            #[cfg(feature = "tls")]
+            Self::Tls { tls, roles } => [tls.warnings(), roles.warnings()].concat(),
+        }
+    }
+}
+
+impl Connection {
+    fn plaintext(io: Box<dyn Io>, address: Option<SocketAddr>) -> Self {
+        Self {
+            io,
+            client: Client::insecure(address),
+            is_http2: false,
+        }
+    }
+}
+
+impl Client {
+    pub(crate) fn insecure(address: Option<SocketAddr>) -> Self {
+        Self {
+            principal: Principal::Insecure,
+            address,
+            #[cfg(feature = "tls")]
+            certificate: None,
+        }
+    }
+
+    /// Checks that the other side may be the replica whose advertised address is `address`. Returns the reason
+    /// if it may not.
+    pub(crate) fn check_replica(&self, address: &str) -> Result<(), String> {
+        let Principal::Authenticated(subject) = &self.principal else {
+            return Ok(());
+        };
+        let (identity, role) = (subject.identity(), subject.role());
+        if role != Role::Replica {
+            return Err(format!("{identity} has the role {role}, not replica"));
+        }
+        #[cfg(feature = "tls")]
+        if self.certificate.as_ref().is_some_and(|one| one.covers(address)) {
+            return Ok(());
+        }
+        let address = address.escape_debug();
+        Err(format!(
+            "the certificate of {identity} is not valid for the host of the peer address {address}; add the host \
+             to its subject alternative names (`--host` of `synod cert issue`)"
+        ))
+    }
+
+    /// Logs that this client was denied `action`.
+    pub(crate) fn log_denial(
+        &self,
+        denials: &DenialLog,
+        action: &'static str,
+        reason: &dyn std::fmt::Display,
+    ) {
+        let identity = match &self.principal {
+            Principal::Authenticated(subject) => Some(subject.identity().as_str()),
+            Principal::Insecure => None,
+        };
+        denials.record(identity, action, self.address, reason);
+    }
+}

@@ -1,0 +1,67 @@
+//! Assigns roles to TLS connections.
+
+use super::{Client, Connection};
+use std::io;
+use synod_proto::auth::{Identity, Principal, Subject};
+use synod_proto::denials::DenialLog;
+use synod_tls::{Roles, Tls, TlsStream, reject_requests};
+use tonic::Status;
+
+pub(super) async fn accept(stream: TlsStream, roles: &Roles, denials: &DenialLog) -> Option<Connection> {
+    let remote = stream.remote();
+    let identities = remote.certificate.identities();
+    match roles.subject(identities) {
+        Ok(subject) => Some(with_role(stream, subject, roles)),
+        Err(error) => {
+            denials.record(
+                identities.first().map(Identity::as_str),
+                "connect",
+                remote.address,
+                &error,
+            );
+            if stream.is_http2() {
+                reject_requests(stream, Status::permission_denied(error.to_string())).await;
+            }
+            None
+        }
+    }
+}
+
+pub(super) fn connect(stream: TlsStream, roles: &Roles) -> io::Result<Connection> {
+    let subject = roles.subject(stream.remote().certificate.identities());
+    Ok(with_role(stream, subject.map_err(io::Error::other)?, roles))
+}
+
+/// Returns this replica as its peers see it, if they have the same roles.
+pub(super) fn own_client(tls: &Tls, roles: &Roles) -> Result<Client, String> {
+    let certificate = tls.certificate();
+    let subject = roles.subject(certificate.identities());
+    Ok(Client {
+        principal: Principal::Authenticated(subject.map_err(|error| error.to_string())?),
+        address: None,
+        certificate: Some(certificate),
+    })
+}
+
+/// Ties a connection to its subject, which therefore holds for all of its requests.
+fn with_role(mut stream: TlsStream, subject: Subject, roles: &Roles) -> Connection {
+    let remote = stream.remote().clone();
+    let (identity, identities) = (
+        subject.identity().clone(),
+        remote.certificate.identities().to_vec(),
+    );
+    let revoked = roles.clone().revoked(identities, subject.clone());
+    stream.end_when("the role of the other side has changed", async move {
+        revoked.await;
+        tracing::info!(%identity, "closing a connection because its role has changed");
+    });
+    Connection {
+        is_http2: stream.is_http2(),
+        io: Box::new(stream),
+        client: Client {
+            principal: Principal::Authenticated(subject),
+            address: remote.address,
+            certificate: Some(remote.certificate),
+        },
+    }
+}

@@ -1,0 +1,83 @@
+//! The client side of a handshake.
+
+use crate::certificate::server_name;
+use crate::credentials::{Credentials, Tls};
+use crate::error::explain;
+use crate::stream::TlsStream;
+use rustls::ClientConfig;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use synod_proto::environment::{Connector, Io};
+use tokio::io::AsyncBufReadExt as _;
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+
+/// Longest wait for an HTTP/2 server's first frame. A server that also serves HTTP/1 may wait for the client.
+const FIRST_FRAME_TIMEOUT: Duration = Duration::from_millis(500);
+
+impl Tls {
+    /// Returns a connector for gRPC channels. The server's certificate must be valid for the host in the
+    /// channel's address.
+    #[must_use]
+    pub fn connector(&self) -> Connector {
+        let tls = self.clone();
+        Connector::tls(move |uri| {
+            let credentials = tls.credentials.get();
+            let address = uri.authority().map(ToString::to_string).unwrap_or_default();
+            async move {
+                let io = Connector::tcp().open(&address).await?;
+                let mut stream = handshake(&credentials.grpc_client, io, &address).await?;
+                // In TLS 1.3 the client finishes its handshake before the server has verified its certificate.
+                // hyper would report a rejection that arrives later as a closed connection, without the reason.
+                if let Ok(Err(error)) = timeout(FIRST_FRAME_TIMEOUT, stream.fill_buf()).await {
+                    return Err(explain_handshake(error));
+                }
+                TlsStream::new(stream.into(), &credentials.certificate, None)
+            }
+        })
+    }
+
+    /// Performs the handshake with another replica, whose certificate must be valid for the host of `address`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the connection or the verification fails. If the other side rejects this side's certificate,
+    /// the first read fails.
+    pub async fn connect_peer(&self, io: Box<dyn Io>, address: &str) -> io::Result<TlsStream> {
+        let Credentials {
+            peer_client,
+            certificate,
+            ..
+        } = &*self.credentials.get();
+        let stream = handshake(peer_client, io, address).await?;
+        TlsStream::new(stream.into(), certificate, None)
+    }
+}
+
+async fn handshake(
+    config: &Arc<ClientConfig>,
+    io: Box<dyn Io>,
+    address: &str,
+) -> io::Result<tokio_rustls::client::TlsStream<Box<dyn Io>>> {
+    let invalid = || {
+        io::Error::new(
+            io::ErrorKind::InvalidInput,
+            format!("`{address}` has no valid host name"),
+        )
+    };
+    let name = server_name(address).ok_or_else(invalid)?;
+    let connecting = TlsConnector::from(config.clone()).connect(name, io);
+    connecting.await.map_err(explain_handshake)
+}
+
+fn explain_handshake(error: io::Error) -> io::Error {
+    match error.kind() {
+        io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => io::Error::new(
+            error.kind(),
+            "the server closed the connection during the TLS handshake; it is starting, is overloaded, or does \
+             not use TLS",
+        ),
+        _ => explain(error),
+    }
+}

@@ -1,0 +1,145 @@
+//! The server side of a handshake, and the responses to clients that cannot be served.
+
+use crate::credentials::Tls;
+use crate::error::{explain, tls_cause};
+use crate::stream::TlsStream;
+use bytes::Bytes;
+use futures::stream::{self, Stream, StreamExt as _};
+use std::convert::Infallible;
+use std::future::{pending, poll_fn};
+use std::net::SocketAddr;
+use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::task::Poll;
+use std::thread;
+use std::time::Duration;
+use synod_proto::environment::Io;
+use synod_proto::handshakes;
+use tokio::io::{self, AsyncBufReadExt as _, BufReader};
+use tokio::net::TcpListener;
+use tokio::runtime::{Builder, Handle};
+use tokio::time::sleep;
+use tokio_rustls::TlsAcceptor;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::Status;
+
+/// The first byte of the HTTP/2 connection preface. That of a TLS handshake is 22.
+const HTTP2_FIRST_BYTE: u8 = b'P';
+
+/// Maximum number of concurrent handshakes in [`Tls::incoming`]; an eighth of the usual limit on open files.
+const MAX_HANDSHAKES: usize = 128;
+
+/// Delay after a failed `accept`, whose usual cause is a lack of file descriptors.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// Limits on a connection whose requests are only rejected.
+const MAX_REJECTED_STREAMS: u32 = 4;
+const MAX_REJECTED_HEADER_BYTES: u32 = 8 << 10;
+
+/// The thread that runs incoming handshakes, or `None` if it could not be started. Any client can make a server
+/// sign and verify, and a replica's own thread must not wait for that, or it would miss heartbeats.
+static HANDSHAKE_RUNTIME: LazyLock<Option<Handle>> = LazyLock::new(|| {
+    let runtime = Builder::new_current_thread().build().ok()?;
+    let handle = runtime.handle().clone();
+    let thread = thread::Builder::new().name("synod-handshake".to_owned());
+    thread.spawn(move || runtime.block_on(pending::<()>())).ok()?;
+    Some(handle)
+});
+
+impl Tls {
+    /// Returns the authenticated connections of a listener, for tonic's `serve_with_incoming`. Each request then
+    /// has a [`RemoteInfo`](crate::RemoteInfo) in its extensions.
+    ///
+    /// Every certificate of a trusted CA is accepted; authorization is up to each service. Stalled handshakes
+    /// use bounded resources, and do not evict those of other hosts.
+    pub fn incoming(
+        &self,
+        listener: TcpListener,
+    ) -> impl Stream<Item = Result<TlsStream, Infallible>> + Send + use<> {
+        let accepted = stream::unfold(listener, |listener| async {
+            loop {
+                match listener.accept().await {
+                    Ok(connection) => return Some((connection, listener)),
+                    Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
+                }
+            }
+        });
+        let tls = self.clone();
+        let handshakes = accepted.map(move |(connection, address)| {
+            // This fails only if the connection is already closed, which the handshake detects.
+            let _ = connection.set_nodelay(true);
+            (Some(address), tls.accept(Box::new(connection), Some(address)))
+        });
+        handshakes::run_bounded(handshakes, MAX_HANDSHAKES, || {}).map(Ok)
+    }
+
+    /// Performs the handshake with a client at `address`, which must present a certificate of a trusted CA.
+    ///
+    /// Returns `None` if it fails, after logging the denial and notifying the client. A gRPC client without TLS
+    /// receives `UNAUTHENTICATED`. The caller must apply a timeout.
+    pub fn accept(
+        &self,
+        io: Box<dyn Io>,
+        address: Option<SocketAddr>,
+    ) -> impl Future<Output = Option<TlsStream>> + Send + use<> {
+        // The thread only borrows the handshake. Dropping the result thus closes the socket at once, even if the
+        // thread is behind.
+        let handshake = Arc::new(Mutex::new(Box::pin(self.clone().handshake(io, address))));
+        async move {
+            let borrowed = Arc::downgrade(&handshake);
+            let task = poll_fn(move |cx| match borrowed.upgrade() {
+                Some(one) => one
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .as_mut()
+                    .poll(cx),
+                None => Poll::Ready(None),
+            });
+            let runtime = HANDSHAKE_RUNTIME.clone().unwrap_or_else(Handle::current);
+            AbortOnDropHandle::new(runtime.spawn(task)).await.ok()?
+        }
+    }
+
+    async fn handshake(self, io: Box<dyn Io>, address: Option<SocketAddr>) -> Option<TlsStream> {
+        let deny = |reason: &dyn std::fmt::Display| self.denials.record(None, "connect", address, reason);
+        // Larger reads bypass the buffer.
+        let mut io = BufReader::with_capacity(1, io);
+        if *io.fill_buf().await.ok()?.first()? == HTTP2_FIRST_BYTE {
+            deny(&"the client does not use TLS");
+            let text = "this port requires TLS with a client certificate; see SYNOD_TLS_DIR";
+            reject_requests(io, Status::unauthenticated(text)).await;
+            return None;
+        }
+        let credentials = self.credentials.get();
+        let accepting = TlsAcceptor::from(credentials.server.clone()).accept(Box::new(io) as Box<dyn Io>);
+        match accepting.into_fallible().await {
+            Ok(stream) => {
+                let stream = TlsStream::new(stream.into(), &credentials.certificate, address);
+                stream.inspect_err(|error| deny(error)).ok()
+            }
+            Err((error, mut io)) => {
+                if tls_cause(&error).is_some() {
+                    deny(&explain(error));
+                    // Closing a socket with unread data resets the connection, which can discard the alert.
+                    let _ = io::copy(&mut io, &mut io::sink()).await;
+                }
+                None
+            }
+        }
+    }
+}
+
+/// Responds with `status` to the first gRPC requests on a connection, and closes it. The client thus learns why
+/// it is not served, without reaching the real server. The caller must apply a timeout.
+pub async fn reject_requests(io: impl Io, status: Status) {
+    let handshake = h2::server::Builder::new()
+        .max_concurrent_streams(MAX_REJECTED_STREAMS)
+        .max_header_list_size(MAX_REJECTED_HEADER_BYTES)
+        .handshake::<_, Bytes>(io);
+    let Ok(mut connection) = handshake.await else {
+        return;
+    };
+    while let Some(Ok((_request, mut response))) = connection.accept().await {
+        let _ = response.send_response(status.clone().into_http(), true);
+        connection.graceful_shutdown();
+    }
+}

@@ -1,0 +1,262 @@
+//! Tests over real sockets and files. `tests/processes` covers whole clusters.
+
+use crate::issue::{Authority, KeyedCertificate};
+use crate::{Roles, Tls, TlsFiles};
+use futures::StreamExt as _;
+use std::fs;
+use std::io;
+use std::path::Path;
+use std::pin::pin;
+use std::time::{Duration, SystemTime};
+use synod_proto::auth::{self, Identity, Role};
+use synod_proto::environment::Io;
+use tempfile::{TempDir, tempdir};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpListener;
+use tokio::time::{sleep, timeout};
+
+const YEAR: Duration = Duration::from_secs(365 * 86_400);
+const PATIENCE: Duration = Duration::from_secs(30);
+
+fn authority() -> Authority {
+    Authority::create("test", SystemTime::now() + YEAR).unwrap()
+}
+
+fn issue(ca: &Authority, name: &str, expires_at: SystemTime) -> KeyedCertificate {
+    ca.issue(&name.parse().unwrap(), &["127.0.0.1".to_owned()], expires_at)
+        .unwrap()
+}
+
+fn load(certificate: &KeyedCertificate, trusted: &Authority) -> (Tls, TempDir) {
+    let dir = tempdir().unwrap();
+    certificate.write_to(dir.path(), &trusted.files().cert).unwrap();
+    (Tls::from_dir(&dir).unwrap(), dir)
+}
+
+fn valid(ca: &Authority, name: &str) -> (Tls, TempDir) {
+    load(&issue(ca, name, SystemTime::now() + YEAR), ca)
+}
+
+/// Starts a server that sends each client its identities and a newline, and then echoes.
+async fn serve(tls: &Tls) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    tokio::spawn(
+        tls.incoming(listener)
+            .for_each_concurrent(None, |Ok(mut stream)| async move {
+                let greeting = auth::list(stream.remote().certificate.identities()) + "\n";
+                let _ = stream.write_all(greeting.as_bytes()).await;
+                let (mut reader, mut writer) = tokio::io::split(stream);
+                let _ = tokio::io::copy(&mut reader, &mut writer).await;
+            }),
+    );
+    address
+}
+
+/// Returns a connection, and the identities that the server saw.
+async fn connect(tls: &Tls, address: &str) -> io::Result<(Box<dyn Io>, String)> {
+    let mut io = tls.connector().open(address).await?;
+    let mut greeting = String::new();
+    loop {
+        match io.read_u8().await? {
+            b'\n' => return Ok((io, greeting)),
+            byte => greeting.push(byte.into()),
+        }
+    }
+}
+
+async fn eventually(condition: impl Fn() -> bool) {
+    let wait = async {
+        while !condition() {
+            sleep(Duration::from_millis(20)).await;
+        }
+    };
+    timeout(PATIENCE, wait).await.expect("the files are reloaded");
+}
+
+#[tokio::test]
+async fn each_handshake_failure_says_which_side_to_fix() {
+    let (ca, foreign, now) = (authority(), authority(), SystemTime::now());
+    let (server, _dir) = valid(&ca, "server");
+    let address = serve(&server).await;
+    let by_name = address.replace("127.0.0.1", "localhost");
+    let [good, expired] = [now + YEAR, now - YEAR].map(|expires_at| issue(&ca, "client", expires_at));
+    let untrusted = issue(&foreign, "client", now + YEAR);
+    for (certificate, trusted, address, expected) in [
+        (&untrusted, &ca, &address, "the other side does not trust the CA"),
+        (
+            &expired,
+            &ca,
+            &address,
+            "rejected this side's certificate as expired",
+        ),
+        (
+            &good,
+            &foreign,
+            &address,
+            "not issued by a CA in this side's bundle",
+        ),
+        (&good, &ca, &by_name, "not valid for name \"localhost\""),
+    ] {
+        let (client, _dir) = load(certificate, trusted);
+        let error = connect(&client, address).await.err().expect(expected);
+        assert!(error.to_string().contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn identity_is_the_spiffe_id_or_else_the_dns_names() {
+    let hosts = ["*.Shop.svc", "10.0.0.1", "::1", "spiffe://shop/operator/alice"].map(String::from);
+    let ca = authority();
+    for (name, expected) in [("spiffe://shop/a", "spiffe://shop/a"), ("a", "a, *.shop.svc")] {
+        let issued = ca.issue(&name.parse().unwrap(), &hosts, SystemTime::now() + YEAR);
+        let certificate = load(&issued.unwrap(), &ca).0.certificate();
+        assert_eq!(auth::list(certificate.identities()), expected);
+        let addresses = [
+            "b.shop.svc:1",
+            "10.0.0.1:1",
+            "[::1]:1",
+            "c.b.shop.svc:1",
+            "10.0.0.2:1",
+            "",
+        ];
+        assert_eq!(
+            addresses.map(|one| certificate.covers(one)),
+            [true, true, true, false, false, false]
+        );
+    }
+}
+
+#[tokio::test]
+async fn reload_affects_only_new_connections_and_survives_invalid_files() {
+    let ca = authority();
+    let ((server, _dir), (client, dir)) = (valid(&ca, "server"), valid(&ca, "old"));
+    let address = serve(&server).await;
+    let (mut open, _) = connect(&client, &address).await.unwrap();
+
+    let renewed = issue(&ca, "new", SystemTime::now() + YEAR);
+    let files = TlsFiles::in_dir(&dir);
+    fs::write(&files.cert, &renewed.cert).unwrap();
+    eventually(|| {
+        client
+            .warnings()
+            .concat()
+            .contains("previous contents stay in use")
+    })
+    .await;
+    assert_eq!(connect(&client, &address).await.unwrap().1, "old");
+    fs::write(&files.key, &renewed.key).unwrap();
+    eventually(|| client.warnings().is_empty()).await;
+    assert_eq!(connect(&client, &address).await.unwrap().1, "new");
+    open.write_u8(7).await.unwrap();
+    assert_eq!(open.read_u8().await.unwrap(), 7);
+}
+
+#[tokio::test]
+async fn client_connects_beside_more_stalled_handshakes_than_the_limit() {
+    let ca = authority();
+    let ((server, _dir), (client, _client_dir)) = (valid(&ca, "server"), valid(&ca, "client"));
+    let address = serve(&server).await;
+    let mut stalled = Vec::new();
+    for _ in 0..300 {
+        stalled.push(tokio::net::TcpStream::connect(&address).await.unwrap());
+    }
+    assert_eq!(connect(&client, &address).await.unwrap().1, "client");
+    assert_eq!(
+        stalled[0].read(&mut [0]).await.unwrap(),
+        0,
+        "the oldest was closed"
+    );
+}
+
+/// The client uses rustls directly, since it would otherwise end the connection itself.
+#[tokio::test]
+async fn server_ends_an_idle_connection_when_either_certificate_expires() {
+    let ca = authority();
+    let soon = SystemTime::now() + Duration::from_secs(5);
+    let check = async |server_expiry, client_expiry| {
+        let (server, _dir) = load(&issue(&ca, "server", server_expiry), &ca);
+        let (client, _dir) = load(&issue(&ca, "client", client_expiry), &ca);
+        let socket = tokio::net::TcpStream::connect(serve(&server).await)
+            .await
+            .unwrap();
+        let connector = tokio_rustls::TlsConnector::from(client.credentials.get().grpc_client.clone());
+        let mut stream = connector
+            .connect("127.0.0.1".try_into().unwrap(), socket)
+            .await
+            .unwrap();
+        let mut greeting = Vec::new();
+        let _closed = timeout(PATIENCE, stream.read_to_end(&mut greeting))
+            .await
+            .expect("the connection ends");
+        assert_eq!(greeting, b"client\n");
+        assert!(SystemTime::now() >= soon - Duration::from_secs(1));
+    };
+    tokio::join!(check(soon, soon + YEAR), check(soon + YEAR, soon));
+}
+
+#[tokio::test]
+async fn subject_is_revoked_only_by_a_valid_change_of_its_role() {
+    let dir = tempdir().unwrap();
+    let file = dir.path().join("roles.toml");
+    fs::write(&file, "service = ['a', 'b']").unwrap();
+    let roles = Roles::load(&file).unwrap();
+    let [a, b] = ["a", "b"].map(|name| vec![name.parse::<Identity>().unwrap()]);
+    let mut revoked = pin!(roles.clone().revoked(a.clone(), roles.subject(&a).unwrap()));
+
+    fs::write(&file, "").unwrap();
+    eventually(|| roles.warnings().concat().contains("the file is empty")).await;
+    fs::write(&file, "service = ['a']").unwrap();
+    eventually(|| roles.subject(&b).is_err()).await;
+    assert!(futures::FutureExt::now_or_never(&mut revoked).is_none());
+    fs::write(&file, "read-only = ['a']").unwrap();
+    timeout(PATIENCE, revoked).await.expect("the subject is revoked");
+    assert_eq!(roles.subject(&a).unwrap().role(), Role::ReadOnly);
+    fs::write(&file, "read-only = []").unwrap();
+    eventually(|| roles.subject(&a).is_err()).await;
+}
+
+#[test]
+fn misplaced_files_are_named_without_revealing_the_key() {
+    let ca = authority();
+    let (tls, dir) = valid(&ca, "a");
+    let files = TlsFiles::in_dir(&dir);
+    let key = fs::read_to_string(&files.key).unwrap();
+    let with = |cert: &Path, key: &Path, ca: &Path| {
+        let [cert, key, ca] = [cert, key, ca].map(Path::to_owned);
+        Tls::load(TlsFiles { cert, key, ca }).unwrap_err().to_string()
+    };
+    let TlsFiles {
+        cert,
+        key: key_file,
+        ca: bundle,
+    } = &files;
+    for (output, expected) in [
+        (
+            with(key_file, key_file, bundle),
+            "tls.key: expected one or more certificates",
+        ),
+        (
+            with(cert, cert, bundle),
+            "tls.crt: expected an unencrypted private key",
+        ),
+        (
+            with(bundle, key_file, bundle),
+            "tls.key: not a usable key for the certificate",
+        ),
+        (
+            with(cert, key_file, key_file),
+            "tls.key: expected one or more certificates",
+        ),
+        (
+            with(cert, key_file, &dir.path().join("none")),
+            "none: cannot read the file",
+        ),
+        (Roles::load(key_file).unwrap_err().to_string(), "tls.key: line 1"),
+        (format!("{tls:?}"), "identities"),
+    ] {
+        assert!(output.contains(expected), "{output}");
+        assert!(key.lines().all(|line| !output.contains(line)), "{output}");
+    }
+    assert!(!format!("{ca:?}").contains(ca.files().key.lines().nth(1).unwrap()));
+}

@@ -1,0 +1,30 @@
+//! The identities in a run with authentication. The simulator has no certificates: a session simply has the
+//! subject that the transport would have derived from one.
+
+use synod_proto::auth::{Identity, Role, Subject};
+use synod_proto::ids::ResourceId;
+
+/// Returns the subject with this role and name.
+pub fn subject(role: Role, name: &str) -> Subject {
+    let identity: Identity = format!("spiffe://sim/{role}/{name}")
+        .parse()
+        .expect("the name is valid in an identity");
+    Subject::new(role, identity)
+}
+
+/// Returns the subject that all instances of a scripted database's service share.
+pub fn service_of(resource: ResourceId) -> Subject {
+    subject(Role::Service, &resource.to_string())
+}
+
+/// Returns the subject of a second service that can reach a scripted database, and sometimes owns it.
+pub fn successor() -> Subject {
+    subject(Role::Service, "successor")
+}
+
+pub fn intruder(role: Role) -> Subject {
+    subject(role, "intruder")
+}
+
+/// Appears in every text that the intruder sends, so that the checker recognizes it anywhere.
+pub const FORGED: &str = "forged";
