@@ -1,7 +1,7 @@
 //! T19 to T22: a forbidden request has no effect and reveals nothing, owners change only through a first
 //! attach or an operator, and authors are the authenticated identities.
 //!
-//! The checker has its own [permission table](permissions), and derives the owners from the log. It checks that
+//! The checker has its own permission table, and derives the owners from the log. It checks that
 //! each decided command was requested by a client that may do so, and that each response goes to a client that
 //! may receive it. Effects that stay in the leader's memory are checked by [`check_no_effect`].
 
@@ -251,7 +251,7 @@ impl AuthorizationChecker {
                 match owners.values().next_back() {
                     None => drop(owners.insert(slot, claimant.clone())),
                     Some(owner) if owner != claimant => {
-                        coverage.hit("authorization", "first attach lost a race")
+                        coverage.hit("authorization", "first attach lost a race");
                     }
                     Some(_) => {}
                 }
