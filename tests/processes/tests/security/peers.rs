@@ -73,6 +73,15 @@ async fn only_a_certificate_for_its_host_and_role_admits_a_replica() {
         cli(&cluster, Some(OPERATOR), &replace).await.ok()
     })
     .await;
+    // Until a follower learns of the removal, it needs three of the four previous voters for an election (L6).
+    for id in [2, 4] {
+        let has_learned = async || {
+            let members = cluster.status(id).await?.members;
+            let voters = members.iter().filter(|member| member.role == "voter");
+            voters.map(|member| member.replica).eq([1, 2, 4]).then_some(())
+        };
+        eventually("the followers know the new membership", has_learned).await;
+    }
     cluster.kill(3).await;
     cluster.kill(1).await;
     let write = async || {
