@@ -30,7 +30,7 @@ pub fn run_bounded<T>(
     let state = (
         Box::pin(handshakes.fuse()),
         FuturesUnordered::new(),
-        Pending::default(),
+        PendingHandshakes::default(),
         on_evict,
     );
     stream::unfold(state, move |mut state| async move {
@@ -63,14 +63,14 @@ type HandshakeId = (Option<IpAddr>, u64);
 
 /// The running handshakes.
 #[derive(Default)]
-struct Pending {
+struct PendingHandshakes {
     /// The start time and handle of each, by source and arrival number. No inner map is empty.
     sources: BTreeMap<Option<IpAddr>, BTreeMap<u64, (Instant, AbortHandle)>>,
     count: usize,
     last_number: u64,
 }
 
-impl Pending {
+impl PendingHandshakes {
     fn insert(&mut self, source: Option<IpAddr>, handle: AbortHandle) -> HandshakeId {
         self.last_number += 1;
         self.count += 1;

@@ -162,7 +162,10 @@ impl ParticipantBuilder {
     #[cfg(feature = "tls")]
     fn tls_from_env(self) -> Result<Self, ConnectError> {
         let tls = Tls::from_env().map_err(|error| ConnectError::Invalid(error.to_string()))?;
-        Ok(tls.into_iter().fold(self, Self::tls))
+        Ok(match tls {
+            Some(tls) => self.tls(tls),
+            None => self,
+        })
     }
 
     #[cfg(not(feature = "tls"))]

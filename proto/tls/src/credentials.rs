@@ -2,7 +2,7 @@
 
 use crate::certificate::{Certificate, Validity};
 use crate::error::TlsError;
-use crate::reload::{FromFiles, Reloaded};
+use crate::reload::{FromFiles, WatchedFiles};
 use rustls::client::Resumption;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -74,7 +74,7 @@ impl TlsFiles {
 /// when the certificate that either side presented on it expires. There are no revocation lists.
 #[derive(Clone)]
 pub struct Tls {
-    pub(crate) credentials: Reloaded<Credentials>,
+    pub(crate) credentials: WatchedFiles<Credentials>,
     pub(crate) denials: DenialLog,
 }
 
@@ -87,7 +87,7 @@ impl Tls {
     /// certificate causes only a [warning](Self::warnings), since it may be renewed at any time.
     pub fn load(files: TlsFiles) -> Result<Self, TlsError> {
         Ok(Self {
-            credentials: Reloaded::load([files.cert, files.key, files.ca])?,
+            credentials: WatchedFiles::load([files.cert, files.key, files.ca])?,
             denials: DenialLog::default(),
         })
     }

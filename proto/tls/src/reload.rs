@@ -28,7 +28,7 @@ pub(crate) trait FromFiles<const N: usize>: Sized + Send + Sync + 'static {
 }
 
 /// The last valid value of some files. A thread reloads it until all clones are dropped.
-pub(crate) struct Reloaded<T>(watch::Receiver<Snapshot<T>>);
+pub(crate) struct WatchedFiles<T>(watch::Receiver<Snapshot<T>>);
 
 struct Snapshot<T> {
     value: Arc<T>,
@@ -36,7 +36,7 @@ struct Snapshot<T> {
     failure: Option<String>,
 }
 
-impl<T> Reloaded<T> {
+impl<T> WatchedFiles<T> {
     pub(crate) fn load<const N: usize>(files: [PathBuf; N]) -> Result<Self, TlsError>
     where
         T: FromFiles<N>,
@@ -76,7 +76,7 @@ impl<T> Reloaded<T> {
     }
 }
 
-impl<T> Clone for Reloaded<T> {
+impl<T> Clone for WatchedFiles<T> {
     fn clone(&self) -> Self {
         Self(self.0.clone())
     }

@@ -1,7 +1,7 @@
 //! The roles file.
 
 use crate::error::TlsError;
-use crate::reload::{FromFiles, Reloaded};
+use crate::reload::{FromFiles, WatchedFiles};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
@@ -19,7 +19,7 @@ use synod_proto::auth::{AuthError, Identity, IdentityPattern, Role, RoleMap, Sub
 ///
 /// Each value is an [`IdentityPattern`], and every key is optional.
 #[derive(Clone)]
-pub struct Roles(Reloaded<RoleMap>);
+pub struct Roles(WatchedFiles<RoleMap>);
 
 impl Roles {
     /// Reads a roles file, and starts a thread that reloads it.
@@ -28,7 +28,7 @@ impl Roles {
     ///
     /// Fails if the file is unreadable or invalid.
     pub fn load(file: impl Into<PathBuf>) -> Result<Self, TlsError> {
-        Reloaded::load([file.into()]).map(Self)
+        WatchedFiles::load([file.into()]).map(Self)
     }
 
     /// Returns the current subject of a certificate with these identities.

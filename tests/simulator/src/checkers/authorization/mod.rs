@@ -57,7 +57,7 @@ struct OwnedLease {
 
 /// What clients have requested within their roles, by sender.
 #[derive(Debug, Default)]
-struct Requested {
+struct PermittedRequests {
     first_attaches: BTreeSet<(Identity, ResourceId)>,
     /// Encoded commands on leases.
     lease_commands: BTreeSet<(Identity, Bytes)>,
@@ -69,7 +69,7 @@ struct Requested {
 #[derive(Debug, Default)]
 pub struct AuthorizationChecker {
     subjects: BTreeMap<SessionId, Subject>,
-    requested: Requested,
+    requested: PermittedRequests,
     /// Requests without an entry may receive any response.
     entitlements: BTreeMap<(SessionId, RequestId), Entitlement>,
     /// The database of each inquiry, and the lowest slot that its replica had applied when it arrived.
@@ -417,7 +417,7 @@ impl AuthorizationChecker {
     }
 }
 
-impl Requested {
+impl PermittedRequests {
     fn note(&mut self, sender: &Identity, request: &SessionRequest) {
         let reason = match request {
             SessionRequest::Attach {
