@@ -15,6 +15,7 @@ use synod_processes::{STEP_TIMEOUT, eventually};
 use tokio::sync::Barrier;
 use tokio::time::{sleep, timeout};
 
+use super::connections::start_bystander;
 use super::dialect::{Connection, Options, Store};
 use super::{SELL, SERVER, connect, run};
 use crate::{CLUSTER_ID, COUNT, branch, retry_until_ok};
@@ -119,6 +120,7 @@ async fn server_ends_the_handler_of_the_only_instance_when_it_is_paused() {
 async fn check_pause_just_before_the_deadline(mode: &'static str) {
     let service = LockingService::new(mode).await;
     let other = service.start("other", 0).await;
+    let _bystander = start_bystander(&service.url).await;
     let since = Instant::now();
     let paused = service.start("paused", 15).await;
     let pause = async {
@@ -165,15 +167,15 @@ async fn connection_id(connection: &mut Connection) -> i64 {
 }
 
 async fn is_connected(url: &str, id: i64) -> bool {
-    let query = match is_postgres() {
-        true => "SELECT count(*) FROM pg_stat_activity WHERE pid = $1",
-        false => "SELECT count(*) FROM information_schema.processlist WHERE id = ?",
-    };
-    let mut connection = connect(url).await;
-    let count = sqlx::query_scalar::<_, i64>(query)
-        .bind(id)
-        .fetch_one(&mut connection);
-    count.await.unwrap() == 1
+    if !is_postgres() {
+        let mut connection = <sqlx::MySqlConnection as sqlx::Connection>::connect(url)
+            .await
+            .unwrap();
+        let found = crate::mysql_connections(&mut connection, "Id", &id.to_string()).await;
+        return !found.unwrap().is_empty();
+    }
+    let count = sqlx::query_scalar::<_, i64>("SELECT count(*) FROM pg_stat_activity WHERE pid = $1");
+    count.bind(id).fetch_one(&mut connect(url).await).await.unwrap() == 1
 }
 
 /// T8: an expired deadline ends neither a prepared branch nor whatever its connection does next.

@@ -161,9 +161,8 @@ impl Harness for MySqlHarness {
             return Ok(());
         }
         let mut database = MySqlConnection::connect(url).await?;
-        let others = "SELECT CAST(id AS SIGNED) FROM information_schema.processlist WHERE db = DATABASE() AND id <> CONNECTION_ID()";
-        let others: Vec<i64> = sqlx::query_scalar(others).fetch_all(&mut database).await?;
-        for other in others {
+        let name = url.rsplit('/').next().unwrap_or_default();
+        for other in crate::mysql_connections(&mut database, "db", name).await? {
             // The connection may have closed already.
             let _ = sqlx::raw_sql(AssertSqlSafe(format!("KILL {other}")))
                 .execute(&mut database)

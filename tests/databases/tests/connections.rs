@@ -11,9 +11,10 @@ use synod::resource::{
 };
 use synod_conformance::PrivateServer;
 use tokio::time::{sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::administration as admin;
-use super::dialect::{Connection, Options, Store};
+use super::dialect::{Connection, Options, SLEEP, Store};
 use super::{SELL, SERVER, connect, run};
 use crate::gateway::Gateway;
 use crate::{CLUSTER_ID, COUNT, branch};
@@ -122,6 +123,16 @@ async fn expect_rejection(store: &Store, message: &str) {
     .await;
 }
 
+/// Keeps a statement with a 4-byte character running. MySQL 9 cannot show it in `information_schema.processlist`,
+/// and then fails every query on that table.
+pub(super) async fn start_bystander(url: &str) -> AbortOnDropHandle<()> {
+    let mut connection = connect(url).await;
+    AbortOnDropHandle::new(tokio::spawn(async move {
+        let ended = run(&mut connection, &format!("{SLEEP}, '\u{1d11e}'")).await;
+        println!("the bystander's statement ended: {ended:?}");
+    }))
+}
+
 async fn behind_gateway() -> (Database, Gateway, Store) {
     let database = Database::new(&SERVER).await;
     let gateway = Gateway::to(&database.url).await;
@@ -132,6 +143,7 @@ async fn behind_gateway() -> (Database, Gateway, Store) {
 #[tokio::test(flavor = "multi_thread")]
 async fn d12_outcomes_are_applied_after_connections_go_silent() {
     let (mut database, gateway, store) = behind_gateway().await;
+    let _bystander = start_bystander(&database.url).await;
     let (context, proof) = prepare_sale(&store).await.unwrap();
     gateway.silence();
     let since = std::time::Instant::now();

@@ -30,6 +30,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use sqlx::{MySqlConnection, Row as _};
 use synod::resource::BranchContext;
 use synod::{BranchId, CallId, ClusterId, ExecutionId, Gtid, UnixMillis};
 use synod_conformance::PrivateServer;
@@ -57,6 +58,26 @@ fn mysql_grant(user: &str, tables: &str) -> String {
         "GRANT /*M! USAGE */ /*!80400 XA_RECOVER_ADMIN, REPLICATION CLIENT */ ON *.* TO {user}; \
          GRANT SELECT, INSERT, UPDATE, DELETE ON {tables} TO {user}"
     )
+}
+
+/// Returns the ids of the other connections whose `column` of `SHOW PROCESSLIST` has this value. On MySQL 9, a query on
+/// `information_schema.processlist` would fail whenever another test sends binary data.
+async fn mysql_connections(
+    connection: &mut MySqlConnection,
+    column: &str,
+    value: &str,
+) -> sqlx::Result<Vec<u64>> {
+    let own: u64 = sqlx::query_scalar("SELECT CAST(CONNECTION_ID() AS UNSIGNED)")
+        .fetch_one(&mut *connection)
+        .await?;
+    let rows = sqlx::raw_sql("SHOW PROCESSLIST").fetch_all(connection).await?;
+    let matching = rows
+        .iter()
+        .filter(|row| row.get_unchecked::<Option<&str>, _>(column) == Some(value));
+    Ok(matching
+        .map(|row| row.get_unchecked("Id"))
+        .filter(|id| *id != own)
+        .collect())
 }
 
 /// Returns a branch of a new transaction whose deadline is `left` from now.

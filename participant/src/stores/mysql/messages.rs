@@ -24,7 +24,6 @@ pub(super) static DIALECT: Dialect = Dialect {
     begin: "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; START TRANSACTION",
     bytes: ("x'", "'"),
     text: ("_utf8mb4 x'", "'"),
-    count_other_connections: "SELECT count(*) FROM information_schema.processlist WHERE db = DATABASE() AND id <> CONNECTION_ID()",
     // The next branch on the connection sets its own timeout.
     short_lock_timeout: "SET SESSION innodb_lock_wait_timeout = 1;",
     insert_if_absent: ("INSERT IGNORE INTO", ""),

@@ -174,6 +174,7 @@ mod options;
 mod phase_one;
 mod phase_two;
 mod preflight;
+mod process_list;
 mod server;
 mod steps;
 mod termination;

@@ -9,7 +9,7 @@ use sqlx::{MySqlConnection, MySqlPool};
 
 use super::preflight::{self, MIGRATIONS};
 use super::server::{self, Usage};
-use super::{Isolation, MySqlInner, MySqlResource, message_sql, messages, quoted, termination};
+use super::{Isolation, MySqlInner, MySqlResource, message_sql, messages, process_list, quoted, termination};
 use crate::resource::ResourceError;
 use crate::stores::sql::{self, ConnectionPool, SqlStore};
 
@@ -111,7 +111,8 @@ impl MySqlOptions {
         let new_pool = |settings: &str, max_connections: usize| {
             let session_sql = sql::SessionSql {
                 init: format!("{settings} {}", termination::connection_id_sql()),
-                is_running: termination::is_running_sql,
+                are_running: process_list::are_running,
+                other_connections: process_list::other_connections,
                 kill: termination::kill_sql,
             };
             let connector = sql::Connector::new(pool, &self.after_connect);

@@ -9,11 +9,11 @@ use std::sync::Arc;
 
 use synod_proto::ids::FencingToken;
 
-use super::MySqlInner;
 use super::flavor::Flavor;
 use super::messages::DIALECT;
+use super::{MySqlInner, process_list};
 use crate::random::random_u64;
-use crate::stores::sql::{QueryResult, SqlValue, SystemTables, termination_delay_ms};
+use crate::stores::sql::{QueryResult, SqlConnection as _, SqlValue, SystemTables, termination_delay_ms};
 
 /// Takes the lock that identifies this connection.
 const HOLD_ID: &str = "GET_LOCK(CONCAT('synod.connection.', @synod.id), 0)";
@@ -29,16 +29,6 @@ pub(super) fn connection_id_sql() -> String {
 /// Returns the statement that kills the connection with the given id. It fails if there is none.
 pub(super) fn kill_sql(id: u64) -> String {
     format!("KILL IS_USED_LOCK('synod.connection.{id}')")
-}
-
-/// Returns an expression that is 1 if the connection with the given id exists and is not waiting for its client.
-/// While it runs a trigger or routine of another definer, the process list hides it from its own role.
-pub(super) fn is_running_sql(id: u64) -> String {
-    format!(
-        "CAST(COALESCE((SELECT command <> 'Sleep' FROM information_schema.processlist WHERE id = {}), \
-         IS_USED_LOCK('synod.connection.{id}') IS NOT NULL) AS SIGNED)",
-        id & u64::from(u32::MAX)
-    )
 }
 
 /// A transaction holds one lock for each of these units, named after its deadline rounded up to that many
@@ -77,14 +67,25 @@ pub(super) async fn terminate_overdue(inner: Arc<MySqlInner>) -> Result<QueryRes
         let rows: Vec<_> = numbers.map(|number| format!("SELECT {number} AS n")).collect();
         rows.join(" UNION ALL ")
     };
+    let schema = inner.schema.clone();
+    let connections = inner.sql_store.check(|connection| {
+        Box::pin(async move {
+            connection.run_script(format!("USE {schema}")).await?;
+            process_list::other_connections(connection).await
+        })
+    });
+    let connections = connections.await?;
+    if connections.is_empty() {
+        return Ok(QueryResult::default());
+    }
     // `DISTINCT` makes the server select the open transactions before it probes.
     let find = format!(
-        "USE {}; SELECT CAST(id AS SIGNED), min(name) FROM (SELECT id, \
+        "SELECT CAST(id AS SIGNED), min(name) FROM (SELECT id, \
          CONCAT('synod.due.', id, '.', units.n, '.', UNIX_TIMESTAMP() DIV units.n - ages.n) AS name \
-         FROM (SELECT DISTINCT id FROM information_schema.processlist WHERE db = DATABASE() \
-         AND IS_USED_LOCK(CONCAT('synod.open.', id)) = id) AS unprepared, ({}) AS units, ({}) AS ages) AS probes \
+         FROM (SELECT DISTINCT n AS id FROM ({}) AS connections \
+         WHERE IS_USED_LOCK(CONCAT('synod.open.', n)) = n) AS unprepared, ({}) AS units, ({}) AS ages) AS probes \
          WHERE IS_USED_LOCK(name) = id GROUP BY id",
-        inner.schema,
+        numbers(&mut connections.into_iter()),
         numbers(&mut DEADLINE_UNITS.into_iter()),
         numbers(&mut (0..PROBES_PER_UNIT)),
     );

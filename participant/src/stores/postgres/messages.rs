@@ -28,8 +28,6 @@ pub(super) static DIALECT: Dialect = Dialect {
         "(convert_from(decode('",
         "', 'hex'), 'UTF8') COLLATE pg_catalog.\"default\")",
     ),
-    count_other_connections: "SELECT count(*) FROM pg_stat_activity \
-             WHERE datname = current_database() AND backend_type = 'client backend' AND pid <> pg_backend_pid()",
     short_lock_timeout: "",
     insert_if_absent: ("INSERT INTO", "ON CONFLICT DO NOTHING"),
     body_bytes: "octet_length(body)",

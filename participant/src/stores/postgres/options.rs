@@ -145,7 +145,8 @@ impl PostgresOptions {
         let lock_timeout_ms = u64::try_from(self.lock_timeout.as_millis()).unwrap_or(u64::MAX);
         let session_sql_with = |text: &str| sql::SessionSql {
             init: format!("{text} {}", termination::connection_id_sql()),
-            is_running: termination::is_running_sql,
+            are_running: termination::are_running,
+            other_connections: termination::other_connections,
             kill: termination::kill_sql,
         };
         // Run the checks first: the query from `vote_sql` cannot be prepared on an old server or behind a

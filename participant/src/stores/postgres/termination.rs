@@ -10,7 +10,7 @@ use synod_proto::ids::FencingToken;
 
 use super::PostgresInner;
 use super::messages::DIALECT;
-use crate::stores::sql::{QueryResult, SqlConnection as _, termination_delay_ms};
+use crate::stores::sql::{QueryFuture, QueryResult, SqlConnection as _, termination_delay_ms};
 
 /// A connection's id, computed from its row in `pg_stat_activity`. The low 32 bits are the process id. The high
 /// bits come from the start time, because the operating system reuses process ids.
@@ -29,12 +29,34 @@ pub(super) fn kill_sql(id: u64) -> String {
     )
 }
 
-/// Returns an expression that is 1 if the connection with the given id exists and is not waiting for its client.
-pub(super) fn is_running_sql(id: u64) -> String {
-    format!(
-        "(SELECT count(*) FROM pg_stat_activity WHERE pid = {} AND wait_event IS DISTINCT FROM 'ClientRead')",
-        id & u64::from(u32::MAX)
-    )
+/// Returns whether each connection exists and is not waiting for its client.
+pub(super) fn are_running<'a>(
+    connection: &'a mut PgConnection,
+    ids: &'a [u64],
+) -> QueryFuture<'a, Vec<bool>> {
+    let is_running = |id: &u64| {
+        format!(
+            "(SELECT count(*) FROM pg_stat_activity WHERE pid = {} AND wait_event IS DISTINCT FROM 'ClientRead')",
+            id & u64::from(u32::MAX)
+        )
+    };
+    let columns: Vec<String> = ids.iter().map(is_running).collect();
+    Box::pin(async move {
+        let result = connection
+            .run_script(format!("SELECT {}", columns.join(", ")))
+            .await?;
+        Ok(result.integers().map(|count| count == 1).collect())
+    })
+}
+
+/// Returns the process ids of the other clients of this database.
+pub(super) fn other_connections(connection: &mut PgConnection) -> QueryFuture<'_, Vec<u64>> {
+    let query = "SELECT pid::bigint FROM pg_stat_activity \
+                 WHERE datname = current_database() AND backend_type = 'client backend' AND pid <> pg_backend_pid()";
+    Box::pin(async move {
+        let result = connection.run_script(query.to_owned()).await?;
+        Ok(result.integers().collect())
+    })
 }
 
 /// Returns the statement that terminates this role's connections to this database that match `condition`, and

@@ -112,6 +112,11 @@ impl QueryResult {
         self.rows.first().and_then(|row| row.first())
     }
 
+    /// Returns every value of a query whose columns are all integers.
+    pub(crate) fn integers(&self) -> impl Iterator<Item = u64> {
+        self.rows.iter().flatten().map(SqlValue::integer)
+    }
+
     /// Returns the rows of a query that has `N` columns.
     pub(crate) fn into_arrays<const N: usize>(self) -> impl Iterator<Item = [SqlValue; N]> {
         let rows = self.rows.into_iter();

@@ -26,8 +26,6 @@ pub(in crate::stores) struct Dialect {
     pub(in crate::stores) bytes: (&'static str, &'static str),
     /// Prefix and suffix of a hex-encoded UTF-8 text literal.
     pub(in crate::stores) text: (&'static str, &'static str),
-    /// Returns the number of other connections to the database.
-    pub(in crate::stores) count_other_connections: &'static str,
     /// Statement prefix that sets a short lock timeout.
     pub(in crate::stores) short_lock_timeout: &'static str,
     /// Prefix and suffix of an `INSERT` that does nothing if the row exists.
@@ -82,6 +80,8 @@ pub(in crate::stores) trait SystemDatabase: Send + Sync {
 
     /// Runs one statement with `?` placeholders.
     async fn run(&self, statement: &str, values: Vec<SqlValue>) -> Result<QueryResult, ResourceError>;
+
+    async fn count_other_connections(&self) -> Result<usize, ResourceError>;
 
     /// Runs statements without placeholders, in one local transaction and one round trip.
     async fn change(&self, statements: &[String]) -> Result<QueryResult, ResourceError>;
@@ -218,6 +218,12 @@ where
         let mut connection = self.acquire().await?;
         let result = with_timeout(connection.run(self.tables.sql(statement), values)).await;
         Ok(connection.finish(result)?)
+    }
+
+    async fn count_other_connections(&self) -> Result<usize, ResourceError> {
+        let mut connection = self.acquire().await?;
+        let others = with_timeout(connection.query(self.connections.session_sql.other_connections)).await;
+        Ok(connection.finish(others)?.len())
     }
 
     async fn change(&self, statements: &[String]) -> Result<QueryResult, ResourceError> {

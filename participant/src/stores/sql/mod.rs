@@ -38,7 +38,7 @@ pub(super) use outbox_rows::{MESSAGE_COLUMNS, in_queue, is_on_side, published_va
 #[cfg(feature = "postgres")]
 pub(super) use pool::timeout_error;
 pub(super) use pool::{
-    ConnectionPool, DEFAULT_ACQUIRE_TIMEOUT, PooledConnection, Quota, SessionSql, with_timeout,
+    ConnectionPool, DEFAULT_ACQUIRE_TIMEOUT, PooledConnection, QueryFuture, Quota, SessionSql, with_timeout,
 };
 pub(super) use rebind::rebind;
 pub(super) use server_check::{CheckSettings, ServerAccess};

@@ -55,14 +55,17 @@ fn depth<C: Connection>(connection: &C) -> usize {
     <C::Database as Database>::TransactionManager::get_transaction_depth(connection)
 }
 
+pub(in crate::stores) type QueryFuture<'a, T> = BoxFuture<'a, Result<T, sqlx::Error>>;
+
 /// Database-specific SQL for managing connections.
-#[derive(Clone, Debug)]
-pub(in crate::stores) struct SessionSql {
+pub(in crate::stores) struct SessionSql<C> {
     /// Initializes a new connection and returns its id, which is not reused after a server restart or failover.
     /// The low 32 bits are the server's own id for the connection.
     pub(in crate::stores) init: String,
-    /// Returns an integer expression that is 1 if the connection with the given id is running a statement.
-    pub(in crate::stores) is_running: fn(u64) -> String,
+    /// Returns whether each connection with one of the given ids is running a statement.
+    pub(in crate::stores) are_running: for<'a> fn(&'a mut C, &'a [u64]) -> QueryFuture<'a, Vec<bool>>,
+    /// Returns the server's own ids of the other connections to the database.
+    pub(in crate::stores) other_connections: fn(&mut C) -> QueryFuture<'_, Vec<u64>>,
     /// Returns the statement that kills the connection with the given id.
     pub(in crate::stores) kill: fn(u64) -> String,
 }
@@ -79,7 +82,7 @@ pub(in crate::stores) enum Quota {
 
 pub(in crate::stores) struct ConnectionPool<C: Connection> {
     pub(super) connector: Connector<C>,
-    pub(super) session_sql: SessionSql,
+    pub(super) session_sql: SessionSql<C>,
     /// Set once the startup checks have passed.
     pub(super) server_check: OnceLock<Arc<ServerCheck<C>>>,
     pub(super) probe: ProbeState,
@@ -127,7 +130,7 @@ where
 {
     pub(in crate::stores) fn new(
         connector: Connector<C>,
-        session_sql: SessionSql,
+        session_sql: SessionSql<C>,
         max_connections: usize,
         acquire_timeout: Duration,
     ) -> Arc<Self> {
@@ -348,6 +351,15 @@ where
     pub(in crate::stores) async fn flush(&mut self) -> Result<(), sqlx::Error> {
         let (connection, probe) = self.split();
         probe.watch(connection.flush()).await
+    }
+
+    /// Runs queries on the driver's connection, and fails if it is silent.
+    pub(super) async fn query<T>(
+        &mut self,
+        queries: impl FnOnce(&mut C) -> QueryFuture<'_, T>,
+    ) -> Result<T, sqlx::Error> {
+        let (connection, probe) = self.split();
+        probe.watch(queries(connection)).await
     }
 
     fn split(&mut self) -> (&mut C, StatementProbe<'_, C>) {

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::checkout::Purpose;
 use super::connector::is_connection_limit;
-use super::{ConnectionPool, QueryResult, SqlConnection};
+use super::{ConnectionPool, SqlConnection};
 use crate::spawn_on_drop::spawn_on_drop;
 
 /// Age at which a statement is first probed, and the minimum time between two probes of one pool.
@@ -94,12 +94,11 @@ where
             None => {}
         }
         let started_at = Instant::now();
-        let suspects = std::mem::take(&mut *self.probe.suspects());
+        let suspects = Vec::from_iter(std::mem::take(&mut *self.probe.suspects()));
         let mut is_running = BTreeMap::new();
         if !suspects.is_empty()
-            && let Ok(Ok(result)) = timeout(PROBE_TIMEOUT, self.ask_server(&suspects)).await
+            && let Ok(Ok(values)) = timeout(PROBE_TIMEOUT, self.ask_server(&suspects)).await
         {
-            let values = result.rows.iter().flatten().map(|value| value.integer() == 1);
             is_running.extend(suspects.into_iter().zip(values));
         }
         latest
@@ -110,23 +109,18 @@ where
             .clone()
     }
 
-    async fn ask_server(self: &Arc<Self>, suspects: &BTreeSet<u64>) -> Result<QueryResult, sqlx::Error> {
-        let columns: Vec<String> = suspects
-            .iter()
-            .copied()
-            .map(self.session_sql.is_running)
-            .collect();
-        let query = format!("SELECT {}", columns.join(", "));
+    async fn ask_server(self: &Arc<Self>, suspects: &[u64]) -> Result<Vec<bool>, sqlx::Error> {
+        let are_running = self.session_sql.are_running;
         match self.connector.log_in().await {
             Ok(mut connection) => {
-                let listed = connection.run_script(query).await;
+                let listed = are_running(&mut connection, suspects).await;
                 let _is_closed = connection.close().await;
                 listed
             }
             Err(error) if is_connection_limit(&error) => {
                 let mut connection = self.take_idle(Purpose::Finishing).ok_or(error)?;
                 // Directly on the driver's connection, because a probe must not wait for a probe.
-                let listed = C::run_script(&mut connection, query).await;
+                let listed = are_running(&mut connection, suspects).await;
                 connection.finish(listed)
             }
             Err(error) => Err(error),

@@ -60,10 +60,7 @@ pub(in crate::stores) async fn rebind(
 async fn check_no_other_connections(database: &dyn SystemDatabase) -> Result<(), ResourceError> {
     let since = Instant::now();
     loop {
-        let others = database
-            .run(database.dialect().count_other_connections, vec![])
-            .await?;
-        let count = others.value().map_or(0, SqlValue::integer);
+        let count = database.count_other_connections().await?;
         if count == 0 {
             return Ok(());
         }

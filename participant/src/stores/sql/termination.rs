@@ -12,7 +12,7 @@ use std::time::Duration;
 use sqlx::Connection;
 
 use super::pool::timeout_error;
-use super::{QueryResult, SqlConnection, SqlStore};
+use super::{QueryFuture, QueryResult, SqlConnection, SqlStore};
 
 /// Time after the deadline in which a running process can still roll back, and keep its connection.
 const GRACE_MS: u64 = 2_000;
@@ -46,16 +46,30 @@ impl<C: Connection + SqlConnection + Sync + 'static> SqlStore<C>
 where
     C::Options: Sync,
 {
-    /// Runs a script that looks for connections or terminates them. Returns no rows if its `KILL` found none.
-    pub(in crate::stores) async fn run_check(&self, script: String) -> Result<QueryResult, sqlx::Error> {
+    /// Runs queries that look for connections or terminate them, on a reserved connection.
+    pub(in crate::stores) async fn check<T>(
+        &self,
+        queries: impl FnOnce(&mut C) -> QueryFuture<'_, T>,
+    ) -> Result<T, sqlx::Error> {
         let mut connection = self.connections.acquire_reserved().await?;
-        let result = match tokio::time::timeout(CHECK_TIMEOUT, connection.run_script(script)).await {
-            #[cfg(feature = "mysql")]
-            Ok(Err(error)) if is_unknown_connection(&error) => Ok(QueryResult::default()),
-            Ok(result) => result,
-            Err(_) => return Err(timeout_error("the server did not respond in time")),
-        };
-        connection.finish(result)
+        match tokio::time::timeout(CHECK_TIMEOUT, connection.query(queries)).await {
+            Ok(result) => connection.finish(result),
+            Err(_) => Err(timeout_error("the server did not respond in time")),
+        }
+    }
+
+    /// Like [`check`](Self::check), for a script. Returns no rows if its `KILL` found no connection.
+    pub(in crate::stores) async fn run_check(&self, script: String) -> Result<QueryResult, sqlx::Error> {
+        self.check(|connection| {
+            Box::pin(async move {
+                match connection.run_script(script).await {
+                    #[cfg(feature = "mysql")]
+                    Err(error) if is_unknown_connection(&error) => Ok(QueryResult::default()),
+                    result => result,
+                }
+            })
+        })
+        .await
     }
 
     /// Starts a task that calls `terminate_overdue` periodically until `owner` is dropped, unless it already

@@ -35,10 +35,7 @@ pub(super) async fn change_password(admin: &mut MySqlConnection, role: &str) {
     run(admin, &format!("ALTER USER {role} IDENTIFIED BY 'second'"))
         .await
         .unwrap();
-    let ids =
-        sqlx::query_scalar("SELECT CAST(id AS SIGNED) FROM information_schema.processlist WHERE user = ?");
-    let ids: Vec<i64> = ids.bind(role).fetch_all(&mut *admin).await.unwrap();
-    for id in ids {
+    for id in crate::mysql_connections(admin, "User", role).await.unwrap() {
         // The connection may have closed already.
         let _ = run(admin, &format!("KILL {id}")).await;
     }
