@@ -71,6 +71,14 @@ install_servers() {
 
 # The members of `./tests/run --integration`. Each function puts its server in PATH, or fails.
 
+install_browser() {
+    { command -v chromium && command -v chromedriver; } >/dev/null || install_packages chromium chromium-driver fonts-inter
+    chromedriver --version || die "cannot run chromedriver; install it and chromium, and put both in PATH"
+}
+
+# Needs only the C compiler, which every member has.
+install_deploy() { :; }
+
 # Kafka is not packaged for Debian or conda-forge. Its jars come from Maven Central, and KAFKA_LIBS names their directory.
 install_kafka() {
     local version=4.4.0 directory
@@ -121,6 +129,9 @@ install_nginx() {
     nginx -v || die "cannot run nginx; install it, and put it in PATH"
 }
 
+# The test is its own OTLP receiver, and needs only the database servers.
+install_opentelemetry() { :; }
+
 install_pgbouncer() {
     local unpacked
     unpacked=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/pgbouncer")
@@ -129,6 +140,16 @@ install_pgbouncer() {
     # The names of the libraries' own packages differ between releases.
     pgbouncer --version >/dev/null 2>&1 || install_packages libevent-dev libc-ares-dev
     pgbouncer --version || die "cannot run pgbouncer; install it, and put it in PATH"
+}
+
+install_prometheus() {
+    local unpacked
+    unpacked=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/prometheus")
+    PATH=$PATH:$unpacked/usr/bin
+    command -v prometheus >/dev/null || unpack_package prometheus "$unpacked"
+    # Newer releases package it separately.
+    command -v promtool >/dev/null || unpack_package promtool "$unpacked"
+    { prometheus --version && promtool --version; } || die "cannot run prometheus and promtool; install them, and put them in PATH"
 }
 
 # Debian and Ubuntu do not all package RabbitMQ 4.

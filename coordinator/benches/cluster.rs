@@ -15,6 +15,7 @@ use synod_coordinator_core::replica::{Config, Replica, ReplicaInput, RoleName};
 use synod_coordinator_core::time::{Now, Timestamp};
 use synod_proto::auth::Principal;
 use synod_proto::command::Proposal;
+use synod_proto::history::TransactionReport;
 use synod_proto::ids::{ClusterId, Incarnation, ProcessNonce, ReplicaId, RequestId, ResourceId, SessionId};
 use synod_proto::limits::DEFAULT_DEADLINE_MS;
 use synod_proto::routing::RoutingHints;
@@ -179,6 +180,7 @@ impl InProcessCluster {
                 other => panic!("unexpected session response {other:?}"),
             }
         }
+        let report = TransactionReport::typical([database(0), database(1)]);
         for number in self.decided_count..self.decided_count + GROUP_COUNT {
             let mut decide = decide(number);
             decide.cluster_id = self.cluster_id;
@@ -197,6 +199,7 @@ impl InProcessCluster {
                     request,
                     command,
                     hints: RoutingHints::NONE,
+                    report: report.clone(),
                 },
             );
         }

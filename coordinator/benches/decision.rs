@@ -13,6 +13,7 @@ use synod_coordinator_core::entry;
 use synod_coordinator_core::paxos::Slot;
 use synod_coordinator_core::state_machine::StateMachine;
 use synod_proto::command::{Command, Decide, Proposal};
+use synod_proto::history::TransactionReport;
 use synod_proto::ids::{BranchId, RequestId, ResourceId, UnixMillis};
 use synod_proto::routing::RoutingHints;
 use synod_proto::session::{Decision, Outcome, SessionRequest, SessionResponse};
@@ -168,6 +169,7 @@ fn decisions(criterion: &mut Criterion) {
             request: RequestId(number),
             command: command.clone(),
             hints: RoutingHints::NONE,
+            report: TransactionReport::typical(RESOURCES),
         })
     });
     let message = Bytes::from(

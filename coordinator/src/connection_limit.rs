@@ -82,6 +82,16 @@ impl ConnectionLimiter {
         }
     }
 
+    /// Takes descriptors away from the clients for a metrics port, and returns how many connections it may
+    /// have: 32 if the limit on open files is 1,024, and at most 256.
+    #[must_use]
+    pub fn reserve_for_metrics(&self) -> usize {
+        let spare_count = self.free.available_permits().saturating_sub(1);
+        self.free
+            .forget_permits(spare_count.min(self.max_handshakes / 4))
+            .max(1)
+    }
+
     /// Returns the maximum number of connections that have not completed their handshake.
     pub(crate) fn max_handshakes(&self) -> usize {
         self.max_handshakes

@@ -31,10 +31,11 @@ pub mod security;
 
 // The queues between the gRPC service and the driver, and the status that they carry.
 mod sessions;
-mod status;
+pub mod status;
 
 // The two ends of those queues.
 mod driver;
+pub mod monitor;
 mod service;
 
 // The replica process.

@@ -102,7 +102,7 @@ impl Listeners {
     }
 
     /// Returns a stream of accepted connections. Accept errors are retried.
-    pub(crate) fn connections(
+    pub fn connections(
         self,
         limiter: ConnectionLimiter,
     ) -> impl Stream<Item = io::Result<TcpStream>> + Send + 'static {

@@ -8,6 +8,7 @@ use crate::driver::{Driver, DriverChannels, ReplicaHealth, StorageFailure};
 use crate::error_text::format_error;
 use crate::listeners::Listeners;
 use crate::log::{self, Disk, FileDisk, Log, LogError, ReadError, Storage};
+use crate::monitor::{Monitor, SnapshotSender};
 use crate::peer_transport::{self, PeerRegistry, PeerTransport};
 use crate::security::Security;
 use crate::service::{CoordinatorService, MAX_EVENTS};
@@ -110,6 +111,7 @@ pub struct OpenedReplica {
     settings: ReplicaSettings,
     replica: Replica,
     log: Log<FileDisk>,
+    snapshots: Option<SnapshotSender>,
 }
 
 /// Opens a replica's data directory and recovers its log.
@@ -146,7 +148,14 @@ impl OpenedReplica {
             settings,
             replica,
             log,
+            snapshots: None,
         })
+    }
+
+    /// Makes the replica publish [snapshots](crate::monitor) while it runs, if a sender is given.
+    #[must_use]
+    pub fn with_snapshots(self, snapshots: Option<SnapshotSender>) -> Self {
+        Self { snapshots, ..self }
     }
 
     /// Runs the replica until `shutdown` is cancelled. It then steps down, responds to the requests that it
@@ -173,6 +182,7 @@ impl OpenedReplica {
             limiter,
             security,
             routes,
+            snapshots: self.snapshots,
         };
         run_on(platform, &self.settings, self.replica, shutdown).await
     }
@@ -195,6 +205,8 @@ pub struct Platform<I> {
     pub security: Security,
     /// Additional gRPC services on the same port.
     pub routes: Routes,
+    /// Where to publish snapshots for monitoring, if anywhere.
+    pub snapshots: Option<SnapshotSender>,
 }
 
 /// Logs a notice if `peers` differs from the membership. The log determines membership, and `peers` only
@@ -278,6 +290,7 @@ where
         limiter,
         security,
         routes,
+        snapshots,
     } = platform;
     // After `stopping`, the replica accepts no more requests. After `stopped`, the driver has exited and
     // streams may close.
@@ -322,10 +335,19 @@ where
         settings.replica,
         incarnation,
         registry,
-        security,
-        session_events,
+        security.clone(),
+        session_events.clone(),
         stopping.clone(),
     );
+    if let Some(snapshots) = snapshots {
+        let monitor = Monitor {
+            events: session_events,
+            security,
+            connection_denials: transport.denials.clone(),
+            service_denials: service.denials(),
+        };
+        tasks.spawn(monitor.run(snapshots));
+    }
     let server = server(
         service,
         routes,

@@ -204,6 +204,7 @@ fn completes_request(response: &SessionResponse) -> bool {
         | SessionResponse::Delivered { .. }
         | SessionResponse::Listed { .. }
         | SessionResponse::ListedInDoubt { .. }
+        | SessionResponse::ListedHistory { .. }
         | SessionResponse::MembersChanged { .. }
         | SessionResponse::Locks { .. }
         | SessionResponse::Rejected { .. } => true,

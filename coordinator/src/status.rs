@@ -7,6 +7,7 @@ use synod_coordinator_core::replica::{
     AdmissionState, CoreStatus, DatabaseStatus, MemberRole, MemberStatus, Replica, RoleName,
 };
 use synod_coordinator_core::state_machine::outcomes::UNCOMPRESSED_WEIGHT;
+use synod_coordinator_core::stats::{CoreStats, LATENCY_BOUNDS_US, LatencyHistogram};
 use synod_proto::ids::{ClusterId, ClusterName, Incarnation, ReplicaId};
 use synod_proto::limits::MIN_SET_BACK_MS;
 use synod_proto::v1;
@@ -15,31 +16,60 @@ use synod_proto::version::ProtocolVersion;
 /// Clock jumps up to this size are not reported.
 const MIN_CLOCK_JUMP_MS: u64 = 60_000;
 
-/// A snapshot of the replica's status and the driver's counters.
-#[derive(Clone, Debug)]
-pub(crate) struct ReplicaStatus {
-    status: CoreStatus,
-    databases: Vec<DatabaseStatus>,
-    session_count: usize,
-    log_write_count: u64,
-}
-
-/// Maximum number of databases in a status. Those with hazards or unacknowledged commits come first.
+/// Maximum number of databases in a status.
 const MAX_DATABASES: usize = 100;
 
+/// A snapshot of the replica's status and counters.
+#[derive(Clone, Debug)]
+pub struct ReplicaStatus {
+    pub core: CoreStatus,
+    pub stats: CoreStats,
+    pub driver: DriverStats,
+    /// Time since the oldest unfinished commit began; 0 if there is none.
+    pub oldest_unfinished_age_ms: u64,
+    /// At most 100 of the leader's databases. Those with hazards or unacknowledged commits come first.
+    pub databases: Vec<DatabaseStatus>,
+    database_count: usize,
+}
+
+/// The driver's part of the status.
+#[derive(Clone, Debug, Default)]
+pub struct DriverStats {
+    /// Number of open sessions, including unary RPCs.
+    pub session_count: usize,
+    /// Time to write and sync each batch of the log.
+    pub sync_latency: LatencyHistogram,
+    /// Number of requests that the core has denied.
+    pub denial_count: u64,
+}
+
 impl ReplicaStatus {
-    pub(crate) fn new(replica: &Replica, session_count: usize, log_write_count: u64) -> Self {
+    #[must_use]
+    pub fn new(replica: &Replica, driver: DriverStats) -> Self {
+        let mut databases = replica.databases();
+        let database_count = databases.len();
+        databases.sort_by_cached_key(|one| {
+            let waiting = (one.hazard_count, one.unacknowledged_count);
+            (Reverse(waiting), one.database.name.clone(), one.database.id)
+        });
+        databases.truncate(MAX_DATABASES);
         Self {
-            status: replica.status(),
-            databases: replica.databases(),
-            session_count,
-            log_write_count,
+            core: replica.status(),
+            stats: replica.stats().clone(),
+            driver,
+            oldest_unfinished_age_ms: replica.oldest_unfinished_age_ms(),
+            databases,
+            database_count,
         }
+    }
+
+    pub(crate) fn warning_count(&self) -> usize {
+        warnings(&self.core).len()
     }
 
     /// Returns the cluster id, once this replica has applied the entry that established it.
     pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
-        self.status.cluster_id
+        self.core.cluster_id
     }
 
     pub(crate) fn into_response(
@@ -49,7 +79,7 @@ impl ReplicaStatus {
         incarnation: Incarnation,
         peers: &PeerRegistry,
     ) -> v1::StatusResponse {
-        let status = self.status;
+        let status = self.core;
         let peer = |(id, address): (&ReplicaId, &String)| v1::PeerStatus {
             replica: u32::from(id.0),
             address: address.clone(),
@@ -66,13 +96,6 @@ impl ReplicaStatus {
         let warnings = warnings(&status);
         let advice = advice(&status, replica);
         let (admission, admission_text) = admission(status.admission, advice, &status.members);
-        let mut databases = self.databases;
-        let database_count = databases.len() as u64;
-        databases.sort_by_cached_key(|one| {
-            let waiting = (one.hazard_count, one.unacknowledged_count);
-            (Reverse(waiting), one.database.name.clone(), one.database.id)
-        });
-        databases.truncate(MAX_DATABASES);
         v1::StatusResponse {
             cluster: cluster.to_string(),
             replica: u32::from(replica.0),
@@ -95,7 +118,7 @@ impl ReplicaStatus {
             outcome_count: status.outcome_count as u64,
             unfinished_count: status.unfinished_count as u64,
             hazard_count: status.hazard_count as u64,
-            session_count: self.session_count as u64,
+            session_count: self.driver.session_count as u64,
             admission: admission.to_owned(),
             admission_text,
             read_only: status.failure.unwrap_or_default(),
@@ -106,14 +129,22 @@ impl ReplicaStatus {
                 .collect(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             process_id: std::process::id(),
-            log_write_count: self.log_write_count,
+            log_write_count: self.driver.sync_latency.count(),
             warnings,
-            databases: databases.iter().map(database).collect(),
-            database_count,
+            databases: self.databases.iter().map(database).collect(),
+            database_count: self.database_count as u64,
             members,
             checkpoint_up_to: status.checkpoint_up_to.0,
             protocol_version: status.version.0,
             redacted: false,
+            committed_count: self.stats.committed_count,
+            aborted_count: self.stats.aborted_counts().map(|(_, count)| count).sum(),
+            commit_latency: Some(v1::LatencyHistogram {
+                bounds_us: LATENCY_BOUNDS_US.into(),
+                counts: self.stats.commit_latency.counts.into(),
+                sum_us: self.stats.commit_latency.sum_us,
+            }),
+            oldest_unfinished_age_ms: self.oldest_unfinished_age_ms,
         }
     }
 }
@@ -371,6 +402,7 @@ mod tests {
             ballot: Default::default(),
             decided_up_to: Default::default(),
             applied_up_to: Default::default(),
+            apply_lag: 0,
             cluster_id: None,
             version: ProtocolVersion::NEWEST,
             newest_version: ProtocolVersion::NEWEST,
@@ -387,10 +419,14 @@ mod tests {
             unfinished_count: 3,
             hazard_count: 0,
             session_count: 0,
+            lease_count: 0,
+            lock_count: 0,
+            lock_waiter_count: 0,
             admission: AdmissionState::Admitted,
             is_applicant: false,
             is_newcomer: false,
             members: Vec::new(),
+            voter_count: 3,
             failure: None,
             unreadable_count: 0,
             checkpoint_up_to: Default::default(),

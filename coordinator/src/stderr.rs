@@ -5,9 +5,10 @@
 //! cannot be written are dropped, and their number is reported once output resumes.
 
 use std::io::{self, Write};
-use std::sync::{Arc, Condvar, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, LazyLock, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread;
 use std::time::Duration;
+use tracing::Level;
 
 /// Maximum number of queued bytes.
 const MAX_QUEUED_BYTES: usize = 1 << 20;
@@ -17,6 +18,16 @@ const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
 static STDERR: LazyLock<LossyWriter> = LazyLock::new(|| LossyWriter::new(io::stderr()));
 
+static ENCODER: OnceLock<MessageEncoder> = OnceLock::new();
+
+/// Encodes a message as one line of structured log output, without the line break.
+pub type MessageEncoder = fn(Level, &str) -> String;
+
+/// Applies `encoder` to all further output that does not go through [`writer`]. Only the first call has an effect.
+pub fn set_encoder(encoder: MessageEncoder) {
+    let _ = ENCODER.set(encoder);
+}
+
 /// Returns a writer for log output. Each write must consist of whole lines.
 #[must_use]
 pub fn writer() -> impl Write {
@@ -25,7 +36,12 @@ pub fn writer() -> impl Write {
 
 /// Writes a human-readable message as one line.
 pub fn write_line(message: &str) {
-    STDERR.push(format!("{message}\n").as_bytes());
+    write_message(Level::INFO, message);
+}
+
+/// Like [`write_line`], with a level for the [encoder](set_encoder). No log filter applies.
+pub fn write_message(level: Level, message: &str) {
+    STDERR.push(encode(level, message).as_bytes());
 }
 
 /// Waits up to half a second for the queued lines to be written. Call this before the process exits.
@@ -143,11 +159,16 @@ fn write(out: &mut impl Write, lines: &[u8], dropped_count: usize) -> usize {
     if dropped_count == 0 {
         return 0;
     }
-    let notice = format!("synod: log lines dropped because stderr was not writable: {dropped_count}\n");
-    match out.write_all(notice.as_bytes()) {
+    let notice = format!("synod: log lines dropped because stderr was not writable: {dropped_count}");
+    match out.write_all(encode(Level::WARN, &notice).as_bytes()) {
         Ok(()) => 0,
         Err(_) => dropped_count,
     }
+}
+
+fn encode(level: Level, message: &str) -> String {
+    let line = ENCODER.get().map(|encoder| encoder(level, message));
+    line.unwrap_or_else(|| message.to_owned()) + "\n"
 }
 
 fn count(lines: &[u8]) -> usize {

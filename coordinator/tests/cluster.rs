@@ -5,6 +5,7 @@ use crate::support::{
     RawSession, TestCluster, abort_call, commit, commit_call, deliver, eventually, gtid, named, resource,
     within,
 };
+use synod_proto::history::EncodedReport;
 use synod_proto::ids::{ClusterId, Gtid, RequestId};
 use synod_proto::routing::RoutingHints;
 use synod_proto::session::{
@@ -130,6 +131,7 @@ async fn a_session_decides_delivers_and_acknowledges() {
             request: RequestId(2),
             command,
             hints: RoutingHints::NONE,
+            report: EncodedReport::NONE,
         };
         let wait = SessionRequest::AwaitDelivery {
             request: RequestId(3),

@@ -30,7 +30,7 @@ fn next(slot: u64) -> WriteBatch {
 }
 
 async fn append(storage: &Storage, slot: u64) -> Result<(), LogError> {
-    in_time(storage.append(Arc::new(next(slot)))).await
+    in_time(storage.append(Arc::new(next(slot)))).await.map(drop)
 }
 
 /// Starts a storage thread on a new log.
@@ -75,7 +75,7 @@ async fn append_on_the_callers_thread_is_durable() {
     let mut handed_over_count = 0;
     for (count, batch) in batches.iter().enumerate() {
         match storage.append_now(batch) {
-            Some(result) => result.expect("the disk is healthy"),
+            Some(result) => result.map(drop).expect("the disk is healthy"),
             None => {
                 handed_over_count += 1;
                 in_time(storage.append(Arc::new(batch.clone())))

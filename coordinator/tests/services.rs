@@ -6,6 +6,7 @@ use crate::support::{
 };
 use bytes::Bytes;
 use std::time::Duration;
+use synod_proto::history::EncodedReport;
 use synod_proto::ids::{ClusterId, RequestId};
 use synod_proto::routing::RoutingHints;
 use synod_proto::session::{Decision, Rejection, SessionRequest, SessionResponse};
@@ -144,6 +145,7 @@ async fn j6_messages_over_a_mebibyte_are_rejected() {
             request: 1,
             command,
             hints: Bytes::new(),
+            report: Bytes::new(),
         };
         session
             .send_wire(vec![v1::SessionRequest {
@@ -171,6 +173,7 @@ async fn malformed_request_does_not_close_its_session() {
             request: RequestId(3),
             command: commit(gtid(), cluster_id, &[named(1, resource(1))]).encode(),
             hints: RoutingHints::NONE,
+            report: EncodedReport::NONE,
         };
         let query = v1::QueryOutcome {
             request: 2,
@@ -183,6 +186,7 @@ async fn malformed_request_does_not_close_its_session() {
             request: RequestId(4),
             command: vec![1, 2, 3].into(),
             hints: RoutingHints::NONE,
+            report: EncodedReport::NONE,
         };
         session.send_wire(vec![bad, good.into(), garbage.into()]).await;
         let mut responses = Vec::new();

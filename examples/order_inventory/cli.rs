@@ -24,6 +24,7 @@ Examples (with cargo: cargo run -p synod-examples --bin order_inventory -- FLAGS
   order_inventory --orders my.csv --stock stock.csv    use your own input files
   order_inventory --keep /tmp/shop                     keep databases and log files
   order_inventory --json | jq .kills                   print the summary as JSON
+  order_inventory --console                            watch it in a browser (cargo run --features console ...)
   order_inventory --with-databases                     use PostgreSQL and MariaDB (cargo run --features databases ...)
   order_inventory --kafka localhost:9092               send the messages through Kafka (cargo run --features kafka ...)
 
@@ -77,6 +78,9 @@ pub(crate) struct RunOptions {
     /// Do not kill any process
     #[arg(long, conflicts_with = "kill")]
     pub(crate) no_kill: bool,
+    /// Serve the web console, and repeat the orders and the kills until Ctrl-C
+    #[arg(long, conflicts_with_all = ["json", "with_databases", "orders_db"])]
+    pub(crate) console: bool,
     /// Store orders in PostgreSQL and inventory in MariaDB, using temporary servers started from the
     /// installed packages
     #[arg(long)]
@@ -119,6 +123,12 @@ impl RunOptions {
             return Err(
                 "this binary was built without the Kafka client; run\n  cargo run -p synod-examples --features kafka \
                  --bin order_inventory -- --kafka HOST:PORT",
+            );
+        }
+        if self.console && cfg!(not(feature = "console")) {
+            return Err(
+                "this binary was built without the web console; run\n  cargo run -p synod-examples --features console \
+                 --bin order_inventory -- --console",
             );
         }
         let is_server = |victim: &KillTarget| matches!(victim, KillTarget::Postgres | KillTarget::Mariadb);

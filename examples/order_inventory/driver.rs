@@ -33,7 +33,7 @@ const EXIT_WAIT: Duration = Duration::from_millis(500);
 
 /// Error that ends a run without a summary.
 #[derive(Debug, thiserror::Error)]
-enum DriverError {
+pub(crate) enum DriverError {
     #[error(transparent)]
     Directory(#[from] DirectoryError),
     #[error(transparent)]
@@ -50,6 +50,9 @@ enum DriverError {
     Kafka(String, synod::BoxError),
     #[error("cannot read the services' databases: {0}")]
     Read(#[from] synod::resource::ResourceError),
+    #[cfg(feature = "console")]
+    #[error("cannot serve the console on 127.0.0.1: {0}")]
+    Console(std::io::Error),
     #[error("interrupted")]
     Interrupted,
 }
@@ -200,9 +203,17 @@ async fn run_workload(
     let outbox = OutboxMonitor::open(services)
         .await
         .map_err(DriverError::Databases)?;
+    #[cfg(feature = "console")]
+    if run.console {
+        match crate::console::run(run, input, &shop, &outbox, cluster, services).await? {}
+    }
     let victims = run.kill_targets();
     let schedule = KillSchedule::new(input.orders.len(), victims.len());
-    let place = async { Ok(shop.place_all(&input.orders, run.in_flight, &schedule).await?) };
+    let place = async {
+        Ok(shop
+            .place_all(&input.orders, run.in_flight, Duration::ZERO, &schedule)
+            .await?)
+    };
     let kill =
         async { Ok::<_, DriverError>(kills::run(&schedule, victims, cluster, services, &outbox).await?) };
     let (workload, kills) = tokio::try_join!(place, kill)?;

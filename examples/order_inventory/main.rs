@@ -36,6 +36,13 @@
 //! cargo run -p synod-examples --features kafka --bin order_inventory -- --kafka localhost:9092
 //! ```
 //!
+//! With `--console`, the example serves the web console and prints its address. It repeats the orders and the kills at
+//! a slower pace until Ctrl-C, and skips the final check:
+//!
+//! ```text
+//! cargo run -p synod-examples --features console --bin order_inventory -- --console
+//! ```
+//!
 //! [`services::orders`] and [`services::inventory`] are the participants; `databases/orders.rs` and
 //! `databases/inventory.rs` are their SQL versions. [`services::notifications`] and [`services::billing`] are
 //! the consumers, and [`workload`] is the initiator. The rest is scaffolding: [`input`] reads the CSV files,
@@ -86,6 +93,8 @@ use synod_examples::{replica, runner};
 mod audit;
 mod backlog;
 mod cli;
+#[cfg(feature = "console")]
+mod console;
 #[cfg(feature = "databases")]
 mod databases;
 #[cfg(not(feature = "databases"))]

@@ -40,7 +40,7 @@ const FILL_BATCH_SIZE: usize = 1000;
 pub(crate) enum WorkloadError {
     #[error(transparent)]
     Connect(#[from] ConnectError),
-    #[error("cannot load the initial stock: {0}")]
+    #[error("cannot load the stock: {0}")]
     Fill(#[from] Status),
     #[error("order {order}: {source}")]
     Order { order: String, source: Status },
@@ -88,7 +88,7 @@ impl OrderInitiator {
         })
     }
 
-    /// Loads the initial stock into the inventory database, outside any global transaction.
+    /// Sets the stock in the inventory database, outside any global transaction.
     pub(crate) async fn fill(&self, stock: &Stock) -> Result<(), WorkloadError> {
         let items: Vec<_> = stock
             .iter()
@@ -107,14 +107,21 @@ impl OrderInitiator {
         Ok(())
     }
 
-    /// Places all orders, up to `in_flight` concurrently.
+    /// Places all orders, up to `in_flight` concurrently, with at least `interval` between two starts.
     pub(crate) async fn place_all(
         &self,
         orders: &[Order],
         in_flight: u16,
+        interval: Duration,
         schedule: &KillSchedule,
     ) -> Result<WorkloadResults, WorkloadError> {
-        let placing = stream::iter(orders.iter().enumerate()).map(async |(index, order)| {
+        let paced = stream::iter(orders.iter().enumerate()).then(|next| async move {
+            if !interval.is_zero() {
+                tokio::time::sleep(interval).await;
+            }
+            next
+        });
+        let placing = paced.map(async |(index, order)| {
             schedule.wait_for_order_start(index).await;
             let placing = self.place(index, order).await?;
             schedule.record_completion();
@@ -139,6 +146,7 @@ impl OrderInitiator {
         // aborted attempt has no effect, and the unique order id prevents a duplicate row in any case.
         let result = synod::retry(&self.participant, options, async |txn| {
             transactions.set(transactions.get() + 1);
+            txn.label("order", &order.id);
             let mut orders = txn.client(&self.orders, OrdersClient::new);
             let mut inventory = txn.client(&self.inventory, InventoryClient::new);
             orders

@@ -24,6 +24,8 @@ mod services {
     pub(crate) mod payments;
     pub(crate) mod shipping;
 }
+#[cfg(feature = "opentelemetry")]
+mod traces;
 
 const PORTS: [(&str, u16); 4] = [("orders", 7480), ("inventory", 7481), ("payments", 7482), ("shipping", 7483)];
 
@@ -79,6 +81,8 @@ fn run_service(name: &str) -> Result<(), BoxError> {
         runtime.block_on(stopped.cancelled());
         kill_process(getpid(), Signal::TERM)
     });
+    #[cfg(feature = "opentelemetry")]
+    let _export = traces::export(name)?;
     match name {
         "orders" => services::orders::main(),
         "inventory" => services::inventory::main(),

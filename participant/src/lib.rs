@@ -17,6 +17,9 @@
 //! | `tls` | the module `tls`: mutual TLS to the coordinator, and for the gRPC services of the inbox and the outbox |
 //! | `postgres`, `mysql` | `stores::postgres` and `stores::mysql` |
 //! | `kafka` | the module `kafka`: an outbox sink and an inbox source for Apache Kafka |
+//! | `rabbitmq` | the module `rabbitmq`: the same for RabbitMQ |
+//! | `prometheus` | the module `metrics`: collectors for a `prometheus_client` registry |
+//! | `opentelemetry` | W3C trace context in calls and messages; see [Tracing](#tracing) |
 //! | `anyhow` | [`Retryable`] for `anyhow::Error` |
 //! | `testing` | the module `testing`: an in-process coordinator |
 //!
@@ -66,6 +69,19 @@
 //!
 //! This subscriber blocks the library's tasks when its output is read slowly. In production, use a writer
 //! that drops lines instead, such as `non_blocking` from the `tracing-appender` crate.
+//!
+//! # Metrics
+//! With the feature `prometheus`, `registry.register_collector(participant.metrics())` adds the participant's
+//! metrics to the application's registry. See the module `metrics`, which also covers the outbox and the inbox.
+//!
+//! # Tracing
+//! Transactions, attempts, calls, branches, prepares, commits, deliveries, steps and messages have `tracing` spans
+//! under the caller's span. They have the target `synod::trace` and the level `DEBUG`, so enable
+//! `synod::trace=debug` in the filter of the layer that exports them.
+//!
+//! With the feature `opentelemetry` and a `tracing-opentelemetry` 0.34 layer, calls and messages carry the headers
+//! `traceparent` and `tracestate`, so a trace continues in the called service and in the consumer. In the repository,
+//! `coordinator/docs/monitoring.md` lists the spans, and `examples/shop/traces.rs` exports them with OTLP.
 //!
 //! # Messages
 //! Use a message for a change that must happen eventually but not necessarily at the same time as the
@@ -140,6 +156,9 @@ mod panic;
 mod random;
 mod spawn_on_drop;
 
+// Spans, and their context in calls and messages.
+mod trace;
+
 // Certificates and roles.
 #[cfg(feature = "tls")]
 pub mod tls;
@@ -184,6 +203,10 @@ pub mod reqwest;
 
 // The built-in resource managers.
 pub mod stores;
+
+// Prometheus collectors.
+#[cfg(feature = "prometheus")]
+pub mod metrics;
 
 // An in-process coordinator.
 #[cfg(feature = "testing")]

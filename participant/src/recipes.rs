@@ -343,6 +343,8 @@
 //! cancels one. A message that is due may already have been delivered; publish a compensating message instead.
 //!
 //! # Monitoring
+//! With the feature `prometheus`, the module `metrics` exports the ages and backlogs below.
+//!
 //! | signal | likely cause if it grows | action |
 //! |---|---|---|
 //! | [`Participant::in_doubt`](crate::Participant::in_doubt): ages above a few seconds | the coordinator is unavailable, or an initiator crashed | check `synod status`; the branches finish once there is a leader and the deadline has passed |

@@ -9,8 +9,8 @@ use synod_proto::limits::MAX_TEXT_BYTES;
 use tokio::time::{Instant, timeout_at};
 
 use crate::call::{OutgoingCall, VOTES_HEADER};
-use crate::error::text::error_message;
-use crate::transaction::{Error, Retryable as _, TransactionHandle, is_retryable_http_status, redact_urls};
+use crate::error::text::{error_message, redact_urls};
+use crate::transaction::{Error, Retryable as _, TransactionHandle, is_retryable_http_status};
 
 const TIMED_OUT: &str = "no response before the transaction's deadline";
 
@@ -51,7 +51,7 @@ impl TransactionHandle {
         let url = request.url().clone();
         let target = redact_urls(&format!("{} {url}", request.method()));
         let call = self.start_call(request.method(), &target)?;
-        request.headers_mut().extend(call.headers());
+        call.write_headers(request.headers_mut());
         let deadline = Instant::now() + call.remaining();
         let response = match timeout_at(deadline, client.execute(request)).await {
             Ok(Ok(response)) => response,

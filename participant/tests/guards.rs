@@ -259,9 +259,10 @@ async fn anyhow_errors_and_hidden_conflicts_are_retried() {
     task.await.unwrap();
 }
 
+/// At the default level, the library adds no span of its own. `spans.rs` tests those.
 #[tokio::test]
 async fn work_runs_in_the_callers_span() -> TestResult {
-    let _subscriber = tracing::subscriber::set_default(tracing_subscriber::registry());
+    let _subscriber = tracing::subscriber::set_default(tracing_subscriber::fmt().with_test_writer().finish());
     let shop = Shop::start().await;
     let span = tracing::info_span!("request");
     assert!(span.id().is_some());

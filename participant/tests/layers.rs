@@ -13,14 +13,14 @@ type Module = Vec<String>;
 
 #[test]
 fn participant_imports_point_down() {
-    let order = "random clock panic spawn_on_drop admin error tls resource session locks transaction call outbox inbox steps cloudevents kafka rabbitmq axum grpc reqwest stores testing recipes";
+    let order = "random clock panic spawn_on_drop admin error trace tls resource session locks transaction call outbox inbox steps cloudevents kafka rabbitmq axum grpc reqwest stores metrics testing recipes";
     assert_eq!(violations("participant/src", order), BTreeSet::new());
 }
 
 #[test]
 fn coordinator_imports_point_down() {
     let order = "error_text stderr connection_limit checkpoint log config data_dir listeners security peer_transport status sessions \
-                 driver service server";
+                 driver monitor service server";
     assert_eq!(violations("coordinator/src", order), BTreeSet::new());
 }
 

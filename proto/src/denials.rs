@@ -29,6 +29,7 @@ struct Window {
     started_at: Option<Instant>,
     logged: BTreeSet<DenialKey>,
     suppressed_count: u64,
+    total_count: u64,
 }
 
 type DenialKey = (Option<String>, &'static str, Option<IpAddr>);
@@ -44,6 +45,7 @@ impl DenialLog {
     ) {
         let key = (identity.map(str::to_owned), action, address.map(|one| one.ip()));
         let mut window = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        window.total_count += 1;
         let Some(suppressed_count) = window.admit(key, Instant::now()) else {
             return;
         };
@@ -57,6 +59,12 @@ impl DenialLog {
             suppressed = (suppressed_count > 0).then_some(suppressed_count),
             "denied"
         );
+    }
+
+    /// Returns the number of denials recorded so far, including the suppressed ones.
+    #[must_use]
+    pub fn count(&self) -> u64 {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).total_count
     }
 }
 

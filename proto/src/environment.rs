@@ -3,6 +3,7 @@
 #![warn(missing_docs)]
 
 use crate::ids::UnixMillis;
+use crate::resolver::resolve;
 use crate::time::{Now, Timestamp};
 use rustix::time::{ClockId, clock_gettime};
 use std::fmt;
@@ -15,7 +16,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tonic::codegen::http::Uri;
@@ -126,7 +127,8 @@ pub struct Connector {
 }
 
 impl Connector {
-    /// Returns a TCP connector that uses the endpoint's own options.
+    /// Returns a TCP connector. It resolves a host name again for every connection, and uses the previous
+    /// addresses if the name server is slow. The endpoint's connect timeout includes the lookup.
     #[must_use]
     pub fn tcp() -> Self {
         Self::default()
@@ -198,9 +200,7 @@ impl Connector {
     /// Fails if the address is malformed or unreachable.
     pub async fn open(&self, address: &str) -> io::Result<Box<dyn Io>> {
         let Some(connect) = &self.custom else {
-            let stream = connect_any(lookup_host(address).await?).await?;
-            stream.set_nodelay(true)?;
-            return Ok(Box::new(stream));
+            return connect_tcp(address).await;
         };
         let address = format!("http://{address}").parse::<Uri>();
         connect(address.map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?).await
@@ -212,36 +212,43 @@ impl Connector {
     ///
     /// See [`Endpoint::connect`].
     pub async fn connect(&self, endpoint: &Endpoint) -> Result<Channel, Error> {
-        match self.custom.clone() {
-            Some(connect) => endpoint.connect_with_connector(service(connect)).await,
-            None => endpoint.connect().await,
-        }
+        endpoint
+            .connect_with_connector(service(self.custom.clone()))
+            .await
     }
 
     /// Like [`connect`](Self::connect), but the channel connects when it is first used.
     #[must_use]
     pub fn connect_lazy(&self, endpoint: &Endpoint) -> Channel {
-        match self.custom.clone() {
-            Some(connect) => endpoint.connect_with_connector_lazy(service(connect)),
-            None => endpoint.connect_lazy(),
-        }
+        endpoint.connect_with_connector_lazy(service(self.custom.clone()))
     }
 }
 
-/// Adapts a connect function to tonic.
+/// Adapts a custom connect function, or else TCP, to tonic.
 fn service(
-    connect: ConnectFn,
+    custom: Option<ConnectFn>,
 ) -> impl Service<Uri, Response = TokioIo<Box<dyn Io>>, Error = io::Error, Future: Send> + Send {
-    tower::service_fn(move |address| {
-        let connecting = connect(address);
+    tower::service_fn(move |address: Uri| {
+        let connecting: ConnectFuture = match &custom {
+            Some(connect) => connect(address),
+            None => {
+                Box::pin(async move { connect_tcp(address.authority().map_or("", Authority::as_str)).await })
+            }
+        };
         async move { connecting.await.map(TokioIo::new) }
     })
 }
 
+async fn connect_tcp(address: &str) -> io::Result<Box<dyn Io>> {
+    let stream = connect_any(resolve(address).await?).await?;
+    stream.set_nodelay(true)?;
+    Ok(Box::new(stream))
+}
+
 /// Connects to all of a host's addresses concurrently and uses the first to succeed, so that an unresponsive
 /// address does not delay the others.
-async fn connect_any(addresses: impl Iterator<Item = SocketAddr>) -> io::Result<TcpStream> {
-    let mut connecting: JoinSet<_> = addresses.map(TcpStream::connect).collect();
+async fn connect_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
+    let mut connecting: JoinSet<_> = addresses.into_iter().map(TcpStream::connect).collect();
     let mut last = io::ErrorKind::NotFound.into();
     while let Some(connected) = connecting.join_next().await {
         match connected? {

@@ -3,7 +3,8 @@
 //! [`ids`] defines identifiers and [`database`] database names. [`session`] is the protocol between a
 //! participant and the coordinator, [`message`] what a relay and a sink exchange, and [`locks`] covers
 //! leases, locks and values. [`command`] encodes the commands of the replicated log, and [`version`] defines
-//! the protocol version. [`auth`] defines identities and roles. [`time`] and [`random`] supply time and
+//! the protocol version. [`history`] has the reports on transactions that the leader keeps for operators.
+//! [`auth`] defines identities and roles. [`time`] and [`random`] supply time and
 //! randomness to the sans-I/O cores. The `grpc` feature adds the generated code ([`v1`]), its conversion to
 //! domain types ([`wire`]), clocks and connectors ([`environment`]), the handling of [`secrets`] in URLs, and
 //! the limits that servers put on [`handshakes`] and on logging [`denials`].
@@ -25,11 +26,14 @@ pub mod denials;
 pub mod environment;
 #[cfg(feature = "grpc")]
 pub mod handshakes;
+pub mod history;
 pub mod ids;
 pub mod limits;
 pub mod locks;
 pub mod message;
 pub mod random;
+#[cfg(feature = "grpc")]
+mod resolver;
 pub mod routing;
 #[cfg(feature = "grpc")]
 pub mod secrets;

@@ -3,6 +3,7 @@
 
 use crate::auth::Identity;
 use crate::database::Database;
+use crate::history::{EncodedReport, HistoryPage, HistoryQuery};
 use crate::ids::{
     BranchId, CallId, ClusterId, ExecutionId, Gtid, InstanceId, InstanceTag, ReplicaId, RequestId,
     ResourceId, SharedBranchToken, UnixMillis,
@@ -118,19 +119,21 @@ pub enum AbortKind {
 }
 
 impl AbortKind {
+    /// Every kind, in the order of their numbers, which start at 1.
+    pub const ALL: [Self; 8] = [
+        Self::Requested,
+        Self::VotedAbort,
+        Self::RollbackOnly,
+        Self::Dropped,
+        Self::Deadline,
+        Self::Operator,
+        Self::LockLost,
+        Self::InitiatorLost,
+    ];
+
     #[must_use]
     pub fn from_u8(number: u8) -> Option<Self> {
-        let all = [
-            Self::Requested,
-            Self::VotedAbort,
-            Self::RollbackOnly,
-            Self::Dropped,
-            Self::Deadline,
-            Self::Operator,
-            Self::LockLost,
-            Self::InitiatorLost,
-        ];
-        all.into_iter().find(|kind| *kind as u8 == number)
+        Self::ALL.into_iter().find(|kind| *kind as u8 == number)
     }
 }
 
@@ -188,6 +191,8 @@ pub enum SessionRequest {
         command: Bytes,
         /// The instances of the command's branches. Not logged.
         hints: RoutingHints,
+        /// For the leader's history. Not logged.
+        report: EncodedReport,
     },
     /// Prepares these shared branches at their instances, then proposes to commit them together with the
     /// branches in the command. Proposes to abort if any of them votes to abort, is unreachable or does not
@@ -202,6 +207,8 @@ pub enum SessionRequest {
         shared: Vec<SharedBranch>,
         /// The instances of the command's branches. Not logged.
         hints: RoutingHints,
+        /// For the leader's history. Not logged.
+        report: EncodedReport,
     },
     /// The vote that [`SessionResponse::Prepare`] requested, the same for every retransmission. The
     /// coordinator does not respond to it.
@@ -264,6 +271,11 @@ pub enum SessionRequest {
         after: Option<Gtid>,
         max_count: u32,
     },
+    /// Queries the leader's history, after a quorum round.
+    ListHistory {
+        request: RequestId,
+        query: HistoryQuery,
+    },
     Locks {
         request: RequestId,
         body: LockServiceRequest,
@@ -295,6 +307,7 @@ impl SessionRequest {
             | Self::Intervene { request, .. }
             | Self::Locks { request, .. }
             | Self::List { request, .. }
+            | Self::ListHistory { request, .. }
             | Self::ListInDoubt { request, .. } => Some(*request),
             Self::Inquire { .. }
             | Self::Acknowledge { .. }
@@ -415,6 +428,10 @@ pub enum SessionResponse {
     ListedInDoubt {
         request: RequestId,
         page: InDoubtPage,
+    },
+    ListedHistory {
+        request: RequestId,
+        page: HistoryPage,
     },
     /// Response to [`OperatorAction::ChangeMember`]: the change is in the log.
     MembersChanged {

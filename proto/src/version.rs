@@ -1,12 +1,7 @@
 //! The protocol version: a single number that covers peer messages, log commands and persisted state.
 //!
-//! **Until the first release, every format has version 1 and changes in place**: peer messages, log commands
-//! and segments, checkpoints, the data directory, call headers, the `.proto` files, and the redb and SQL
-//! schemas. Update the golden bytes and fixtures with the change, and keep no reader for the previous
-//! encoding. Version 2 exists only in tests of the upgrade mechanism, which configure it as a replica's
-//! newest version.
-//!
-//! The rest of this page applies from the first release on.
+//! Version 1 is that of release 0.1.0. Version 2 exists only in tests of the upgrade mechanism, which configure it as a
+//! replica's newest version.
 //!
 //! During a rolling upgrade two binaries run in one cluster, and either may replace the other. A new version
 //! is therefore purely additive:

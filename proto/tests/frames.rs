@@ -5,6 +5,7 @@ use crate::fixture;
 use bytes::Bytes;
 use prost::Message as _;
 use std::collections::BTreeMap;
+use synod_proto::history::EncodedReport;
 use synod_proto::ids::{CallId, ExecutionId, Gtid, InstanceId, RequestId, ResourceId, SharedBranchToken};
 use synod_proto::message::{Delivery, SendError, SendErrorKind};
 use synod_proto::routing::RoutingHints;
@@ -141,6 +142,7 @@ fn session() -> Vec<(&'static str, GoldenFrame)> {
                 command: Bytes::from_static(&[0xa5, 0xa5]),
                 shared: vec![open],
                 hints: RoutingHints::from_iter([None, Some(InstanceId([0x66; 16]))]),
+                report: EncodedReport::NONE,
             }),
         ),
         ("request: voted commit", voted(Vote::Commit { proof: 762 })),

@@ -147,7 +147,8 @@ fn lists_and_strings_are_limited() {
         rejected(WireRequest::Decide(v1::Decide {
             request: 1,
             command,
-            hints: Bytes::new()
+            hints: Bytes::new(),
+            report: Bytes::new(),
         })),
         limit("Decide.command", "bytes", MAX_COMMAND_BYTES)
     );
@@ -359,6 +360,7 @@ fn shared_branches_must_be_sorted_counted_and_unique() {
             command,
             shared,
             hints: Bytes::new(),
+            report: Bytes::new(),
         }))
     };
     let field = "PrepareAndDecide.shared";

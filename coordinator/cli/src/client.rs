@@ -12,6 +12,7 @@ use std::future::pending;
 use std::time::Duration;
 use synod::grpc::{LeaderClient, LeaderConnection, LeaderError};
 use synod::{Participant, ParticipantBuilder};
+use synod_console::text::shell_word;
 use synod_proto::environment::Connector;
 use synod_proto::v1;
 use synod_proto::v1::admin_client::AdminClient;
@@ -105,13 +106,18 @@ impl Endpoints {
         })
     }
 
+    /// Returns the flags that another command needs to reach the same coordinator, each preceded by a space.
+    pub(super) fn flags(&self) -> String {
+        let list = self.list.join(",");
+        match list == DEFAULT_ENDPOINTS {
+            true => self.tls.flags(),
+            false => format!(" --endpoints {}{}", shell_word(&list), self.tls.flags()),
+        }
+    }
+
     /// Adapts each command quoted in `text` to these options, so that it can be copied and run.
     pub(super) fn adapt_commands(&self, text: &str) -> String {
-        let mut flags = self.tls.flags();
-        let list = self.list.join(",");
-        if list != DEFAULT_ENDPOINTS {
-            flags = format!(" --endpoints {list}{flags}");
-        }
+        let flags = self.flags();
         let quoted = text.split('`').enumerate().map(|(index, part)| {
             match index % 2 == 1 && contacts_coordinator(part) {
                 true if part.contains("--reason") && !self.tls.is_enabled() => {

@@ -1,7 +1,9 @@
 //! `synod dev`: runs a three-replica cluster in one process, for development.
 
 use super::client;
+use super::console;
 use super::exit::{CliError, ExitKind};
+use super::metrics::MetricsPort;
 use super::output::announce;
 use super::start;
 use std::collections::BTreeMap;
@@ -10,10 +12,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::thread;
 use synod::grpc::LeaderClient;
+use synod_console::{ConnectionFlags, Console};
 use synod_coordinator::config::ReplicaSettings;
 use synod_coordinator::data_dir::{DataDirError, LOST_AND_FOUND};
+use synod_coordinator::monitor::SnapshotSender;
 use synod_coordinator::security::Security;
 use synod_coordinator::server::{self, RunError};
+use synod_proto::environment::Connector;
 use synod_proto::ids::ReplicaId;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -87,14 +92,25 @@ async fn serve(args: &DevArgs) -> Result<ExitKind, CliError> {
         .map_err(|error| CliError::new(ExitKind::Configuration, format!("{error}")))?;
     let (events, mut received) = mpsc::unbounded_channel();
     let mut threads = Vec::new();
-    for (replica, listener) in listeners {
+    let mut metrics_addresses = Vec::new();
+    for ((replica, listener), port) in listeners.into_iter().zip(&args.ports) {
         let directory = data.join(directory_name(replica));
         let settings = ReplicaSettings::new(Clone::clone(&cluster), replica, peers.clone(), directory);
-        threads.push(spawn(settings, listener, shutdown.clone(), events.clone())?);
+        let metrics = open_metrics_port(*port, &settings, &shutdown).await?;
+        metrics_addresses.push(metrics.address);
+        threads.push(spawn(
+            settings,
+            listener,
+            metrics.snapshots,
+            shutdown.clone(),
+            events.clone(),
+        )?);
     }
     drop(events);
     let addresses: Vec<_> = peers.into_values().collect();
 
+    // A cluster on arbitrary ports leaves the conventional one to others.
+    let console_port = args.ports.contains(&0).then_some(0);
     let mut unopened_count = addresses.len();
     let mut result = Ok(ExitKind::Success);
     while let Some(event) = received.recv().await {
@@ -103,7 +119,8 @@ async fn serve(args: &DevArgs) -> Result<ExitKind, CliError> {
                 unopened_count -= 1;
                 if unopened_count == 0 {
                     announce(format!("listening {}\n", addresses.join(",")));
-                    tokio::spawn(announce_leader(addresses.clone()));
+                    announce(format!("metrics {}\n", metrics_addresses.join(",")));
+                    tokio::spawn(announce_leader_and_serve_console(addresses.clone(), console_port));
                 }
             }
             // Stop all three replicas if one fails; otherwise the developer would not notice.
@@ -119,6 +136,30 @@ async fn serve(args: &DevArgs) -> Result<ExitKind, CliError> {
         let _ = thread.join();
     }
     result
+}
+
+/// Opens a replica's metrics port at its own port plus 100 if that is free, and otherwise at any free port.
+async fn open_metrics_port(
+    replica_port: u16,
+    settings: &ReplicaSettings,
+    shutdown: &CancellationToken,
+) -> Result<MetricsPort, CliError> {
+    let open = async |port: u16| {
+        MetricsPort::open(
+            &format!("127.0.0.1:{port}"),
+            settings,
+            &Security::Loopback,
+            shutdown,
+        )
+        .await
+    };
+    if replica_port != 0
+        && let Some(port) = replica_port.checked_add(100)
+        && let Ok(opened) = open(port).await
+    {
+        return Ok(opened);
+    }
+    open(0).await
 }
 
 fn directory_name(replica: ReplicaId) -> String {
@@ -163,6 +204,7 @@ enum DevReplicaEvent {
 fn spawn(
     settings: ReplicaSettings,
     listener: TcpListener,
+    snapshots: SnapshotSender,
     shutdown: CancellationToken,
     events: mpsc::UnboundedSender<DevReplicaEvent>,
 ) -> Result<thread::JoinHandle<()>, CliError> {
@@ -178,7 +220,7 @@ fn spawn(
     let body = move || {
         let end = runtime.block_on(async {
             let listener = TcpListener::from_std(listener).map_err(RunError::Server)?;
-            let opened = server::open(settings).await?;
+            let opened = server::open(settings).await?.with_snapshots(Some(snapshots));
             let _ = events.send(DevReplicaEvent::Opened);
             opened
                 .run(listener, Security::Loopback, super::start::reflection(), shutdown)
@@ -192,8 +234,17 @@ fn spawn(
         .map_err(failed)
 }
 
-async fn announce_leader(addresses: Vec<String>) {
+async fn announce_leader_and_serve_console(addresses: Vec<String>, port: Option<u16>) {
     let client = LeaderClient::new(&addresses, client::LEADER_TIMEOUT);
     while client.find().await.is_err() {}
     announce(format!("ready {}\n", addresses.join(",")));
+    let console = Console {
+        flags: ConnectionFlags::plaintext(&addresses),
+        endpoints: addresses,
+        connector: Connector::tcp(),
+        outboxes: Vec::new(),
+    };
+    if let Err(error) = console::serve(console, port).await {
+        tracing::warn!("continuing without the console: {}", error.message);
+    }
 }

@@ -5,6 +5,8 @@ use std::error::Error;
 use std::{io, iter};
 use tonic::{Code, Status};
 
+pub(crate) use synod_console::text::format_status;
+
 /// Message for a server that does not implement an RPC that every replica serves.
 pub(crate) const NOT_A_REPLICA: &str =
     "this gRPC server is not a coordinator replica; `--endpoints` takes the addresses of the replicas";
@@ -15,24 +17,6 @@ pub(crate) fn format_replica_error(status: &Status) -> String {
         Code::Unimplemented => NOT_A_REPLICA.to_owned(),
         _ => format_status(status),
     }
-}
-
-/// Returns the server's message or, if no server responded, the transport error, which tonic's message omits.
-pub(crate) fn format_status(status: &Status) -> String {
-    let mut source = status.source();
-    let mut text = match status.message() {
-        "" => status.code().description().to_owned(),
-        message if source.is_some() => format!("no gRPC response: {message}"),
-        message => message.to_owned(),
-    };
-    while let Some(cause) = source {
-        let cause_text = cause.to_string();
-        if !text.contains(&cause_text) {
-            text = format!("{text}: {cause_text}");
-        }
-        source = cause.source();
-    }
-    text
 }
 
 /// Returns the exit code for an RPC that every server should serve: a denial is final, and any other error may pass.

@@ -2,7 +2,7 @@
 //! stdout and everything else to stderr.
 //!
 //! `coordinator/docs/reference.md` lists the subcommands, exit codes, JSON fields and configuration keys.
-//! They are stable from the first release on.
+//! They are stable.
 //!
 //! The log filter comes from `--log`, the environment variable `SYNOD_LOG` or the configuration key
 //! `log`, in that order. It defaults to `info` for `start` and to `warn` for the other subcommands.
@@ -20,6 +20,7 @@ mod client;
 mod clock;
 mod completions;
 mod config;
+mod console;
 mod database_admin;
 mod databases;
 mod dev;
@@ -30,7 +31,9 @@ mod locks;
 mod logging;
 mod member;
 mod messages;
+mod metrics;
 mod output;
+mod progress;
 mod restore;
 mod service;
 mod start;
@@ -40,12 +43,14 @@ mod tls;
 mod txn;
 
 use clap::{Parser, Subcommand};
+use config::LogFormat;
 use exit::CliError;
 use logging::init_logging;
 use std::process::ExitCode;
 use synod_coordinator::connection_limit;
 use synod_coordinator::stderr;
 use synod_proto::secrets;
+use tracing::Level;
 
 /// Each decision makes many small, short-lived allocations on one thread. With the system allocator they take
 /// a sixth of a leader's CPU time. The `no_thp` feature disables transparent huge pages: where the kernel
@@ -60,6 +65,9 @@ struct Cli {
     /// Filter for log output on stderr, such as `info` or `synod_coordinator=debug` [env: SYNOD_LOG].
     #[arg(long, global = true, value_name = "FILTER")]
     log: Option<String>,
+    /// Format of the output on stderr. The default is `text`.
+    #[arg(long, global = true, env = "SYNOD_LOG_FORMAT", value_name = "FORMAT")]
+    log_format: Option<LogFormat>,
     #[command(subcommand)]
     subcommand: CliSubcommand,
 }
@@ -74,6 +82,8 @@ enum CliSubcommand {
     Cert(cert::CertArgs),
     /// Show the status of every replica.
     Status(client::ClientArgs),
+    /// Serve the read-only web console on 127.0.0.1.
+    Console(console::ConsoleArgs),
     /// Measure a cluster's throughput and latency.
     Bench(bench::BenchArgs),
     /// Inspect transactions and resolve them manually.
@@ -126,9 +136,10 @@ fn main() -> ExitCode {
     // clap prints its own usage errors and exits with 2, which is `ExitKind::Usage`.
     let cli = Cli::try_parse().unwrap_or_else(|error| redacted(error).exit());
     let _finish = stderr::FlushGuard;
+    logging::select_format(cli.log_format);
     std::panic::set_hook(Box::new(logging::on_panic));
     if let Some(warning) = secrets::command_line_warning() {
-        stderr::write_line(&format!("synod: warning: {warning}"));
+        stderr::write_message(Level::WARN, &format!("synod: warning: {warning}"));
     }
     // Skipped when running a command under a lock, which would inherit the raised limit.
     if !matches!(
@@ -137,11 +148,13 @@ fn main() -> ExitCode {
     ) {
         connection_limit::raise_limit();
     }
-    let log = cli.log.or_else(|| std::env::var("SYNOD_LOG").ok());
-    match run(cli.subcommand, log.as_deref()) {
+    match run(cli.subcommand, cli.log.as_deref()) {
         Ok(exit) => exit,
         Err(CliError { exit, message }) => {
-            stderr::write_line(&format!("synod: {}", secrets::redact_arguments(&message)));
+            stderr::write_message(
+                Level::ERROR,
+                &format!("synod: {}", secrets::redact_arguments(&message)),
+            );
             exit.into()
         }
     }
@@ -157,9 +170,10 @@ fn redacted(error: clap::Error) -> clap::Error {
 }
 
 fn run(subcommand: CliSubcommand, log: Option<&str>) -> Result<ExitCode, CliError> {
-    // For `start`, the configuration file may set the log filter.
+    // `start` takes the log filter from its configuration.
     if !matches!(subcommand, CliSubcommand::Start(_)) {
-        init_logging(log.unwrap_or("warn"))?;
+        let variable = std::env::var("SYNOD_LOG").ok();
+        init_logging(log.or(variable.as_deref()).unwrap_or("warn"))?;
     }
     let exit = match subcommand {
         CliSubcommand::Lock(args) => return locks::lock(args),
@@ -171,6 +185,7 @@ fn run(subcommand: CliSubcommand, log: Option<&str>) -> Result<ExitCode, CliErro
         CliSubcommand::Cert(args) => cert::run(args),
         CliSubcommand::Dev(args) => dev::run(&args),
         CliSubcommand::Status(args) => status::run(&args),
+        CliSubcommand::Console(args) => console::run(&args),
         CliSubcommand::Bench(args) => bench::run(&args),
         CliSubcommand::Txn(subcommand) => txn::run(subcommand),
         CliSubcommand::Database(subcommand) => database_admin::run(subcommand),

@@ -3,9 +3,9 @@
 use super::client::{self, ClientArgs, Endpoints, OperatorArgs};
 use super::exit::{CliError, ExitKind};
 use super::output::{present, table};
+use super::progress::Progress;
 use serde_json::{Value, json};
 use std::time::Duration;
-use synod_coordinator::stderr;
 use synod_proto::v1::{self, MemberAction};
 use tokio::time::sleep;
 
@@ -177,11 +177,12 @@ fn replace(old: u8, new: u8, operator: &OperatorArgs) -> Result<ExitKind, CliErr
             // The replica was already removed, or never existed.
             change(operator, MemberAction::Remove, old).await?;
         }
-        let mut last_progress = String::new();
+        let progress = Progress::bar(&format!("replacing replica {old} with replica {new}"));
         loop {
             let status = leader(&operator.client.endpoints).await?;
             let member = status.members.iter().find(|one| one.replica == u32::from(new));
-            let progress = match member.map(|one| (one.role.as_str(), one.decided_up_to)) {
+            progress.set(member.map_or(0, |one| one.decided_up_to), status.decided_up_to);
+            let phase = match member.map(|one| (one.role.as_str(), one.decided_up_to)) {
                 Some(("voter", _)) => break,
                 Some(("applicant" | "rejected", _)) => {
                     change(operator, MemberAction::Add, new).await?;
@@ -198,10 +199,7 @@ fn replace(old: u8, new: u8, operator: &OperatorArgs) -> Result<ExitKind, CliErr
                 ),
                 None => format!("waiting for replica {new} to start and request to join"),
             };
-            if progress != last_progress {
-                stderr::write_line(&format!("synod: {progress}"));
-                last_progress = progress;
-            }
+            progress.report(phase);
             sleep(POLL_INTERVAL).await;
         }
         change(operator, MemberAction::Remove, old).await

@@ -8,6 +8,8 @@ use std::thread;
 use synod_coordinator::stderr;
 use synod_proto::environment::WallClock;
 
+pub(super) use synod_console::text::{age, duration};
+
 /// Writes text to stdout. A closed pipe, as in `synod txn list | head`, is not an error.
 pub(super) fn print(text: &str) -> Result<(), CliError> {
     print_bytes(text.as_bytes()).map(drop)
@@ -154,26 +156,6 @@ pub(super) fn now_unix_ms() -> u64 {
 /// Joins names as in `1, 2, 3`.
 pub(super) fn join(names: impl Iterator<Item = String>) -> String {
     names.collect::<Vec<_>>().join(", ")
-}
-
-/// Formats the age of a timestamp. A timestamp in the future (clock skew) has an age of 0 s.
-pub(super) fn age(now_unix_ms: u64, then_unix_ms: u64) -> String {
-    format!("{} ago", duration(now_unix_ms.saturating_sub(then_unix_ms)))
-}
-
-/// Formats a duration in its two largest units.
-pub(super) fn duration(duration_ms: u64) -> String {
-    let seconds = duration_ms / 1000;
-    let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
-    if days > 0 {
-        format!("{days}d {}h", hours % 24)
-    } else if hours > 0 {
-        format!("{hours}h {}m", minutes % 60)
-    } else if minutes > 0 {
-        format!("{minutes}m {}s", seconds % 60)
-    } else {
-        format!("{seconds}s")
-    }
 }
 
 #[cfg(test)]

@@ -1,8 +1,9 @@
 //! Arguments and formatting shared by several subcommands.
 
 use crate::exit::{CliError, ExitKind};
-use synod_proto::ids::ResourceId;
 use synod_proto::limits::MAX_TEXT_BYTES;
+
+pub(super) use synod_console::text::{hex, uuid};
 
 /// The author and reason of an operator action.
 #[derive(Debug, clap::Args)]
@@ -38,13 +39,4 @@ pub(super) fn audit_text(text: &str) -> Result<String, String> {
         )),
         false => Ok(text.to_owned()),
     }
-}
-
-pub(super) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-/// Formats an id as a UUID.
-pub(super) fn uuid(bytes: &[u8]) -> String {
-    <[u8; 16]>::try_from(bytes).map_or_else(|_| hex(bytes), |id| ResourceId(id).to_string())
 }

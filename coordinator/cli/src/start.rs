@@ -1,11 +1,13 @@
-//! `synod start`: runs one replica, configured by flags, a file, or both.
+//! `synod start`: runs one replica, configured by flags, environment variables and a file.
 
 use super::client::block_on;
 use super::exit::{CliError, ExitKind};
 use super::logging;
+use super::metrics::MetricsPort;
 use super::output::announce;
 use crate::config::{RawConfig, flag, parse_peer};
 use crate::tls::TlsArgs;
+use std::env;
 use std::io;
 use std::path::PathBuf;
 use std::process;
@@ -22,8 +24,8 @@ use tonic::service::Routes;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct StartArgs {
-    /// The configuration file (TOML). Flags override it.
-    #[arg(long, value_name = "FILE")]
+    /// The configuration file (TOML). The variable SYNOD_KEY overrides its `key`, and flags override both.
+    #[arg(long, env = "SYNOD_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
     /// The cluster name, which must be the same on every replica.
     #[arg(long, value_name = "NAME")]
@@ -37,6 +39,9 @@ pub(super) struct StartArgs {
     /// The listen address. Defaults to this replica's peer address.
     #[arg(long, value_name = "ADDRESS:PORT")]
     listen: Option<String>,
+    /// Serve /metrics, /livez and /readyz on this address, without TLS or authentication.
+    #[arg(long, value_name = "ADDRESS:PORT")]
+    metrics_listen: Option<String>,
     /// A replica's id and advertised address. Repeat for every replica, including this one.
     #[arg(long = "peer", value_name = "ID=HOST:PORT", value_parser = parse_peer)]
     peers: Vec<(u8, String)>,
@@ -46,6 +51,7 @@ pub(super) struct StartArgs {
     #[arg(long, env = "SYNOD_ROLES", value_name = "FILE", help_heading = "TLS")]
     roles: Option<PathBuf>,
     /// Listen on a non-loopback address without TLS. Every client that reaches it can then do everything.
+    // Has neither a variable nor a key, so that an inherited environment or a shared file cannot allow this.
     #[arg(long, help_heading = "TLS")]
     insecure: bool,
 }
@@ -53,24 +59,28 @@ pub(super) struct StartArgs {
 pub(super) fn run(args: StartArgs, log_filter: Option<&str>) -> Result<ExitKind, CliError> {
     let is_insecure = args.insecure;
     let raw = args.merge()?;
+    logging::select_format(raw.log_format);
     let settings = raw.clone().finish()?;
-    let file_log_filter = raw.log.as_ref().map(|filter| filter.get_ref().as_str());
-    logging::init_logging(log_filter.or(file_log_filter).unwrap_or("info"))?;
+    let configured_filter = raw.log.as_ref().map(|filter| filter.value.as_str());
+    logging::init_logging(log_filter.or(configured_filter).unwrap_or("info"))?;
+    let metrics_listen = raw.metrics_listen.clone().map(|listen| listen.value);
     let security = security(raw, is_insecure, &settings)?;
-    block_on(serve(settings, security))
+    block_on(serve(settings, security, metrics_listen))
 }
 
 impl StartArgs {
-    /// Reads the configuration file, and overrides its values with the flags.
+    /// Reads the configuration file, and overrides its values with the environment and then the flags.
     pub(super) fn merge(self) -> Result<RawConfig, CliError> {
-        let mut raw = match &self.config {
+        let file = match &self.config {
             Some(file) => RawConfig::read(file)?,
             None => RawConfig::default(),
         };
+        let mut raw = file.with_variables(&|name| env::var_os(name))?;
         raw.cluster = self.cluster.map(flag).or(raw.cluster);
         raw.replica = self.replica.map(flag).or(raw.replica);
         raw.data = self.data.map(flag).or(raw.data);
         raw.listen = self.listen.map(flag).or(raw.listen);
+        raw.metrics_listen = self.metrics_listen.map(flag).or(raw.metrics_listen);
         if !self.peers.is_empty() {
             raw.set_peers(&self.peers)?;
         }
@@ -122,7 +132,11 @@ fn security(raw: RawConfig, is_insecure: bool, settings: &ReplicaSettings) -> Re
     }
 }
 
-async fn serve(settings: ReplicaSettings, security: Security) -> Result<ExitKind, CliError> {
+async fn serve(
+    settings: ReplicaSettings,
+    security: Security,
+    metrics_listen: Option<String>,
+) -> Result<ExitKind, CliError> {
     let listeners = Listeners::bind(&settings.listen)
         .await
         .map_err(|error| cannot_listen(&settings.listen, &error))?;
@@ -137,10 +151,20 @@ async fn serve(settings: ReplicaSettings, security: Security) -> Result<ExitKind
     let address = listeners.addresses().unwrap_or_else(|_| settings.listen.clone());
     let shutdown = CancellationToken::new();
     shut_down_on_signal(shutdown.clone())?;
-    tracing::info!(cluster = %settings.cluster, replica = %settings.replica, %address, data = %settings.data.display(), "starting");
+    // Opened before the log is read, so that a long start passes the liveness probe.
+    let port = match metrics_listen {
+        Some(listen) => Some(MetricsPort::open(&listen, &settings, &security, &shutdown).await?),
+        None => None,
+    };
+    let (metrics, snapshots) = port.map(|port| (port.address, port.snapshots)).unzip();
+    tracing::info!(cluster = %settings.cluster, replica = %settings.replica, %address, metrics, data = %settings.data.display(), "starting");
     // Scripts may wait for this line, so print it only once startup can no longer fail.
     let opened = listeners.reject_connections_until(server::open(settings)).await?;
     announce(format!("listening {address}\n"));
+    if let Some(metrics) = metrics {
+        announce(format!("metrics {metrics}\n"));
+    }
+    let opened = opened.with_snapshots(snapshots);
     opened.run(listeners, security, reflection(), shutdown).await?;
     Ok(ExitKind::Success)
 }

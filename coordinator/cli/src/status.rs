@@ -6,6 +6,7 @@ use super::exit::{CliError, ExitKind};
 use super::output::{present, table};
 use super::service::uuid;
 use serde_json::{Value, json};
+use synod_console::text::missing_leader;
 use synod_proto::v1::{DatabaseStatus, PeerStatus, StatusResponse};
 
 /// A replica's status, or the reason why it is unavailable.
@@ -28,7 +29,7 @@ pub(super) fn run(client_args: &ClientArgs) -> Result<ExitKind, CliError> {
         .map(|(address, result)| replica(address, result))
         .collect();
     client_args.show(&found, &render_text(&replicas))?;
-    let mut results = replicas.iter().filter_map(|(_, result)| result.as_ref().ok());
+    let results = replicas.iter().filter_map(|(_, result)| result.as_ref().ok());
     if replicas.iter().all(|(_, result)| result.is_err()) {
         for (address, result) in &replicas {
             if let Err(CliError {
@@ -48,17 +49,7 @@ pub(super) fn run(client_args: &ClientArgs) -> Result<ExitKind, CliError> {
     if results.clone().any(|status| status.role == "leader") {
         return Ok(ExitKind::Success);
     }
-    let text = match results.find(|status| status.leader != 0 && status.leader != status.replica) {
-        Some(status) => format!(
-            "no replica that responded is the leader; replica {} follows replica {}, so check that \
-             `--endpoints` lists it and that it is reachable",
-            status.replica, status.leader
-        ),
-        None => {
-            "there is no leader; check that a majority of the replicas is running and connected".to_owned()
-        }
-    };
-    Err(CliError::new(ExitKind::Failed, text))
+    Err(CliError::new(ExitKind::Failed, missing_leader(results)))
 }
 
 fn replica(address: &str, result: &StatusResult) -> Value {

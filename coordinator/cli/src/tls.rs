@@ -4,6 +4,7 @@ use crate::exit::{CliError, ExitKind};
 use std::cell::OnceCell;
 use std::env;
 use std::path::PathBuf;
+use synod_console::text::shell_word;
 use synod_proto::environment::{Connector, TLS_VARIABLES};
 use synod_tls::{Tls, TlsFiles};
 
@@ -61,16 +62,5 @@ impl TlsArgs {
 
     fn paths(&self) -> [&Option<PathBuf>; 4] {
         [&self.tls_dir, &self.tls_cert, &self.tls_key, &self.tls_ca]
-    }
-}
-
-/// Quotes a word if a shell would split or expand it.
-fn shell_word(word: &str) -> String {
-    match word
-        .chars()
-        .all(|one| one.is_alphanumeric() || "/._-".contains(one))
-    {
-        true => word.to_owned(),
-        false => format!("'{}'", word.replace('\'', r"'\''")),
     }
 }

@@ -91,6 +91,7 @@ pub(crate) async fn dev(data: &Path) -> (ChildProcess, String) {
     let data = data.to_str().expect("UTF-8");
     let mut daemon = spawn(&["dev", "--ports", "0,0,0", "--data", data]);
     let addresses = daemon.line("listening ").await;
+    assert_eq!(daemon.line("metrics ").await.split(',').count(), 3);
     assert_eq!(daemon.line("ready ").await, addresses);
     (daemon, addresses)
 }
@@ -186,7 +187,14 @@ async fn dev_cluster_serves_and_keeps_outcomes_across_restarts() {
     assert_eq!(daemon.terminate().await, Some(0), "SIGTERM shuts down gracefully");
     let (daemon, addresses) = dev(data.path()).await;
     let again = run(&["txn", "get", &gtid, "--endpoints", &addresses, "--json"]).await;
+    let note = &json(&again)["history_note"];
+    assert!(
+        note.to_string().contains("the current leader took over"),
+        "{note}"
+    );
     let expected = serde_json::json!({
+        "attempts": [],
+        "history_note": note,
         "gtid": gtid,
         "began_at_unix_ms": began_at,
         "status": "aborted",

@@ -4,7 +4,10 @@
 mod bench;
 mod cert;
 mod cli;
+mod console;
 mod database;
+mod monitoring;
+mod progress;
 mod reflection;
 mod resource_exhaustion;
 mod restore;

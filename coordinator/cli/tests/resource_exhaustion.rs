@@ -6,6 +6,8 @@ use std::io::Read as _;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
+use synod_processes::eventually;
+use synod_processes::metrics::get;
 use synod_processes::process::ChildProcess;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -146,4 +148,40 @@ async fn idle_connections_do_not_block_clients() {
         1,
         "{output}"
     );
+}
+
+/// Idle connections to the metrics port take no descriptors from clients, do not lock out a probe, and are closed.
+#[tokio::test]
+async fn idle_connections_to_the_metrics_port_are_bounded() {
+    let (mut log, stderr) = std::io::pipe().expect("a pipe");
+    let data = directory();
+    let prepare = "ulimit -n 128; export SYNOD_METRICS_LISTEN=127.0.0.1:0;";
+    let (mut replica, address) = start(data.path(), prepare, "warn", stderr).await;
+    let metrics = replica.line("metrics ").await;
+    let mut idle = Vec::new();
+    for _ in 0..130 {
+        idle.push(
+            TcpStream::connect(&metrics)
+                .await
+                .expect("the kernel accepts the connection"),
+        );
+    }
+    eventually("the replica serves", async || {
+        status(&address).await.filter(|code| *code == 0)
+    })
+    .await;
+    eventually("the probe succeeds", async || {
+        get(&metrics, "/readyz").await.filter(|(code, _)| *code == 200)
+    })
+    .await;
+    for mut connection in idle {
+        let read = timeout(STEP_TIMEOUT, connection.read_u8())
+            .await
+            .expect("closed in time");
+        assert!(read.is_err(), "{read:?}");
+    }
+    assert_eq!(replica.terminate().await, Some(0));
+    let mut output = String::new();
+    log.read_to_string(&mut output).expect("text");
+    assert_eq!(output, "");
 }

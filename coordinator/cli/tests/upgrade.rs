@@ -1,9 +1,8 @@
 //! J9: `fixtures/directory-1` is a data directory in format 1. It belongs to a one-replica cluster that was restored
 //! from a backup, and holds outcomes and a value from before and after the restore.
 //!
-//! Until the first release, regenerate it when a format changes: start the cluster `before`, abort a transaction and
-//! set the value `colour`, take a backup, restore it, abort another transaction, set `colour` to `green`, and stop the
-//! replica. After the first release, add a directory for each version and remove none.
+//! Add a directory for each new format, and remove none: start the cluster `before`, abort a transaction and set the
+//! value `colour`, take a backup, restore it, abort another transaction, set `colour` to `green`, and stop the replica.
 
 use crate::cli::{directory, json, run, run_json, spawn};
 use serde_json::Value;

@@ -122,7 +122,9 @@ impl Action {
             SessionRequest::Hazard { .. } => Self::ReportHazard,
             SessionRequest::Proved { .. } => Self::Prove,
             SessionRequest::Outcome { .. } | SessionRequest::AwaitDelivery { .. } => Self::QueryOutcome,
-            SessionRequest::List { .. } | SessionRequest::ListInDoubt { .. } => Self::ListTransactions,
+            SessionRequest::List { .. }
+            | SessionRequest::ListInDoubt { .. }
+            | SessionRequest::ListHistory { .. } => Self::ListTransactions,
             SessionRequest::Intervene { action, .. } => match action {
                 OperatorAction::Settle(_) | OperatorAction::CommitLost(_) => Self::Resolve,
                 OperatorAction::ConfirmClocks => Self::ConfirmClocks,

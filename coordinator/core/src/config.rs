@@ -45,6 +45,8 @@ pub struct Limits {
     /// larger. This keeps log size and startup time proportional to the state, and a checkpoint costs no more
     /// than the log that it replaces.
     pub min_checkpoint_bytes: u64,
+    /// Maximum size of the leader's history, in bytes. A query scans all of it, and delays decisions for that long.
+    pub max_history_bytes: usize,
 }
 
 impl Default for Limits {
@@ -58,6 +60,7 @@ impl Default for Limits {
             max_resources: 100_000,
             max_retained_bytes: 8 << 20,
             min_checkpoint_bytes: 64 << 20,
+            max_history_bytes: 16 << 20,
         }
     }
 }

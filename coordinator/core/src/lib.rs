@@ -22,7 +22,8 @@
 //! | [`effects`] | the outputs of a step, and persist-before-send |
 //! | [`paxos`] | the replicated log: slots, ballots, membership and opaque values |
 //!
-//! `clocks`, `config`, `entry`, `ignored` and `peers` define small shared types.
+//! `clocks`, `config`, `entry`, `ignored` and `peers` define small shared types, and [`stats`] the counters
+//! for monitoring.
 //!
 //! `coordinator/docs/architecture.md` says where a new command or setting goes.
 //!
@@ -60,6 +61,7 @@ pub mod paxos;
 mod peers;
 pub mod replica;
 pub mod state_machine;
+pub mod stats;
 
 pub use paxos::durable;
 pub use synod_proto::{random, time};

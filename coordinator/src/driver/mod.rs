@@ -15,7 +15,7 @@ use crate::error_text::format_error;
 use crate::log::Storage;
 use crate::peer_transport::{PeerEvent, PeerProcess, PeerSender, SendResult};
 use crate::sessions::{SessionEvent, SessionRegistry, shutting_down};
-use crate::status::{self, ReplicaStatus};
+use crate::status::{self, DriverStats, ReplicaStatus};
 use futures::stream::FuturesUnordered;
 use reads::CompletedFetch;
 use std::collections::BTreeMap;
@@ -26,6 +26,7 @@ use std::time::Duration;
 use synod_coordinator_core::effects::{Effects, GroupCommit, Notice, Synced, Unsynced};
 use synod_coordinator_core::paxos::Envelope;
 use synod_coordinator_core::replica::{Replica, ReplicaInput, RoleName};
+use synod_coordinator_core::stats::LatencyHistogram;
 use synod_proto::denials::DenialLog;
 use synod_proto::environment::{Clocks, WallClock};
 use synod_proto::ids::{ProcessNonce, ReplicaId, SessionId};
@@ -89,8 +90,7 @@ pub(crate) struct Driver {
     /// Swapped with `inputs` at each step to avoid allocating a new buffer. Empty between steps.
     stepped: Vec<ReplicaInput>,
     leader: Option<ReplicaId>,
-    /// Number of batches written and synced since startup.
-    log_write_count: u64,
+    sync_latency: LatencyHistogram,
     health: watch::Sender<ReplicaHealth>,
 }
 
@@ -120,7 +120,7 @@ impl Driver {
             inputs: Vec::new(),
             stepped: Vec::new(),
             leader: None,
-            log_write_count: 0,
+            sync_latency: LatencyHistogram::default(),
             health,
         }
     }
@@ -272,7 +272,12 @@ impl Driver {
                 self.inputs.push(ReplicaInput::SessionClosed(session));
             }
             SessionEvent::Status(responder) => {
-                let status = ReplicaStatus::new(&self.replica, self.sessions.count(), self.log_write_count);
+                let stats = DriverStats {
+                    session_count: self.sessions.count(),
+                    sync_latency: self.sync_latency.clone(),
+                    denial_count: self.denials.count(),
+                };
+                let status = ReplicaStatus::new(&self.replica, stats);
                 // A send error only means that the requester has gone away.
                 let _ = responder.send(status);
             }
@@ -408,12 +413,7 @@ impl Driver {
 
     fn publish_health(&self) {
         let status = self.replica.status();
-        let is_serving = match status.role {
-            RoleName::Serving => true,
-            RoleName::Follower => status.leader.is_some(),
-            RoleName::Candidate | RoleName::Leading => false,
-        };
-        let health = if is_serving && status.failure.is_none() {
+        let health = if status.has_leader() && status.failure.is_none() {
             ReplicaHealth::Serving
         } else {
             ReplicaHealth::NotServing

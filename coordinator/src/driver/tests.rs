@@ -9,6 +9,7 @@ use std::sync::Arc;
 use synod_coordinator_core::replica::Config;
 use synod_proto::auth::Principal;
 use synod_proto::command::{Decide, Proposal};
+use synod_proto::history::EncodedReport;
 use synod_proto::ids::{ClusterId, Gtid, Incarnation, ProcessNonce, RequestId, SessionId, UnixMillis};
 use synod_proto::routing::RoutingHints;
 use synod_proto::session::{AbortCause, AbortKind, Decision, Rejection, SessionRequest, SessionResponse};
@@ -118,6 +119,7 @@ impl SingleReplica {
             request: RequestId(request),
             command,
             hints: RoutingHints::NONE,
+            report: EncodedReport::NONE,
         };
         self.events
             .send(SessionEvent::Requests(

@@ -19,7 +19,7 @@ const MAX_BACKLOG_BYTES: usize = 64 << 20;
 /// An in-flight write. The batch is kept for a retry in case the disk is full.
 pub(super) struct InFlightWrite {
     batch: Arc<WriteBatch>,
-    completion: BoxFuture<Result<(), LogError>>,
+    completion: BoxFuture<Result<Duration, LogError>>,
 }
 
 /// Write availability of the log.
@@ -54,8 +54,8 @@ impl Driver {
         };
         let is_following = self.replica.leader().is_some_and(|leader| leader != self.id);
         let written = is_following.then(|| self.storage.append_now(&batch)).flatten();
-        if let Some(Ok(())) = written {
-            return self.on_synced();
+        if let Some(Ok(latency)) = written {
+            return self.on_synced(latency);
         }
         let batch = Arc::new(batch);
         let completion: BoxFuture<_> = match written {
@@ -68,16 +68,16 @@ impl Driver {
     pub(super) fn on_written(
         &mut self,
         batch: Arc<WriteBatch>,
-        result: Result<(), LogError>,
+        result: Result<Duration, LogError>,
     ) -> Result<(), StorageFailure> {
         match result {
-            Ok(()) => {
+            Ok(latency) => {
                 if matches!(self.log_state, LogState::Full | LogState::Slow) {
                     self.log_state = LogState::Writable;
                     tracing::info!(replica = %self.id, "the log is writable again; resuming");
                     self.inputs.push(ReplicaInput::WritesResumed);
                 }
-                self.on_synced();
+                self.on_synced(latency);
                 Ok(())
             }
             Err(error) if error.is_full() => {
@@ -141,8 +141,8 @@ impl Driver {
     }
 
     /// Sends the messages that were gated on the completed write.
-    fn on_synced(&mut self) {
-        self.log_write_count += 1;
+    fn on_synced(&mut self, latency: Duration) {
+        self.sync_latency.record(latency);
         for synced in self.group.on_synced() {
             self.send_gated(synced);
         }
@@ -152,7 +152,7 @@ impl Driver {
 /// Resolves when the in-flight write completes. Stays pending if there is none.
 pub(super) async fn completion(
     writing: &mut Option<InFlightWrite>,
-) -> (Arc<WriteBatch>, Result<(), LogError>) {
+) -> (Arc<WriteBatch>, Result<Duration, LogError>) {
     let Some(write) = writing else {
         return std::future::pending().await;
     };

@@ -55,7 +55,9 @@ impl fmt::Debug for Storage {
     }
 }
 
-type AppendNow = Arc<dyn Fn(&WriteBatch) -> Option<Result<(), LogError>> + Send + Sync>;
+/// The time that an append took, without its wait in the queue.
+type AppendResult = Result<Duration, LogError>;
+type AppendNow = Arc<dyn Fn(&WriteBatch) -> Option<AppendResult> + Send + Sync>;
 
 /// The executor of storage commands.
 #[derive(Clone)]
@@ -74,7 +76,7 @@ enum StorageExecutor {
 enum StorageCommand {
     Append {
         batch: Arc<WriteBatch>,
-        responder: oneshot::Sender<Result<(), LogError>>,
+        responder: oneshot::Sender<AppendResult>,
     },
     Read {
         range: RangeInclusive<Slot>,
@@ -166,7 +168,9 @@ impl Storage {
                 return;
             };
             match command {
-                StorageCommand::Append { batch, responder } => drop(responder.send(log.append(&batch))),
+                StorageCommand::Append { batch, responder } => {
+                    drop(responder.send(log.append(&batch).map(|()| latency)));
+                }
                 StorageCommand::Read {
                     range,
                     max_bytes,
@@ -188,8 +192,8 @@ impl Storage {
         }
     }
 
-    /// Writes and syncs a batch. Dropping the future does not cancel the write. Batches are written in call
-    /// order.
+    /// Writes and syncs a batch, and returns how long that took. Dropping the future does not cancel the write.
+    /// Batches are written in call order.
     ///
     /// # Errors
     ///
@@ -198,7 +202,7 @@ impl Storage {
     pub fn append(
         &self,
         batch: Arc<WriteBatch>,
-    ) -> impl Future<Output = Result<(), LogError>> + Send + 'static + use<> {
+    ) -> impl Future<Output = AppendResult> + Send + 'static + use<> {
         self.executor.append(batch)
     }
 
@@ -207,7 +211,7 @@ impl Storage {
         &self,
         pause: Duration,
         batch: Arc<WriteBatch>,
-    ) -> impl Future<Output = Result<(), LogError>> + Send + 'static + use<> {
+    ) -> impl Future<Output = AppendResult> + Send + 'static + use<> {
         let executor = self.executor.clone();
         async move {
             sleep(pause).await;
@@ -218,7 +222,7 @@ impl Storage {
     /// Writes and syncs a batch on the caller's thread, blocking it. Returns `None` without writing if the
     /// write would have to wait for another write or a new segment, or if the disk was recently slow.
     /// Intended for followers, whose other work all depends on this sync.
-    pub fn append_now(&self, batch: &WriteBatch) -> Option<Result<(), LogError>> {
+    pub fn append_now(&self, batch: &WriteBatch) -> Option<AppendResult> {
         match &self.executor {
             StorageExecutor::Thread {
                 append_now,
@@ -312,10 +316,7 @@ impl Drop for Storage {
 }
 
 impl StorageExecutor {
-    fn append(
-        &self,
-        batch: Arc<WriteBatch>,
-    ) -> impl Future<Output = Result<(), LogError>> + Send + 'static + use<> {
+    fn append(&self, batch: Arc<WriteBatch>) -> impl Future<Output = AppendResult> + Send + 'static + use<> {
         let (responder, response) = oneshot::channel();
         let response = self.submit(StorageCommand::Append { batch, responder }, response);
         async move { response.await.unwrap_or(Err(LogError::Stopped)) }
@@ -422,7 +423,7 @@ impl<D: Disk> LogAccess<D> for Arc<SharedWorker<D>> {
 }
 
 impl<D: Disk> StorageWorker<D> {
-    fn append_now(&mut self, batch: &WriteBatch) -> Option<Result<(), LogError>> {
+    fn append_now(&mut self, batch: &WriteBatch) -> Option<AppendResult> {
         let started_at = Instant::now();
         if self.log.rolls_for(batch) || self.slow_until.is_some_and(|until| started_at < until) {
             return None;
@@ -434,12 +435,13 @@ impl<D: Disk> StorageWorker<D> {
         Some(result)
     }
 
-    fn append(&mut self, batch: &WriteBatch) -> Result<(), LogError> {
+    fn append(&mut self, batch: &WriteBatch) -> AppendResult {
+        let started_at = Instant::now();
         let is_ready = self.preallocating.as_ref().is_some_and(JoinHandle::is_finished);
         if is_ready || self.log.rolls_for(batch) {
             self.await_preallocation();
         }
-        self.log.append(batch)
+        self.log.append(batch).map(|()| started_at.elapsed())
     }
 
     fn read(

@@ -138,14 +138,15 @@ impl LocalIdentity {
                 found: from,
             });
         }
-        if from == self.replica {
-            return Err(HandshakeError::DuplicateReplica(from));
-        }
+        // Precedes the next check, because a replica that took over a peer's previous address may dial itself.
         if to != self.replica {
             return Err(HandshakeError::WrongReplica {
                 expected: to,
                 found: self.replica,
             });
+        }
+        if from == self.replica {
+            return Err(HandshakeError::DuplicateReplica(from));
         }
         let replica = from;
         Ok(HandshakeInfo {
@@ -193,7 +194,8 @@ pub(crate) enum HandshakeError {
     )]
     WrongCluster { theirs: String, ours: ClusterName },
     #[error(
-        "expected replica {expected}, but replica {found} is at this address; check the addresses in `peers`"
+        "expected replica {expected}, but replica {found} is at this address; if this persists, check the \
+         addresses in `peers` and their DNS records"
     )]
     WrongReplica { expected: ReplicaId, found: ReplicaId },
     #[error("two processes claim to be replica {0}; give each its own id, data directory and address")]
@@ -262,6 +264,13 @@ mod tests {
         );
         assert_eq!(
             check_handshake(identity("orders", 2, &[1, 2, 3]), 3),
+            Err(HandshakeError::WrongReplica {
+                expected: ReplicaId(3),
+                found: ReplicaId(1)
+            })
+        );
+        assert_eq!(
+            check_handshake(me.clone(), 3),
             Err(HandshakeError::WrongReplica {
                 expected: ReplicaId(3),
                 found: ReplicaId(1)

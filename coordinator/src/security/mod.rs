@@ -85,6 +85,15 @@ impl Security {
         }
     }
 
+    /// Returns the number of TLS handshakes that were denied.
+    pub(crate) fn denied_handshake_count(&self) -> u64 {
+        match self {
+            Self::Loopback | Self::Insecure => 0,
+            #[cfg(feature = "tls")]
+            Self::Tls { tls, .. } => tls.denied_handshake_count(),
+        }
+    }
+
     /// Returns the warnings for the replica's status.
     pub(crate) fn warnings(&self) -> Vec<String> {
         match self {

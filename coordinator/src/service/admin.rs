@@ -5,7 +5,7 @@ use super::unary::{REQUEST, truncate_to_limit};
 use super::{CoordinatorService, RpcResult};
 use crate::sessions::SessionEvent;
 use synod_coordinator_core::authorization::Action;
-use synod_proto::session::SessionResponse;
+use synod_proto::session::{SessionRequest, SessionResponse};
 use synod_proto::v1::admin_server::Admin;
 use synod_proto::{v1, wire};
 use tonic::{Request, Status};
@@ -35,6 +35,23 @@ impl Admin for CoordinatorService {
         let request = wire::list_in_doubt(&request, REQUEST);
         self.call(&client, request, |response| match response {
             SessionResponse::ListedInDoubt { page, .. } => Ok(page.into()),
+            other => Err(other),
+        })
+        .await
+    }
+
+    async fn list_history(
+        &self,
+        request: Request<v1::ListHistoryRequest>,
+    ) -> RpcResult<v1::ListHistoryResponse> {
+        let (client, request) = self.authorize(request, Action::ListTransactions)?;
+        let request = request.try_into().map(|query| SessionRequest::ListHistory {
+            request: REQUEST,
+            query,
+        });
+        let _turn = self.shared.history_query.acquire().await;
+        self.call(&client, request, |response| match response {
+            SessionResponse::ListedHistory { page, .. } => Ok(page.into()),
             other => Err(other),
         })
         .await

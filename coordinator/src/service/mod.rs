@@ -65,6 +65,9 @@ struct ServiceState {
     sessions: Arc<Semaphore>,
     calls: Arc<Semaphore>,
     waits: Arc<Semaphore>,
+    /// Admits one query of the history at a time. Each scans it in the driver, and many in one step would delay
+    /// decisions and heartbeats.
+    history_query: Semaphore,
     denials: DenialLog,
     shutdown: CancellationToken,
 }
@@ -89,6 +92,7 @@ impl CoordinatorService {
             last_session_id: AtomicU64::new(0),
             sessions: Arc::new(Semaphore::new(MAX_SESSIONS)),
             calls: Arc::new(Semaphore::new(MAX_CALLS)),
+            history_query: Semaphore::new(1),
             waits: Arc::new(Semaphore::new(MAX_WAITS)),
             denials: DenialLog::default(),
             shutdown,
@@ -96,6 +100,11 @@ impl CoordinatorService {
         Self {
             shared: Arc::new(shared),
         }
+    }
+
+    /// Returns the log of the requests that were denied before they reached the core.
+    pub(crate) fn denials(&self) -> DenialLog {
+        self.shared.denials.clone()
     }
 
     /// Checks that the client's role permits the action, and returns the client and its message.

@@ -6,6 +6,7 @@ use crate::sessions::{SessionEvent, response_queue};
 use prost::Message as _;
 use std::time::Duration;
 use synod_proto::command::Decide;
+use synod_proto::history::EncodedReport;
 use synod_proto::ids::{RequestId, SessionId};
 use synod_proto::routing::RoutingHints;
 use synod_proto::session::{SessionRequest, SessionResponse, TransactionSummary};
@@ -53,6 +54,7 @@ impl CoordinatorService {
             request: REQUEST,
             command: decide.encode(),
             hints,
+            report: EncodedReport::NONE,
         });
         self.decide(client, request).await
     }

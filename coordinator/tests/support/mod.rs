@@ -9,6 +9,7 @@ use synod_coordinator::config::ReplicaSettings;
 use synod_coordinator::server::{RunError, run};
 use synod_proto::command::{BranchRef, Decide, Proposal};
 use synod_proto::environment::WallClock;
+use synod_proto::history::EncodedReport;
 use synod_proto::ids::{CallId, ClusterId, ExecutionId, Gtid, ReplicaId, RequestId, ResourceId, UnixMillis};
 use synod_proto::routing::RoutingHints;
 use synod_proto::session::{Decision, Outcome, SessionRequest, SessionResponse};
@@ -318,6 +319,7 @@ impl RawSession {
             request,
             command,
             hints: RoutingHints::NONE,
+            report: EncodedReport::NONE,
         }])
         .await;
         let committed = SessionResponse::Recorded {

@@ -3,9 +3,12 @@
 //!
 //! Environment: `LISTEN`, `DATABASE_URL`, `SYNOD_ENDPOINTS`.
 
+use std::sync::Arc;
+
 use axum::extract::{Path, State};
 use axum::response::{IntoResponse, Response};
 use axum::{Json, Router, http::StatusCode, routing::get, routing::post};
+use prometheus_client::{encoding::prometheus_text, registry::Registry};
 use serde::Deserialize;
 use synod::stores::mysql::MySqlResource;
 use synod::{BoxError, IncomingCall, Participant, Resource, Retryable};
@@ -26,7 +29,7 @@ struct Reservation {
 
 #[tokio::main]
 pub(crate) async fn main() -> Result<(), BoxError> {
-    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    _ = tracing_subscriber::fmt().with_writer(std::io::stderr).try_init(); // Unless `traces.rs` has set one.
     let env = |name| std::env::var(name).map_err(|error| format!("{name}: {error}"));
 
     let store = MySqlResource::open(&env("DATABASE_URL")?).await?;
@@ -35,9 +38,13 @@ pub(crate) async fn main() -> Result<(), BoxError> {
     let db = participant.attach(store.clone()).await?;
     sqlx::raw_sql(SCHEMA).execute(store.pool()).await?;
 
+    let mut registry = Registry::default();
+    registry.register_collector(participant.metrics());
+
     let routes = Router::new()
         .route("/reservations", post(reserve).route_layer(participant.axum_layer()))
-        .route("/stock/{sku}", get(show));
+        .route("/stock/{sku}", get(show))
+        .route("/metrics", get(metrics).with_state(Arc::new(registry)));
     let mut sigterm = signal(SignalKind::terminate())?;
     let listener = tokio::net::TcpListener::bind(env("LISTEN")?).await?;
     let server = axum::serve(listener, routes.with_state(db));
@@ -63,6 +70,12 @@ async fn reserve(State(db): State<Db>, txn: IncomingCall, Json(item): Json<Reser
 async fn show(State(db): State<Db>, Path(sku): Path<String>) -> Result<Json<i32>, AppError> {
     let select = sqlx::query_scalar("SELECT available FROM stock WHERE sku = ?").bind(sku);
     Ok(Json(select.fetch_optional(db.manager().pool()).await?.unwrap_or(0)))
+}
+
+async fn metrics(State(registry): State<Arc<Registry>>) -> Result<impl IntoResponse, StatusCode> {
+    let mut body = String::new();
+    prometheus_text::encode(&mut body, &registry).map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?;
+    Ok(([("content-type", prometheus_text::CONTENT_TYPE)], body))
 }
 
 #[derive(Debug, thiserror::Error)]

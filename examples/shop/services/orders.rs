@@ -9,9 +9,11 @@ use std::time::Duration;
 use axum::extract::{Path, State};
 use axum::response::{IntoResponse, Response};
 use axum::{Json, Router, http::StatusCode, routing::get, routing::post};
+use prometheus_client::{encoding::prometheus_text, registry::Registry};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use sqlx::PgExecutor;
+use synod::metrics::MessageMetrics;
 use synod::outbox::{Consumer, Delivery, Message, Outbox, SendError, sink_fn};
 use synod::steps::{Step, StepContext, Steps};
 use synod::stores::postgres::PostgresResource;
@@ -57,7 +59,7 @@ struct Order {
 
 #[tokio::main]
 pub(crate) async fn main() -> Result<(), BoxError> {
-    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    _ = tracing_subscriber::fmt().with_writer(std::io::stderr).try_init(); // Unless `traces.rs` has set one.
     let env = |name| std::env::var(name).map_err(|error| format!("{name}: {error}"));
     // Synod limits the duration of each request. A redirect could turn a POST into a GET that appears to succeed.
     let http = reqwest::Client::builder().redirect(reqwest::redirect::Policy::limited(0)).no_proxy().build()?;
@@ -74,8 +76,13 @@ pub(crate) async fn main() -> Result<(), BoxError> {
     let outbox = Outbox::builder(&store).consumer(shipping.topic("orders.placed")).open().await?;
     tokio::spawn(outbox.relay().run());
 
+    let mut registry = Registry::default();
+    registry.register_collector(participant.metrics());
+    registry.register_collector(MessageMetrics::of(&store));
+
     let app = Arc::new(App { participant, db, steps, outbox, http, inventory_url: env("INVENTORY_URL")? });
     let routes = Router::new().route("/orders", post(place)).route("/orders/{id}", get(show));
+    let routes = routes.route("/metrics", get(metrics).with_state(Arc::new(registry)));
     let mut sigterm = signal(SignalKind::terminate())?;
     let listener = tokio::net::TcpListener::bind(env("LISTEN")?).await?;
     let server = axum::serve(listener, routes.with_state(app.clone()));
@@ -84,6 +91,7 @@ pub(crate) async fn main() -> Result<(), BoxError> {
     Ok(())
 }
 
+#[tracing::instrument(name = "POST /orders", skip_all, fields(order = new.id, otel.kind = "server"))]
 async fn place(State(app): State<Arc<App>>, Json(new): Json<NewOrder>) -> Result<Response, AppError> {
     if !(1..=64).contains(&new.id.len()) || new.quantity < 1 {
         return Err(Rejection(StatusCode::BAD_REQUEST, "invalid id or quantity").into());
@@ -93,13 +101,15 @@ async fn place(State(app): State<Arc<App>>, Json(new): Json<NewOrder>) -> Result
     let options = options.transaction(TransactionOptions::default().deadline(DEADLINE));
     let placing = synod::retry(&app.participant, options, async |txn| try_place(&app, &txn, &new).await);
     let ((status, order), committed) = placing.await?;
-    tracing::info!(order.id, %status, gtid = %committed.gtid(), "placed an order");
+    tracing::info!(%status, gtid = %committed.gtid(), "placed an order");
     Ok((status, Json(order)).into_response())
 }
 
 /// One attempt. After any error, the order, the event and the reservation are rolled back, and the payment is voided.
 async fn try_place(app: &App, txn: &Transaction, new: &NewOrder) -> Result<(StatusCode, Order), BoxError> {
     let NewOrder { id, sku, quantity, card } = new;
+    // `synod txn list --label order=ID` finds every attempt.
+    txn.label("order", id);
     let mut tx = txn.begin(&app.db).await?;
     // If another request for this id is in progress, the insert waits for its outcome.
     let sql = "INSERT INTO orders SELECT $1, sku, $3, cents * $3 FROM products WHERE sku = $2 ON CONFLICT DO NOTHING";
@@ -130,6 +140,12 @@ async fn try_place(app: &App, txn: &Transaction, new: &NewOrder) -> Result<(Stat
 async fn show(State(app): State<Arc<App>>, Path(id): Path<String>) -> Result<Json<Order>, AppError> {
     let order = find(app.db.manager().pool(), &id).await?;
     Ok(Json(order.ok_or(Rejection(StatusCode::NOT_FOUND, "not found"))?))
+}
+
+async fn metrics(State(registry): State<Arc<Registry>>) -> Result<impl IntoResponse, StatusCode> {
+    let mut body = String::new();
+    prometheus_text::encode(&mut body, &registry).map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?;
+    Ok(([("content-type", prometheus_text::CONTENT_TYPE)], body))
 }
 
 async fn find(db: impl PgExecutor<'_>, id: &str) -> sqlx::Result<Option<Order>> {
@@ -184,11 +200,14 @@ impl Payment {
     }
 }
 
-/// Sends an event with the fields by which the consumer's inbox detects duplicates.
+/// Sends an event with the fields by which the consumer's inbox detects duplicates. The headers carry the trace context.
 async fn send_event(request: reqwest::RequestBuilder, event: Delivery) -> Result<(), SendError> {
-    let Delivery { source, id, topic, time, is_forced, body, .. } = event;
+    let Delivery { source, id, topic, time, is_forced, headers, body, .. } = event;
     let body = str::from_utf8(&body).map_err(SendError::permanent)?;
-    let json = json!({"source": source, "id": id, "topic": topic, "time": time, "is_forced": is_forced, "body": body});
+    let json = json!({
+        "source": source, "id": id, "topic": topic, "time": time, "is_forced": is_forced,
+        "headers": headers, "body": body,
+    });
     let response = request.json(&json).send().await.map_err(SendError::unavailable)?;
     match response.status().as_u16() {
         200..300 => Ok(()),

@@ -55,7 +55,7 @@ struct Payment {
 
 #[tokio::main]
 pub(crate) async fn main() -> Result<(), BoxError> {
-    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    _ = tracing_subscriber::fmt().with_writer(std::io::stderr).try_init(); // Unless `traces.rs` has set one.
     let env = |name| std::env::var(name).map_err(|error| format!("{name}: {error}"));
 
     let store = PostgresResource::open(&env("DATABASE_URL")?).await?;

@@ -3,6 +3,8 @@
 //!
 //! Environment: `LISTEN`, `DATABASE_URL`.
 
+use std::collections::BTreeMap;
+
 use axum::extract::{Path, State};
 use axum::{Json, Router, http::StatusCode, routing::get, routing::post};
 use serde::{Deserialize, Serialize};
@@ -31,6 +33,7 @@ struct Event {
     topic: String,
     time: Option<UnixMillis>,
     is_forced: bool,
+    headers: BTreeMap<String, String>,
     body: String,
 }
 
@@ -49,7 +52,7 @@ struct Shipment {
 
 #[tokio::main]
 pub(crate) async fn main() -> Result<(), BoxError> {
-    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    _ = tracing_subscriber::fmt().with_writer(std::io::stderr).try_init(); // Unless `traces.rs` has set one.
     let env = |name| std::env::var(name).map_err(|error| format!("{name}: {error}"));
 
     let store = PostgresResource::open(&env("DATABASE_URL")?).await?;
@@ -66,8 +69,8 @@ pub(crate) async fn main() -> Result<(), BoxError> {
 
 /// Responds with 200 once the event's effect has committed, now or earlier. The sender then deletes the event.
 async fn receive(State(inbox): State<Inbox>, Json(event): Json<Event>) -> Result<(), (StatusCode, String)> {
-    let Event { source, id, topic, time, is_forced, body } = event;
-    let delivery = Delivery { source, id, topic, time, is_forced, body: body.into(), ..Delivery::default() };
+    let Event { source, id, topic, time, is_forced, headers, body } = event;
+    let delivery = Delivery { source, id, topic, time, is_forced, headers, body: body.into(), ..Delivery::default() };
     inbox.send(vec![delivery]).await.map_err(|error| {
         tracing::warn!(%error, "cannot apply an event");
         // The sender retries a 503 without limit. Other errors eventually make the event a dead letter.

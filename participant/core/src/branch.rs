@@ -37,6 +37,11 @@ impl PendingPrepare {
         self.branch
     }
 
+    #[must_use]
+    pub const fn resource(&self) -> ResourceId {
+        self.resource
+    }
+
     /// Converts a failed prepare into a vote to abort.
     #[must_use]
     pub fn fail(self, cause: String) -> LocalVote {

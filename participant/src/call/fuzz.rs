@@ -37,7 +37,8 @@ pub fn read_header(value: &[u8]) -> bool {
     };
     let forwarded = read_votes(headers::encode_votes(&call, response.clone()));
     let forwarded = forwarded.ok().flatten().expect("the encoding is valid");
-    // A writer shortens the failure's message.
+    // A writer shortens the timeline and the failure's message.
+    response.timeline.clone_from(&forwarded.timeline);
     if let (Some(cause), Some(shortened)) = (&mut response.votes.failure, &forwarded.votes.failure) {
         cause.text.clone_from(&shortened.text);
     }

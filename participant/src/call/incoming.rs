@@ -13,6 +13,7 @@ use super::headers::{CONTEXT_HEADER, ResponseVotes, VOTES_HEADER, encode_votes, 
 use crate::error::text::error_message;
 use crate::panic::panic_message;
 use crate::session::Participant;
+use crate::trace::{self, TraceContext, spans};
 use crate::transaction::{Error, Scope, TransactionHandle};
 
 /// A handler's part in its caller's global transaction. Dereferences to [`TransactionHandle`].
@@ -58,6 +59,8 @@ impl Participant {
                 is_joined: Arc::default(),
             },
             context,
+            name: method.to_string(),
+            caller: trace::headers::read_from_request(headers),
             has_responded: false,
         }))
     }
@@ -91,6 +94,9 @@ impl Participant {
 pub struct AcceptedCall {
     extension: CallExtension,
     context: CallContext,
+    /// Names the span.
+    name: String,
+    caller: Option<TraceContext>,
     has_responded: bool,
 }
 
@@ -132,6 +138,13 @@ impl AcceptedCall {
         extensions.insert(self.extension.clone());
     }
 
+    /// Names the call's span after a gRPC method instead of the HTTP method.
+    #[cfg(feature = "grpc")]
+    pub(crate) fn with_name(mut self, name: &str) -> Self {
+        name.clone_into(&mut self.name);
+        self
+    }
+
     /// Runs the handler, and prepares its branches in parallel if it succeeds. `failure` inspects the
     /// handler's response, and returns an error message unless the response reports success.
     ///
@@ -145,14 +158,20 @@ impl AcceptedCall {
         failure: impl FnOnce(&T) -> Option<String>,
     ) -> (Result<T, Error>, HeaderMap) {
         let scope = self.extension.handle.scope().clone();
-        let mut result = match scope.run(crate::panic::catch(handler)).await {
+        // Not created with the call, because a middleware's span may be current only while the future is polled.
+        let span = spans::incoming_call(scope.gtid(), &self.name, self.caller.as_ref());
+        scope.span().start(span.clone());
+        let mut result = match scope
+            .run(crate::panic::catch(handler).instrument(span.clone()))
+            .await
+        {
             Ok(Ok(response)) => Ok(response),
             Ok(Err(panic)) => Err(Error::Panicked(panic)),
             Err(interrupted) => Err(interrupted),
         };
         let mut message = result.as_ref().ok().and_then(failure);
         if result.is_ok() && message.is_none() {
-            result = prepare(scope.clone()).await.and(result);
+            result = prepare(scope.clone()).instrument(span).await.and(result);
         }
         message = message.or_else(|| result.as_ref().err().map(|error| error_message(error)));
         if let Some(message) = &message {
@@ -169,7 +188,15 @@ impl AcceptedCall {
         let mut headers = HeaderMap::from_iter([(CACHE_CONTROL, HeaderValue::from_static("no-store"))]);
         if self.extension.is_joined.load(Ordering::Acquire) {
             let is_retryable = scope.has_retryable_failure();
-            let votes = encode_votes(&self.context, ResponseVotes { votes, is_retryable });
+            let timeline = scope.timeline();
+            let votes = encode_votes(
+                &self.context,
+                ResponseVotes {
+                    votes,
+                    is_retryable,
+                    timeline,
+                },
+            );
             headers.insert(VOTES_HEADER, votes);
         }
         (result, headers)

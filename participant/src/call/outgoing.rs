@@ -8,7 +8,9 @@ use synod_participant_core::transaction::CallVotes;
 use synod_proto::ids::CallId;
 use synod_proto::text::truncate_text;
 
-use super::headers::{CONTEXT_HEADER, ResponseVotes, encode_context, read_votes};
+use super::headers::{CONTEXT_HEADER, InvalidHeader, ResponseVotes, encode_context, read_votes};
+use crate::error::text::redact_urls;
+use crate::trace::{self, PendingSpan, spans};
 use crate::transaction::{Error, PendingCall, TransactionHandle, is_retryable_http_status};
 
 const NO_VOTE: &str = "the response carries no vote: the handler is not transactional, its server lacks the \
@@ -25,9 +27,30 @@ impl TransactionHandle {
     ///   an [outage](crate::Participant::is_ready). The transaction then cannot commit.
     /// - [`Error::Invalid`] after 1,024 calls.
     pub fn start_call(&self, method: &Method, target: &str) -> Result<OutgoingCall, Error> {
+        // The target reaches the history and traces, and a URL's query often holds personal data.
+        let target = redact_urls(target.split_once('?').map_or(target, |(path, _)| path));
+        self.start_named_call(method, method.as_str(), &target)
+    }
+
+    /// `name` names the call's span, and must come from a small set.
+    pub(crate) fn start_named_call(
+        &self,
+        method: &Method,
+        name: &str,
+        target: &str,
+    ) -> Result<OutgoingCall, Error> {
+        let span = self
+            .scope()
+            .span()
+            .child(|| spans::outgoing_call(self.gtid(), name, target));
+        let mut span = PendingSpan::new(span);
         let target = Arc::<str>::from(target);
         Ok(OutgoingCall {
-            pending: self.scope().begin_call(target.clone())?,
+            pending: self
+                .scope()
+                .begin_call(target.clone())
+                .inspect_err(|error| span.fail(error))?,
+            span,
             method: method.clone(),
             target,
         })
@@ -44,6 +67,7 @@ impl TransactionHandle {
 #[must_use = "dropping a call prevents the commit"]
 pub struct OutgoingCall {
     pending: PendingCall,
+    span: PendingSpan,
     method: Method,
     target: Arc<str>,
 }
@@ -55,11 +79,27 @@ impl OutgoingCall {
         self.pending.context().call
     }
 
-    /// Returns the headers to send with the request. They must replace any headers of the same name.
+    /// Returns the headers to send with the request: [`CONTEXT_HEADER`], which must replace any header of that name,
+    /// and the [trace context](crate#tracing) if there is one.
     #[must_use]
     pub fn headers(&self) -> HeaderMap {
-        let context = encode_context(self.pending.context(), &self.method);
-        HeaderMap::from_iter([(CONTEXT_HEADER, context)])
+        let mut headers = HeaderMap::new();
+        self.write_headers(&mut headers);
+        headers
+    }
+
+    /// Adds the [headers](Self::headers) to those of a request, which keeps a trace context that it already has.
+    pub(crate) fn write_headers(&self, headers: &mut HeaderMap) {
+        headers.insert(
+            CONTEXT_HEADER,
+            encode_context(self.pending.context(), &self.method),
+        );
+        trace::headers::write_to_request(self.span.span(), headers);
+    }
+
+    #[cfg(feature = "grpc")]
+    pub(crate) fn span(&self) -> &tracing::Span {
+        self.span.span()
     }
 
     /// Returns the time left until the transaction's deadline. Use it as the request's timeout.
@@ -74,7 +114,7 @@ impl OutgoingCall {
     /// # Errors
     /// Returns [`Error::CallFailed`] if the status is not 2xx, whatever the response votes; if the vote is
     /// missing, malformed or belongs to another call; or if it is a vote to abort.
-    pub fn complete(self, status: StatusCode, headers: &HeaderMap) -> Result<(), Error> {
+    pub fn complete(mut self, status: StatusCode, headers: &HeaderMap) -> Result<(), Error> {
         if !status.is_success() {
             return Err(self.fail(
                 &status.to_string(),
@@ -82,9 +122,12 @@ impl OutgoingCall {
                 Some(headers),
             ));
         }
-        match read_votes(headers, self.pending.context()) {
-            Ok(Some(ResponseVotes { votes, is_retryable })) => match votes.failure.clone() {
+        match self.read_response(headers) {
+            Ok(Some(ResponseVotes {
+                votes, is_retryable, ..
+            })) => match votes.failure.clone() {
                 None => {
+                    self.span.succeed();
                     self.pending.complete(votes);
                     Ok(())
                 }
@@ -98,13 +141,23 @@ impl OutgoingCall {
     /// Records that the call failed, and returns [`Error::CallFailed`]. `is_retryable` says whether the cause
     /// is a conflict or an outage. Pass the response's `headers` if they arrived, so that an abort reaches
     /// the callee's prepared branches immediately.
-    pub fn fail(self, message: &str, is_retryable: bool, headers: Option<&HeaderMap>) -> Error {
-        let response = headers.and_then(|headers| read_votes(headers, self.pending.context()).ok()?);
+    pub fn fail(mut self, message: &str, is_retryable: bool, headers: Option<&HeaderMap>) -> Error {
+        let response = headers.and_then(|headers| self.read_response(headers).ok()?);
         let is_retryable = is_retryable || response.as_ref().is_some_and(|response| response.is_retryable);
         self.record_failure(message, is_retryable, response.map(|response| response.votes))
     }
 
-    fn record_failure(self, message: &str, is_retryable: bool, votes: Option<CallVotes>) -> Error {
+    /// Reads the votes, and keeps the callee's timeline.
+    fn read_response(&mut self, headers: &HeaderMap) -> Result<Option<ResponseVotes>, InvalidHeader> {
+        let mut response = read_votes(headers, self.pending.context())?;
+        if let Some(response) = &mut response {
+            self.pending.timeline = std::mem::take(&mut response.timeline);
+        }
+        Ok(response)
+    }
+
+    fn record_failure(mut self, message: &str, is_retryable: bool, votes: Option<CallVotes>) -> Error {
+        self.span.fail(&message);
         let call = self.id();
         self.pending.fail(message, is_retryable, votes);
         Error::CallFailed {

@@ -12,6 +12,7 @@ use synod_proto::message::{Delivery, SOURCE_PREFIX};
 use synod_proto::text::truncate_to;
 
 use crate::inbox::DEFECT_HEADER;
+use crate::trace::headers::{TRACEPARENT, TRACESTATE};
 
 /// Marks a message whose body is null, as opposed to empty.
 const TOMBSTONE_HEADER: &str = "synod-tombstone";
@@ -24,6 +25,10 @@ const BINARY_SUFFIX: &str = "-bin";
 
 /// The extension attribute that replaces `partitionkey` for a key that is not text.
 const BASE64_KEY_ATTRIBUTE: &str = "partitionkeybase64";
+
+/// The attributes of the distributed tracing extension. They repeat the headers of the same names, which brokers' own
+/// instrumentation reads.
+const TRACE_ATTRIBUTES: [&str; 2] = [TRACEPARENT, TRACESTATE];
 
 /// A message as a broker delivered it, from any producer.
 #[derive(Debug, Default)]
@@ -61,6 +66,12 @@ pub(crate) fn encode(prefix: &str, delivery: &Delivery) -> Vec<(String, String)>
         // CloudEvents forbids control characters in a string.
         Ok(key) if !key.contains(char::is_control) => add("partitionkey", key.into()),
         _ => add(BASE64_KEY_ATTRIBUTE, BASE64.encode(&delivery.key)),
+    }
+    for attribute in TRACE_ATTRIBUTES {
+        let value = delivery.headers.get(attribute);
+        if let Some(value) = value.filter(|value| !value.is_empty() && !value.contains(char::is_control)) {
+            add(attribute, value.clone());
+        }
     }
     headers
 }
@@ -142,6 +153,17 @@ pub(crate) fn decode(prefix: &str, message: BrokerMessage, has_handler: impl Fn(
     }
     if base64_key.is_some_and(|decoded| decoded == key) {
         headers.remove(&name(BASE64_KEY_ATTRIBUTE));
+    }
+    // A different header was set by a later hop, and takes precedence.
+    let traceparent = headers.get(TRACEPARENT);
+    if traceparent.is_none() || traceparent == headers.get(&name(TRACEPARENT)) {
+        for attribute in TRACE_ATTRIBUTES {
+            if let Some(value) = headers.get(&name(attribute)).cloned()
+                && *headers.entry(attribute.into()).or_insert_with(|| value.clone()) == value
+            {
+                headers.remove(&name(attribute));
+            }
+        }
     }
     let mut headers: BTreeMap<_, _> = headers.into_iter().map(text_header).collect();
     headers.extend(defect.map(|cause| (DEFECT_HEADER.into(), cause)));

@@ -65,6 +65,38 @@ fn delivery_survives_a_round_trip_with_any_key() {
 }
 
 #[test]
+fn trace_context_is_an_attribute_and_a_header_that_takes_precedence() {
+    let mut traced = delivery(b"");
+    traced.headers = [
+        ("traceparent".into(), "a".into()),
+        ("tracestate".into(), "b".into()),
+    ]
+    .into();
+    let attributes = encode("ce_", &traced);
+    assert_eq!(
+        pairs(attributes[5..].iter().map(|(name, value)| (name, value))),
+        [("ce_traceparent", "a"), ("ce_tracestate", "b")]
+    );
+    let restored = [("traceparent", "a"), ("tracestate", "b")];
+    let replaced = [
+        ("ce_traceparent", "a"),
+        ("ce_tracestate", "b"),
+        ("traceparent", "c"),
+    ];
+    for (header, expected) in [
+        (None, &restored[..]),
+        (Some("a"), &restored),
+        (Some("c"), &replaced),
+    ] {
+        let mut received = message(&[("id", b"7"), ("ce_traceparent", b"a"), ("ce_tracestate", b"b")]);
+        received
+            .headers
+            .extend(header.map(|value| ("traceparent".into(), value.into())));
+        assert_eq!(pairs(&decoded(received).headers), expected);
+    }
+}
+
+#[test]
 fn id_is_the_first_that_is_present_and_the_source_defaults_to_the_origin() {
     for (headers, id) in [
         (&[("ce_id", &b"a"[..]), ("id", b"b")][..], "a"),

@@ -18,6 +18,7 @@ use synod_proto::ids::CallId;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, ConnectError, Status};
 use tower::Service;
+use tracing::Instrument as _;
 
 use super::status::{CALL_KEY, write_call};
 use crate::call::{OutgoingCall, VOTES_HEADER};
@@ -82,19 +83,22 @@ where
     }
 
     fn call(&mut self, mut request: http::Request<tonic::body::Body>) -> Self::Future {
-        let call = match self.txn.start_call(request.method(), request.uri().path()) {
+        let path = request.uri().path();
+        let call = match self.txn.start_named_call(request.method(), path, path) {
             Ok(call) => call,
             Err(rejected) => {
                 let status = Status::from(rejected);
                 return Box::pin(std::future::ready(Err(status.into())));
             }
         };
-        request.headers_mut().extend(call.headers());
+        call.write_headers(request.headers_mut());
         request
             .headers_mut()
             .entry(HeaderName::from_static("grpc-timeout"))
             .or_insert_with(|| grpc_timeout(call.remaining()));
-        let reply = self.inner.call(request);
+        // The spans of middleware in the wrapped channel belong under the call.
+        let span = call.span().clone();
+        let reply = span.in_scope(|| self.inner.call(request)).instrument(span);
         Box::pin(async move {
             match reply.await {
                 Ok(response) => Ok(on_headers(call, response)),

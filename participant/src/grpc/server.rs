@@ -95,7 +95,7 @@ where
 
     fn call(&mut self, mut request: http::Request<tonic::body::Body>) -> Self::Future {
         let call = match self.participant.accept_call(request.method(), request.headers()) {
-            Ok(Some(call)) => call,
+            Ok(Some(call)) => call.with_name(request.uri().path()),
             Ok(None) => {
                 let method = self.inner.call(request);
                 return Box::pin(async move { Ok(without_votes(method.await?)) });

@@ -9,6 +9,7 @@ use futures::future::{BoxFuture, FutureExt as _};
 use synod_participant_core::inbox::{BatchError, admit};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
+use tracing::Instrument as _;
 
 use super::store::InboxStore;
 use super::{Delivery, HandlerTransaction, KEPT_TRANSACTION};
@@ -16,10 +17,14 @@ use crate::error::BoxError;
 use crate::error::text::error_message;
 use crate::outbox::SendError;
 use crate::resource::{ResourceError, RetryAdvice};
+use crate::trace::{PendingSpan, spans};
 
 /// Time limit for all handlers of a shared transaction. The one that exceeds it is cancelled and runs again alone, so
 /// that it does not hold up the other keys.
 const SHARED_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The status of a message's span if its handler did not fail, but its effect was rolled back.
+const NOT_COMMITTED: &str = "the inbox's transaction was rolled back";
 
 pub(super) type Handler<S> =
     Arc<dyn Fn(Delivery, HandlerTransaction<S>) -> BoxFuture<'static, Result<(), BoxError>> + Send + Sync>;
@@ -41,7 +46,7 @@ pub(super) async fn apply_with_handler<S: InboxStore>(
     if deliveries.len() == 1 {
         // In a task of its own, the handler times out even if it blocks its thread.
         let handle = |delivery, tx| {
-            let task = AbortOnDropHandle::new(tokio::spawn(run(delivery, tx)));
+            let task = AbortOnDropHandle::new(tokio::spawn(run(delivery, tx).in_current_span()));
             timeout(handler_timeout, task).map(move |joined| match joined {
                 Ok(Ok(handled)) => handled,
                 Ok(Err(error)) => Err(panicked(&crate::panic::panic_message(error))),
@@ -96,19 +101,27 @@ pub async fn apply<S: InboxStore, Fut: Future<Output = Result<(), SendError>>>(
     for &index in &indexes {
         admit(deliveries[index], found.horizon).map_err(|error| failed(Some(index), error))?;
     }
-    let mut previous = None;
+    let (mut previous, mut handled_spans) = (None, Vec::new());
     for index in indexes {
         if previous.is_some() {
             let continued = S::between_deliveries(&mut tx).await;
             continued.map_err(|error| failed(previous, classify_commit_error(&error)))?;
         }
         previous = Some(index);
-        let (handled, returned) =
-            HandlerTransaction::lend(tx, |tx| handle(deliveries[index].clone(), tx)).await;
-        handled.map_err(|error| failed(previous, error))?;
+        let mut span =
+            PendingSpan::with_default_error(spans::process(inbox, deliveries[index]), NOT_COMMITTED);
+        let handling = HandlerTransaction::lend(tx, |tx| handle(deliveries[index].clone(), tx));
+        let (handled, returned) = handling.instrument(span.span().clone()).await;
+        handled
+            .inspect_err(|error| span.fail(error))
+            .map_err(|error| failed(previous, error))?;
+        handled_spans.push(span);
         tx = returned.ok_or_else(|| failed(previous, SendError::rejected(KEPT_TRANSACTION)))?;
     }
     let committed = S::commit_local(tx).await;
+    for mut span in handled_spans {
+        span.set_result(&committed);
+    }
     committed.map_err(|error| failed(None, classify_commit_error(&error)))
 }
 

@@ -51,6 +51,7 @@
 //! | `ce_type` | the message's topic | it uses the Kafka topic |
 //! | `ce_time` | [`Delivery::time`](crate::outbox::Delivery::time) | the deduplication row is kept forever by default |
 //! | `ce_partitionkey` | the key, or `ce_partitionkeybase64` if it is not text | the record's key takes precedence anyway |
+//! | `ce_traceparent`, `ce_tracestate` | copies of the headers `traceparent` and `tracestate`, if any | those headers take precedence anyway |
 //! | `ce_specversion` | `1.0` | |
 //!
 //! Other headers, such as `content-type`, pass unchanged. The source passes a value that is not UTF-8 in base64 under the

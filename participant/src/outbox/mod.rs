@@ -62,6 +62,7 @@ mod consumer;
 mod error;
 mod message;
 mod relay;
+mod send_spans;
 mod sink;
 #[doc(hidden)]
 pub mod store;
@@ -73,6 +74,7 @@ use synod_proto::environment::WallClock;
 use synod_proto::ids::{Gtid, MessageId};
 
 use crate::resource::Connection;
+use crate::trace::{self, PendingSpan, spans};
 use store::OutboxStore;
 
 pub use admin::{Admin, AdminError};
@@ -160,12 +162,22 @@ impl<S: OutboxStore> Outbox<S> {
     /// Other publishers of the same topic and key wait until the transaction ends. Publish late in the transaction, and
     /// to several keys in a consistent order.
     ///
+    /// The message gets the headers of the current [trace context](crate#tracing), unless it has a `traceparent`.
+    ///
     /// # Errors
     /// See [`PublishError`].
-    pub async fn publish(&self, tx: &mut Connection<S>, message: Message) -> Result<MessageId, PublishError> {
+    pub async fn publish(
+        &self,
+        tx: &mut Connection<S>,
+        mut message: Message,
+    ) -> Result<MessageId, PublishError> {
         message.check()?;
         let (id, topic) = (new_message_id(), message.topic.clone());
-        self.store.publish(tx, id, message).await?;
+        let span = spans::publish(&topic, id);
+        trace::headers::write_to_message(&span, &mut message.headers);
+        PendingSpan::new(span)
+            .run(self.store.publish(tx, id, message))
+            .await?;
         self.relay.on_published(&topic);
         Ok(id)
     }

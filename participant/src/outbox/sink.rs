@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use tracing::Instrument as _;
 
+use super::send_spans::span_of;
 use super::{Delivery, SendError};
 use crate::error::BoxError;
 
@@ -75,7 +77,10 @@ where
 {
     async fn send(&self, run: Vec<Delivery>) -> Result<(), SendError> {
         for (index, message) in run.into_iter().enumerate() {
-            let sent = catch_panic(async { self.0(message).await }).await;
+            let span = span_of(&message);
+            let sent = catch_panic(async { self.0(message).await })
+                .instrument(span)
+                .await;
             sent.map_err(|error| error.after(index))?;
         }
         Ok(())

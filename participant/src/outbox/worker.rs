@@ -11,6 +11,7 @@ use synod_proto::text::truncate_text;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
+use super::send_spans::SendSpans;
 use super::sink::{DynSink, catch_panic};
 use super::store::{OutboxTables, Queue};
 use super::{Consumer, Delivery, SendError};
@@ -105,10 +106,14 @@ impl QueueWorker {
     }
 
     async fn send(&self, id: RunId, run: Vec<Delivery>) -> (RunId, Result<(), SendError>) {
-        let sent = timeout(self.timeout, catch_panic(self.sink.clone().send(run))).await;
+        let spans = SendSpans::start(&self.queue.consumer, &run);
+        let sending = timeout(self.timeout, catch_panic(self.sink.clone().send(run)));
+        let timed_out = |_| Err(SendError::unavailable(self.timeout_message()));
         (
             id,
-            sent.unwrap_or_else(|_| Err(SendError::unavailable(self.timeout_message()))),
+            spans
+                .run(sending.map(|sent| sent.unwrap_or_else(timed_out)))
+                .await,
         )
     }
 

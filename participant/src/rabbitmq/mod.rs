@@ -60,6 +60,7 @@
 //! | `ce-type` | the topic, also as the property `type` | it uses the queue's name |
 //! | `ce-time` | [`Delivery::time`](crate::outbox::Delivery::time) | the deduplication row is kept forever by default |
 //! | `ce-partitionkey` | the key, or `ce-partitionkeybase64` if it is not text | the message has no order |
+//! | `ce-traceparent`, `ce-tracestate` | copies of the headers `traceparent` and `tracestate`, if any | those headers take precedence anyway |
 //! | `ce-specversion` | `1.0` | |
 //!
 //! The header `content-type` travels as the property of that name, and other headers pass unchanged.

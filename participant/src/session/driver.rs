@@ -2,13 +2,16 @@
 
 use super::handle::{SessionOptions, unpoisoned};
 use super::logging::NoticeLog;
+use super::recorder::MetricsRecorder;
 use super::resource::ErasedResource;
 use super::shared_branch::SharedBranchRegistry;
 use super::stream::{self, RequestQueue};
 use crate::error::AttachError;
 use crate::random::{random_id, random_u64};
 use crate::resource::{InDoubtBranch, ResourceError, Watermark};
+use crate::trace::PrepareSpans;
 use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -79,9 +82,11 @@ pub(super) struct SharedSessionState {
     resources: Mutex<BTreeMap<ResourceId, Arc<dyn ErasedResource>>>,
     pub(super) clocks: Arc<Clocks>,
     ticket_count: AtomicU64,
+    pub(super) prepare_spans: PrepareSpans,
     /// Notified when a coordinator outage begins.
     pub(super) outage_began: Notify,
     pub(super) shared_branches: SharedBranchRegistry,
+    pub(super) recorder: MetricsRecorder,
 }
 
 impl SharedSessionState {
@@ -147,7 +152,9 @@ pub(super) fn spawn(config: SessionConfig, options: SessionOptions) -> SessionCh
         ),
         clocks,
         ticket_count: AtomicU64::new(1),
+        prepare_spans: PrepareSpans::default(),
         outage_began: Notify::new(),
+        recorder: MetricsRecorder::new(),
     });
     let driver = SessionDriver {
         shared: shared.clone(),
@@ -523,13 +530,20 @@ impl SessionDriver {
 
     fn finish(&mut self, branch: BranchId, resource: ResourceId, outcome: Outcome, proof: u64) {
         self.finishing_count += 1;
+        let shared = self.shared.clone();
+        let database = fmt::from_fn(|f| write!(f, "{}", self.shared.database(resource).name));
+        let span = shared.prepare_spans.start_delivery(branch, &database, outcome);
         self.spawn_store_call(resource, move |store| async move {
-            let finishing = crate::panic::catch(store.finish(branch, outcome, proof));
+            let finishing = crate::panic::catch(span.run(store.finish(branch, outcome, proof)));
             let panicked = |_| Err("the resource manager panicked".to_owned());
+            let finished = finishing.await.unwrap_or_else(panicked);
+            if finished.is_ok() {
+                shared.prepare_spans.remove(branch);
+            }
             Some(SessionInput::Finished {
                 branch,
                 outcome,
-                finished: finishing.await.unwrap_or_else(panicked),
+                finished,
             })
         });
     }

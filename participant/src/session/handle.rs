@@ -2,11 +2,13 @@
 //! responses; it makes no protocol decisions.
 
 use super::driver::{self, SessionCommand, SharedSessionState};
+use super::recorder::{MetricsRecorder, Timer};
 use super::resource::ErasedResource;
 use super::shared_branch::SharedBranchRegistry;
 use crate::error::{AttachError, ConnectError};
 use crate::random::fill_random;
 use crate::resource::BranchContext;
+use crate::trace::PrepareSpans;
 use std::fmt::Display;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, PoisonError};
@@ -221,6 +223,7 @@ impl SessionHandle {
                 "more than {MAX_RESOURCES} databases in one process"
             ));
         }
+        self.recorder().add_database(&database);
         let (responder, attached) = oneshot::channel();
         self.send(SessionCommand::Attach {
             resource: database,
@@ -257,9 +260,18 @@ impl SessionHandle {
         &self.shared.shared_branches
     }
 
+    pub(crate) fn recorder(&self) -> &MetricsRecorder {
+        &self.shared.recorder
+    }
+
     /// Registers the start of a branch's work. `decided` is cancelled if the transaction is decided without
     /// this branch. Dropping the guard marks the end of the work, which does not affect a prepared branch.
-    pub(crate) fn branch_started(&self, branch: BranchId, decided: CancellationToken) -> WorkGuard {
+    pub(crate) fn branch_started(
+        &self,
+        branch: BranchId,
+        resource: ResourceId,
+        decided: CancellationToken,
+    ) -> WorkGuard {
         self.send(SessionCommand::Started {
             branch,
             cancelled: decided,
@@ -267,7 +279,12 @@ impl SessionHandle {
         WorkGuard {
             branch,
             commands: self.commands.clone(),
+            _timer: self.recorder().time_branch(resource),
         }
+    }
+
+    pub(crate) fn prepare_spans(&self) -> &PrepareSpans {
+        &self.shared.prepare_spans
     }
 
     /// Registers a durably prepared branch, whose outcome the session then obtains.
@@ -385,6 +402,7 @@ impl Drop for SessionRequestGuard<'_> {
 pub(crate) struct WorkGuard {
     branch: BranchId,
     commands: mpsc::UnboundedSender<SessionCommand>,
+    _timer: Timer,
 }
 
 impl Drop for WorkGuard {

@@ -10,17 +10,20 @@
 //! | `stream.rs` | opening a stream, batching requests and decoding responses |
 //! | `resource.rs` | a type-erased resource manager for the driver |
 //! | `logging.rs` | logging of the core's notices |
+//! | `recorder/` | the counters and histograms behind the participant's metrics |
 
 mod driver;
 mod handle;
 mod logging;
 mod participant;
+mod recorder;
 mod resource;
 mod shared_branch;
 mod stream;
 
 pub(crate) use handle::{SessionHandle, SessionOptions, WorkGuard};
 pub use participant::{Participant, ParticipantBuilder};
+pub(crate) use recorder::AttemptResult;
 pub(crate) use shared_branch::{BranchTaskHandle, SharedBranchRegistry, branch_of};
 #[cfg(feature = "grpc")]
 pub(crate) use stream::endpoint;

@@ -9,6 +9,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use synod_participant_core::session::{ConnectionId, SessionInput};
 use synod_proto::environment::Connector;
+use synod_proto::history::MAX_REPORT_BYTES;
 use synod_proto::ids::{InstanceTag, RequestId};
 use synod_proto::limits::{MAX_MESSAGE_BYTES, MAX_REPLICAS};
 use synod_proto::session::{Decision, Outcome, SessionRequest, SessionResponse};
@@ -45,7 +46,11 @@ const MAX_BATCH_BYTES: usize = MAX_MESSAGE_BYTES / 2;
 /// Maximum size of a message's acknowledgements. In the worst case, each one adds a different resource id.
 const MAX_ACKNOWLEDGED_BYTES: usize = MAX_BATCH_REQUESTS * (BranchPacker::BRANCH_BYTES + 32);
 const _: () = assert!(
-    MAX_BATCH_BYTES + synod_proto::limits::MAX_COMMAND_BYTES + MAX_ACKNOWLEDGED_BYTES + 1024
+    MAX_BATCH_BYTES
+        + synod_proto::limits::MAX_COMMAND_BYTES
+        + MAX_REPORT_BYTES
+        + MAX_ACKNOWLEDGED_BYTES
+        + 1024
         < MAX_MESSAGE_BYTES
 );
 

@@ -5,16 +5,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::TryFutureExt as _;
 use futures::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use synod_proto::limits::MAX_MESSAGE_BODY_BYTES;
+use tracing::Span;
 
 use super::{Phase, Step, StepContext, StepId};
-use crate::error::text::error_message;
+use crate::error::text::{error_message, redact_urls};
 use crate::error::{BoxError, caused_by};
-use crate::outbox::{Delivery, SendError, Sink, sink_fn};
-use crate::transaction::{Error, redact_urls};
+use crate::outbox::{Delivery, Message, SendError, Sink, sink_fn};
+use crate::trace::{self, PendingSpan, spans};
+use crate::transaction::Error;
 
 /// The steps of a service, by name.
 pub(super) type Registry = BTreeMap<&'static str, Arc<dyn DynStep>>;
@@ -28,6 +31,14 @@ struct Body<'a, I, O> {
     input: &'a I,
     #[serde(skip_serializing_if = "Option::is_none")]
     output: Option<&'a O>,
+    /// The trace context of the try. It is in the body because an intent has no headers.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    headers: BTreeMap<String, String>,
+}
+
+#[derive(Deserialize)]
+struct StoredHeaders {
+    headers: BTreeMap<String, String>,
 }
 
 #[derive(Deserialize)]
@@ -72,12 +83,15 @@ fn encode<T: Step, Arguments: DeserializeOwned>(
             "cannot store the input or output of the step `{step}` as JSON: {cause}"
         ))
     };
+    let mut headers = BTreeMap::new();
+    trace::headers::write_to_message(&Span::current(), &mut headers);
     let body = serde_json::to_vec(&Body {
         step,
         id,
         phase,
         input,
         output,
+        headers,
     })
     .map_err(|error| invalid(&error))?;
     if body.len() > MAX_MESSAGE_BODY_BYTES {
@@ -91,19 +105,30 @@ fn encode<T: Step, Arguments: DeserializeOwned>(
     Ok(body.into())
 }
 
+/// Gives a confirm or cancel message the headers that are stored in its body.
+pub(super) fn with_headers(mut message: Message) -> Message {
+    if let Ok(StoredHeaders { headers }) = serde_json::from_slice(&message.body) {
+        message.headers = headers;
+    }
+    message
+}
+
 pub(super) fn sink(steps: Arc<Registry>) -> impl Sink {
     sink_fn(move |message: Delivery| {
         let steps = steps.clone();
         async move {
             let Envelope { step, id, phase } = decode(&message.body)?;
-            let Some(step) = steps.get(&*step) else {
+            let Some(registered) = steps.get(&*step) else {
                 return Err(SendError::unavailable(format!(
                     "this process has no step `{step}`; keep a step registered until all its messages are delivered"
                 )));
             };
-            step.finish(id, phase, &message.body)
+            let finishing = registered
+                .finish(id, phase, &message.body)
+                .map_err(|error| classify(&error));
+            PendingSpan::new(spans::step(id, &step, phase))
+                .run(finishing)
                 .await
-                .map_err(|error| classify(&error))
         }
     })
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use synod_participant_core::step::{Phase, StepId};
 
+use super::dispatch::with_headers;
 use super::store::StepStore;
 use crate::outbox::{Message, PublishError};
 use crate::resource::{Connection, ResourceError, RetryAdvice};
@@ -32,7 +33,7 @@ pub async fn confirm<S: StepStore>(
     }
     // With the gtid as its key, it would wait for another prepared branch of its own transaction.
     let message = Message::without_key(topic, body);
-    let published = store.publish(tx, id.idempotency_key(Phase::Confirm), message);
+    let published = store.publish(tx, id.idempotency_key(Phase::Confirm), with_headers(message));
     published.await.map_err(not_published)
 }
 
@@ -50,7 +51,7 @@ pub async fn cancel<S: StepStore>(store: &S, topic: &str, steps: &[StepId]) -> R
         };
         // The key makes the relay send each only after the previous one has succeeded.
         let message = Message::new(topic, id.branch.gtid.to_string(), body);
-        let published = store.publish(&mut tx, id.idempotency_key(Phase::Cancel), message);
+        let published = store.publish(&mut tx, id.idempotency_key(Phase::Cancel), with_headers(message));
         published.await.map_err(not_published)?;
         count += 1;
     }

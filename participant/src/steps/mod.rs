@@ -118,6 +118,7 @@ pub mod simulation {
 
 use std::any::Any;
 use std::convert::Infallible;
+use std::fmt;
 use std::sync::{Arc, Mutex};
 
 use serde::Serialize;
@@ -125,9 +126,11 @@ use serde::de::DeserializeOwned;
 use synod_participant_core::step::Intent;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
+use tracing::Instrument as _;
 
 use crate::error::BoxError;
 use crate::outbox::{Consumer, Outbox, OutboxError, check_name};
+use crate::trace::{PendingSpan, spans};
 use crate::transaction::{Error, PendingTry, Resource, Retryable, TransactionHandle};
 use branch::StepBranch;
 use canceller::{Canceller, StepGuard};
@@ -344,9 +347,21 @@ impl<S: StepStore> Steps<S> {
         is_required: bool,
     ) -> Result<T::Output, T::Error> {
         let mut pending = PendingTry::begin(txn.scope(), &self.canceller.database, T::NAME, is_required)?;
-        let result = self.run_try::<T>(&mut pending, input).await;
-        if let Err(error) = &result {
-            pending.fail(error);
+        let span = txn
+            .scope()
+            .span()
+            .child(|| spans::step(pending.id(), T::NAME, Phase::Try));
+        let mut span = PendingSpan::new(span);
+        let result = self
+            .run_try::<T>(&mut pending, input)
+            .instrument(span.span().clone())
+            .await;
+        match &result {
+            Ok(_) => span.succeed(),
+            Err(error) => {
+                span.fail(&fmt::from_fn(|f| f.write_str(&error.abort_reason())));
+                pending.fail(error);
+            }
         }
         result
     }

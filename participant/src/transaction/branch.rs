@@ -8,12 +8,14 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use synod_participant_core::scope::{BranchMode, BranchStart};
 use synod_proto::ids::BranchId;
+use tracing::Instrument as _;
 
-use super::scope::{IdleBranch, PendingBranch};
+use super::scope::{IdleBranch, NOT_ENDED, PendingBranch};
 use super::shared_branch::{self, SharedBranchLoan};
 use super::{Error, Resource, Scope};
 use crate::resource::{BranchContext, Connection, PrepareResult, ResourceError, ResourceManager};
 use crate::session::WorkGuard;
+use crate::trace::{PendingSpan, spans};
 
 /// The local transaction of a branch, returned by [`TransactionHandle::begin`](crate::TransactionHandle::begin).
 /// Dereferences to the store's connection: for an SQL database, the sqlx connection.
@@ -27,6 +29,7 @@ pub struct BranchTransaction<R: ResourceManager> {
     tx: R::Transaction,
     owner: TransactionOwner<R>,
     pending: PendingBranch,
+    span: PendingSpan,
 }
 
 /// Who receives the local transaction at `end`.
@@ -54,16 +57,33 @@ impl<R: ResourceManager> BranchTransaction<R> {
         mode: BranchMode,
     ) -> Result<Self, Error> {
         let (pending, start, idle) = scope.begin_branch(resource.id(), resource.label(), mode)?;
+        let span = scope
+            .span()
+            .child(|| spans::branch(scope.gtid(), &resource.display_name()));
+        let mut span = PendingSpan::with_default_error(span, NOT_ENDED);
         let begun = match start {
-            BranchStart::New(branch) => begin_local(scope, resource, branch).await,
+            BranchStart::New(branch) => {
+                begin_local(scope, resource, branch)
+                    .instrument(span.span().clone())
+                    .await
+            }
             BranchStart::Continue(_) => continue_local(resource, idle),
             BranchStart::Shared(call) => shared_branch::borrow(scope, resource, call)
+                .instrument(span.span().clone())
                 .await
                 .map(|(tx, loan)| (tx, TransactionOwner::Shared(loan))),
         };
         match begun {
-            Ok((tx, owner)) => Ok(Self { tx, owner, pending }),
-            Err(error) => Err(pending.fail(error)),
+            Ok((tx, owner)) => Ok(Self {
+                tx,
+                owner,
+                pending,
+                span,
+            }),
+            Err(error) => {
+                span.fail(&error);
+                Err(pending.fail(error))
+            }
         }
     }
 
@@ -72,7 +92,13 @@ impl<R: ResourceManager> BranchTransaction<R> {
     /// it. It is prepared when the handler returns or the initiator commits, and any failure is reported
     /// there.
     pub fn end(self) {
-        let Self { tx, owner, pending } = self;
+        let Self {
+            tx,
+            owner,
+            pending,
+            mut span,
+        } = self;
+        span.succeed();
         match owner {
             TransactionOwner::Scope(branch) => {
                 pending.end(Box::new(IdleTransaction { tx, branch }));
@@ -88,7 +114,7 @@ async fn begin_local<R: ResourceManager>(
     branch: BranchId,
 ) -> Result<(R::Transaction, TransactionOwner<R>), Error> {
     let context = scope.admit(branch, resource.id(), resource.participant())?;
-    let work = scope.work_started(branch);
+    let work = scope.work_started(branch, resource.id());
     let tx = resource.manager().begin(&context).await?;
     let resource = resource.clone();
     let branch = DedicatedBranch {

@@ -1,5 +1,6 @@
 //! A database that is attached to the participant.
 
+use std::fmt;
 use std::sync::Arc;
 
 use synod_proto::database::{Database, DatabaseName};
@@ -11,6 +12,7 @@ use crate::resource::{
     BranchContext, Connection, FencingStore, PrepareResult, ResourceError, ResourceManager,
 };
 use crate::session::Participant;
+use crate::trace::{PendingSpan, spans};
 
 /// Handle to a database attached to the [`Participant`], used to
 /// [begin](crate::TransactionHandle::begin) branches on that database. Cheap to clone.
@@ -92,17 +94,25 @@ impl<R: ResourceManager> Resource<R> {
         &self.label
     }
 
+    /// Returns the database's name, which is read only if it is displayed.
+    pub(super) fn display_name(&self) -> impl fmt::Display {
+        fmt::from_fn(|f| write!(f, "{}", DatabaseName::new(&self.manager.name())))
+    }
+
     /// Prepares a branch, and hands it to the session, which obtains its outcome.
     pub(crate) async fn prepare(
         &self,
         context: &BranchContext,
         tx: R::Transaction,
     ) -> Result<PrepareResult, ResourceError> {
-        let prepared = self.manager.prepare(context, tx).await?;
+        let span = spans::prepare(context.branch.gtid, &self.display_name());
+        let prepared = PendingSpan::new(span.clone())
+            .run(self.manager.prepare(context, tx))
+            .await?;
         if let PrepareResult::Durable { proof } = prepared {
-            self.participant
-                .session()
-                .branch_prepared(context, self.id, proof);
+            let session = self.participant.session();
+            session.prepare_spans().insert(context.branch, &span);
+            session.branch_prepared(context, self.id, proof);
         }
         Ok(prepared)
     }

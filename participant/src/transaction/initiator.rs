@@ -7,10 +7,12 @@ use std::time::Duration;
 
 use synod_participant_core::session::RequestError;
 use synod_participant_core::transaction::CommitSubmission;
+use synod_proto::history::{Label, MAX_LABELS};
 use synod_proto::ids::Gtid;
 use synod_proto::limits::{DEFAULT_DEADLINE_MS, MAX_DEADLINE_MS, MAX_GUARDS};
 use synod_proto::random::Random;
 use synod_proto::session::{Decision, Rejection};
+use tokio::time::Instant;
 use tracing::Instrument as _;
 
 use super::scope::PrepareBatch;
@@ -20,8 +22,9 @@ use crate::error::{AbortError, BoxError, DeliveryError};
 use crate::locks::{Lock, LockError};
 use crate::panic::panic_message;
 use crate::random::random_u64;
-use crate::session::Participant;
+use crate::session::{AttemptResult, Participant};
 use crate::spawn_on_drop::spawn_on_drop;
+use crate::trace::{PendingSpan, spans};
 
 /// Default time that a commit waits for this process's databases. A healthy database needs milliseconds.
 const DEFAULT_VISIBILITY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -83,6 +86,12 @@ impl Participant {
 
     /// Begins a global transaction with the given options.
     pub fn begin_with(&self, options: TransactionOptions) -> Transaction {
+        let txn = self.begin_without_span(options);
+        txn.scope().span().start(spans::transaction(Some(txn.gtid())));
+        txn
+    }
+
+    pub(super) fn begin_without_span(&self, options: TransactionOptions) -> Transaction {
         let now = self.now();
         let gtid = self.session().new_gtid(now);
         let deadline_ms = u64::try_from(options.deadline.as_millis())
@@ -121,6 +130,21 @@ impl Deref for Transaction {
 }
 
 impl Transaction {
+    /// Labels the transaction, so that an operator can find it with `synod txn list --label order=o-17` and see
+    /// where its time went or why it aborted. A second value for a key replaces the first. In
+    /// [`retry`](crate::retry), the later attempts inherit the label.
+    ///
+    /// Labels are kept only in the leader's bounded history, where every operator and read-only client can read
+    /// them. A value is truncated to 128 bytes. A key must have 1 to 32 bytes and no `=`, and a transaction can
+    /// have 8 labels; any other label is ignored with a warning in the log.
+    pub fn label(&self, key: &str, value: impl fmt::Display) {
+        let label = Label::new(key, value.to_string());
+        if !label.is_some_and(|label| self.scope().state().recorder.label(label)) {
+            tracing::warn!(gtid = %self.gtid(), key, "ignoring a label: its key is invalid, or the transaction \
+                 already has {MAX_LABELS}");
+        }
+    }
+
     /// Makes the commit conditional on `lock`. If the lock is no longer held when the commit enters the
     /// coordinator's replicated log, the transaction aborts with
     /// [`AbortKind::LockLost`](crate::AbortKind::LockLost). The lock is not granted to another holder until
@@ -157,14 +181,20 @@ impl Transaction {
     /// # Errors
     /// See [`Error`]. [`Error::InDoubt`] must be resolved.
     pub async fn commit(self) -> Result<Committed, Error> {
-        Ok(self.decide().await?.wait_until_visible().await)
+        let span = self.scope().span();
+        let committed = self.decide().await.inspect_err(|error| span.fail(error))?;
+        let committed = committed.wait_until_visible().await;
+        span.succeed();
+        Ok(committed)
     }
 
     /// Commits without waiting for any database. Must be called at most once.
     pub(super) async fn decide(&self) -> Result<Committed, Error> {
         let (scope, batch) = (self.scope().clone(), self.scope().close());
         let deciding = prepare_and_decide(scope, batch, self.visibility_timeout);
-        let decided = tokio::spawn(deciding.in_current_span()).await;
+        let deciding = record_commit(self.scope().participant().clone(), deciding);
+        let span = PendingSpan::new(self.scope().span().child(|| spans::commit(self.gtid())));
+        let decided = tokio::spawn(span.run(deciding).in_current_span()).await;
         decided.map_err(|error| Error::Unknown {
             gtid: self.gtid(),
             message: panic_message(error),
@@ -178,11 +208,14 @@ impl Transaction {
     /// # Errors
     /// See [`AbortError`]. The transaction does not commit even if this fails.
     pub async fn abort(self, reason: &str) -> Result<(), AbortError> {
-        self.abort_by_ref(reason).await
+        let aborted = self.abort_by_ref(reason).await;
+        self.scope().span().fail(&reason);
+        aborted
     }
 
     pub(super) async fn abort_by_ref(&self, reason: &str) -> Result<(), AbortError> {
         let gtid = self.gtid();
+        self.record_abort();
         let Some(decide) = self.scope().abort(Some(reason)) else {
             return Ok(());
         };
@@ -208,12 +241,21 @@ impl Transaction {
             Err(source) => Err(AbortError::Unconfirmed { gtid, source }),
         }
     }
+
+    fn record_abort(&self) {
+        let recorder = self.scope().participant().session().recorder();
+        recorder.count_attempt(AttemptResult::Aborted);
+    }
 }
 
 impl Drop for Transaction {
     fn drop(&mut self) {
         // A closed scope belongs to the task that commits or aborts it.
         if !self.scope().is_closed() {
+            self.scope()
+                .span()
+                .fail(&"the transaction was dropped without a commit");
+            self.record_abort();
             self.scope().abort_in_background();
         }
     }
@@ -236,6 +278,7 @@ async fn prepare_and_decide(
     let Some(commit) = request else {
         return Ok(committed);
     };
+    let submitted_at = Instant::now();
     match scope.participant().session().commit(&commit).await {
         Ok(decision) => {
             scope.on_decision(&decision);
@@ -243,6 +286,7 @@ async fn prepare_and_decide(
         }
         Err(RequestError::NoResponse { last_status }) => Err(Error::InDoubt(InDoubt {
             commit: Box::new(commit),
+            submitted_at,
             if_committed: committed,
             last: last_status,
         })),
@@ -251,6 +295,22 @@ async fn prepare_and_decide(
             Err(not_accepted_error(failure))
         }
     }
+}
+
+/// Records the duration and the result of a commit.
+async fn record_commit(
+    participant: Participant,
+    commit: impl Future<Output = Result<Committed, Error>>,
+) -> Result<Committed, Error> {
+    let recorder = participant.session().recorder();
+    let _timer = recorder.time_commit();
+    let result = commit.await;
+    recorder.count_attempt(match result {
+        Ok(_) => AttemptResult::Committed,
+        Err(Error::InDoubt(_) | Error::Unknown { .. } | Error::Mismatch { .. }) => AttemptResult::InDoubt,
+        Err(_) => AttemptResult::CommitFailed,
+    });
+    result
 }
 
 /// Converts the coordinator's decision into the result of a commit.
@@ -362,6 +422,7 @@ impl Committed {
 #[derive(Clone)]
 pub struct InDoubt {
     commit: Box<CommitSubmission>,
+    submitted_at: Instant,
     if_committed: Committed,
     /// The session's most recent error.
     last: String,
@@ -392,10 +453,19 @@ impl InDoubt {
 
     /// Resolves without waiting for any database.
     pub(super) async fn decide(&self) -> Result<Committed, Error> {
+        PendingSpan::new(spans::resolve(self.gtid()))
+            .run(self.resend_commit())
+            .await
+    }
+
+    async fn resend_commit(&self) -> Result<Committed, Error> {
         let gtid = self.gtid();
         let mut attempt = 0;
         loop {
-            match self.if_committed.participant.session().commit(&self.commit).await {
+            let wait_us = u64::try_from(self.submitted_at.elapsed().as_micros()).unwrap_or(u64::MAX);
+            let mut commit = CommitSubmission::clone(&self.commit);
+            commit.report = commit.report.delayed_by(wait_us);
+            match self.if_committed.participant.session().commit(&commit).await {
                 Ok(Decision::Done) => {}
                 Ok(decision) => return commit_result(self.if_committed.clone(), decision),
                 Err(

@@ -9,6 +9,7 @@
 //! | `shared_branch.rs` | branches that are shared by several calls and prepared at commit |
 //! | `step.rs` | the try of a [step](crate::steps) |
 //! | `scope.rs` | the calls, branches and votes of one transaction in this process |
+//! | `report.rs` | the labels and the timeline for the leader's history |
 //! | `retry.rs` | [`retry()`], which runs a transaction again after a transient failure |
 //! | `error.rs` | [`Error`] |
 //! | `retryable.rs` | [`Retryable`], which tells transient errors from permanent ones |
@@ -18,6 +19,7 @@ mod database;
 mod error;
 mod handle;
 mod initiator;
+mod report;
 mod retry;
 mod retryable;
 mod scope;
@@ -33,6 +35,6 @@ pub use handle::TransactionHandle;
 pub use initiator::{Committed, InDoubt, Transaction, TransactionOptions};
 pub use retry::{RetryOptions, retry};
 pub use retryable::Retryable;
-pub(crate) use retryable::{is_retryable_http_status, redact_urls};
+pub(crate) use retryable::is_retryable_http_status;
 pub(crate) use scope::{IdleBranch, PendingCall, Scope};
 pub(crate) use step::PendingTry;

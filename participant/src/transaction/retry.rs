@@ -1,14 +1,18 @@
 //! Automatic retry of whole transactions after transient errors.
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use tracing::Instrument as _;
 
-use super::retryable::redact_urls;
+use super::report::EarlierAttempts;
 use super::{Committed, Error, Retryable, Transaction, TransactionOptions};
+use crate::error::text::redact_urls;
 use crate::random::random_u64;
 use crate::session::Participant;
+use crate::trace::RetrySpan;
 
 /// Time for which [`retry`] waits for an abort even after its timeout, so that other services' rows are
 /// normally free when it returns.
@@ -107,7 +111,8 @@ impl RetryOptions {
 ///
 /// `work` is called once per attempt, with a new gtid, and can borrow from the caller by shared reference. It
 /// does not commit; `retry` does. Its error type is the application's own: a failed commit is converted with
-/// `From`.
+/// `From`. Each attempt inherits the [labels](Transaction::label) of the previous one, and `synod txn get` shows
+/// them all.
 ///
 /// An attempt is retried if its error is [retryable](Retryable), or if the first call or branch that failed in
 /// it did so because of a conflict or an outage. Attempts are separated by exponential backoff with jitter, so
@@ -133,14 +138,26 @@ where
     E: From<Error> + Retryable,
 {
     let mut attempt_count = 1;
+    let mut earlier = EarlierAttempts::default();
     let began_at = Instant::now();
     let remaining = || options.timeout.saturating_sub(began_at.elapsed());
+    let mut span = RetrySpan::start();
     loop {
-        let txn = Arc::new(participant.begin_with(options.transaction.limit_deadline(remaining())));
-        let worked = txn.scope().run(work(txn.clone())).await;
+        let txn = Arc::new(participant.begin_without_span(options.transaction.limit_deadline(remaining())));
+        txn.scope().state().recorder.follow(earlier);
+        let attempt = span.start_attempt(txn.scope().span(), txn.gtid(), attempt_count);
+        let working = attempt.in_scope(|| work(txn.clone())).instrument(attempt.clone());
+        let worked = txn.scope().run(working).await;
         let (error, is_retryable) = match worked.unwrap_or_else(|interrupted| Err(interrupted.into())) {
-            Ok(value) => match commit_and_resolve(&txn, options.resolve_timeout).await {
-                Ok(committed) => return Ok((value, committed.wait_until_visible().await)),
+            Ok(value) => match commit_and_resolve(&txn, options.resolve_timeout)
+                .instrument(attempt)
+                .await
+            {
+                Ok(committed) => {
+                    let committed = committed.wait_until_visible().await;
+                    span.succeed(txn.scope().span());
+                    return Ok((value, committed));
+                }
                 Err(error) => {
                     let is_retryable = error.is_retryable();
                     (error.into(), is_retryable)
@@ -157,6 +174,10 @@ where
                 (error, is_retryable)
             }
         };
+        span.fail(
+            txn.scope().span(),
+            &fmt::from_fn(|f| f.write_str(&error.abort_reason())),
+        );
         let delay = backoff_delay(options, attempt_count);
         if !is_retryable || attempt_count >= options.max_attempts || delay >= remaining() {
             return Err(error);
@@ -166,6 +187,7 @@ where
             return Err(error);
         }
         attempt_count += 1;
+        earlier = txn.scope().for_next_attempt();
     }
 }
 

@@ -200,20 +200,3 @@ fn classify(error: &(dyn StdError + 'static)) -> Option<bool> {
 pub(crate) fn is_retryable_http_status(status: StatusCode) -> bool {
     matches!(status, StatusCode::BAD_GATEWAY | StatusCode::SERVICE_UNAVAILABLE)
 }
-
-/// Removes the credentials and query of each URL in a message that the coordinator may record. It works on
-/// the message because reqwest's errors print their URL, whichever type or service wraps them.
-pub(crate) fn redact_urls(message: &str) -> String {
-    let redact = |word: &str| {
-        let Some((scheme, rest)) = word.split_once("://") else {
-            return word.to_owned();
-        };
-        let url = rest.trim_end().trim_end_matches([')', '"', ',', ':', ';']);
-        let punctuation = &rest[url.len()..];
-        let url = url.split(['?', '#']).next().unwrap_or_default();
-        let authority = url.split('/').next().unwrap_or_default();
-        let host_start = authority.rfind('@').map_or(0, |at| at + 1);
-        format!("{scheme}://{}{punctuation}", &url[host_start..])
-    };
-    message.split_inclusive(char::is_whitespace).map(redact).collect()
-}

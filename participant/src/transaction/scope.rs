@@ -15,17 +15,20 @@ use synod_participant_core::transaction::{
     AbortSubmission, CallRejection, CallVotes, CommitRejection, CommitSubmission, SharedBranchCalls,
     VoteIgnoreReason,
 };
-use synod_proto::command::RequiredLock;
+use synod_proto::command::{Proposal, RequiredLock};
+use synod_proto::history::{SpanKind, Timeline};
 use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid, ResourceId, UnixMillis};
 use synod_proto::session::{AbortCause, AbortKind, Decision, Rejection};
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 
+use super::report::{EarlierAttempts, ReportRecorder};
 use super::{Error, Retryable as _};
 use crate::error::text::error_message;
 use crate::random::random_u64;
 use crate::resource::{BranchContext, PrepareResult, ResourceError};
 use crate::session::{Participant, WorkGuard};
+use crate::trace::ScopeSpan;
 
 /// Rollback reason for a branch whose transaction was decided before the branch could prepare.
 pub(super) const ALREADY_DECIDED: &str = "the transaction was already decided without this branch";
@@ -47,6 +50,7 @@ pub(crate) struct Scope {
     decided: CancellationToken,
     /// Cancelled when the scope expires while a guard is alive, which only cancelling the work can release.
     interrupted: CancellationToken,
+    span: ScopeSpan,
 }
 
 pub(super) struct ScopeState {
@@ -60,6 +64,7 @@ pub(super) struct ScopeState {
     /// The task that expires the scope. It runs from the first branch until the scope closes.
     watchdog: Option<AbortHandle>,
     expiry: Option<Expiry>,
+    pub(super) recorder: ReportRecorder,
 }
 
 pub(super) struct CallInfo {
@@ -113,9 +118,11 @@ impl Scope {
                 shared: Vec::new(),
                 watchdog: None,
                 expiry: None,
+                recorder: ReportRecorder::new(),
             }),
             decided: CancellationToken::new(),
             interrupted: CancellationToken::new(),
+            span: ScopeSpan::default(),
         })
     }
 
@@ -125,6 +132,10 @@ impl Scope {
 
     pub(crate) fn gtid(&self) -> Gtid {
         self.gtid
+    }
+
+    pub(crate) fn span(&self) -> &ScopeSpan {
+        &self.span
     }
 
     /// Returns the time left until the deadline, according to the local clock.
@@ -146,9 +157,11 @@ impl Scope {
             .core
             .call()
             .map_err(|rejected| self.rejection_error(rejected))?;
+        state.recorder.start_call(id, &target);
         state.record_call(id, target);
         let call = PendingCall {
             context: state.core.votes.context(id),
+            timeline: Timeline::default(),
             scope: self.clone(),
             is_settled: false,
         };
@@ -174,6 +187,11 @@ impl Scope {
         let start = start.map_err(|rejected| self.branch_rejection_error(&state, rejected))?;
         let (BranchStart::New(id) | BranchStart::Continue(id) | BranchStart::Shared(id)) = start;
         state.record_call(id.call, label.clone());
+        let kind = match start {
+            BranchStart::New(_) | BranchStart::Continue(_) => SpanKind::Branch,
+            BranchStart::Shared(_) => SpanKind::SharedBranch,
+        };
+        state.recorder.start_on_database(id.call, kind, resource);
         self.start_watchdog(&mut state);
         let pending = PendingBranch {
             scope: self.clone(),
@@ -219,10 +237,10 @@ impl Scope {
     }
 
     /// Registers a dedicated branch with the session, which then reports a decision without it.
-    pub(super) fn work_started(&self, branch: BranchId) -> WorkGuard {
+    pub(super) fn work_started(&self, branch: BranchId, resource: ResourceId) -> WorkGuard {
         self.participant
             .session()
-            .branch_started(branch, self.decided.clone())
+            .branch_started(branch, resource, self.decided.clone())
     }
 
     /// Registers a shared branch, which a failure of this scope then rolls back.
@@ -307,6 +325,12 @@ impl Scope {
             state.expiry.get_or_insert(Expiry::Deadline);
         }
         let prepares = state.core.close(now);
+        for pending in &prepares {
+            let call = pending.branch().call;
+            state
+                .recorder
+                .start_on_database(call, SpanKind::Prepare, pending.resource());
+        }
         let mut idle = state.on_closed();
         let with_transaction =
             |pending: PendingPrepare| idle.remove(&pending.branch().call).map(|tx| (pending, tx));
@@ -352,6 +376,7 @@ impl Scope {
             Ok(prepared) => pending.complete(*prepared),
             Err(error) => pending.fail(state.record_branch_failure(call, error)),
         };
+        state.recorder.finish(call, None);
         if let Err(ignored) = state.core.on_vote(voted, self.participant.session().instance()) {
             tracing::debug!(gtid = %self.gtid, %call, %ignored, "ignoring a vote");
         }
@@ -367,6 +392,7 @@ impl Scope {
 
     /// Closes the scope of a call that failed, and rolls back its unprepared work.
     pub(crate) fn fail(&self, cause: &str) {
+        self.span.fail(&cause);
         let shared = {
             let mut state = self.state();
             state.core.fail(cause);
@@ -387,17 +413,24 @@ impl Scope {
             .expect("the scope has an incoming call")
     }
 
+    /// Returns the timeline for the response to the incoming call.
+    pub(crate) fn timeline(&self) -> Timeline {
+        self.state().recorder.timeline()
+    }
+
     // ---- initiator side ----
 
     /// Builds the commit request, or returns `None` if there is nothing to decide.
     pub(super) fn commit_request(&self) -> Result<Option<CommitSubmission>, Error> {
-        let votes = &mut self.state().core.votes;
+        let mut state = self.state();
+        let report = state.recorder.report("");
+        let votes = &mut state.core.votes;
         if votes.is_trivial() {
             return Ok(None);
         }
         votes
             .submit_commit()
-            .map(Some)
+            .map(|commit| Some(CommitSubmission { report, ..commit }))
             .map_err(|rejected| match rejected {
                 CommitRejection::Incomplete(rejected) => self.rejection_error(rejected),
                 rejected => Error::Invalid(format!("{} cannot commit: {rejected}", self.gtid)),
@@ -415,9 +448,18 @@ impl Scope {
     pub(super) fn abort(&self, reason: Option<&str>) -> Option<AbortSubmission> {
         let mut state = self.state();
         state.on_closed();
-        state
-            .core
-            .abort(reason.map(|reason| AbortCause::new(AbortKind::Requested, reason)))
+        let cause = reason.map(|reason| AbortCause::new(AbortKind::Requested, reason));
+        let mut abort = state.core.abort(cause)?;
+        if let Proposal::Abort { cause, .. } = &abort.decide.proposal {
+            abort.report = state.recorder.report(&cause.text);
+        }
+        Some(abort)
+    }
+
+    pub(super) fn for_next_attempt(&self) -> EarlierAttempts {
+        let state = self.state();
+        let gtid = (!state.core.votes.is_empty()).then_some(self.gtid);
+        state.recorder.for_next_attempt(gtid)
     }
 
     pub(super) fn abort_in_background(&self) {
@@ -500,6 +542,7 @@ impl ScopeState {
     /// Returns the cause for a branch's abort vote, and adds the database's name to a database error.
     fn record_branch_failure(&mut self, call: CallId, error: &mut Error) -> String {
         let cause = error_message(error);
+        self.recorder.finish(call, Some(&cause));
         let branch = &self.record_failure(call, error.is_retryable()).target;
         if let Error::Resource { target, .. } = error {
             *target = Some(branch.to_string());
@@ -532,6 +575,7 @@ impl PendingBranch {
     pub(super) fn end(mut self, tx: Box<dyn IdleBranch>) {
         self.is_settled = true;
         let mut state = self.scope.state();
+        state.recorder.finish(self.id.call, None);
         if state.core.end(self.id) {
             state.idle.insert(self.id.call, tx);
         }
@@ -540,7 +584,9 @@ impl PendingBranch {
     /// Records a completed call in a shared branch. Returns `false` if the scope no longer counts the call.
     pub(super) fn end_shared(mut self, calls: SharedBranchCalls) -> bool {
         self.is_settled = true;
-        self.scope.state().core.end_shared(self.id, calls)
+        let mut state = self.scope.state();
+        state.recorder.finish(self.id.call, None);
+        state.core.end_shared(self.id, calls)
     }
 
     /// Votes to abort because the branch could not begin.
@@ -556,7 +602,9 @@ impl PendingBranch {
 impl Drop for PendingBranch {
     fn drop(&mut self) {
         if !self.is_settled {
-            self.scope.state().core.roll_back(self.id, NOT_ENDED);
+            let mut state = self.scope.state();
+            state.recorder.finish(self.id.call, Some(NOT_ENDED));
+            state.core.roll_back(self.id, NOT_ENDED);
         }
     }
 }
@@ -566,6 +614,8 @@ impl Drop for PendingBranch {
 pub(crate) struct PendingCall {
     scope: Arc<Scope>,
     context: CallContext,
+    /// The callee's timeline, once its response has been read.
+    pub(crate) timeline: Timeline,
     is_settled: bool,
 }
 
@@ -581,13 +631,13 @@ impl PendingCall {
 
     /// Records a complete, successful response.
     pub(crate) fn complete(mut self, votes: CallVotes) {
-        self.settle(false, |core, id| core.votes.on_reply(id, votes));
+        self.settle(None, false, |core, id| core.votes.on_reply(id, votes));
     }
 
     /// Records a failed call. Votes that came with the response are kept, because they identify the branch
     /// that voted to abort and the branches to notify.
     pub(crate) fn fail(mut self, message: &str, is_retryable: bool, votes: Option<CallVotes>) {
-        self.settle(is_retryable, |core, id| match votes {
+        self.settle(Some(message), is_retryable, |core, id| match votes {
             Some(votes) => core.votes.on_failed_reply(id, votes, message),
             None => core.votes.on_failure(id, message),
         });
@@ -595,12 +645,15 @@ impl PendingCall {
 
     fn settle(
         &mut self,
+        error: Option<&str>,
         is_retryable: bool,
         record: impl FnOnce(&mut TransactionScope, CallId) -> Result<(), VoteIgnoreReason>,
     ) {
         self.is_settled = true;
         let CallContext { gtid, call, .. } = self.context;
         let mut state = self.scope.state();
+        let nested = std::mem::take(&mut self.timeline);
+        state.recorder.finish_call(call, error, nested);
         match record(&mut state.core, call) {
             Ok(()) => _ = state.record_failure(call, is_retryable),
             Err(ignored) => tracing::debug!(%gtid, %call, %ignored, "ignoring a response"),
@@ -612,7 +665,7 @@ impl Drop for PendingCall {
     fn drop(&mut self) {
         if !self.is_settled {
             let text = "the call was dropped before its response arrived";
-            self.settle(false, |core, id| core.votes.on_failure(id, text));
+            self.settle(Some(text), false, |core, id| core.votes.on_failure(id, text));
         }
     }
 }

@@ -12,6 +12,7 @@ use synod_participant_core::transaction::SharedBranchCalls;
 use synod_proto::ids::{BranchId, SharedBranchToken};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
 
 use super::scope::{ALREADY_DECIDED, Expiry, NOT_ENDED, PendingBranch};
 use super::{Error, Resource, Scope};
@@ -19,6 +20,7 @@ use crate::error::text::error_message;
 use crate::random::random_u64;
 use crate::resource::{BranchContext, ResourceError, ResourceManager};
 use crate::session::{BranchTaskHandle, Participant, SharedBranchRegistry, WorkGuard, branch_of};
+use crate::trace::spans;
 
 enum BranchCommand<R: ResourceManager> {
     Lend(LoanRequest<R>),
@@ -132,8 +134,9 @@ fn start<R: ResourceManager>(resource: Resource<R>, context: BranchContext) -> B
     let (commands, received) = mpsc::unbounded_channel::<BranchCommand<R>>();
     let (rolled_back, decided) = (CancellationToken::new(), CancellationToken::new());
     let session = resource.participant().session().clone();
+    let span = spans::shared_branch(context.branch.gtid, &resource.display_name());
     let task = BranchTask {
-        _work: session.branch_started(context.branch, decided.clone()),
+        _work: session.branch_started(context.branch, resource.id(), decided.clone()),
         resource,
         context,
         rolled_back: rolled_back.clone(),
@@ -142,7 +145,10 @@ fn start<R: ResourceManager>(resource: Resource<R>, context: BranchContext) -> B
     tokio::spawn(async move {
         let branch = task.context.branch;
         // When the task ends, the local transaction is dropped and rolls back.
-        if crate::panic::catch(task.run(received)).await.is_err() {
+        if crate::panic::catch(task.run(received).instrument(span))
+            .await
+            .is_err()
+        {
             session
                 .shared_branches()
                 .abandon(branch, "the resource manager panicked");

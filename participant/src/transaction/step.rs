@@ -8,10 +8,11 @@ use std::time::Duration;
 use synod_participant_core::scope::StepStart;
 use synod_participant_core::step::StepId;
 use synod_participant_core::transaction::CallRejection;
-use synod_proto::ids::ExecutionId;
+use synod_proto::ids::{ExecutionId, ResourceId};
 
 use super::scope::IdleBranch;
-use super::{Error, Resource, Retryable, Scope, redact_urls};
+use super::{Error, Resource, Retryable, Scope};
+use crate::error::text::redact_urls;
 use crate::random::random_u64;
 use crate::resource::{BranchContext, ResourceManager};
 use crate::session::WorkGuard;
@@ -21,6 +22,7 @@ pub(crate) struct PendingTry {
     scope: Arc<Scope>,
     start: StepStart,
     /// Whether a failure prevents the commit.
+    resource: ResourceId,
     is_required: bool,
     is_settled: bool,
 }
@@ -37,10 +39,12 @@ impl PendingTry {
         let start = start.map_err(|rejected| scope.branch_rejection_error(&state, rejected))?;
         state.record_call(start.id.branch.call, database.label().clone());
         state.record_call(start.call, format!("the step `{name}`").into());
+        state.recorder.start_call(start.call, &format!("step {name}"));
         scope.start_watchdog(&mut state);
         Ok(Self {
             scope: scope.clone(),
             start,
+            resource: database.id(),
             is_required,
             is_settled: false,
         })
@@ -88,8 +92,9 @@ impl PendingTry {
         let ended = state.core.end_step(self.start);
         ended.map_err(|rejected| scope.branch_rejection_error(state, rejected))?;
         self.is_settled = true;
+        state.recorder.finish(self.start.call, None);
         let idle = state.idle.entry(branch.call);
-        let idle = idle.or_insert_with(|| Box::new(new(scope.work_started(branch))));
+        let idle = idle.or_insert_with(|| Box::new(new(scope.work_started(branch, self.resource))));
         add((&mut **idle as &mut dyn Any)
             .downcast_mut()
             .expect("the type was checked"));
@@ -104,6 +109,7 @@ impl PendingTry {
         self.is_settled = true;
         let mut state = self.scope.state();
         state.record_failure(self.start.call, is_retryable);
+        state.recorder.finish(self.start.call, Some(cause));
         state.core.fail_step(self.start, cause, self.is_required);
     }
 }

@@ -206,6 +206,7 @@ impl TestCoordinatorState {
             | SessionRequest::Intervene { .. }
             | SessionRequest::List { .. }
             | SessionRequest::ListInDoubt { .. }
+            | SessionRequest::ListHistory { .. }
             | SessionRequest::Locks { .. } => {}
         }
     }

@@ -8,6 +8,15 @@ use tracing::span::{Attributes, Id, Record};
 use tracing::subscriber::{DefaultGuard, NoSubscriber};
 use tracing::{Dispatch, Event, Metadata, Subscriber};
 
+/// Sets the subscriber of the test's thread until the guard is dropped.
+pub fn set_subscriber(subscriber: impl Subscriber + Send + Sync) -> DefaultGuard {
+    // While only one dispatcher exists, `tracing` disables a callsite for all threads if a thread without a subscriber
+    // reaches it first. A second dispatcher prevents that.
+    static SECOND: LazyLock<Dispatch> = LazyLock::new(|| Dispatch::new(NoSubscriber::new()));
+    LazyLock::force(&SECOND);
+    tracing::subscriber::set_default(subscriber)
+}
+
 #[derive(Clone, Default)]
 pub struct LogCapture {
     lines: Arc<Mutex<Vec<String>>>,
@@ -18,12 +27,8 @@ pub struct LogCapture {
 impl LogCapture {
     /// Captures log output until the guard is dropped.
     pub fn start() -> (Self, DefaultGuard) {
-        // While only one dispatcher exists, `tracing` disables a callsite for all threads if a thread without a subscriber
-        // reaches it first. A second dispatcher prevents that.
-        static SECOND: LazyLock<Dispatch> = LazyLock::new(|| Dispatch::new(NoSubscriber::new()));
-        LazyLock::force(&SECOND);
         let logs = Self::default();
-        let guard = tracing::subscriber::set_default(logs.clone());
+        let guard = set_subscriber(logs.clone());
         (logs, guard)
     }
 

@@ -146,6 +146,10 @@ pub struct Decide {
     /// order. 16 bytes per branch, all zero or omitted at the end if the instance is unknown.
     #[prost(bytes = "bytes", tag = "3")]
     pub hints: ::prost::bytes::Bytes,
+    /// The initiator's report for the leader's history, which is not logged; see the crate's `history` module.
+    /// One that is malformed or longer than 4 KiB is ignored.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub report: ::prost::bytes::Bytes,
 }
 /// A shared branch, whose local transaction is still open, and the instance that can prepare it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -176,9 +180,11 @@ pub struct PrepareAndDecide {
     /// Sorted by (call, execution); at least one.
     #[prost(message, repeated, tag = "3")]
     pub shared: ::prost::alloc::vec::Vec<SharedBranch>,
-    /// As in `Decide`.
+    /// Both as in `Decide`.
     #[prost(bytes = "bytes", tag = "4")]
     pub hints: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "5")]
+    pub report: ::prost::bytes::Bytes,
 }
 /// The response to PrepareBranch, including retransmissions.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -654,6 +660,29 @@ pub struct StatusResponse {
     /// `replica`, `cluster_id`, `role`, `leader`, `admission`, `peers` and `version`.
     #[prost(bool, tag = "29")]
     pub redacted: bool,
+    /// Outcomes that this process proposed and recorded as the leader. No outcome is counted by two replicas, so
+    /// the cluster's rate is the sum of the replicas' rates. The counts restart at 0 with the process.
+    #[prost(uint64, tag = "30")]
+    pub committed_count: u64,
+    #[prost(uint64, tag = "31")]
+    pub aborted_count: u64,
+    /// For those commits, the time from queueing the outcome for the log until it was applied.
+    #[prost(message, optional, tag = "32")]
+    pub commit_latency: ::core::option::Option<LatencyHistogram>,
+    /// Time since the oldest unfinished commit began; 0 if there is none.
+    #[prost(uint64, tag = "33")]
+    pub oldest_unfinished_age_ms: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LatencyHistogram {
+    /// The buckets' inclusive upper bounds, in ascending order.
+    #[prost(uint64, repeated, tag = "1")]
+    pub bounds_us: ::prost::alloc::vec::Vec<u64>,
+    /// Number of samples in each bucket, not cumulative. One more element counts those above the last bound.
+    #[prost(uint64, repeated, tag = "2")]
+    pub counts: ::prost::alloc::vec::Vec<u64>,
+    #[prost(uint64, tag = "3")]
+    pub sum_us: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MemberStatus {
@@ -1418,6 +1447,179 @@ pub mod coordinator_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
+/// The part of both messages whose meaning never changes.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CallHeaderVersion {
+    /// The lowest version that a reader must implement. Required; at least 1.
+    #[prost(uint32, tag = "1")]
+    pub min_reader_version: u32,
+}
+/// The request header `synod-context-bin`: the transaction that a call belongs to.
+///
+/// A server must reject the call before it starts any work if the cluster id is not that of its own
+/// coordinator, the deadline has passed, the gtid's timestamp is more than 10 s ahead of its clock, or the
+/// deadline is more than 5 minutes after that timestamp.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CallContext {
+    #[prost(uint32, tag = "1")]
+    pub min_reader_version: u32,
+    /// 16 bytes.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    /// A version 7 UUID, 16 bytes.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub gtid: ::prost::bytes::Bytes,
+    /// Random, chosen by the caller. A request that is repeated in transit keeps its call id.
+    #[prost(fixed64, tag = "4")]
+    pub call: u64,
+    /// Time after which a branch must not prepare, in milliseconds since the Unix epoch.
+    #[prost(uint64, tag = "5")]
+    pub deadline_unix_ms: u64,
+    /// The HTTP method that the caller used; POST for gRPC. A server must reject a request that arrives with
+    /// another method, because a redirect has then replaced the caller's request.
+    #[prost(string, tag = "6")]
+    pub method: ::prost::alloc::string::String,
+}
+/// The response header `synod-votes-bin`: the votes of one execution of a call, including its nested calls.
+/// The response must also carry `Cache-Control: no-store`.
+///
+/// A caller may commit only if the response has a 2xx status (over gRPC: OK), names the caller's gtid and call,
+/// and has no `failure`. The four lists have at most 64 entries in total. Without `failure`, at least one of
+/// the first three is not empty: a call that has no branch lists its own call and execution in `read_only`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CallVotes {
+    #[prost(uint32, tag = "1")]
+    pub min_reader_version: u32,
+    /// Copied from the request's context.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub gtid: ::prost::bytes::Bytes,
+    #[prost(fixed64, tag = "3")]
+    pub call: u64,
+    /// Random, chosen by the server each time it receives the request.
+    #[prost(fixed64, tag = "4")]
+    pub execution: u64,
+    /// The prepared branches. A commit must name all of them. Here and in `excluded`, `instance` is optional: a
+    /// service should pass it on, but the outcome is also delivered without it.
+    #[prost(message, repeated, tag = "5")]
+    pub prepared: ::prost::alloc::vec::Vec<BranchRef>,
+    /// The branches that changed nothing and are finished. A commit records only their number.
+    #[prost(message, repeated, tag = "6")]
+    pub read_only: ::prost::alloc::vec::Vec<ReadOnlyBranch>,
+    /// The shared branches, which the coordinator prepares when the commit is requested.
+    #[prost(message, repeated, tag = "7")]
+    pub shared: ::prost::alloc::vec::Vec<SharedBranchCalls>,
+    /// Branches of failed or discarded calls. A commit must not name them; an abort may, so that they are
+    /// notified immediately.
+    #[prost(message, repeated, tag = "8")]
+    pub excluded: ::prost::alloc::vec::Vec<BranchRef>,
+    /// If present, the call votes to abort. A reader treats a `kind` that is missing, unknown or reserved for
+    /// operators and the coordinator as `ABORT_KIND_ROLLBACK_ONLY`, and truncates `text` to 512 bytes.
+    #[prost(message, optional, tag = "9")]
+    pub failure: ::core::option::Option<AbortCause>,
+    /// Whether the failure is known to be a conflict or an outage, so that a new transaction may succeed.
+    #[prost(bool, tag = "10")]
+    pub retryable: bool,
+    /// A serialized `Timeline` of this execution, for the leader's history. Optional; a reader ignores one that it
+    /// cannot decode.
+    #[prost(bytes = "bytes", tag = "11")]
+    pub timeline: ::prost::bytes::Bytes,
+}
+/// Where the time of a transaction or a call went.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Timeline {
+    /// At most 64.
+    #[prost(message, repeated, tag = "1")]
+    pub spans: ::prost::alloc::vec::Vec<TimelineSpan>,
+    /// The number of spans that did not fit. The shortest successful ones are omitted first.
+    #[prost(uint32, tag = "2")]
+    pub omitted_count: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TimelineSpan {
+    #[prost(enumeration = "SpanKind", tag = "1")]
+    pub kind: i32,
+    /// The database of a branch or a prepare; otherwise empty.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub resource: ::prost::bytes::Bytes,
+    /// The target of a call, at most 120 bytes. For a database, the leader fills in its display name.
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    /// The number of calls between the timeline's owner and the service that ran the span.
+    #[prost(uint32, tag = "4")]
+    pub depth: u32,
+    /// Since the transaction began or, in `CallVotes`, since the call arrived.
+    #[prost(uint32, tag = "5")]
+    pub start_us: u32,
+    #[prost(uint32, tag = "6")]
+    pub duration_us: u32,
+    /// Why the span failed, at most 120 bytes; absent if it succeeded.
+    #[prost(string, optional, tag = "7")]
+    pub error: ::core::option::Option<::prost::alloc::string::String>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadOnlyBranch {
+    #[prost(fixed64, tag = "1")]
+    pub call: u64,
+    #[prost(fixed64, tag = "2")]
+    pub execution: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SharedBranchCalls {
+    /// Its `call_count` is the number of calls on the branch under this response; at least 1. Callers add up
+    /// the counts of all responses.
+    #[prost(message, optional, tag = "1")]
+    pub branch: ::core::option::Option<SharedBranch>,
+    /// The number of calls that the branch had admitted in total when it ran the last of them. If the sum of
+    /// all counts is lower, a response was lost, and the transaction must not commit.
+    #[prost(uint32, tag = "2")]
+    pub count_seen: u32,
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum SpanKind {
+    Unspecified = 0,
+    /// Work on a branch, including the waits for a connection and for locks.
+    Branch = 1,
+    /// One call's work on a shared branch, including the wait for its turn.
+    SharedBranch = 2,
+    Prepare = 3,
+    /// A call to another service, or the try of a step.
+    Call = 4,
+    /// The initiator's request waited for a leader, or for a response that never came.
+    LeaderWait = 5,
+    /// The leader prepared the shared branches and replicated the outcome.
+    Decision = 6,
+}
+impl SpanKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "SPAN_KIND_UNSPECIFIED",
+            Self::Branch => "SPAN_KIND_BRANCH",
+            Self::SharedBranch => "SPAN_KIND_SHARED_BRANCH",
+            Self::Prepare => "SPAN_KIND_PREPARE",
+            Self::Call => "SPAN_KIND_CALL",
+            Self::LeaderWait => "SPAN_KIND_LEADER_WAIT",
+            Self::Decision => "SPAN_KIND_DECISION",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SPAN_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "SPAN_KIND_BRANCH" => Some(Self::Branch),
+            "SPAN_KIND_SHARED_BRANCH" => Some(Self::SharedBranch),
+            "SPAN_KIND_PREPARE" => Some(Self::Prepare),
+            "SPAN_KIND_CALL" => Some(Self::Call),
+            "SPAN_KIND_LEADER_WAIT" => Some(Self::LeaderWait),
+            "SPAN_KIND_DECISION" => Some(Self::Decision),
+            _ => None,
+        }
+    }
+}
 /// Manual resolution of a transaction. Every action is recorded in the log with author and reason.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ResolveRequest {
@@ -1635,6 +1837,114 @@ pub struct InquiringBranch {
     #[prost(string, tag = "4")]
     pub resource_name: ::prost::alloc::string::String,
 }
+/// The history is kept only in the leader's memory and is bounded; see `HistoryCoverage`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListHistoryRequest {
+    /// Selects all attempts of the request that this transaction belongs to, oldest first. The other fields are
+    /// then ignored.
+    #[prost(bytes = "bytes", optional, tag = "1")]
+    pub gtid: ::core::option::Option<::prost::bytes::Bytes>,
+    /// Selects the transactions that have all of these labels. At most 8.
+    #[prost(message, repeated, tag = "2")]
+    pub labels: ::prost::alloc::vec::Vec<Label>,
+    #[prost(enumeration = "HistoryFilter", tag = "3")]
+    pub filter: i32,
+    /// Pagination cursor: the last gtid of the previous page.
+    #[prost(bytes = "bytes", optional, tag = "4")]
+    pub after: ::core::option::Option<::prost::bytes::Bytes>,
+    /// Page size, at most 1000; 0 means the default of 100.
+    #[prost(uint32, tag = "5")]
+    pub max_count: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Label {
+    #[prost(string, tag = "1")]
+    pub key: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub value: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListHistoryResponse {
+    /// Newest first, unless a gtid was given. May be shorter than requested; an empty page marks the end. If
+    /// several identities have reported on a transaction, it has one record for each.
+    #[prost(message, repeated, tag = "1")]
+    pub records: ::prost::alloc::vec::Vec<HistoryRecord>,
+    #[prost(message, optional, tag = "2")]
+    pub coverage: ::core::option::Option<HistoryCoverage>,
+}
+/// The decisions that the history is complete for. All times are by the leader's clock.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HistoryCoverage {
+    /// When this leader took over. It knows nothing of the decisions before.
+    #[prost(uint64, tag = "1")]
+    pub since_unix_ms: u64,
+    /// Decision time of the latest evicted fast commit; absent if none was evicted.
+    #[prost(uint64, optional, tag = "2")]
+    pub fast_evicted_up_to_unix_ms: ::core::option::Option<u64>,
+    /// The same for slow, aborted and retried transactions.
+    #[prost(uint64, optional, tag = "3")]
+    pub notable_evicted_up_to_unix_ms: ::core::option::Option<u64>,
+}
+/// A decided transaction. It began at its gtid's timestamp. Services supply its strings, so escape them.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HistoryRecord {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub gtid: ::prost::bytes::Bytes,
+    /// The cause in the replicated log; absent if the transaction committed.
+    #[prost(message, optional, tag = "2")]
+    pub cause: ::core::option::Option<AbortCause>,
+    /// The database of the branch that `cause` names, if the leader knows it.
+    #[prost(message, optional, tag = "3")]
+    pub cause_database: ::core::option::Option<HistoryDatabase>,
+    #[prost(uint64, tag = "4")]
+    pub decided_at_unix_ms: u64,
+    /// From the begin until the leader could respond to the initiator. Without a report, it is the difference of
+    /// two machines' clocks.
+    #[prost(uint64, tag = "5")]
+    pub duration_us: u64,
+    /// The databases in the timeline and, after an abort, those that the leader knows a branch of.
+    #[prost(message, repeated, tag = "6")]
+    pub databases: ::prost::alloc::vec::Vec<HistoryDatabase>,
+    /// The attempt that names this one as its previous attempt.
+    #[prost(bytes = "bytes", optional, tag = "7")]
+    pub next: ::core::option::Option<::prost::bytes::Bytes>,
+    /// Absent if the initiator sent no readable report to this leader.
+    #[prost(message, optional, tag = "8")]
+    pub report: ::core::option::Option<HistoryReport>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HistoryDatabase {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub resource: ::prost::bytes::Bytes,
+    /// Display name of the database; empty if it has none.
+    #[prost(string, tag = "2")]
+    pub resource_name: ::prost::alloc::string::String,
+}
+/// What an initiator has reported. The coordinator does not verify it.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HistoryReport {
+    /// The authenticated identity that sent the report; empty without TLS.
+    #[prost(string, tag = "1")]
+    pub reporter: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "2")]
+    pub labels: ::prost::alloc::vec::Vec<Label>,
+    /// Counted from 1.
+    #[prost(uint32, tag = "3")]
+    pub attempt: u32,
+    /// The gtid of the previous attempt.
+    #[prost(bytes = "bytes", optional, tag = "4")]
+    pub previous: ::core::option::Option<::prost::bytes::Bytes>,
+    /// From the begin of the first attempt until the begin of this one.
+    #[prost(uint64, tag = "5")]
+    pub earlier_attempts_us: u64,
+    /// Why the initiator aborted; empty if it asked to commit. It differs from the record's cause if another
+    /// abort was decided first.
+    #[prost(string, tag = "6")]
+    pub abort_reason: ::prost::alloc::string::String,
+    /// In order of start, each call followed by its nested spans. The leader appends its own.
+    #[prost(message, optional, tag = "7")]
+    pub timeline: ::core::option::Option<Timeline>,
+}
 /// Requests a page of an audit log: the coordinator's, or a service's (`MessageAdmin.ListAuditRecords`).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListAuditRecordsRequest {
@@ -1820,6 +2130,36 @@ impl TransactionFilter {
         }
     }
 }
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum HistoryFilter {
+    All = 0,
+    Aborted = 1,
+    /// Transactions that took at least 1 s, including their earlier attempts.
+    Slow = 2,
+}
+impl HistoryFilter {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::All => "HISTORY_FILTER_ALL",
+            Self::Aborted => "HISTORY_FILTER_ABORTED",
+            Self::Slow => "HISTORY_FILTER_SLOW",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "HISTORY_FILTER_ALL" => Some(Self::All),
+            "HISTORY_FILTER_ABORTED" => Some(Self::Aborted),
+            "HISTORY_FILTER_SLOW" => Some(Self::Slow),
+            _ => None,
+        }
+    }
+}
 /// Generated client implementations.
 pub mod admin_client {
     #![allow(
@@ -1951,6 +2291,31 @@ pub mod admin_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("synod.v1.Admin", "ListInDoubt"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Searches the leader's history of recent transactions, which has their labels, timelines and attempts.
+        pub async fn list_history(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListHistoryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListHistoryResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/synod.v1.Admin/ListHistory",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("synod.v1.Admin", "ListHistory"));
             self.inner.unary(req, path, codec).await
         }
         /// Returns a page sorted by name. An empty page marks the end.
@@ -2208,6 +2573,14 @@ pub mod admin_server {
             tonic::Response<super::ListInDoubtResponse>,
             tonic::Status,
         >;
+        /// Searches the leader's history of recent transactions, which has their labels, timelines and attempts.
+        async fn list_history(
+            &self,
+            request: tonic::Request<super::ListHistoryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListHistoryResponse>,
+            tonic::Status,
+        >;
         /// Returns a page sorted by name. An empty page marks the end.
         async fn list_locks(
             &self,
@@ -2432,6 +2805,49 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListInDoubtSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/synod.v1.Admin/ListHistory" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListHistorySvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::ListHistoryRequest>
+                    for ListHistorySvc<T> {
+                        type Response = super::ListHistoryResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListHistoryRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::list_history(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListHistorySvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -2927,97 +3343,6 @@ pub mod admin_server {
     impl<T> tonic::server::NamedService for AdminServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
-}
-/// The part of both messages whose meaning never changes.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CallHeaderVersion {
-    /// The lowest version that a reader must implement. Required; at least 1.
-    #[prost(uint32, tag = "1")]
-    pub min_reader_version: u32,
-}
-/// The request header `synod-context-bin`: the transaction that a call belongs to.
-///
-/// A server must reject the call before it starts any work if the cluster id is not that of its own
-/// coordinator, the deadline has passed, the gtid's timestamp is more than 10 s ahead of its clock, or the
-/// deadline is more than 5 minutes after that timestamp.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CallContext {
-    #[prost(uint32, tag = "1")]
-    pub min_reader_version: u32,
-    /// 16 bytes.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub cluster_id: ::prost::bytes::Bytes,
-    /// A version 7 UUID, 16 bytes.
-    #[prost(bytes = "bytes", tag = "3")]
-    pub gtid: ::prost::bytes::Bytes,
-    /// Random, chosen by the caller. A request that is repeated in transit keeps its call id.
-    #[prost(fixed64, tag = "4")]
-    pub call: u64,
-    /// Time after which a branch must not prepare, in milliseconds since the Unix epoch.
-    #[prost(uint64, tag = "5")]
-    pub deadline_unix_ms: u64,
-    /// The HTTP method that the caller used; POST for gRPC. A server must reject a request that arrives with
-    /// another method, because a redirect has then replaced the caller's request.
-    #[prost(string, tag = "6")]
-    pub method: ::prost::alloc::string::String,
-}
-/// The response header `synod-votes-bin`: the votes of one execution of a call, including its nested calls.
-/// The response must also carry `Cache-Control: no-store`.
-///
-/// A caller may commit only if the response has a 2xx status (over gRPC: OK), names the caller's gtid and call,
-/// and has no `failure`. The four lists have at most 64 entries in total. Without `failure`, at least one of
-/// the first three is not empty: a call that has no branch lists its own call and execution in `read_only`.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct CallVotes {
-    #[prost(uint32, tag = "1")]
-    pub min_reader_version: u32,
-    /// Copied from the request's context.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub gtid: ::prost::bytes::Bytes,
-    #[prost(fixed64, tag = "3")]
-    pub call: u64,
-    /// Random, chosen by the server each time it receives the request.
-    #[prost(fixed64, tag = "4")]
-    pub execution: u64,
-    /// The prepared branches. A commit must name all of them. Here and in `excluded`, `instance` is optional: a
-    /// service should pass it on, but the outcome is also delivered without it.
-    #[prost(message, repeated, tag = "5")]
-    pub prepared: ::prost::alloc::vec::Vec<BranchRef>,
-    /// The branches that changed nothing and are finished. A commit records only their number.
-    #[prost(message, repeated, tag = "6")]
-    pub read_only: ::prost::alloc::vec::Vec<ReadOnlyBranch>,
-    /// The shared branches, which the coordinator prepares when the commit is requested.
-    #[prost(message, repeated, tag = "7")]
-    pub shared: ::prost::alloc::vec::Vec<SharedBranchCalls>,
-    /// Branches of failed or discarded calls. A commit must not name them; an abort may, so that they are
-    /// notified immediately.
-    #[prost(message, repeated, tag = "8")]
-    pub excluded: ::prost::alloc::vec::Vec<BranchRef>,
-    /// If present, the call votes to abort. A reader treats a `kind` that is missing, unknown or reserved for
-    /// operators and the coordinator as `ABORT_KIND_ROLLBACK_ONLY`, and truncates `text` to 512 bytes.
-    #[prost(message, optional, tag = "9")]
-    pub failure: ::core::option::Option<AbortCause>,
-    /// Whether the failure is known to be a conflict or an outage, so that a new transaction may succeed.
-    #[prost(bool, tag = "10")]
-    pub retryable: bool,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReadOnlyBranch {
-    #[prost(fixed64, tag = "1")]
-    pub call: u64,
-    #[prost(fixed64, tag = "2")]
-    pub execution: u64,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SharedBranchCalls {
-    /// Its `call_count` is the number of calls on the branch under this response; at least 1. Callers add up
-    /// the counts of all responses.
-    #[prost(message, optional, tag = "1")]
-    pub branch: ::core::option::Option<SharedBranch>,
-    /// The number of calls that the branch had admitted in total when it ran the last of them. If the sum of
-    /// all counts is lower, a response was lost, and the transaction must not commit.
-    #[prost(uint32, tag = "2")]
-    pub count_seen: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GrantRequest {

@@ -12,9 +12,10 @@
 //! ([`rejection`], [`leader_address`]); and `StatusResponse`, which has no domain type.
 //!
 //! Submodules: `session` converts the stream, `packed` its most frequent messages, `message` the delivery
-//! protocol, `unary` the unary RPCs, `status` the types common to those and the stream, and `locks` the
-//! lock service.
+//! protocol, `unary` the unary RPCs, `status` the types common to those and the stream, `history` the
+//! leader's history, and `locks` the lock service.
 
+mod history;
 mod in_doubt;
 mod locks;
 mod message;
@@ -64,6 +65,8 @@ pub enum MalformedReason {
     InvalidName,
     /// The string is neither a SPIFFE ID nor a DNS name.
     InvalidIdentity,
+    /// A label's key is empty, too long or contains `=`.
+    InvalidLabelKey,
     /// An enum value or number is not recognized.
     Unknown { value: i64 },
     Limit {
@@ -95,6 +98,7 @@ impl fmt::Display for MalformedReason {
             Self::Length { expected, actual } => write!(f, "has {actual} bytes instead of {expected}"),
             Self::InvalidName => f.write_str("has a name that is too long or contains control characters"),
             Self::InvalidIdentity => f.write_str("is neither a SPIFFE ID nor a DNS name"),
+            Self::InvalidLabelKey => f.write_str("is empty, too long or contains `=`"),
             Self::InvalidGtid => f.write_str("is not a gtid (UUID version 7)"),
             Self::Unknown { value } => write!(f, "has the unknown value {value}"),
             Self::Limit { unit, max, actual } => write!(f, "has {actual} {unit}, more than {max}"),

@@ -70,21 +70,25 @@ impl From<SessionRequest> for v1::SessionRequest {
                 request,
                 command,
                 hints,
+                report,
             } => WireRequest::Decide(v1::Decide {
                 request: request.0,
                 command,
                 hints: hints.0,
+                report: report.0,
             }),
             SessionRequest::PrepareAndDecide {
                 request,
                 command,
                 shared,
                 hints,
+                report,
             } => WireRequest::PrepareAndDecide(v1::PrepareAndDecide {
                 request: request.0,
                 command,
                 shared: shared.into_iter().map(Into::into).collect(),
                 hints: hints.0,
+                report: report.0,
             }),
             SessionRequest::Voted(voted) => WireRequest::Voted(v1::BranchVote {
                 branch: Some(voted.branch.into()),
@@ -135,7 +139,8 @@ impl From<SessionRequest> for v1::SessionRequest {
             }),
             SessionRequest::Intervene { .. }
             | SessionRequest::List { .. }
-            | SessionRequest::ListInDoubt { .. } => {
+            | SessionRequest::ListInDoubt { .. }
+            | SessionRequest::ListHistory { .. } => {
                 unreachable!("operator requests use unary RPCs")
             }
         };
@@ -171,6 +176,7 @@ impl TryFrom<v1::SessionRequest> for SessionRequest {
                     request: RequestId(wire.request),
                     command: wire.command,
                     hints: hints("Decide.hints", wire.hints)?,
+                    report: wire.report.into(),
                 }
             }
             WireRequest::PrepareAndDecide(wire) => {
@@ -181,6 +187,7 @@ impl TryFrom<v1::SessionRequest> for SessionRequest {
                     command: wire.command,
                     shared: shared_branches("PrepareAndDecide.shared", wire.shared)?,
                     hints: hints("PrepareAndDecide.hints", wire.hints)?,
+                    report: wire.report.into(),
                 }
             }
             WireRequest::Voted(wire) => Self::Voted(BranchVote {
@@ -319,6 +326,7 @@ pub fn response(
         }),
         SessionResponse::Listed { .. }
         | SessionResponse::ListedInDoubt { .. }
+        | SessionResponse::ListedHistory { .. }
         | SessionResponse::MembersChanged { .. } => {
             unreachable!("operator responses use unary RPCs")
         }

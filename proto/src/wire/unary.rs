@@ -6,6 +6,7 @@ use super::{
     replica, resource, text, transactions, unknown,
 };
 use crate::command::{BranchRef, Decide, Proposal, RequiredLock};
+use crate::history::EncodedReport;
 use crate::ids::{CallId, ClusterId, ExecutionId, FencingToken, Gtid, InstanceId, RequestId, UnixMillis};
 use crate::limits::{DEFAULT_DEADLINE_MS, MAX_BRANCHES, MAX_GUARDS, MAX_PAGE_SIZE, MAX_TEXT_BYTES};
 use crate::locks::LockName;
@@ -199,6 +200,7 @@ pub fn resolve(
                 request,
                 command,
                 hints: RoutingHints::NONE,
+                report: EncodedReport::NONE,
             });
         }
         WireAction::Commit(_) => OperatorAction::CommitLost(gtid),
@@ -297,12 +299,12 @@ pub fn list_in_doubt(
     })
 }
 
-fn after(field: &'static str, wire: Option<&Bytes>) -> Result<Option<Gtid>, MalformedMessage> {
+pub(super) fn after(field: &'static str, wire: Option<&Bytes>) -> Result<Option<Gtid>, MalformedMessage> {
     wire.map(|id| gtid(field, id)).transpose()
 }
 
 /// Validates a page size; 0 selects the coordinator's default.
-fn page_size(field: &'static str, max_count: u32) -> Result<u32, MalformedMessage> {
+pub(super) fn page_size(field: &'static str, max_count: u32) -> Result<u32, MalformedMessage> {
     let (actual, max) = (max_count as usize, MAX_PAGE_SIZE as usize);
     limited(field, "transactions", actual, max)?;
     Ok(max_count)

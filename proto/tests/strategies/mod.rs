@@ -9,6 +9,7 @@ use synod_proto::command::{
     BranchRef, Command, Decide, MAX_DELIVERED_GTIDS, MembershipChange, Proposal, RequiredLock,
 };
 use synod_proto::database::{Database, DatabaseName};
+use synod_proto::history::EncodedReport;
 use synod_proto::ids::{
     BranchId, CallId, ClaimId, ClusterId, ExecutionId, FencingToken, Gtid, Incarnation, InstanceId, LeaseId,
     ReplicaId, RequestId, ResourceId, SharedBranchToken, UnixMillis, Version,
@@ -330,20 +331,23 @@ pub(crate) fn request() -> impl Strategy<Value = SessionRequest> {
     ]
     .boxed();
     let decide =
-        (request_id(), bytes.clone(), hints()).prop_map(|(request, bytes, hints)| SessionRequest::Decide {
-            hints,
-            request,
-            command: Bytes::from(bytes),
-        });
-    let prepare_and_decide =
-        (request_id(), bytes, shared_branches(), hints()).prop_map(|(request, bytes, shared, hints)| {
-            SessionRequest::PrepareAndDecide {
+        (request_id(), bytes.clone(), hints(), report()).prop_map(|(request, bytes, hints, report)| {
+            SessionRequest::Decide {
                 hints,
+                report,
                 request,
                 command: Bytes::from(bytes),
-                shared,
             }
         });
+    let prepare_and_decide = (request_id(), bytes, shared_branches(), hints(), report()).prop_map(
+        |(request, bytes, shared, hints, report)| SessionRequest::PrepareAndDecide {
+            hints,
+            report,
+            request,
+            command: Bytes::from(bytes),
+            shared,
+        },
+    );
     let voted = (branch(), resource(), vote()).prop_map(|(branch, resource, vote)| {
         SessionRequest::Voted(BranchVote {
             branch,
@@ -381,6 +385,10 @@ pub(crate) fn request() -> impl Strategy<Value = SessionRequest> {
             body: lock_request
         }),
     ]
+}
+
+fn report() -> impl Strategy<Value = EncodedReport> {
+    any::<Vec<u8>>().prop_map(|bytes| bytes::Bytes::from(bytes).into())
 }
 
 fn hints() -> impl Strategy<Value = RoutingHints> {

@@ -120,6 +120,18 @@ impl Tls {
         self.credentials.get().certificate.clone()
     }
 
+    /// Returns when the last CA of the current bundle expires.
+    #[must_use]
+    pub fn ca_expires_at(&self) -> SystemTime {
+        self.credentials.get().ca_validity.not_after
+    }
+
+    /// Returns the number of incoming handshakes that were denied, by this value and its clones.
+    #[must_use]
+    pub fn denied_handshake_count(&self) -> u64 {
+        self.denials.count()
+    }
+
     /// Returns the problems that need an operator: files that could not be reloaded, and a certificate or CA in
     /// the last quarter of its validity period and within 30 days of expiry. They are also logged once per hour.
     #[must_use]

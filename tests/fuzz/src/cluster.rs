@@ -78,7 +78,7 @@ impl Cluster {
             .find(|id| self.replica(*id).status().role == RoleName::Serving)
     }
 
-    /// Returns the responses so far, except for those that only unary RPCs get.
+    /// Returns the responses so far, except for those that only unary RPCs get and that hold no reports.
     pub(crate) fn take_session_responses(&mut self) -> impl Iterator<Item = SessionResponse> {
         use SessionResponse::{Listed, ListedInDoubt, MembersChanged};
         let responses = self.responses.drain(..);

@@ -9,6 +9,7 @@ use synod_coordinator_core::replica::ReplicaInput;
 use synod_coordinator_core::state_machine::StateMachine;
 use synod_proto::auth::{Principal, Role, Subject};
 use synod_proto::command::{BranchRef, Command, Decide, Proposal, RequiredLock};
+use synod_proto::history::{EncodedReport, HistoryQuery, TransactionReport};
 use synod_proto::ids::{
     CallId, ClaimId, ClusterId, ExecutionId, Gtid, LeaseId, ReplicaId, RequestId, ResourceId, SessionId,
     Version,
@@ -47,9 +48,10 @@ enum Kind {
     ListInDoubt,
     /// The first byte of the message selects one of [`LOCK_RPCS`].
     Locks,
+    ListHistory,
 }
 
-const KINDS: [Kind; 11] = [
+const KINDS: [Kind; 12] = [
     Kind::Session,
     Kind::Commit,
     Kind::Abort,
@@ -61,6 +63,7 @@ const KINDS: [Kind; 11] = [
     Kind::List,
     Kind::ListInDoubt,
     Kind::Locks,
+    Kind::ListHistory,
 ];
 
 type LockConversion = fn(&[u8]) -> Option<LockServiceRequest>;
@@ -108,7 +111,14 @@ fn run(input: &[u8]) -> bool {
             cluster.wait(u64::from(*delay) * 100);
         }
     }
+    // Reports are decoded only by a query.
+    let search = v1::ListHistoryRequest::default().try_into();
+    send(&mut cluster, 0, list_history(search.expect("a valid query")));
     for response in cluster.take_session_responses() {
+        if let SessionResponse::ListedHistory { page, .. } = response {
+            assert_eq!(v1::ListHistoryResponse::from(page.clone()).try_into(), Ok(page));
+            continue;
+        }
         SessionResponse::try_from(v1::SessionResponse::from(response))
             .expect("a client accepts every response");
     }
@@ -139,6 +149,9 @@ fn decode(kind: Kind, bytes: &[u8]) -> Option<Vec<SessionRequest>> {
         Kind::SetOwner => wire::set_owner(message(bytes)?, REQUEST),
         Kind::List => wire::list(&message(bytes)?, REQUEST),
         Kind::ListInDoubt => wire::list_in_doubt(&message(bytes)?, REQUEST),
+        Kind::ListHistory => message::<v1::ListHistoryRequest>(bytes)?
+            .try_into()
+            .map(list_history),
         Kind::Locks => {
             let (rpc, message) = bytes.split_first()?;
             let body = LOCK_RPCS[usize::from(*rpc) % LOCK_RPCS.len()](message)?;
@@ -149,6 +162,13 @@ fn decode(kind: Kind, bytes: &[u8]) -> Option<Vec<SessionRequest>> {
         }
     };
     Some(vec![request.ok()?])
+}
+
+fn list_history(query: HistoryQuery) -> SessionRequest {
+    SessionRequest::ListHistory {
+        request: REQUEST,
+        query,
+    }
 }
 
 fn lock_request<W: Message + Default + TryInto<LockServiceRequest>>(
@@ -326,6 +346,7 @@ fn propose(decide: &Decide) -> SessionRequest {
         request: REQUEST,
         command: decide.encode(),
         hints: RoutingHints::NONE,
+        report: TransactionReport::typical([DATABASE]),
     }
 }
 
@@ -352,6 +373,7 @@ fn seeds() -> Vec<Vec<u8>> {
             request: REQUEST,
             command,
             hints: RoutingHints::NONE,
+            report: EncodedReport::NONE,
         },
     });
     let mut others: Vec<_> = golden
@@ -365,7 +387,7 @@ fn seeds() -> Vec<Vec<u8>> {
     (4..8).map(history_of).chain(others).collect()
 }
 
-fn unary_requests() -> [Vec<u8>; 9] {
+fn unary_requests() -> [Vec<u8>; 10] {
     let gtid = |number| Bytes::from(Gtid::new(START, [number; 10]));
     let (author, reason) = (|| "ada".to_owned(), || "a test".to_owned());
     let commit = v1::CommitRequest {
@@ -422,6 +444,14 @@ fn unary_requests() -> [Vec<u8>; 9] {
         part(Kind::SetOwner, 0, &set_owner),
         part(Kind::List, 0, &v1::ListRequest::default()),
         part(Kind::ListInDoubt, 0, &v1::ListInDoubtRequest::default()),
+        part(
+            Kind::ListHistory,
+            0,
+            &v1::ListHistoryRequest {
+                gtid: Some(gtid(1)),
+                ..Default::default()
+            },
+        ),
     ]
 }
 

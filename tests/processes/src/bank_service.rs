@@ -28,6 +28,8 @@ pub struct BankService {
     pub shared_branch_idle_timeout: Option<Duration>,
     /// The directory of the certificate for the coordinator, from the next start. `None` means plaintext.
     pub tls_dir: Option<PathBuf>,
+    /// Additional environment variables, from the next start.
+    pub environment: Vec<(&'static str, PathBuf)>,
 }
 
 impl Deref for BankService {
@@ -56,6 +58,7 @@ impl BankService {
             outcome_timeout: OUTCOME_TIMEOUT,
             shared_branch_idle_timeout: None,
             tls_dir: None,
+            environment: Vec::new(),
         })
     }
 
@@ -80,6 +83,7 @@ impl BankService {
             serve.arg(format!("--shared-branch-idle-timeout-ms={}", timeout.as_millis()));
         }
         serve.envs(self.tls_dir.iter().map(|dir| ("SYNOD_TLS_DIR", dir)));
+        serve.envs(self.environment.clone());
         self.service.start_with(serve).await;
     }
 

@@ -31,6 +31,9 @@ pub struct Cluster {
     name: String,
     directory: PathBuf,
     ports: BTreeMap<u32, ReservedPort>,
+    /// Empty unless the replicas serve metrics.
+    metrics_ports: BTreeMap<u32, ReservedPort>,
+    has_stable_leader: bool,
     running: BTreeMap<u32, ChildProcess>,
     paused: Option<u32>,
     /// The operator's credentials, if the cluster uses TLS.
@@ -44,6 +47,8 @@ impl Cluster {
             name: name.to_owned(),
             directory: directory.to_owned(),
             ports: REPLICAS.map(|id| (id, ReservedPort::take())).into(),
+            metrics_ports: BTreeMap::new(),
+            has_stable_leader: false,
             running: BTreeMap::new(),
             paused: None,
             tls: None,
@@ -59,6 +64,20 @@ impl Cluster {
             tls: Some(Tls::from_dir(tls_dir(directory, OPERATOR)).unwrap()),
             ..Self::new(name, directory)
         }
+    }
+
+    /// Gives each current replica a [metrics port](Self::metrics_address), from its next start.
+    #[must_use]
+    pub fn with_metrics(mut self) -> Self {
+        self.metrics_ports = self.ports.keys().map(|id| (*id, ReservedPort::take())).collect();
+        self
+    }
+
+    /// Lengthens the election timeout to 2 s, for tests that need the leader's history on a loaded machine.
+    #[must_use]
+    pub fn with_stable_leader(mut self) -> Self {
+        self.has_stable_leader = true;
+        self
     }
 
     pub async fn start(name: &str, directory: &Path) -> Self {
@@ -93,6 +112,12 @@ impl Cluster {
         let mut start = command("synod");
         start.arg("start");
         self.add_replica_args(&mut start, id, data);
+        if self.has_stable_leader {
+            start.env("SYNOD_MIN_ELECTION_TIMEOUT_MS", "2000");
+        }
+        if let Some(port) = self.metrics_ports.get(&id) {
+            start.args(["--metrics-listen", &port.address()]);
+        }
         if self.tls.is_some() {
             start.env(
                 "SYNOD_TLS_DIR",
@@ -198,6 +223,11 @@ impl Cluster {
     /// Returns a replica's listen address, whether or not it is running.
     pub fn address(&self, id: u32) -> String {
         self.ports[&id].address()
+    }
+
+    /// Returns the address of a replica's metrics port; see [`with_metrics`](Self::with_metrics).
+    pub fn metrics_address(&self, id: u32) -> String {
+        self.metrics_ports[&id].address()
     }
 
     /// Returns all addresses in the format of `--endpoints`.

@@ -99,7 +99,8 @@ impl BankFixture {
         fixture
     }
 
-    async fn on(mut cluster: Cluster, directory: LogDirectory) -> Self {
+    /// Starts the replicas of `cluster`, whose files must be in `directory`, but not the bank services.
+    pub async fn on(mut cluster: Cluster, directory: LogDirectory) -> Self {
         cluster.start_all().await;
         let [source, destination] =
             BankService::pair(["here", "there"], &cluster.addresses(), directory.path());

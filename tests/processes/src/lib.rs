@@ -7,6 +7,7 @@
 //! | [`proxy`] | a TCP proxy that can drop all traffic in one direction |
 //! | [`certificates`] | the CA, certificates and roles file of a test with TLS |
 //! | [`cluster`] | three `synod start` processes |
+//! | [`metrics`] | a client for a replica's metrics port |
 //! | [`service`] | one `test_service`: its port, database file and [failpoints](Failpoint) |
 //! | [`bank_service`] | a `test_service` that keeps accounts and initiates transfers |
 //! | [`transfer_leg`] | one leg of a transfer |
@@ -27,6 +28,7 @@ pub mod fixture;
 pub mod ledger;
 pub mod load;
 pub mod message_service;
+pub mod metrics;
 pub mod process;
 pub mod proxy;
 pub mod service;

@@ -29,10 +29,12 @@ async fn status_and_txn_report_cluster_state() {
         (Some(0), &json!(reply.gtid), &json!("committed"))
     );
     let expected = [
+        "attempts",
         "began_at_unix_ms",
         "branches",
         "cause",
         "gtid",
+        "history_note",
         "read_only_count",
         "status",
     ];

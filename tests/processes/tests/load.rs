@@ -9,7 +9,7 @@ use rand::{Rng as _, SeedableRng as _};
 use synod_processes::bank::Verdict;
 use synod_processes::cluster::REPLICAS;
 use synod_processes::fixture::{BankFixture, LONG_DEADLINE_MS, SHORT_DEADLINE_MS};
-use synod_processes::load::{TransferLoad, TransferResponses, account_of};
+use synod_processes::load::{TransferLoad, TransferResponses, account_of, assert_none_lost};
 use tokio::time::sleep;
 
 const CALLER_COUNT: usize = 16;
@@ -39,16 +39,6 @@ async fn close_and_check(mut fixture: BankFixture, responses: &TransferResponses
         recorded.is_subset(&requested),
         "only requested transfers were applied"
     );
-}
-
-/// Checks that every transfer committed.
-pub(crate) fn assert_none_lost(responses: &TransferResponses) {
-    for (transfer, response) in responses {
-        let reply = response
-            .as_ref()
-            .unwrap_or_else(|| panic!("{transfer} got no response"));
-        assert_eq!(reply.verdict(), Verdict::Committed, "{transfer}: {}", reply.text);
-    }
 }
 
 /// T1, T7: two successive leaders crash under load. Clients see a delay, and no transaction aborts.

@@ -183,6 +183,8 @@ impl RunSpec {
             } else {
                 checkpoints.between(2, 100) * TYPICAL_ENTRY_BYTES
             },
+            // So little that most runs evict, and some have no capacity for a single entry.
+            max_history_bytes: random_index(&mut stream(seed, b"report"), 4_096),
             ..Limits::default()
         };
         let mut sizes = WorkloadSizes::draw(seed);

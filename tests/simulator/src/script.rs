@@ -11,6 +11,7 @@ use crate::world::{World, WorldSetup};
 use synod_coordinator_core::replica::Config;
 use synod_proto::auth::Role;
 use synod_proto::command::{BranchRef, Decide, Proposal};
+use synod_proto::history::EncodedReport;
 use synod_proto::ids::{
     BranchId, CallId, ClusterId, ExecutionId, Gtid, ReplicaId, RequestId, ResourceId, SessionId, UnixMillis,
 };
@@ -134,6 +135,7 @@ impl TestSession {
                 request,
                 command,
                 hints: RoutingHints::NONE,
+                report: EncodedReport::NONE,
             },
         );
         request
@@ -153,6 +155,7 @@ impl TestSession {
             request,
             command: decide.encode(),
             hints: RoutingHints::NONE,
+            report: EncodedReport::NONE,
         })
     }
 }

@@ -4,6 +4,7 @@
 use synod_coordinator_core::paxos::{Ballot, Slot};
 use synod_coordinator_core::replica::{AdmissionState, WriteFailure};
 use synod_proto::command::Decide;
+use synod_proto::history::EncodedReport;
 use synod_proto::ids::ReplicaId;
 use synod_proto::routing::RoutingHints;
 use synod_proto::session::{Decision, Rejection, SessionRequest, SessionResponse};
@@ -311,6 +312,7 @@ fn l9_leader_steps_down_on_disk_failure() -> CheckKind {
                 request: number,
                 command: decide.encode(),
                 hints: RoutingHints::NONE,
+                report: EncodedReport::NONE,
             },
         );
         let has_another = |world: &World| world.serving().is_some_and(|id| id != leader);

@@ -15,6 +15,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 use synod_proto::command::{BranchRef, Decide, Proposal};
 use synod_proto::database::{Database, DatabaseName};
+use synod_proto::history::{EncodedReport, TransactionReport};
 use synod_proto::ids::{CallId, ClusterId, ExecutionId, Gtid, RequestId, ResourceId, UnixMillis};
 use synod_proto::limits::DEFAULT_DEADLINE_MS;
 use synod_proto::random::Random;
@@ -30,12 +31,17 @@ const DECISION: u64 = 1 << 63;
 const MAX_REQUESTS: usize = 128;
 const MAX_GROUPS: usize = 16;
 
+/// Maximum number of branches in a report, so that reports add little to a message.
+const MAX_REPORTED_BRANCHES: usize = 4;
+
 #[derive(Debug)]
 pub(super) struct LoadGenerator {
     sessions: Vec<BenchSession>,
     /// Indexed by lane.
     transactions: Vec<BenchTransaction>,
     branch_count: usize,
+    /// Sent with every commit request.
+    report: EncodedReport,
     cluster_id: ClusterId,
     random: Random,
     /// Interval between the starts of consecutive transactions in a lane.
@@ -96,8 +102,11 @@ impl LoadGenerator {
             command: Bytes::new(),
             waits_for: 0,
         };
+        let sessions: Vec<_> = (0..session_count).map(session).collect();
+        let databases = sessions.iter().cycle().map(|session| session.database);
         Self {
-            sessions: (0..session_count).map(session).collect(),
+            report: TransactionReport::typical(databases.take(branch_count.min(MAX_REPORTED_BRANCHES))),
+            sessions,
             transactions: (0..lane_count as u64).map(transaction).collect(),
             branch_count,
             cluster_id: ClusterId([0; 16]),
@@ -308,6 +317,7 @@ impl LoadGenerator {
             request: RequestId(transaction.number),
             command: transaction.command.clone(),
             hints: RoutingHints::NONE,
+            report: self.report.clone(),
         };
         let session = lane % self.sessions.len();
         if self.sessions[session].is_attached {

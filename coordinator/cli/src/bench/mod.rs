@@ -11,6 +11,7 @@ use super::exit::{CliError, ExitKind};
 use super::output::print;
 use super::start::shut_down_on_signal;
 use crate::errors;
+use crate::progress::Progress;
 use load::LoadGenerator;
 use serde_json::json;
 use std::pin::Pin;
@@ -29,6 +30,8 @@ const END_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Interval between checks for transactions that are due.
 const PACING_INTERVAL: Duration = Duration::from_millis(1);
+
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Delay between attempts to find the leader. It is short because failover time is measured too.
 const RECONNECT_DELAY: Duration = Duration::from_millis(10);
@@ -170,11 +173,15 @@ async fn measure(args: &BenchArgs, load: &SharedLoad) -> Result<(), CliError> {
     lock(load).begin(now, since, ends, pause.unwrap_or_default());
     let interrupted = CancellationToken::new();
     shut_down_on_signal(interrupted.clone())?;
-    // Without a rate limit, each transaction starts when its predecessor ends, so a timer would only waste
-    // CPU.
-    let pace = pause.map_or(ends - now, |_| PACING_INTERVAL);
-    while Instant::now() < ends && timeout(pace, interrupted.cancelled()).await.is_err() {
+    // Without a rate limit, each transaction starts when its predecessor ends, so only the progress bar needs a timer.
+    let pace = pause.map_or(PROGRESS_INTERVAL, |_| PACING_INTERVAL);
+    let progress = Progress::bar("running the benchmark");
+    let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    while let Some(left) = ends.checked_duration_since(Instant::now())
+        && timeout(pace.min(left), interrupted.cancelled()).await.is_err()
+    {
         lock(load).begin_due(Instant::now());
+        progress.set(millis(now.elapsed()), millis(ends - now));
     }
     lock(load).stop_starting(Instant::now());
     if !wait_until(END_TIMEOUT, || lock(load).in_flight_count() == 0).await {

@@ -1,15 +1,17 @@
-//! Replica configuration: a TOML file, flags that override it, and validation of both.
+//! Replica configuration: a TOML file, environment variables that override it, flags that override both, and
+//! their validation.
 //!
 //! `coordinator/docs/reference.md` describes the keys. An unknown key or an invalid value never falls back to
-//! a default. It is rejected with its line number before anything is opened.
+//! a default. It is rejected with its line number or its variable before anything is opened.
 
 #[cfg(test)]
 mod tests;
+mod variables;
 
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer};
 use std::collections::BTreeMap;
-use std::fmt::Display;
-use std::ops::{Range, RangeInclusive};
+use std::fmt::{self, Display};
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use synod_coordinator::config::{
     DEFAULT_MAX_ELECTION_TIMEOUT_MS, DEFAULT_MAX_OUTCOMES, DEFAULT_MIN_ELECTION_TIMEOUT_MS,
@@ -32,37 +34,76 @@ const MAX_OUTCOMES_RANGE: RangeInclusive<u64> = 10_000..=250_000_000;
 #[error("{0}")]
 pub(crate) struct ConfigError(String);
 
-/// Unvalidated values from the file and the flags. A span locates an invalid value in the file.
+/// Unvalidated values from the file, the environment and the flags.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct RawConfig {
-    pub(crate) cluster: Option<Spanned<String>>,
-    pub(crate) replica: Option<Spanned<u64>>,
-    pub(crate) data: Option<Spanned<PathBuf>>,
-    pub(crate) listen: Option<Spanned<String>>,
+    pub(crate) cluster: Option<Setting<String>>,
+    pub(crate) replica: Option<Setting<u64>>,
+    pub(crate) data: Option<Setting<PathBuf>>,
+    pub(crate) listen: Option<Setting<String>>,
+    pub(crate) metrics_listen: Option<Setting<String>>,
     pub(crate) tls_dir: Option<PathBuf>,
     pub(crate) tls_cert: Option<PathBuf>,
     pub(crate) tls_key: Option<PathBuf>,
     pub(crate) tls_ca: Option<PathBuf>,
     pub(crate) roles: Option<PathBuf>,
     #[serde(default)]
-    peers: BTreeMap<String, Spanned<String>>,
-    heartbeat_ms: Option<Spanned<u64>>,
-    min_election_timeout_ms: Option<Spanned<u64>>,
-    max_election_timeout_ms: Option<Spanned<u64>>,
-    segment_bytes: Option<Spanned<u64>>,
-    watermark_lag_ms: Option<Spanned<u64>>,
-    max_outcomes: Option<Spanned<u64>>,
-    pub(crate) log: Option<Spanned<String>>,
+    peers: BTreeMap<String, Setting<String>>,
+    heartbeat_ms: Option<Setting<u64>>,
+    min_election_timeout_ms: Option<Setting<u64>>,
+    max_election_timeout_ms: Option<Setting<u64>>,
+    segment_bytes: Option<Setting<u64>>,
+    watermark_lag_ms: Option<Setting<u64>>,
+    max_outcomes: Option<Setting<u64>>,
+    pub(crate) log: Option<Setting<String>>,
+    pub(crate) log_format: Option<LogFormat>,
     #[serde(skip)]
     file: Option<(PathBuf, String)>,
 }
 
-/// The span of a value that comes from a flag rather than the file.
-const NO_SPAN: Range<usize> = 0..0;
+/// The format of the output on stderr.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum LogFormat {
+    Text,
+    Json,
+}
 
-pub(crate) fn flag<T>(value: T) -> Spanned<T> {
-    Spanned::new(NO_SPAN, value)
+/// A value, and the place to name in an error about it.
+#[derive(Clone, Debug)]
+pub(crate) struct Setting<T> {
+    pub(crate) value: T,
+    origin: Origin,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Origin {
+    Flag,
+    Variable(&'static str),
+    File { offset: usize },
+}
+
+pub(crate) fn flag<T>(value: T) -> Setting<T> {
+    let origin = Origin::Flag;
+    Setting { value, origin }
+}
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for Setting<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let spanned = Spanned::<T>::deserialize(deserializer)?;
+        let offset = spanned.span().start;
+        Ok(Self {
+            value: spanned.into_inner(),
+            origin: Origin::File { offset },
+        })
+    }
+}
+
+impl<T: Display> Display for Setting<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.value.fmt(f)
+    }
 }
 
 impl RawConfig {
@@ -87,13 +128,13 @@ impl RawConfig {
         match parsed {
             Ok(draft) => Ok(Self { file, ..draft }),
             Err(error) => {
-                let location = Spanned::new(error.span().unwrap_or(0..1), ());
+                let offset = error.span().map_or(0, |span| span.start);
                 let text = error.message().replace('\n', " ");
                 Err(Self {
                     file,
                     ..Self::default()
                 }
-                .error(&location, text))
+                .error(Origin::File { offset }, text))
             }
         }
     }
@@ -104,16 +145,8 @@ impl RawConfig {
     ///
     /// Fails if an id occurs twice.
     pub(crate) fn set_peers(&mut self, peers: &[(u8, String)]) -> Result<(), ConfigError> {
-        self.peers.clear();
-        for (id, address) in peers {
-            if self
-                .peers
-                .insert(id.to_string(), flag(address.to_owned()))
-                .is_some()
-            {
-                return Err(ConfigError(format!("--peer: replica {id} is specified twice")));
-            }
-        }
+        let peers = peer_table(peers, Origin::Flag);
+        self.peers = peers.map_err(|problem| ConfigError(format!("--peer: {problem}")))?;
         Ok(())
     }
 
@@ -125,17 +158,18 @@ impl RawConfig {
     pub(crate) fn finish(self) -> Result<ReplicaSettings, ConfigError> {
         let missing = |key: &str| {
             ConfigError(format!(
-                "`{key}` is missing: pass --{key}, or set `{key} = ...` in the --config file"
+                "`{key}` is missing: pass --{key}, set SYNOD_{}, or set `{key} = ...` in the --config file",
+                key.to_uppercase()
             ))
         };
         let cluster = self.cluster.as_ref().ok_or_else(|| missing("cluster"))?;
         let cluster_name = cluster
-            .get_ref()
+            .value
             .parse()
-            .map_err(|error| self.error(cluster, error))?;
+            .map_err(|error| self.error(cluster.origin, error))?;
         let replica = self.replica.as_ref().ok_or_else(|| missing("replica"))?;
         let peers = self.peers()?;
-        let own = u8::try_from(*replica.get_ref()).map(ReplicaId).ok();
+        let own = u8::try_from(replica.value).map(ReplicaId).ok();
         let own = own.filter(|id| peers.contains_key(id)).ok_or_else(|| {
             let known: Vec<_> = peers.keys().map(ToString::to_string).collect();
             let known = known.join(", ");
@@ -143,10 +177,10 @@ impl RawConfig {
                 "replica {replica} is not among the peers ({known}); list every replica as a peer, \
                  including this one"
             );
-            self.error(replica, text)
+            self.error(replica.origin, text)
         })?;
         let data = self.data.as_ref().ok_or_else(|| missing("data"))?;
-        let defaults = ReplicaSettings::new(cluster_name, own, peers, data.get_ref().clone());
+        let defaults = ReplicaSettings::new(cluster_name, own, peers, data.value.clone());
 
         let heartbeat_ms = self.number(&self.heartbeat_ms, HEARTBEAT_MS_DEFAULT, 1..=60_000, "")?;
         let min_election_timeout_ms = self.number(
@@ -174,14 +208,14 @@ impl RawConfig {
             " (at least twice the longest deadline)",
         )?;
         let max_outcomes = self.number(&self.max_outcomes, DEFAULT_MAX_OUTCOMES, MAX_OUTCOMES_RANGE, "")?;
-        if let Some(listen) = &self.listen {
+        for listen in self.listen.iter().chain(&self.metrics_listen) {
             self.check_address(listen, 0)?;
         }
         if let Some(filter) = &self.log {
-            log_filter(filter.get_ref()).map_err(|text| self.error(filter, text))?;
+            log_filter(&filter.value).map_err(|text| self.error(filter.origin, text))?;
         }
         Ok(ReplicaSettings {
-            listen: self.listen.map_or(defaults.listen, Spanned::into_inner),
+            listen: self.listen.map_or(defaults.listen, |listen| listen.value),
             heartbeat_ms,
             min_election_timeout_ms,
             max_election_timeout_ms,
@@ -195,7 +229,7 @@ impl RawConfig {
     /// Returns a range-checked value, or the default. `reason` explains the range, unless it is obvious.
     fn number(
         &self,
-        written: &Option<Spanned<u64>>,
+        written: &Option<Setting<u64>>,
         default: u64,
         range: RangeInclusive<u64>,
         reason: &str,
@@ -203,20 +237,21 @@ impl RawConfig {
         let Some(written) = written else {
             return Ok(default);
         };
-        if range.contains(written.get_ref()) {
-            return Ok(*written.get_ref());
+        if range.contains(&written.value) {
+            return Ok(written.value);
         }
         let text = format!(
             "{written} is out of range: {} to {}{reason}",
             range.start(),
             range.end()
         );
-        Err(self.error(written, text))
+        Err(self.error(written.origin, text))
     }
 
     fn peers(&self) -> Result<BTreeMap<ReplicaId, String>, ConfigError> {
         if self.peers.is_empty() {
-            let text = "`peers` is missing: pass --peer ID=HOST:PORT for every replica, including this one";
+            let text = "`peers` is missing: list every replica, including this one, with --peer ID=HOST:PORT, \
+                        in SYNOD_PEERS or in the --config file";
             return Err(ConfigError(text.to_owned()));
         }
         let mut peers = BTreeMap::new();
@@ -227,15 +262,18 @@ impl RawConfig {
                 .filter(|id| *id != 0)
                 .map(ReplicaId)
                 .ok_or_else(|| {
-                    self.error(address, format!("`{id}` is not a replica id: expected 1 to 255"))
+                    self.error(
+                        address.origin,
+                        format!("`{id}` is not a replica id: expected 1 to 255"),
+                    )
                 })?;
             self.check_address(address, 1)?;
-            if let Some((other, _)) = peers.iter().find(|(_, taken)| *taken == address.get_ref()) {
+            if let Some((other, _)) = peers.iter().find(|(_, taken)| **taken == address.value) {
                 let text = format!("replicas {other} and {id} have the same address {address}");
-                return Err(self.error(address, text));
+                return Err(self.error(address.origin, text));
             }
-            if peers.insert(id, address.get_ref().clone()).is_some() {
-                return Err(self.error(address, format!("replica {id} is specified twice")));
+            if peers.insert(id, address.value.clone()).is_some() {
+                return Err(self.error(address.origin, format!("replica {id} is specified twice")));
             }
         }
         if peers.len() > MAX_REPLICAS {
@@ -245,8 +283,8 @@ impl RawConfig {
     }
 
     /// Checks only the syntax, not whether the name resolves.
-    fn check_address(&self, address: &Spanned<String>, min_port: u16) -> Result<(), ConfigError> {
-        let is_valid = address.get_ref().rsplit_once(':').is_some_and(|(host, port)| {
+    fn check_address(&self, address: &Setting<String>, min_port: u16) -> Result<(), ConfigError> {
+        let is_valid = address.value.rsplit_once(':').is_some_and(|(host, port)| {
             let is_bare = !host.contains(':') || (host.starts_with('[') && host.ends_with(']'));
             let is_port = port.parse::<u16>().is_ok_and(|port| port >= min_port);
             !host.is_empty() && is_bare && !host.contains('/') && is_port
@@ -255,13 +293,14 @@ impl RawConfig {
             return Ok(());
         }
         let text = format!("`{address}` is not HOST:PORT (enclose an IPv6 address in brackets)");
-        Err(self.error(address, text))
+        Err(self.error(address.origin, text))
     }
 
-    fn error<T>(&self, written: &Spanned<T>, text: impl Display) -> ConfigError {
-        match &self.file {
-            Some((file, toml)) if written.span() != NO_SPAN => {
-                let before = toml.bytes().take(written.span().start);
+    fn error(&self, origin: Origin, text: impl Display) -> ConfigError {
+        match (origin, &self.file) {
+            (Origin::Variable(name), _) => ConfigError(format!("{name}: {text}")),
+            (Origin::File { offset }, Some((file, toml))) => {
+                let before = toml.bytes().take(offset);
                 let line = before.filter(|byte| *byte == b'\n').count() + 1;
                 ConfigError(format!("{}:{line}: {text}", file.display()))
             }
@@ -270,7 +309,18 @@ impl RawConfig {
     }
 }
 
-/// Parses the value of a `--peer` flag.
+fn peer_table(peers: &[(u8, String)], origin: Origin) -> Result<BTreeMap<String, Setting<String>>, String> {
+    let mut table = BTreeMap::new();
+    for (id, address) in peers {
+        let value = address.clone();
+        if table.insert(id.to_string(), Setting { value, origin }).is_some() {
+            return Err(format!("replica {id} is specified twice"));
+        }
+    }
+    Ok(table)
+}
+
+/// Parses one `ID=HOST:PORT`.
 pub(crate) fn parse_peer(peer: &str) -> Result<(u8, String), String> {
     let (id, address) = peer.split_once('=').ok_or("expected ID=HOST:PORT")?;
     let number = id.parse().ok().filter(|id| *id != 0);

@@ -1,6 +1,8 @@
 //! Tests of configuration parsing and validation.
 
 use super::*;
+use clap::CommandFactory as _;
+use std::ffi::OsString;
 
 const GOOD: &str = "cluster = \"orders\"\nreplica = 2\ndata = \"/var/lib/synod\"\nheartbeat_ms = 20\n\n[peers]\n1 = \"a:7401\"\n2 = \"b:7401\"\n3 = \"c:7401\"\n";
 
@@ -114,4 +116,86 @@ fn peers_on_the_command_line() {
         peers(&["1=a:1", "1=b:1"]),
         Err("--peer: replica 1 is specified twice".to_owned())
     );
+}
+
+/// Returns the settings of a file under variables, which are given as `NAME=VALUE` and separated by `;`.
+fn with_variables(text: &str, variables: &str) -> Result<ReplicaSettings, String> {
+    let environment = |name: &str| {
+        let mut pairs = variables.split(';').filter_map(|pair| pair.split_once('='));
+        pairs.find_map(|(key, value)| (key == name).then(|| OsString::from(value)))
+    };
+    RawConfig::parse(Path::new("synod.toml"), text.to_owned())
+        .and_then(|file| file.with_variables(&environment)?.finish())
+        .map_err(|error| error.to_string())
+}
+
+#[test]
+fn every_key_has_a_variable_and_is_documented() {
+    let reference = include_str!("../../../docs/reference.md");
+    let command = crate::Cli::command();
+    let start = command.find_subcommand("start").expect("a subcommand");
+    let unknown = finish("unknown = 1").expect_err("an unknown key");
+    let (_, keys) = unknown
+        .split_once("expected one of")
+        .expect("serde lists the keys");
+    for key in keys.split('`').skip(1).step_by(2) {
+        let name = format!("SYNOD_{}", key.to_uppercase());
+        let is_read = with_variables(GOOD, &format!("{name}=")).is_err_and(|error| error.starts_with(&name));
+        let is_read_by_flag = start
+            .get_arguments()
+            .chain(command.get_arguments())
+            .any(|flag| flag.get_env() == Some(name.as_ref()));
+        assert!(is_read || is_read_by_flag, "`{key}` has no variable {name}");
+        // Kubernetes defines such variables for a service whose name starts with `synod`.
+        let is_reserved = ["_HOST", "_PORT", "_ADDR", "_PROTO"]
+            .iter()
+            .any(|suffix| name.ends_with(suffix));
+        assert!(!is_reserved, "{name} may be defined by Kubernetes");
+        assert!(
+            reference.contains(&format!("`{key}`")),
+            "`{key}` is not documented"
+        );
+    }
+}
+
+#[test]
+fn variables_override_the_file() {
+    let file = "cluster = \"shop\"\nreplica = 1\ndata = \"/data\"\nlisten = \"0.0.0.0:1\"\nheartbeat_ms = 30\n\
+                min_election_timeout_ms = 400\nmax_election_timeout_ms = 900\nsegment_bytes = 100000\n\
+                watermark_lag_ms = 700000\nmax_outcomes = 20000\npeers = { 1 = \"x:1\", 4 = \"[::1]:4\" }";
+    let variables = "SYNOD_CLUSTER=shop;SYNOD_ORDINAL=0;SYNOD_DATA=/data;SYNOD_LISTEN=0.0.0.0:1;\
+                     SYNOD_HEARTBEAT_MS=30;SYNOD_MIN_ELECTION_TIMEOUT_MS=400;SYNOD_MAX_ELECTION_TIMEOUT_MS=900;\
+                     SYNOD_SEGMENT_BYTES=100000;SYNOD_WATERMARK_LAG_MS=700000;SYNOD_MAX_OUTCOMES=20000;\
+                     SYNOD_PEERS=1=x:1, 4=[::1]:4;SYNOD_PORT=tcp://10.96.0.7:7401";
+    assert_eq!(with_variables(GOOD, variables), Ok(finish(file).expect("valid")));
+}
+
+#[test]
+fn j4_validation_errors_name_the_variable() {
+    for (variables, expected) in [
+        ("SYNOD_REPLICA=two", "SYNOD_REPLICA: invalid value `two`"),
+        (
+            "SYNOD_ORDINAL=3",
+            "SYNOD_ORDINAL: replica 4 is not among the peers",
+        ),
+        ("SYNOD_ORDINAL=", "SYNOD_ORDINAL: the value is empty"),
+        (
+            "SYNOD_ORDINAL=0;SYNOD_REPLICA=1",
+            "SYNOD_ORDINAL and SYNOD_REPLICA",
+        ),
+        ("SYNOD_HEARTBEAT_MS=0", "SYNOD_HEARTBEAT_MS: 0 is out of range"),
+        ("SYNOD_PEERS=2=b", "SYNOD_PEERS: `b` is not HOST:PORT"),
+        (
+            "SYNOD_PEERS=2=a:1,2=b:1",
+            "SYNOD_PEERS: replica 2 is specified twice",
+        ),
+        (
+            "SYNOD_PEERS=1=a:1,2=a:1",
+            "SYNOD_PEERS: replicas 1 and 2 have the same",
+        ),
+        ("SYNOD_LOG=x=y=z", "SYNOD_LOG: invalid log filter"),
+    ] {
+        let error = with_variables(GOOD, variables).expect_err(expected);
+        assert!(error.starts_with(expected), "{error}\nexpected: {expected}");
+    }
 }

@@ -3,6 +3,7 @@
 use crate::exit::{CliError, ExitKind};
 use std::fmt;
 use std::path::{Path, PathBuf};
+use synod::grpc::{AdminAccess, AdminService};
 use synod::resource::ResourceError;
 use synod::stores::mysql::{MySqlOptions, MySqlResource};
 use synod::stores::postgres::{PostgresOptions, PostgresResource};
@@ -33,6 +34,17 @@ pub(crate) enum Store {
     Postgres(PostgresResource),
     MySql(MySqlResource),
     Redb(RedbResource),
+}
+
+impl Store {
+    /// Returns an admin service for use in this process.
+    pub(crate) fn admin_service(&self) -> AdminService {
+        match self {
+            Self::Postgres(store) => AdminService::new(store, AdminAccess::Insecure),
+            Self::MySql(store) => AdminService::new(store, AdminAccess::Insecure),
+            Self::Redb(store) => AdminService::new(store, AdminAccess::Insecure),
+        }
+    }
 }
 
 impl LocationArgs {

@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use std::io::Read as _;
 use std::process::ExitCode;
 pub(super) use supervisor::{SuperviseArgs, supervise};
+use synod_console::text::lock_mode;
 use synod_proto::locks::LockName;
 use synod_proto::v1;
 use synod_proto::v1::put_value_response::Result as PutResult;
@@ -192,21 +193,13 @@ fn locks(prefix: &str, endpoints: &Endpoints) -> Result<Vec<v1::LockStatus>, Cli
     Ok(client::block_on(Listing::collect(usize::MAX, String::new(), page))?.rows)
 }
 
-fn mode(holder: &v1::LockHolder) -> String {
-    match (holder.shared, holder.permits) {
-        (true, _) => "shared".to_owned(),
-        (_, 0) => "exclusive".to_owned(),
-        (_, permits) => format!("one of {permits}"),
-    }
-}
-
 fn lock_json(lock: &v1::LockStatus) -> Value {
     let holder = |holder: &v1::LockHolder| {
         json!({
             "token": holder.token,
             "lease": present(&uuid(&holder.lease)),
             "holder": holder.holder,
-            "mode": mode(holder),
+            "mode": lock_mode(holder),
             "pin_count": holder.pin_count,
         })
     };
@@ -226,7 +219,7 @@ fn lock_table(locks: &[v1::LockStatus]) -> String {
             };
             [
                 holder.token.to_string(),
-                mode(holder),
+                lock_mode(holder),
                 holder.holder.clone(),
                 pinned_by,
             ]

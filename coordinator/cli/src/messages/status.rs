@@ -5,6 +5,7 @@ use crate::exit::{CliError, ExitKind};
 use crate::output::{duration, present, printable, table};
 use serde_json::{Value, json};
 use synod::outbox::store::Side;
+use synod_console::text::queue_notes;
 use synod_proto::v1;
 
 pub(super) async fn run(target: &Target) -> Result<ExitKind, CliError> {
@@ -55,7 +56,7 @@ fn render_text(queues: &[v1::QueueStatus], side: Side) -> String {
     ];
     let mut text = table(&header, queues.iter().map(row));
     for queue in queues {
-        for note in notes(queue, side) {
+        for note in queue_notes(queue, side == Side::Inbox) {
             text.push_str(&printable(&format!(
                 "{}, {}: {note}",
                 queue.consumer, queue.topic
@@ -64,33 +65,6 @@ fn render_text(queues: &[v1::QueueStatus], side: Side) -> String {
         }
     }
     text
-}
-
-fn notes(queue: &v1::QueueStatus, side: Side) -> Vec<String> {
-    let mut notes = Vec::new();
-    // The queue may belong to another service that is only restarting, so this is not an error.
-    if queue.relay.is_none() {
-        notes.push(String::from(match side {
-            Side::Outbox if queue.is_subscribed => {
-                "no relay is running; the messages are kept until one starts"
-            }
-            Side::Outbox => "not subscribed; these messages remain from an earlier subscription",
-            Side::Inbox => "no relay is running; the messages are kept until the inbox consumes this topic",
-        }));
-    }
-    if let Some(error) = present(&queue.relay_error) {
-        notes.push(match queue.relay {
-            Some(_) => format!("relay error: {error}"),
-            None => format!("last relay error: {error}"),
-        });
-    }
-    if let Some(failure) = &queue.first_failure {
-        notes.push(format!(
-            "message {} is being retried: {}",
-            failure.id, failure.reason
-        ));
-    }
-    notes
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use serde_json::Value;
 use std::error::Error as _;
 use std::time::Duration;
 use std::{env, fmt};
-use synod::grpc::{AdminAccess, AdminService};
+use synod::grpc::AdminService;
 use synod::outbox::store::Side;
 use synod_proto::environment::Connector;
 use synod_proto::v1;
@@ -118,11 +118,7 @@ impl fmt::Debug for TargetArgs {
 impl Backend {
     async fn open(location: &LocationArgs) -> Result<Self, CliError> {
         let store = location.open().await?;
-        let service = match &store {
-            Store::Postgres(store) => AdminService::new(store, AdminAccess::Insecure),
-            Store::MySql(store) => AdminService::new(store, AdminAccess::Insecure),
-            Store::Redb(store) => AdminService::new(store, AdminAccess::Insecure),
-        };
+        let service = store.admin_service();
         let _store = Box::new(store);
         Ok(Self::Database { service, _store })
     }

@@ -6,6 +6,7 @@ mod check;
 use super::client::{self, ClientArgs, OperatorArgs};
 use super::exit::{CliError, ExitKind};
 use super::output::show;
+use super::progress::Progress;
 use super::start;
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -92,6 +93,7 @@ pub(super) fn backup(args: &BackupArgs) -> Result<ExitKind, CliError> {
         .open(&unfinished);
     let mut output = output.map_err(cannot)?;
     let written = client::block_on(async {
+        let progress = Progress::bytes("downloading the backup", None);
         let mut chunks = client::call_leader(&args.client.endpoints, async |client| {
             client.admin.backup(v1::BackupRequest {}).await
         })
@@ -108,6 +110,7 @@ pub(super) fn backup(args: &BackupArgs) -> Result<ExitKind, CliError> {
             };
             decoder.feed(&bytes).map_err(unreadable)?;
             output.write_all(&bytes).map_err(cannot)?;
+            progress.advance(bytes.len());
         }
         decoder.finish().map_err(unreadable)
     });
@@ -152,7 +155,9 @@ fn directory(from: &Path, number: u32, replica: start::StartArgs) -> Result<Exit
     let replicas = settings.peers.keys().copied().collect();
     let restored = restored(machine, number, &replicas);
     let rejected = |error| RunError::DataDir(settings.data.clone(), error);
+    let progress = Progress::spinner("writing the data directory");
     DataDir::restore(&settings, &restored).map_err(rejected)?;
+    drop(progress);
     let text = format!("`{}` restored", settings.data.display());
     print_summary(&cluster, &restored, &text, false)
 }
@@ -172,11 +177,18 @@ fn read_with(mut decoder: CheckpointDecoder, file: &Path) -> Result<CheckpointDe
         CliError::new(ExitKind::Configuration, text)
     };
     let mut input = File::open(file).map_err(cannot)?;
+    let progress = Progress::bytes(
+        "verifying the backup",
+        Some(input.metadata().map_err(cannot)?.len()),
+    );
     let mut chunk = vec![0; CHUNK_BYTES];
     loop {
         match input.read(&mut chunk).map_err(cannot)? {
             0 => return Ok(decoder),
-            count => decoder.feed(&chunk[..count]).map_err(unreadable)?,
+            count => {
+                decoder.feed(&chunk[..count]).map_err(unreadable)?;
+                progress.advance(count);
+            }
         }
     }
 }

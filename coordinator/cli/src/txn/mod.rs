@@ -1,6 +1,7 @@
 //! `synod txn`: inspects transactions and resolves them manually.
 
 mod forget;
+mod history;
 mod in_doubt;
 
 pub(super) use in_doubt::collect as collect_in_doubt;
@@ -8,13 +9,15 @@ pub(super) use in_doubt::collect as collect_in_doubt;
 use super::client::{self, ClientArgs, OperatorArgs};
 use super::databases::{DatabaseLabel, DatabaseNames};
 use super::exit::{CliError, ExitKind};
-use super::output::{Listing, age, now_unix_ms, printable, show, table};
+use super::output::{Listing, age, now_unix_ms, print, printable, show, table};
+use history::Attempts;
 use serde::Serialize;
 use serde_json::json;
 use std::fmt;
+use synod_proto::history::{HistoryFilter, Label};
 use synod_proto::ids::{CallId, ExecutionId, Gtid};
 use synod_proto::session::{
-    AbortCause, BranchStatus, Decision, DeliveryStatus, TransactionStatus, TransactionSummary,
+    AbortCause, BranchStatus, Decision, DeliveryStatus, Outcome, TransactionStatus, TransactionSummary,
 };
 use synod_proto::v1;
 use synod_proto::v1::resolve_request::Action;
@@ -22,7 +25,7 @@ use synod_proto::wire::MalformedMessage;
 
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum TxnSubcommand {
-    /// Show a transaction's outcome. Exits with 7 if it is undecided or has expired.
+    /// Show a transaction's outcome, and the timeline of each of its attempts. Exits with 7 if it is undecided or has expired.
     Get {
         /// The global transaction id.
         gtid: Gtid,
@@ -42,6 +45,12 @@ pub(super) enum TxnSubcommand {
         /// memory).
         #[arg(long, conflicts_with_all = ["aborted", "unfinished"])]
         in_doubt: bool,
+        /// Search the leader's history for transactions with this label. Repeat it to require several.
+        #[arg(long, value_name = "KEY=VALUE", conflicts_with_all = ["unfinished", "in_doubt"])]
+        label: Vec<Label>,
+        /// Search the leader's history for transactions that took at least 1 s, including earlier attempts.
+        #[arg(long, conflicts_with_all = ["aborted", "unfinished", "in_doubt"])]
+        slow: bool,
         /// Continue after this transaction, the last one of a previous listing.
         #[arg(long, value_name = "GTID")]
         after: Option<Gtid>,
@@ -157,12 +166,22 @@ pub(super) fn run(subcommand: TxnSubcommand) -> Result<ExitKind, CliError> {
             aborted,
             unfinished,
             in_doubt,
+            label,
+            slow,
             after,
             count,
             client_args,
         } => {
             if in_doubt {
                 return in_doubt::list(after, count, &client_args);
+            }
+            if slow || !label.is_empty() {
+                let filter = match (aborted, slow) {
+                    (true, _) => HistoryFilter::Aborted,
+                    (_, true) => HistoryFilter::Slow,
+                    _ => HistoryFilter::All,
+                };
+                return history::list(&label, filter, (after, count), &client_args);
             }
             let selection = match (aborted, unfinished) {
                 (true, _) => v1::TransactionFilter::Aborted,
@@ -205,13 +224,26 @@ fn get(gtid: Gtid, client_args: &ClientArgs) -> Result<ExitKind, CliError> {
         }))?
         .try_into()
         .map_err(unreadable)?;
-    let exit = match &status {
-        TransactionStatus::Committed { .. } | TransactionStatus::Aborted(_) => ExitKind::Success,
-        TransactionStatus::Undecided | TransactionStatus::Expired => ExitKind::NoOutcome,
+    let outcome = match &status {
+        TransactionStatus::Committed { .. } => Some(Outcome::Committed),
+        TransactionStatus::Aborted(_) => Some(Outcome::Aborted),
+        TransactionStatus::Undecided | TransactionStatus::Expired => None,
     };
+    let is_undecided = status == TransactionStatus::Undecided;
     let transaction = transaction(gtid, status, None);
-    show(client_args.json, &json!(transaction), &render_text(&transaction))?;
-    Ok(exit)
+    // Print the outcome first, because the history may have to wait for a leader.
+    if !client_args.json {
+        print(&render_text(&transaction))?;
+    }
+    let attempts = match is_undecided {
+        true => Attempts::default(),
+        false => Attempts::of(gtid, outcome, client_args),
+    };
+    let mut found = json!(transaction);
+    found["attempts"] = json!(attempts.rows());
+    found["history_note"] = json!(attempts.note);
+    show(client_args.json, &found, &attempts.render(now_unix_ms()))?;
+    Ok(outcome.map_or(ExitKind::NoOutcome, |_| ExitKind::Success))
 }
 
 fn list(

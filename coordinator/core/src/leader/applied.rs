@@ -2,6 +2,7 @@
 //! (steps 4 and 5). The leader starts serving once its own first entry is applied.
 
 use super::deliveries::CompletionSource;
+use super::history::DecisionEvent;
 use super::ownership::check_attach;
 use super::queue::CommandOrigin;
 use super::requests::Requester;
@@ -35,20 +36,40 @@ impl LeaderState {
                 },
                 origin,
             ) => {
+                // An entry recovered in phase 1 may have been counted by the leader that proposed it.
+                if first && self.is_serving {
+                    cx.stats
+                        .on_outcome(&decision, origin.queued_at(), cx.now.monotonic);
+                }
                 let no_hints = RoutingHints::NONE;
-                let branches = origin.hints().unwrap_or(&no_hints).join(named);
-                self.deliver(cx, gtid, (&decision, first), branches);
+                let branches = || origin.hints().unwrap_or(&no_hints).join(named);
+                let event = DecisionEvent {
+                    gtid,
+                    decision: &decision,
+                    decided_at: cx.now.wall,
+                    is_first: first,
+                };
+                match &origin {
+                    CommandOrigin::Proposal(.., report, _) => {
+                        self.record_history(cx, event, Some(report), branches());
+                    }
+                    _ => {
+                        let report = self.voting.take_report(gtid);
+                        self.record_history(cx, event, report.as_ref(), branches());
+                    }
+                }
+                self.deliver(cx, gtid, (&decision, first), branches());
                 self.inquiries.unresolved.forget(gtid);
                 self.conclude_voting(cx, gtid, &decision);
                 match origin {
                     CommandOrigin::Session(session, request)
-                    | CommandOrigin::Proposal(session, request, _) => {
+                    | CommandOrigin::Proposal(session, request, ..) => {
                         cx.effects
                             .respond(session, SessionResponse::Recorded { request, decision });
                     }
                     CommandOrigin::Inquiry(gtid) => self.respond_to_inquiries(cx, gtid),
                     CommandOrigin::Internal
-                    | CommandOrigin::Votes(_)
+                    | CommandOrigin::Votes(..)
                     | CommandOrigin::Attach(..)
                     | CommandOrigin::Grant(..) => {}
                 }
@@ -99,7 +120,7 @@ impl LeaderState {
             }
             (
                 ApplyResult::ForeignClusterId,
-                CommandOrigin::Session(session, request) | CommandOrigin::Proposal(session, request, _),
+                CommandOrigin::Session(session, request) | CommandOrigin::Proposal(session, request, ..),
             ) => {
                 let rejection = Rejection::ForeignClusterId {
                     expected: cx.cluster_id(),
@@ -178,9 +199,11 @@ impl LeaderState {
     fn begin_serving(&mut self, cx: &mut LeaderContext<'_>) {
         self.is_serving = true;
         self.inquiries.unresolved.begin(cx.now.wall);
+        self.history.begin(cx.now.wall);
         self.restore_recovery = RestoreRecovery::new(cx.now.monotonic);
         self.start_backlog(cx);
         self.begin_leases(cx);
+        cx.stats.on_leader(self.paxos.ballot);
         cx.effects.notice(Notice::Leading(self.paxos.ballot));
         if let Some(ahead_ms) = cx.clock.unconfirmed_ms(cx.machine.latest()) {
             cx.effects.notice(Notice::ClocksUnconfirmed { ahead_ms });

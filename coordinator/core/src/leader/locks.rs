@@ -55,6 +55,10 @@ pub(super) struct LeaderLockState {
 }
 
 impl LeaderLockState {
+    pub(super) fn waiter_count(&self) -> usize {
+        self.waiting.len()
+    }
+
     pub(super) fn close_session(&mut self, session: SessionId) {
         for waiting in self.expiring.values_mut() {
             waiting.retain(|requester| requester.0 != session);

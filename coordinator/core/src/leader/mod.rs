@@ -15,6 +15,7 @@
 //! | `restore_recovery` | recovery of lost outcomes from commit markers after a restore |
 //! | `bulk_abort` | transactions to abort while the outcome table is full |
 //! | `deliveries` | delivery of outcomes to branches until they are acknowledged (step 5) |
+//! | `history` | recent transactions and their initiators' reports, for operators |
 //! | `locks` | lease timers, and requests waiting for a lock or a change |
 //!
 //! `requests` dispatches session requests, passing proposed outcomes to `proposals` and membership changes to
@@ -24,6 +25,7 @@
 mod applied;
 mod bulk_abort;
 mod deliveries;
+mod history;
 mod initiators;
 pub(crate) mod inquiries;
 mod locks;
@@ -57,6 +59,7 @@ use crate::paxos::proposer::{Leader, LogBarrier};
 use crate::paxos::{PeerMessage, Slot};
 use crate::peers::PeerTable;
 use crate::state_machine::StateMachine;
+use crate::stats::CoreStats;
 use crate::time::{Now, Timestamp};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -64,6 +67,7 @@ use bulk_abort::BulkAbort;
 use bytes::Bytes;
 use core::hash::{Hash, Hasher};
 use deliveries::Deliveries;
+use history::History;
 use initiators::Initiators;
 use inquiries::Inquiries;
 use locks::LeaderLockState;
@@ -96,6 +100,8 @@ pub struct LeaderQueueLengths {
     /// Entries in flight: at most [`pipeline_depth`](crate::replica::Limits::pipeline_depth), except for
     /// those recovered in phase 1.
     pub in_flight_count: usize,
+    /// Bytes of history: at most [`max_history_bytes`](crate::replica::Limits::max_history_bytes).
+    pub history_bytes: usize,
 }
 
 /// The replica state that the leader's methods read, and the sinks for their effects.
@@ -109,6 +115,7 @@ pub(crate) struct LeaderContext<'a> {
     pub(crate) decided_up_to: Slot,
     pub(crate) effects: &'a mut Effects<Unsynced>,
     pub(crate) ignored: &'a mut Vec<IgnoreReason>,
+    pub(crate) stats: &'a mut CoreStats,
 }
 
 impl LeaderContext<'_> {
@@ -150,6 +157,7 @@ pub(crate) struct LeaderState {
     bulk_abort: BulkAbort,
     initiators: Initiators,
     deliveries: Deliveries,
+    history: History,
     locks: LeaderLockState,
     pending_grants: PendingGrants,
     /// The open sessions that have sent an `Attach`. A session that closes before its `Attach` is applied must
@@ -180,6 +188,7 @@ impl Hash for LeaderState {
             bulk_abort,
             initiators,
             deliveries,
+            history: _,
             locks,
             pending_grants,
             clients,
@@ -220,6 +229,7 @@ impl LeaderState {
             bulk_abort: BulkAbort::default(),
             initiators: Initiators::default(),
             deliveries: Deliveries::new(seed),
+            history: History::default(),
             locks: LeaderLockState::default(),
             pending_grants: PendingGrants::default(),
             clients: BTreeMap::new(),
@@ -365,7 +375,7 @@ impl LeaderState {
         };
         for origin in self.queue.take_all() {
             if let CommandOrigin::Session(session, request)
-            | CommandOrigin::Proposal(session, request, _)
+            | CommandOrigin::Proposal(session, request, ..)
             | CommandOrigin::Grant(session, request, _)
             | CommandOrigin::Attach(session, request, _) = origin
             {
@@ -407,6 +417,7 @@ impl LeaderState {
             command_bytes: self.queue.waiting_bytes(),
             parked_count: self.parked.count(),
             in_flight_count: self.paxos.in_flight_count(),
+            history_bytes: self.history.size_bytes(),
         }
     }
 
@@ -416,6 +427,10 @@ impl LeaderState {
 
     pub(crate) fn hazard_count(&self) -> usize {
         self.deliveries.hazard_count()
+    }
+
+    pub(crate) fn lock_waiter_count(&self) -> usize {
+        self.locks.waiter_count()
     }
 
     pub(crate) fn session_count(&self) -> usize {

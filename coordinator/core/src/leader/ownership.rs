@@ -64,7 +64,8 @@ impl LeaderState {
             | SessionRequest::AwaitDelivery { .. }
             | SessionRequest::Intervene { .. }
             | SessionRequest::List { .. }
-            | SessionRequest::ListInDoubt { .. } => return Ok(()),
+            | SessionRequest::ListInDoubt { .. }
+            | SessionRequest::ListHistory { .. } => return Ok(()),
         };
         let is_attached = || self.deliveries.sessions_of(resource).contains(&session);
         check_database(machine, principal, action, resource, is_attached)

@@ -1,5 +1,6 @@
 //! Validation and admission control for proposed outcomes (step 4).
 
+use super::history::{DecisionEvent, PendingReport};
 use super::ownership::check_required_locks;
 use super::queue::CommandOrigin;
 use super::reads::ReadQuery;
@@ -31,7 +32,7 @@ impl LeaderState {
         requester: Requester,
         principal: &Principal,
         mut command: Bytes,
-        hints: RoutingHints,
+        (hints, report): (RoutingHints, PendingReport),
     ) -> Result<(), Rejection> {
         let mut decide = decode_authorized(cx, (requester.0, principal), &command)?;
         if is_operator_abort(&decide)
@@ -40,7 +41,7 @@ impl LeaderState {
             stamp_author(principal, cause)?;
             command = decide.encode();
         }
-        if self.try_respond_without_entry(cx, requester, principal, &decide, &[], &hints)? {
+        if self.try_respond_without_entry(cx, requester, principal, &decide, &[], (&hints, &report))? {
             return Ok(());
         }
         let (limits, (session, request)) = (&cx.config.limits, requester);
@@ -49,9 +50,8 @@ impl LeaderState {
             false => 0,
         };
         if self.has_outcome_capacity(cx, reserve) {
-            return self
-                .queue
-                .push(command, CommandOrigin::Proposal(session, request, hints), limits);
+            let origin = CommandOrigin::Proposal(session, request, hints, report, cx.now.monotonic);
+            return self.queue.push(command, origin, limits);
         }
         if is_operator_abort(&decide) {
             return Err(outcome_table_full());
@@ -64,6 +64,7 @@ impl LeaderState {
                     request,
                     command,
                     hints,
+                    report: report.into_encoded(),
                 };
                 self.parked.push((session, principal), again, limits)
             }
@@ -79,11 +80,11 @@ impl LeaderState {
         principal: &Principal,
         command: Bytes,
         shared: Vec<SharedBranch>,
-        hints: RoutingHints,
+        (hints, report): (RoutingHints, PendingReport),
     ) -> Result<(), Rejection> {
         let decide = decode_authorized(cx, (requester.0, principal), &command)?;
         check_shared_branches(&decide, &shared)?;
-        if self.try_respond_without_entry(cx, requester, principal, &decide, &shared, &hints)? {
+        if self.try_respond_without_entry(cx, requester, principal, &decide, &shared, (&hints, &report))? {
             return Ok(());
         }
         if !self.has_outcome_capacity(cx, 0) {
@@ -94,7 +95,7 @@ impl LeaderState {
         self.voting.begin(
             now,
             requester,
-            (command, decide, hints),
+            (command, decide, hints, report),
             shared,
             &self.deliveries,
             cx.effects,
@@ -110,9 +111,10 @@ impl LeaderState {
         principal: &Principal,
         decide: &Decide,
         shared: &[SharedBranch],
-        hints: &RoutingHints,
+        (hints, report): (&RoutingHints, &PendingReport),
     ) -> Result<bool, Rejection> {
         let record = cx.machine.outcomes().record(decide.gtid);
+        let decided_at = record.as_ref().map_or(cx.now.wall, |record| record.recorded_at);
         let known = record.map(|record| record.decision_for(&decide.proposal, shared));
         self.check_decide(cx, decide, shared, known.as_ref())?;
         if let Err(denial) = check_required_locks(cx.machine.locks(), principal, &decide.guards) {
@@ -142,6 +144,13 @@ impl LeaderState {
             }
             return Ok(is_over);
         };
+        let event = DecisionEvent {
+            gtid: decide.gtid,
+            decision: &decision,
+            decided_at,
+            is_first: false,
+        };
+        self.record_history(cx, event, Some(report), branches());
         let (session, request) = requester;
         let is_aborted = matches!(decision, Decision::Aborted(_));
         cx.effects

@@ -1,8 +1,10 @@
 //! The leader's proposal queue: commands bound for the log and their proposers. Also holds parked requests.
 
+use super::history::PendingReport;
 use crate::config::Limits;
 use crate::paxos::Slot;
 use crate::paxos::proposer::LogBarrier;
+use crate::time::Timestamp;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::string::ToString;
 use alloc::vec;
@@ -27,10 +29,10 @@ pub(crate) enum CommandOrigin {
     Internal,
     /// A session waiting for the decision.
     Session(SessionId, RequestId),
-    /// A session waiting for the outcome that it proposed.
-    Proposal(SessionId, RequestId, RoutingHints),
-    /// The leader, with the outcome that follows from the votes of shared branches.
-    Votes(RoutingHints),
+    /// A session waiting for the outcome that it proposed at this time.
+    Proposal(SessionId, RequestId, RoutingHints, PendingReport, Timestamp),
+    /// The leader, with the outcome that followed from the votes of shared branches at this time.
+    Votes(RoutingHints, Timestamp),
     /// A session waiting for these databases to be attached.
     Attach(SessionId, RequestId, Vec<ResourceId>),
     /// An authenticated session waiting for this lease.
@@ -43,7 +45,15 @@ impl CommandOrigin {
     /// Returns the hints for the command's branches.
     pub(super) fn hints(&self) -> Option<&RoutingHints> {
         match self {
-            Self::Proposal(_, _, hints) | Self::Votes(hints) => Some(hints),
+            Self::Proposal(_, _, hints, ..) | Self::Votes(hints, _) => Some(hints),
+            _ => None,
+        }
+    }
+
+    /// Returns when an initiator's outcome was queued.
+    pub(super) fn queued_at(&self) -> Option<Timestamp> {
+        match self {
+            Self::Proposal(.., queued_at) | Self::Votes(.., queued_at) => Some(*queued_at),
             _ => None,
         }
     }

@@ -11,6 +11,7 @@ use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use core::hash::{Hash, Hasher};
 use synod_proto::auth::Principal;
+use synod_proto::history::HistoryQuery;
 use synod_proto::ids::{Gtid, SessionId};
 use synod_proto::locks::LockServiceRequest;
 use synod_proto::routing::RoutedBranch;
@@ -31,6 +32,8 @@ pub(super) enum ReadQuery {
     },
     /// A page of in-doubt transactions above this gtid.
     InDoubt { after: Option<Gtid>, max_count: usize },
+    /// Records from this leader's history.
+    History(HistoryQuery),
     /// Whether the transaction has been delivered to all its branches.
     Delivery(Gtid),
     /// The outcome of a transaction that has no record and will get none, for a session that proposed one
@@ -195,6 +198,10 @@ impl LeaderState {
                         transactions,
                     }
                 }
+                ReadQuery::History(query) => SessionResponse::ListedHistory {
+                    request,
+                    page: self.history.query(&query, cx.machine.databases()),
+                },
                 ReadQuery::InDoubt { after, max_count } => SessionResponse::ListedInDoubt {
                     request,
                     page: self.page_in_doubt(cx, after, max_count),

@@ -1,6 +1,7 @@
 //! Dispatches session requests. Proposed outcomes go to `proposals`, and linearizable reads to `reads`.
 
 use super::deliveries::CompletionSource;
+use super::history::PendingReport;
 use super::proposals::maybe_lost;
 use super::queue::CommandOrigin;
 use super::reads::ReadQuery;
@@ -90,16 +91,27 @@ impl LeaderState {
                 request,
                 command,
                 hints,
+                report,
             } => {
-                return self.on_decide(cx, (session, request), principal, command, hints);
+                let report = PendingReport::new(report, principal, cx.now.monotonic);
+                return self.on_decide(cx, (session, request), principal, command, (hints, report));
             }
             SessionRequest::PrepareAndDecide {
                 request,
                 command,
                 shared,
                 hints,
+                report,
             } => {
-                return self.on_prepare_and_decide(cx, (session, request), principal, command, shared, hints);
+                let report = PendingReport::new(report, principal, cx.now.monotonic);
+                return self.on_prepare_and_decide(
+                    cx,
+                    (session, request),
+                    principal,
+                    command,
+                    shared,
+                    (hints, report),
+                );
             }
             SessionRequest::Voted(voted) => self.on_voted(cx, session, voted),
             SessionRequest::Inquire {
@@ -142,6 +154,9 @@ impl LeaderState {
                     max_count,
                 };
                 self.read(cx, (session, request), query_id);
+            }
+            SessionRequest::ListHistory { request, query } => {
+                self.read(cx, (session, request), ReadQuery::History(query));
             }
             SessionRequest::AwaitDelivery { request, gtid } => {
                 if !self.respond_when_delivered(cx, (session, request), gtid)? {

@@ -8,6 +8,7 @@
 //! votes. Votes decide nothing: the first outcome in the log wins, regardless of later votes.
 
 use super::deliveries::Deliveries;
+use super::history::{DecisionEvent, PendingReport};
 use super::queue::CommandOrigin;
 use super::requests::{Requester, invalid, overloaded};
 use super::{LeaderContext, LeaderState};
@@ -61,6 +62,8 @@ struct VotingCommit {
     command: Bytes,
     decide: Decide,
     hints: RoutingHints,
+    /// `None` once it is in the history.
+    report: Option<PendingReport>,
     awaited: BTreeMap<BranchKey, AwaitedVote>,
     waiting: Vec<Requester>,
     since: Timestamp,
@@ -139,7 +142,7 @@ impl VoteCollector {
         &mut self,
         now: Timestamp,
         requester: Requester,
-        (command, decide, hints): (Bytes, Decide, RoutingHints),
+        (command, decide, hints, report): (Bytes, Decide, RoutingHints, PendingReport),
         shared_branches: Vec<SharedBranch>,
         deliveries: &Deliveries,
         effects: &mut Effects<Unsynced>,
@@ -172,6 +175,7 @@ impl VoteCollector {
             command,
             decide,
             hints,
+            report: Some(report),
             awaited: awaited.collect(),
             waiting: Vec::from([requester]),
             since: now,
@@ -288,6 +292,20 @@ impl VoteCollector {
         (!pending.is_proposed).then(|| pending.proposal()).flatten()
     }
 
+    pub(super) fn take_report(&mut self, gtid: Gtid) -> Option<PendingReport> {
+        self.pending.get_mut(&gtid)?.report.take()
+    }
+
+    /// Returns the shared branches of a transaction's commit request, if it has one.
+    pub(super) fn shared_branches(&self, gtid: Gtid) -> impl Iterator<Item = RoutedBranch> {
+        let shared = self
+            .pending
+            .get(&gtid)
+            .into_iter()
+            .flat_map(VotingCommit::shared_branches);
+        shared.map(|one| RoutedBranch::from(&one))
+    }
+
     /// Removes the session's waiters. Its commit requests continue, since they were already submitted.
     pub(super) fn close_session(&mut self, session: SessionId) {
         for pending in self.pending.values_mut() {
@@ -330,9 +348,8 @@ impl LeaderState {
     /// the branches are already prepared, so a rejection would not help.
     fn propose_prepared(&mut self, cx: &LeaderContext<'_>, gtid: Gtid) {
         if let Some((decide, hints)) = self.voting.ready(gtid) {
-            let pushed = self
-                .queue
-                .push(decide.encode(), CommandOrigin::Votes(hints), &cx.config.limits);
+            let origin = CommandOrigin::Votes(hints, cx.now.monotonic);
+            let pushed = self.queue.push(decide.encode(), origin, &cx.config.limits);
             if let Some(pending) = self.voting.pending.get_mut(&gtid) {
                 pending.is_proposed = pushed.is_ok();
             }
@@ -352,6 +369,17 @@ impl LeaderState {
                 record.decision_for(&pending.decide.proposal, &shared_branches)
             },
         );
+        // Another session's proposal was decided first.
+        if let Some(report) = &pending.report {
+            let event = DecisionEvent {
+                gtid,
+                decision: &decision,
+                decided_at: cx.now.wall,
+                is_first: false,
+            };
+            let shared = pending.shared_branches().map(|one| RoutedBranch::from(&one));
+            self.record_history(cx, event, Some(report), shared);
+        }
         for (session, request) in &pending.waiting {
             let (request, decision) = (*request, decision.clone());
             cx.effects

@@ -38,6 +38,7 @@ impl Replica {
         if matches!(self.role, PaxosRole::Leader(_)) {
             return;
         }
+        self.announced_up_to = up_to;
         self.advance_following(ballot, up_to, effects);
         self.follow_members(now, effects);
         self.on_peer_decided_prefix(now, ballot.replica, up_to, effects);

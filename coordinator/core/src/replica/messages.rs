@@ -435,6 +435,7 @@ impl Replica {
             .on_leader_contact(now.monotonic, &self.config.timing, &mut self.random);
         if !matches!(self.role, PaxosRole::Follower { leader: Some(known) } if known == ballot) {
             self.role = PaxosRole::Follower { leader: Some(ballot) };
+            self.stats.on_leader(ballot);
             effects.notice(Notice::Following(ballot.replica));
         }
     }

@@ -44,6 +44,7 @@ use crate::paxos::{AcceptedValue, Ballot, CheckpointChunk, Envelope, PeerMessage
 use crate::peers::PeerTable;
 use crate::random::Random;
 use crate::state_machine::StateMachine;
+use crate::stats::CoreStats;
 use crate::time::{Now, Timestamp};
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -188,6 +189,8 @@ pub struct Replica {
     is_relearning: bool,
     /// A leader's ballot and announced decided prefix, which the next step applies.
     deferred: Option<(Ballot, Slot)>,
+    /// The decided prefix that a leader announced last. Only for the status.
+    announced_up_to: Slot,
     cannot_apply: Option<String>,
     checkpoints: CheckpointState,
     scrub: Scrubber,
@@ -199,6 +202,7 @@ pub struct Replica {
     /// A pending leader transfer request, which gets its response once this replica leads.
     transfer_request: Option<(SessionId, Principal, SessionRequest)>,
     ignored: Vec<IgnoreReason>,
+    stats: CoreStats,
     deferred_drop: DeferredDrop,
     /// Reused buffer for an entry's commands. Empty between entries.
     commands: Vec<Command>,
@@ -244,6 +248,7 @@ impl Replica {
             peers: PeerTable::default(),
             repairs: BTreeMap::new(),
             deferred: None,
+            announced_up_to: Slot::ZERO,
             cannot_apply: None,
             checkpoints: CheckpointState::default(),
             scrub: Scrubber::default(),
@@ -253,6 +258,7 @@ impl Replica {
             is_draining: false,
             transfer_request: None,
             ignored: Vec::new(),
+            stats: CoreStats::default(),
             deferred_drop: DeferredDrop::default(),
             commands: Vec::new(),
             responses: Vec::new(),
@@ -474,6 +480,7 @@ impl Replica {
             decided_up_to: self.acceptor.meta().decided_up_to,
             effects,
             ignored: &mut self.ignored,
+            stats: &mut self.stats,
         };
         Some((leadership, cx))
     }

@@ -1,10 +1,12 @@
 //! Replica status, for operators and for the simulator's checkers.
 
 use super::{AdmissionState, DatabaseStatus, LeaderQueueLengths, PaxosRole, Replica, StorageState};
+use crate::leader::LeaderState;
 use crate::paxos::proposer::PhaseOneStatus;
 use crate::paxos::{Ballot, Slot};
 use crate::peers::PeerAck;
 use crate::state_machine::outcomes::LostRange;
+use crate::stats::CoreStats;
 use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -22,6 +24,8 @@ pub struct CoreStatus {
     pub decided_up_to: Slot,
     /// The applied prefix. It trails the decided prefix only if the replica cannot apply an entry.
     pub applied_up_to: Slot,
+    /// Number of slots that are not applied, but known to be decided here or at the leader.
+    pub apply_lag: u64,
     pub cluster_id: Option<ClusterId>,
     /// The log's protocol version, which older binaries cannot follow.
     pub version: ProtocolVersion,
@@ -53,6 +57,11 @@ pub struct CoreStatus {
     pub hazard_count: usize,
     /// Number of attached sessions. Nonzero only on the leader.
     pub session_count: usize,
+    pub lease_count: usize,
+    /// Number of locks that have holders or waiters.
+    pub lock_count: usize,
+    /// Number of requests that wait for a lock. Nonzero only on the leader.
+    pub lock_waiter_count: usize,
     /// Whether the replica may promise and accept.
     pub admission: AdmissionState,
     /// Whether the replica was rejected and the log may admit it on its current data directory.
@@ -61,6 +70,7 @@ pub struct CoreStatus {
     pub is_newcomer: bool,
     /// The members known to this replica, including itself, and the replicas that await admission.
     pub members: Vec<MemberStatus>,
+    pub voter_count: usize,
     /// The reason why the replica cannot write or apply.
     pub failure: Option<String>,
     /// Number of unreadable slots in the log.
@@ -73,6 +83,18 @@ pub struct CoreStatus {
     pub differing: BTreeSet<ReplicaId>,
     /// Connected peers.
     pub connected: BTreeSet<ReplicaId>,
+}
+
+impl CoreStatus {
+    /// Returns whether the replica is a serving leader, or follows a leader.
+    #[must_use]
+    pub fn has_leader(&self) -> bool {
+        match self.role {
+            RoleName::Serving => true,
+            RoleName::Follower => self.leader.is_some(),
+            RoleName::Candidate | RoleName::Leading => false,
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -139,18 +161,31 @@ impl Replica {
     }
 
     #[must_use]
+    pub fn stats(&self) -> &CoreStats {
+        &self.stats
+    }
+
+    /// Returns the time since the oldest unfinished commit began, in milliseconds, or 0 if there is none. It is
+    /// not part of the [status](Self::status), because it scans the outcome table's time buckets.
+    #[must_use]
+    pub fn oldest_unfinished_age_ms(&self) -> u64 {
+        let oldest = self.machine.outcomes().unfinished().next();
+        oldest.map_or(0, |(gtid, _)| {
+            self.clock.raw().0.saturating_sub(gtid.began_at().0)
+        })
+    }
+
+    #[must_use]
     pub fn status(&self) -> CoreStatus {
-        let (role, hazard_count, session_count) = match &self.role {
-            PaxosRole::Follower { .. } => (RoleName::Follower, 0, 0),
-            PaxosRole::Candidate(_) => (RoleName::Candidate, 0, 0),
-            PaxosRole::Leader(leadership) => {
-                let role = match leadership.is_serving() {
-                    true => RoleName::Serving,
-                    false => RoleName::Leading,
-                };
-                (role, leadership.hazard_count(), leadership.session_count())
+        let (role, leadership) = match &self.role {
+            PaxosRole::Follower { .. } => (RoleName::Follower, None),
+            PaxosRole::Candidate(_) => (RoleName::Candidate, None),
+            PaxosRole::Leader(leadership) if leadership.is_serving() => {
+                (RoleName::Serving, Some(&**leadership))
             }
+            PaxosRole::Leader(leadership) => (RoleName::Leading, Some(&**leadership)),
         };
+        let known_up_to = self.announced_up_to.max(self.acceptor.meta().decided_up_to);
         let (machine, outcomes) = (&self.machine, self.machine.outcomes());
         // A new log's watermark starts at zero, and follows log time only once the log is as old as the lag.
         let watermark = machine
@@ -166,6 +201,7 @@ impl Replica {
             ballot: self.acceptor.promised(),
             decided_up_to: self.acceptor.meta().decided_up_to,
             applied_up_to: machine.applied_up_to(),
+            apply_lag: known_up_to.0.saturating_sub(machine.applied_up_to().0),
             cluster_id: machine.cluster_id(),
             version: machine.version(),
             newest_version: self.config.newest_version,
@@ -180,12 +216,16 @@ impl Replica {
             max_outcomes: self.config.limits.max_outcomes,
             next_expiry_in_ms: outcomes.next_expiry_in(watermark),
             unfinished_count: outcomes.unfinished_count(),
-            hazard_count,
-            session_count,
+            hazard_count: leadership.map_or(0, LeaderState::hazard_count),
+            session_count: leadership.map_or(0, LeaderState::session_count),
+            lease_count: machine.locks().lease_count(),
+            lock_count: machine.locks().lock_count(),
+            lock_waiter_count: leadership.map_or(0, LeaderState::lock_waiter_count),
             admission: self.admission.clone(),
             is_applicant: self.is_applicant(),
             is_newcomer: self.is_newcomer || !self.members.contains(self.config.replica),
             members: self.member_status(),
+            voter_count: self.members.voters().len(),
             failure,
             unreadable_count: self.acceptor.unreadable_count(),
             checkpoint_up_to: self.checkpoints.up_to,

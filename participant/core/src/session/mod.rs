@@ -324,6 +324,7 @@ impl Session {
             // This session never sends the corresponding requests.
             SessionResponse::Listed { .. }
             | SessionResponse::ListedInDoubt { .. }
+            | SessionResponse::ListedHistory { .. }
             | SessionResponse::MembersChanged { .. } => {
                 effects.push(SessionEffect::Ignored(SessionIgnoreReason::UnknownRequest));
             }

@@ -28,6 +28,7 @@ pub(super) struct PendingRequest {
     /// `None` once the caller has stopped waiting.
     ticket: Option<RequestTicket>,
     body: CallerRequest,
+    submitted_at: Timestamp,
     deadline: Timestamp,
     sent_at: Timestamp,
     /// Streams on which the request was sent and not rejected. If there are any, it may have taken effect.
@@ -101,23 +102,32 @@ impl PendingRequest {
     }
 
     /// Returns the message to send to the coordinator, or `None` if the request is served locally.
-    fn message(&self, request: RequestId) -> Option<SessionRequest> {
+    fn message(&self, now: Timestamp, request: RequestId) -> Option<SessionRequest> {
+        let wait_us = now.since(self.submitted_at);
         Some(match &self.body {
-            CallerRequest::Decide { command, hints, .. } => SessionRequest::Decide {
+            CallerRequest::Decide {
+                command,
+                hints,
+                report,
+                ..
+            } => SessionRequest::Decide {
                 request,
                 command: command.clone(),
                 hints: hints.clone(),
+                report: report.delayed_by(wait_us),
             },
             CallerRequest::PrepareAndDecide {
                 command,
                 shared,
                 hints,
+                report,
                 ..
             } => SessionRequest::PrepareAndDecide {
                 request,
                 command: command.clone(),
                 shared: shared.clone(),
                 hints: hints.clone(),
+                report: report.delayed_by(wait_us),
             },
             CallerRequest::Outcome(gtid) => SessionRequest::Outcome { request, gtid: *gtid },
             CallerRequest::AwaitDelivery { gtid, .. } => {
@@ -190,6 +200,7 @@ impl Session {
         let pending = PendingRequest {
             ticket: Some(ticket),
             body,
+            submitted_at: now.monotonic,
             deadline: now.monotonic.plus_duration(timeout),
             sent_at: now.monotonic,
             outstanding: Vec::new(),
@@ -370,7 +381,7 @@ impl Session {
         let Some(pending) = self.requests.get_mut(&request) else {
             return;
         };
-        let Some(message) = pending.message(request) else {
+        let Some(message) = pending.message(now.monotonic, request) else {
             return;
         };
         if !pending.outstanding.contains(&connection) {

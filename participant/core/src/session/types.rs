@@ -8,6 +8,7 @@ use bytes::Bytes;
 use core::fmt;
 use core::time::Duration;
 use synod_proto::database::Database;
+use synod_proto::history::EncodedReport;
 use synod_proto::ids::{BranchId, ClusterId, Gtid, ResourceId, SharedBranchToken};
 use synod_proto::locks::{self, LockServiceRequest};
 use synod_proto::routing::RoutingHints;
@@ -34,6 +35,7 @@ pub enum CallerRequest {
         /// The encoded command, which enters the log unchanged.
         command: Bytes,
         hints: RoutingHints,
+        report: EncodedReport,
     },
     /// Prepares these shared branches, then proposes to commit them together with the branches in the
     /// command.
@@ -43,6 +45,7 @@ pub enum CallerRequest {
         command: Bytes,
         shared: Vec<SharedBranch>,
         hints: RoutingHints,
+        report: EncodedReport,
     },
     Outcome(Gtid),
     /// Waits until every branch of a committed transaction has acknowledged.

@@ -28,6 +28,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use synod_proto::command::{BranchRef, Decide, Proposal, RequiredLock};
+use synod_proto::history::EncodedReport;
 use synod_proto::ids::{BranchId, CallId, ClusterId, ExecutionId, Gtid, InstanceId, UnixMillis};
 use synod_proto::limits::{MAX_BRANCHES, MAX_GUARDS};
 use synod_proto::random::Random;
@@ -312,7 +313,11 @@ impl VoteSet {
         }
         let (branches, hints) = RoutingHints::split(self.known_prepared());
         let decide = self.decide(Proposal::Abort { cause, branches });
-        AbortSubmission { decide, hints }
+        AbortSubmission {
+            decide,
+            hints,
+            report: EncodedReport::NONE,
+        }
     }
 
     /// Handles the application dropping the transaction. Returns an abort proposal if it is open and made any
@@ -426,6 +431,7 @@ impl VoteSet {
             decide: self.decide(proposal),
             shared: shared.into_iter().map(|calls| calls.branch).collect(),
             hints,
+            report: EncodedReport::NONE,
         })
     }
 

@@ -84,13 +84,18 @@ fn commit_of(branches: Vec<RoutedBranch>, read_only_count: u32) -> CommitSubmiss
         decide: decide(proposal),
         shared: vec![],
         hints,
+        report: EncodedReport::NONE,
     }
 }
 
 fn abort_of(cause: AbortCause, branches: Vec<RoutedBranch>) -> AbortSubmission {
     let (branches, hints) = RoutingHints::split(branches);
     let decide = decide(Proposal::Abort { cause, branches });
-    AbortSubmission { decide, hints }
+    AbortSubmission {
+        decide,
+        hints,
+        report: EncodedReport::NONE,
+    }
 }
 
 fn decide(proposal: Proposal) -> Decide {

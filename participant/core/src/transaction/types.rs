@@ -4,6 +4,7 @@ use crate::session::CallerRequest;
 use alloc::vec::Vec;
 use core::fmt;
 use synod_proto::command::{Decide, Proposal};
+use synod_proto::history::EncodedReport;
 use synod_proto::ids::{CallId, ExecutionId};
 use synod_proto::limits::MAX_BRANCHES;
 use synod_proto::routing::{RoutedBranch, RoutingHints};
@@ -45,6 +46,8 @@ pub struct CommitSubmission {
     pub shared: Vec<SharedBranch>,
     /// The instances of the proposal's branches.
     pub hints: RoutingHints,
+    /// For the leader's history; empty until the driver sets it.
+    pub report: EncodedReport,
 }
 
 impl CommitSubmission {
@@ -63,13 +66,20 @@ impl CommitSubmission {
     #[must_use]
     pub fn request(&self) -> CallerRequest {
         let (gtid, command, hints) = (self.decide.gtid, self.decide.encode(), self.hints.clone());
+        let report = self.report.clone();
         match self.shared.is_empty() {
-            true => CallerRequest::Decide { gtid, command, hints },
+            true => CallerRequest::Decide {
+                gtid,
+                command,
+                hints,
+                report,
+            },
             false => CallerRequest::PrepareAndDecide {
                 gtid,
                 command,
                 shared: self.shared.clone(),
                 hints,
+                report,
             },
         }
     }
@@ -82,6 +92,8 @@ pub struct AbortSubmission {
     pub decide: Decide,
     /// The instances of the proposal's branches.
     pub hints: RoutingHints,
+    /// For the leader's history; empty until the driver sets it.
+    pub report: EncodedReport,
 }
 
 impl AbortSubmission {
@@ -92,6 +104,7 @@ impl AbortSubmission {
             gtid: self.decide.gtid,
             command: self.decide.encode(),
             hints: self.hints.clone(),
+            report: self.report.clone(),
         }
     }
 }

@@ -8,6 +8,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use prost::Message;
 use synod_participant_core::call_context::CallContext;
 use synod_participant_core::transaction::{CallVotes, SharedBranchCalls};
+use synod_proto::history::Timeline;
 use synod_proto::ids::{CallId, ClusterId, ExecutionId, Gtid, UnixMillis};
 use synod_proto::limits::MAX_BRANCHES;
 use synod_proto::session::AbortCause;
@@ -38,12 +39,17 @@ const MAX_FAILURE_MESSAGE_BYTES: usize = 120;
 #[cfg(any(test, feature = "grpc"))]
 pub(crate) const MAX_VOTES_BYTES: usize = 6 << 10;
 
+/// Size up to which votes are filled with a timeline, before base64 encoding. A proxy may accept only 4 KiB of
+/// response headers, and the timeline must not be what exceeds that.
+const MAX_VOTES_WITH_TIMELINE_BYTES: usize = 1 << 10;
+
 /// The content of [`VOTES_HEADER`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ResponseVotes {
     pub(super) votes: CallVotes,
     /// Whether the failure, if any, is known to be a conflict or an outage.
     pub(super) is_retryable: bool,
+    pub(super) timeline: Timeline,
 }
 
 /// Error returned when a header cannot be used.
@@ -90,6 +96,7 @@ pub(super) fn encode_votes(context: &CallContext, response: ResponseVotes) -> He
     let ResponseVotes {
         mut votes,
         is_retryable,
+        mut timeline,
     } = response;
     if let Some(cause) = &mut votes.failure {
         cause.text = truncate_to(std::mem::take(&mut cause.text), MAX_FAILURE_MESSAGE_BYTES);
@@ -106,7 +113,7 @@ pub(super) fn encode_votes(context: &CallContext, response: ResponseVotes) -> He
         branch: Some(calls.branch.into()),
         count_seen: calls.count_seen,
     };
-    encode(&v1::CallVotes {
+    let mut wire = v1::CallVotes {
         min_reader_version: VERSION,
         gtid: context.gtid.into(),
         call: context.call.0,
@@ -117,7 +124,11 @@ pub(super) fn encode_votes(context: &CallContext, response: ResponseVotes) -> He
         excluded: votes.excluded.into_iter().map(Into::into).collect(),
         failure: votes.failure.map(Into::into),
         retryable: is_retryable,
-    })
+        timeline: Bytes::new(),
+    };
+    timeline.shrink_to(MAX_VOTES_WITH_TIMELINE_BYTES.saturating_sub(wire.encoded_len()));
+    wire.timeline = v1::Timeline::from(timeline).encode_to_vec().into();
+    encode(&wire)
 }
 
 /// Reads the votes in the response to the call that was sent with `context`. Returns `None` if it has none.
@@ -156,8 +167,15 @@ pub(super) fn read_votes(
         if votes.branch_count() == 0 && votes.failure.is_none() {
             return Err("it has neither a branch nor a failure".to_owned());
         }
-        let is_retryable = wire.retryable;
-        Ok(ResponseVotes { votes, is_retryable })
+        // An unusable timeline must not cost the votes.
+        let timeline = v1::Timeline::decode(wire.timeline)
+            .ok()
+            .and_then(|one| one.try_into().ok());
+        Ok(ResponseVotes {
+            votes,
+            is_retryable: wire.retryable,
+            timeline: timeline.unwrap_or_default(),
+        })
     })
 }
 

@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 use protox::prost_reflect::{DescriptorPool, DynamicMessage};
 use synod_proto::command::BranchRef;
+use synod_proto::history::{SpanKind, TimelineSpan};
 use synod_proto::ids::{InstanceId, ResourceId, SharedBranchToken};
 use synod_proto::limits::MAX_TEXT_BYTES;
 use synod_proto::routing::RoutedBranch;
@@ -153,7 +154,11 @@ fn fields_have_their_specified_meaning() {
     let is_retryable = false;
     assert_eq!(
         read_votes(&headers("votes_nested"), &context()),
-        Ok(Some(ResponseVotes { votes, is_retryable }))
+        Ok(Some(ResponseVotes {
+            votes,
+            is_retryable,
+            timeline: Timeline::default()
+        }))
     );
 }
 
@@ -197,7 +202,14 @@ fn votes_size_is_bounded() {
             failure: Some(cause.clone()),
         };
         let (votes, is_retryable) = (expected.clone(), true);
-        let value = encode_votes(&context(), ResponseVotes { votes, is_retryable });
+        let value = encode_votes(
+            &context(),
+            ResponseVotes {
+                votes,
+                is_retryable,
+                timeline: Timeline::default(),
+            },
+        );
         assert!(BASE64.decode(&value).unwrap().len() <= MAX_VOTES_BYTES);
         expected.excluded.truncate(excluded_count);
         expected.failure.as_mut().unwrap().text = truncate_to(cause.text.clone(), MAX_FAILURE_MESSAGE_BYTES);
@@ -219,6 +231,33 @@ fn long_failure_message_is_truncated_when_read() {
         ..v1::CallVotes::default()
     }));
     assert_eq!(votes.failure.unwrap().text.len(), MAX_TEXT_BYTES);
+}
+
+#[test]
+fn timeline_is_shortened_to_fit_and_ignored_if_malformed() {
+    let votes = CallVotes {
+        read_only: vec![(CallId(1), ExecutionId(2))],
+        ..CallVotes::default()
+    };
+    let span = TimelineSpan {
+        name: "x".repeat(100),
+        ..TimelineSpan::new(SpanKind::Call, u32::MAX, u32::MAX)
+    };
+    let response = ResponseVotes {
+        votes: votes.clone(),
+        is_retryable: false,
+        timeline: Timeline {
+            spans: vec![span; 20],
+            omitted_count: 0,
+        },
+    };
+    let bytes = BASE64.decode(encode_votes(&context(), response)).unwrap();
+    assert!(bytes.len() <= MAX_VOTES_WITH_TIMELINE_BYTES);
+    let mut wire = v1::CallVotes::decode(&bytes[..]).unwrap();
+    let timeline = v1::Timeline::decode(wire.timeline).unwrap();
+    assert_eq!((timeline.spans.len(), timeline.omitted_count), (6, 14));
+    wire.timeline = Bytes::from_static(b"\xff\xff");
+    assert_eq!(decode_votes(encode(&wire)), votes);
 }
 
 proptest! {

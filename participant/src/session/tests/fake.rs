@@ -15,6 +15,7 @@ use std::time::Duration;
 use synod_participant_core::transaction::AbortSubmission;
 use synod_proto::command::{Decide, Proposal};
 use synod_proto::database::{Database, DatabaseName};
+use synod_proto::history::EncodedReport;
 use synod_proto::ids::{
     BranchId, CallId, ClusterId, ExecutionId, Gtid, ReplicaId, RequestId, ResourceId, UnixMillis,
 };
@@ -73,6 +74,7 @@ pub(super) fn decide(number: u8) -> AbortSubmission {
     AbortSubmission {
         decide,
         hints: RoutingHints::NONE,
+        report: EncodedReport::NONE,
     }
 }
 

@@ -445,7 +445,7 @@ async fn work_of_an_aborted_transaction_is_cancelled() {
         ..branch(1)
     };
     let decided = CancellationToken::new();
-    let _work = session.branch_started(sibling, decided.clone());
+    let _work = session.branch_started(sibling, RESOURCE, decided.clone());
     assert!(!session.is_decided(gtid(1)));
     stream.send(deliver(branch(1), Outcome::Aborted)).await;
     within(decided.cancelled()).await;

@@ -78,14 +78,14 @@ pub(super) async fn terminate_overdue(inner: Arc<MySqlInner>) -> Result<QueryRes
     if connections.is_empty() {
         return Ok(QueryResult::default());
     }
-    // `DISTINCT` makes the server select the open transactions before it probes.
+    // `DISTINCT` makes the server select the open transactions before it probes. The connections are a JSON array,
+    // because MySQL takes a second for a `UNION` of thousands of rows.
     let find = format!(
         "SELECT CAST(id AS SIGNED), min(name) FROM (SELECT id, \
          CONCAT('synod.due.', id, '.', units.n, '.', UNIX_TIMESTAMP() DIV units.n - ages.n) AS name \
-         FROM (SELECT DISTINCT n AS id FROM ({}) AS connections \
+         FROM (SELECT DISTINCT n AS id FROM JSON_TABLE('{connections:?}', '$[*]' COLUMNS (n BIGINT PATH '$')) AS connections \
          WHERE IS_USED_LOCK(CONCAT('synod.open.', n)) = n) AS unprepared, ({}) AS units, ({}) AS ages) AS probes \
          WHERE IS_USED_LOCK(name) = id GROUP BY id",
-        numbers(&mut connections.into_iter()),
         numbers(&mut DEADLINE_UNITS.into_iter()),
         numbers(&mut (0..PROBES_PER_UNIT)),
     );

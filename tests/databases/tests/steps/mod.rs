@@ -153,6 +153,7 @@ impl Coordinator {
             limiter: ConnectionLimiter::global(),
             security: Security::Loopback,
             routes: tonic::service::Routes::default(),
+            snapshots: None,
         };
         tokio::spawn(async move { run_on(platform, &settings, replica, CancellationToken::new()).await });
         Self { address, clock }

@@ -8,6 +8,14 @@ mod fixture;
 mod sink;
 mod source;
 
+/// The library's private names that `cloudevents` imports.
+mod trace {
+    pub(crate) mod headers {
+        pub(crate) const TRACEPARENT: &str = "traceparent";
+        pub(crate) const TRACESTATE: &str = "tracestate";
+    }
+}
+
 use std::process::Stdio;
 
 use serde_json::Value;

@@ -12,13 +12,12 @@ use synod_processes::certificates::{Certificates, OPERATOR, authority, replica_h
 use synod_processes::cluster::REPLICAS;
 use synod_processes::fixture::{BankFixture, LONG_DEADLINE_MS, LogDirectory};
 use synod_processes::ledger::{self, BankLedger};
-use synod_processes::load::{TransferLoad, account_of};
+use synod_processes::load::{TransferLoad, account_of, assert_none_lost};
 use synod_processes::{Failpoint, eventually};
 use synod_tls::issue::KeyedCertificate;
 use tokio::time::sleep;
 
 use super::{PEER_LOST, SERVICES, assert_contains, cli, client, issue_all, replica_log_counts};
-use crate::load::assert_none_lost;
 
 /// Lifetime of the first certificates. All processes must start within it.
 const SHORT_LIFETIME: Duration = Duration::from_secs(30);

@@ -135,6 +135,7 @@ pub async fn run(start: ReplicaHostConfig) -> turmoil::Result {
         limiter: ConnectionLimiter::with_file_limit(MAX_FILES),
         security: Security::Loopback,
         routes: tonic::service::Routes::default(),
+        snapshots: None,
     };
     run_on(platform, &settings, replica, shutdown).await?;
     Ok(())

@@ -3,6 +3,7 @@
 
 use super::leader_session::{LeaderSession, LeaderSessionEvent};
 use super::{Actor, ActorContext, ActorId, ActorMessage, CallVote};
+use crate::checkers::reports::report;
 use crate::rng::index_of;
 use crate::schedule::Micros;
 use bytes::Bytes;
@@ -221,6 +222,7 @@ impl Initiator {
                             request,
                             command,
                             hints,
+                            report: report(),
                         },
                     );
                 }

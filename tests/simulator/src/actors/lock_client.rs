@@ -11,6 +11,7 @@ use std::rc::Rc;
 use std::time::Duration;
 use synod_coordinator_core::time::Timestamp;
 use synod_proto::command::{BranchRef, Decide, Proposal, RequiredLock};
+use synod_proto::history::EncodedReport;
 use synod_proto::ids::{
     BranchId, CallId, ClaimId, ClusterId, ExecutionId, FencingToken, Gtid, LeaseId, ReplicaId, RequestId,
     ResourceId, SessionId,
@@ -306,6 +307,7 @@ impl LockClient {
                 request,
                 command,
                 hints: RoutingHints::NONE,
+                report: EncodedReport::NONE,
             },
         );
         self.history.borrow_mut().count("commit guarded by a lock");

@@ -14,6 +14,7 @@ use crate::rng::pick;
 use crate::schedule::Micros;
 use std::collections::BTreeMap;
 use synod_proto::command::{Decide, Proposal};
+use synod_proto::history::EncodedReport;
 use synod_proto::ids::{Gtid, ReplicaId, RequestId, SessionId};
 use synod_proto::limits::DEFAULT_WATERMARK_LAG_MS;
 use synod_proto::routing::RoutingHints;
@@ -130,6 +131,7 @@ impl ObserverActor {
                 request,
                 command,
                 hints: RoutingHints::NONE,
+                report: EncodedReport::NONE,
             },
         );
     }

@@ -8,6 +8,7 @@ use crate::identities;
 use crate::schedule::Micros;
 use synod_proto::auth::{Role, Subject};
 use synod_proto::command::{Decide, Proposal};
+use synod_proto::history::EncodedReport;
 use synod_proto::ids::{BranchId, ClusterId, Gtid, ReplicaId, SessionId};
 use synod_proto::routing::RoutingHints;
 use synod_proto::session::{
@@ -101,6 +102,7 @@ impl OperatorActor {
                 request,
                 command,
                 hints: RoutingHints::NONE,
+                report: EncodedReport::NONE,
             },
         );
     }

@@ -55,6 +55,8 @@ const REQUIRED: &[CoveragePoint] = &[
     ("sent", "state digest"),
     ("sent", "snapshot chunk"),
     ("sent", "snapshot chunk request"),
+    ("request", "proposal with a report"),
+    ("request", "shared branches with a report"),
     ("response", "attached"),
     ("response", "decided committed"),
     ("response", "decided aborted"),
@@ -330,6 +332,7 @@ fn name_of_response(response: &SessionResponse) -> &'static str {
         SessionResponse::Delivered { .. } => "delivered",
         SessionResponse::Listed { .. } => "listed",
         SessionResponse::ListedInDoubt { .. } => "listed in doubt",
+        SessionResponse::ListedHistory { .. } => "listed history",
         SessionResponse::MembersChanged { .. } => "members changed",
         SessionResponse::Locks { .. } => "lock response",
         SessionResponse::Rejected { rejection, .. } => match rejection {

@@ -14,6 +14,7 @@ pub mod log;
 pub mod outcomes;
 pub mod queues;
 pub mod reads;
+pub mod reports;
 pub mod routing;
 pub mod shared_branch;
 
@@ -135,6 +136,7 @@ impl Checkers {
             .map_err(by("directories"))?;
         self.reads.after_turn(host, output).map_err(by("reads"))?;
         self.queues.after_turn(host, output).map_err(by("queues"))?;
+        reports::after_turn(output).map_err(by("reports"))?;
         if !self.directories.has_undetectable_loss() {
             let ignored = host.replica().map_or(&[][..], |replica| replica.ignored());
             alarms::after_turn(id, output, ignored).map_err(by("alarms"))?;
@@ -177,6 +179,9 @@ impl Checkers {
                 self.coverage
                     .hit("request", "acknowledgement below the watermark");
             }
+        }
+        if let Some(point) = reports::on_request(request) {
+            self.coverage.hit("request", point);
         }
         self.routing.on_request(session, request);
         self.reads.on_request(session, request);

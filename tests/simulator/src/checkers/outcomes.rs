@@ -253,6 +253,7 @@ impl OutcomeChecker {
             | SessionResponse::Prepare { .. }
             | SessionResponse::Prove { .. }
             | SessionResponse::InitiatorLost { .. }
+            | SessionResponse::ListedHistory { .. }
             | SessionResponse::MembersChanged { .. } => Ok(()),
         }
     }

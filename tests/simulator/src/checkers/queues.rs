@@ -71,6 +71,7 @@ impl QueueChecker {
         let is_bounded = queues.command_count <= limits.max_queued_commands
             && queues.command_bytes <= limits.max_queue_bytes
             && queues.parked_count <= MAX_PARKED
+            && queues.history_bytes <= limits.max_history_bytes
             && queues.in_flight_count <= max_in_flight;
         require(is_bounded, || {
             format!(
@@ -174,6 +175,7 @@ mod tests {
         let Limits {
             max_queued_commands,
             max_queue_bytes,
+            max_history_bytes,
             ..
         } = limits();
         let full = LeaderQueueLengths {
@@ -181,6 +183,7 @@ mod tests {
             command_bytes: max_queue_bytes,
             parked_count: MAX_PARKED,
             in_flight_count: 4,
+            history_bytes: max_history_bytes,
         };
         assert!(check(&mut QueueChecker::default(), full));
         for beyond in [
@@ -194,6 +197,10 @@ mod tests {
             },
             LeaderQueueLengths {
                 parked_count: MAX_PARKED + 1,
+                ..full
+            },
+            LeaderQueueLengths {
+                history_bytes: max_history_bytes + 1,
                 ..full
             },
             in_flight(5),

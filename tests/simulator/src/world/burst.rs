@@ -7,6 +7,7 @@ use crate::faults::Fault;
 use crate::schedule::Micros;
 use crate::script::abort;
 use std::collections::BTreeMap;
+use synod_proto::history::EncodedReport;
 use synod_proto::ids::{Gtid, ReplicaId, RequestId, SessionId};
 use synod_proto::routing::RoutingHints;
 use synod_proto::session::{SessionRequest, SessionResponse};
@@ -62,6 +63,7 @@ impl World {
                     request,
                     command,
                     hints: RoutingHints::NONE,
+                    report: EncodedReport::NONE,
                 },
             );
             self.burst.last.push(gtid);

@@ -3,6 +3,7 @@
 use super::{decide, fixture, is_invalid, rejection};
 use bytes::Bytes;
 use synod_proto::command::{Decide, Proposal};
+use synod_proto::history::EncodedReport;
 use synod_proto::ids::ClusterId;
 use synod_proto::routing::RoutingHints;
 use synod_proto::session::{Decision, Rejection, SessionRequest, SessionResponse};
@@ -67,6 +68,7 @@ fn invalid_requests_are_rejected_and_not_logged() {
         request,
         command: Bytes::from_static(b"\x02"),
         hints: RoutingHints::NONE,
+        report: EncodedReport::NONE,
     });
     assert!(
         matches!(response, Ok(SessionResponse::Rejected { rejection, .. }) if is_invalid(&rejection, "malformed"))
@@ -154,6 +156,7 @@ fn a_full_queue_rejects_as_overloaded() -> CheckKind {
                 request,
                 command,
                 hints: RoutingHints::NONE,
+                report: EncodedReport::NONE,
             },
         );
     }

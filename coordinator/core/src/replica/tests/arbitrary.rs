@@ -238,6 +238,7 @@ fn any_request(random: &mut Random) -> SessionRequest {
                 request,
                 command: decide.encode(),
                 hints: RoutingHints::NONE,
+                report: EncodedReport::NONE,
             }
         }
         2 => SessionRequest::Inquire {

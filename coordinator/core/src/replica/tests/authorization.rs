@@ -248,6 +248,7 @@ fn t19_encoded_command_is_checked_after_decoding() {
             command: decide.encode(),
             shared: vec![],
             hints: RoutingHints::NONE,
+            report: EncodedReport::NONE,
         };
         bench.denies(STOCK, action, request);
     }

@@ -51,6 +51,7 @@ fn invalid_proposals_do_not_enter_the_log() {
         request: RequestId(1),
         command: abort().encode().slice(..20),
         hints: RoutingHints::NONE,
+        report: EncodedReport::NONE,
     });
     assert_eq!(out, StepOutput::responses(vec![rejected(1, invalid(text))]));
     assert_eq!(bench.replica.status().decided_up_to, slots);
@@ -285,6 +286,7 @@ fn a20_parked_requests_are_bounded_in_bytes() {
             request: RequestId(number),
             command: command.clone(),
             hints: RoutingHints::NONE,
+            report: EncodedReport::NONE,
         };
         bench.send_request_as(session, request).responses
     };
@@ -299,6 +301,7 @@ fn a20_parked_requests_are_bounded_in_bytes() {
         request: RequestId(4),
         command,
         hints: RoutingHints::NONE,
+        report: EncodedReport::NONE,
     };
     assert_eq!(bench.send_request(request).responses, vec![]);
 }

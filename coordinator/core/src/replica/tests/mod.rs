@@ -13,6 +13,7 @@ mod deliveries;
 mod divergence;
 mod gate;
 mod handshake;
+mod history;
 mod initiators;
 mod invalid_inputs;
 mod limits;
@@ -21,6 +22,7 @@ mod log;
 mod members;
 mod outcomes;
 mod routing;
+mod stats;
 mod unavailable;
 mod version;
 mod voting;
@@ -42,6 +44,7 @@ use bytes::Bytes;
 use synod_proto::auth::Principal;
 use synod_proto::command::{BranchRef, Command, Decide, Proposal};
 use synod_proto::database::Database;
+use synod_proto::history::EncodedReport;
 use synod_proto::ids::{
     BranchId, CallId, ClusterId, ExecutionId, Gtid, Incarnation, ProcessNonce, ReplicaId, RequestId,
     ResourceId, SessionId, UnixMillis,
@@ -648,6 +651,7 @@ fn propose_as(request: u64, decide: &Decide) -> SessionRequest {
         request: RequestId(request),
         command: decide.encode(),
         hints: RoutingHints::NONE,
+        report: EncodedReport::NONE,
     }
 }
 

@@ -37,6 +37,7 @@ fn propose_hinted(
         request: RequestId(1),
         command: decide.encode(),
         hints: hints.iter().copied().collect(),
+        report: EncodedReport::NONE,
     };
     bench.request_and_sync(SESSION, request)
 }

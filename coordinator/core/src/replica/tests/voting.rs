@@ -26,6 +26,7 @@ pub(super) fn request(number: u64, voted: &[u64], calls: &[u64]) -> SessionReque
         command: commit(voted).encode(),
         shared: calls.iter().map(|call| shared_branch(*call)).collect(),
         hints: RoutingHints::NONE,
+        report: EncodedReport::NONE,
     }
 }
 
@@ -43,7 +44,7 @@ fn deliver_to_host(call: u64) -> OutgoingResponse {
     sent_to(HOST, deliver(call).response)
 }
 
-fn voting(call: u64, vote: Vote) -> SessionRequest {
+pub(super) fn voting(call: u64, vote: Vote) -> SessionRequest {
     SessionRequest::Voted(BranchVote {
         branch: branch(call),
         resource: DATABASE,
@@ -69,7 +70,7 @@ fn voted_abort(call: u64, text: &str) -> Decision {
 }
 
 impl ReplicaFixture {
-    fn host(&mut self, request: SessionRequest) -> Vec<OutgoingResponse> {
+    pub(super) fn host(&mut self, request: SessionRequest) -> Vec<OutgoingResponse> {
         self.request_and_sync(HOST, request)
     }
 
@@ -91,7 +92,7 @@ impl ReplicaFixture {
 }
 
 /// Returns a serving replica with the instance connected.
-fn hosted() -> ReplicaFixture {
+pub(super) fn hosted() -> ReplicaFixture {
     let mut bench = serving();
     assert_eq!(bench.attach_instance(HOST), vec![]);
     bench
@@ -315,6 +316,7 @@ fn malformed_requests_are_rejected() {
             command: command.encode(),
             shared,
             hints: RoutingHints::NONE,
+            report: EncodedReport::NONE,
         });
         invalid_in(&sent)
     };

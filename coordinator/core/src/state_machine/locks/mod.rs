@@ -175,6 +175,11 @@ impl LockTable {
         self.leases.len()
     }
 
+    /// Returns the number of locks that have holders or waiters.
+    pub(crate) fn lock_count(&self) -> usize {
+        self.locks.len()
+    }
+
     pub(crate) fn claim_count(&self, lease: LeaseId) -> usize {
         self.leases.get(&lease).map_or(0, |lease| lease.claims.len())
     }

@@ -80,6 +80,7 @@ fn session_moves_to_the_replica_that_accepts_a_probe() {
         request: RequestId(2),
         command: Bytes::from(vec![1]),
         hints: RoutingHints::NONE,
+        report: EncodedReport::NONE,
     };
     assert_eq!(
         open_and_attach(&mut session, at(753), 4),

@@ -5,6 +5,7 @@ use alloc::string::ToString;
 use alloc::vec;
 use bytes::Bytes;
 use core::time::Duration;
+use synod_proto::history::EncodedReport;
 use synod_proto::ids::{CallId, ExecutionId, ReplicaId};
 use synod_proto::routing::RoutingHints;
 use synod_proto::session::{AbortCause, AbortKind, Decision, Outcome, Rejection};
@@ -500,6 +501,7 @@ pub(super) fn decide(number: u8) -> CallerRequest {
         gtid: gtid(number),
         command: Bytes::from(vec![number]),
         hints: RoutingHints::NONE,
+        report: EncodedReport::NONE,
     }
 }
 

@@ -9,6 +9,7 @@ fn sent(request: u64, number: u8) -> SessionEffect {
         request: RequestId(request),
         command: Bytes::from(vec![number]),
         hints: RoutingHints::NONE,
+        report: EncodedReport::NONE,
     })
 }
 
@@ -337,6 +338,7 @@ fn t3_commit_with_shared_branches_is_resent_to_a_new_leader() {
         command: command.clone(),
         shared: shared.clone(),
         hints: RoutingHints::NONE,
+        report: EncodedReport::NONE,
     };
     let submitted = submit(&mut session, at(2), 7, body);
     let [SessionEffect::Send(SessionRequest::PrepareAndDecide { request, .. })] = submitted[..] else {
@@ -347,6 +349,7 @@ fn t3_commit_with_shared_branches_is_resent_to_a_new_leader() {
         command,
         shared,
         hints: RoutingHints::NONE,
+        report: EncodedReport::NONE,
     });
     assert_eq!(submitted, vec![sent.clone()]);
     // Longer than the response timeout that applies to other requests.

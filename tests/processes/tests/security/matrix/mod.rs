@@ -424,17 +424,19 @@ impl Matrix {
                 !status.databases.is_empty(),
                 !status.warnings.is_empty(),
                 status.unfinished_count > 0,
+                status.commit_latency.is_some(),
             )
         };
         // An invalid roles file causes a warning, and leaves the roles as they were.
         write_roles(self.directory.path(), "service = [");
-        let is_complete = async || (status(Caller::Operator).await == (1, true, true, true)).then_some(());
+        let is_complete =
+            async || (status(Caller::Operator).await == (1, true, true, true, true)).then_some(());
         eventually(
             "an operator sees databases, warnings and transactions",
             is_complete,
         )
         .await;
-        assert_eq!(status(Caller::Owner).await, (1, false, false, false));
+        assert_eq!(status(Caller::Owner).await, (1, false, false, false, false));
         write_roles(self.directory.path(), ROLES);
     }
 

@@ -7,6 +7,7 @@ use prost::Message;
 use synod_processes::certificates::identity;
 use synod_proto::command::{Command, Decide, Proposal, RequiredLock};
 use synod_proto::database::DatabaseName;
+use synod_proto::history::EncodedReport;
 use synod_proto::ids::{FencingToken, Gtid, RequestId, Version};
 use synod_proto::locks::{ListKind, LockCommand, LockServiceRequest};
 use synod_proto::routing::RoutingHints;
@@ -155,6 +156,7 @@ fn admin_rpcs() -> Vec<Row> {
     vec![
         row("synod.v1.Admin/List", INSPECTORS, Effect::None, empty),
         row("synod.v1.Admin/ListInDoubt", INSPECTORS, Effect::None, empty),
+        row("synod.v1.Admin/ListHistory", INSPECTORS, Effect::None, empty),
         row("synod.v1.Admin/ListAuditRecords", INSPECTORS, Effect::None, empty),
         row("synod.v1.Admin/Backup", OPERATOR, Effect::None, empty),
         audited("Resolve: abort", |target| {
@@ -468,6 +470,7 @@ fn decide(command: Bytes) -> Payload {
         request: ID,
         command,
         hints,
+        report: EncodedReport::NONE,
     })
 }
 

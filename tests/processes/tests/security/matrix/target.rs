@@ -8,6 +8,7 @@ use bytes::Bytes;
 use synod_proto::command::{BranchRef, Decide, Proposal};
 use synod_proto::database::{Database, DatabaseName};
 use synod_proto::environment::WallClock;
+use synod_proto::history::EncodedReport;
 use synod_proto::ids::{
     BranchId, CallId, ClusterId, ExecutionId, Gtid, InstanceId, LeaseId, RequestId, ResourceId,
     SharedBranchToken,
@@ -108,6 +109,7 @@ impl Target {
             request: RequestId(request),
             command: self.commit(gtid, branch_count).encode(),
             hints: RoutingHints::default(),
+            report: EncodedReport::NONE,
         };
         let voting = self.prepare_and_decide(RequestId(2), &self.commit(self.voting, 0));
         let inquiry = is_restored.then(|| self.inquire(self.undecided));
@@ -315,6 +317,7 @@ impl Target {
             command: decide.encode(),
             shared: vec![shared],
             hints: RoutingHints::default(),
+            report: EncodedReport::NONE,
         }
     }
 

@@ -6,6 +6,7 @@ use super::process_state::{CallResponse, ProcessState, SimWorkGuard};
 use super::steps::SimStepBranch;
 use super::{CallWork, ServiceMessage};
 use crate::actors::ActorId;
+use crate::checkers::reports::report;
 use crate::schedule::Micros;
 use futures::channel::{mpsc, oneshot};
 use futures::future::{Either, OptionFuture, join, select};
@@ -340,7 +341,12 @@ impl SimScope {
         }
         votes
             .submit_commit()
-            .map(Some)
+            .map(|commit| {
+                Some(CommitSubmission {
+                    report: report(),
+                    ..commit
+                })
+            })
             .map_err(|rejected| rejected.to_string())
     }
 
@@ -348,7 +354,11 @@ impl SimScope {
     pub(super) fn abort(&self, cause: Option<AbortCause>) -> Option<AbortSubmission> {
         self.idle.take();
         self.step_branch.take();
-        self.part.borrow_mut().abort(cause)
+        let abort = self.part.borrow_mut().abort(cause)?;
+        Some(AbortSubmission {
+            report: report(),
+            ..abort
+        })
     }
 
     fn decide_timeout(&self) -> Duration {

@@ -373,6 +373,7 @@ impl AuthorizationChecker {
             | SessionResponse::Delivered { request, .. }
             | SessionResponse::Listed { request, .. }
             | SessionResponse::ListedInDoubt { request, .. }
+            | SessionResponse::ListedHistory { request, .. }
             | SessionResponse::MembersChanged { request, .. }
             | SessionResponse::Locks { request, .. }
             | SessionResponse::Rejected { request, .. } => *request,

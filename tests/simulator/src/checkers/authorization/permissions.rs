@@ -29,7 +29,9 @@ pub(super) fn role_permits(role: Role, request: &SessionRequest) -> bool {
             },
             _ => &[Service],
         },
-        SessionRequest::List { .. } | SessionRequest::ListInDoubt { .. } => INSPECTORS,
+        SessionRequest::List { .. }
+        | SessionRequest::ListInDoubt { .. }
+        | SessionRequest::ListHistory { .. } => INSPECTORS,
         SessionRequest::Intervene { .. } => &[Operator],
         SessionRequest::Locks { body, .. } => match body {
             LockServiceRequest::Command(LockCommand::Expire(..)) => &[],

@@ -13,6 +13,7 @@ use synod_coordinator_core::paxos::{Ballot, Envelope, HandshakeResult, PeerMessa
 use synod_coordinator_core::replica::{AdmissionState, Config, Replica, ReplicaInput, RoleName};
 use synod_coordinator_core::time::{Now, Timestamp};
 use synod_proto::auth::Principal;
+use synod_proto::history::EncodedReport;
 use synod_proto::ids::{ClusterId, Incarnation, ProcessNonce, ReplicaId, RequestId, SessionId, UnixMillis};
 use synod_proto::routing::RoutingHints;
 use synod_proto::session::{Decision, Outcome, SessionRequest, SessionResponse, TransactionFilter};
@@ -248,6 +249,7 @@ impl PaxosHost {
                     request: RequestId(1),
                     command: command.clone(),
                     hints: RoutingHints::NONE,
+                    report: EncodedReport::NONE,
                 };
                 Some(ReplicaInput::Request {
                     session: SessionId(1),

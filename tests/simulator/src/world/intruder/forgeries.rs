@@ -7,6 +7,7 @@ use bytes::Bytes;
 use synod_proto::auth::Role;
 use synod_proto::command::{Decide, Proposal, RequiredLock};
 use synod_proto::database::{Database, DatabaseName};
+use synod_proto::history::EncodedReport;
 use synod_proto::ids::{
     BranchId, ClaimId, Gtid, InstanceId, LeaseId, ReplicaId, RequestId, ResourceId, Version,
 };
@@ -228,6 +229,7 @@ impl<'a> Forger<'a> {
             request: self.next_id(),
             command: decide.encode(),
             hints: RoutingHints::NONE,
+            report: EncodedReport::NONE,
         }
     }
 

@@ -1,0 +1,103 @@
+//! Tests of the web console over plain HTTP.
+
+use crate::cli::{dev, directory, spawn};
+use synod_processes::eventually;
+use synod_processes::process::ReservedPort;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+
+/// Sends a request such as `GET /`, and returns the whole response.
+async fn request(address: &str, host: &str, line: &str) -> String {
+    let mut stream = TcpStream::connect(address).await.unwrap();
+    let request = format!("{line} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
+}
+
+async fn await_text(address: &str, path: &str, text: &str) {
+    eventually(&format!("{path} shows `{text}`"), async || {
+        let page = request(address, address, &format!("GET {path}")).await;
+        page.contains(text).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn dev_console_explains_empty_pages_and_escapes_input() {
+    let data = directory();
+    let (mut daemon, _) = dev(data.path()).await;
+    let address = daemon.line("console http://").await;
+    for (path, text) in [
+        ("/", "The cluster is healthy, with 3 replicas up"),
+        ("/transactions", "No recent transactions"),
+        (
+            "/transactions?search=order%3Do-17",
+            "lost when the leader changes",
+        ),
+        (
+            "/transactions?search=%22%3E%3Cb%3E",
+            "value=\"&quot;&gt;&lt;b&gt;\"",
+        ),
+        ("/transactions?filter=in-doubt", "Nothing is in doubt"),
+        (
+            "/transactions/01932f5e-7a3b-7000-8000-000000000001",
+            "No outcome yet",
+        ),
+        ("/transactions/x", "404 Not Found"),
+        ("/locks", "No lock is held"),
+        ("/outboxes", "No database was named"),
+        ("/audit", "Operator actions on the coordinator"),
+    ] {
+        await_text(&address, path, text).await;
+    }
+}
+
+#[tokio::test]
+async fn console_reports_outages_and_rejects_other_hosts_and_methods() {
+    let closed = ReservedPort::take();
+    let target = closed.address();
+    let mut console = spawn(&[
+        "console",
+        "--port",
+        "0",
+        "--endpoints",
+        &target,
+        "--service",
+        &target,
+    ]);
+    let address = console.line("console http://").await;
+    for path in ["/", "/transactions", "/locks", "/audit"] {
+        await_text(&address, path, "No replica responded").await;
+    }
+    await_text(&address, "/outboxes", "Cannot load the messages").await;
+    for (host, line, status) in [
+        ("localhost:9", "GET /", 200),
+        ("[::1]:7400", "GET /console.js", 200),
+        ("example.com", "GET /", 403),
+        ("127.0.0.1.example.com", "GET /console.js", 403),
+        (
+            "localhost\r\nsec-fetch-site: cross-site\r\nsec-fetch-dest: image",
+            "GET /",
+            403,
+        ),
+        (
+            "localhost\r\nsec-fetch-site: cross-site\r\nsec-fetch-dest: document",
+            "GET /",
+            200,
+        ),
+        ("localhost", "POST /", 405),
+    ] {
+        let response = request(&address, host, line).await;
+        assert!(
+            response.starts_with(&format!("HTTP/1.1 {status} ")),
+            "{host}: {response}"
+        );
+        assert!(
+            response.contains("content-security-policy: default-src 'none'"),
+            "{response}"
+        );
+    }
+    assert_eq!(console.terminate().await, Some(0));
+}

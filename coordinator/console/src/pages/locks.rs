@@ -1,0 +1,135 @@
+//! Locks with their holders, and leases.
+
+use std::sync::Arc;
+
+use axum::extract::{Query, State};
+use axum::response::Response;
+use maud::{Markup, html};
+use synod_proto::v1;
+
+use super::{PAGE_SIZE, respond};
+use crate::commands::{ConnectionFlags, action};
+use crate::monitor::{ClusterView, leader_response};
+use crate::text::{duration, lock_mode, uuid};
+use crate::widgets::{
+    Column, Row, Tone, badge, card, counted, empty, failure, highlighted, prose, query_value, table,
+};
+use crate::{Context, layout};
+
+#[derive(serde::Deserialize)]
+pub(crate) struct Cursor {
+    #[serde(default)]
+    after: String,
+}
+
+pub(crate) async fn page(State(context): State<Arc<Context>>, Query(cursor): Query<Cursor>) -> Response {
+    let cluster = context.monitor.cluster().await;
+    let body = match tokio::try_join!(
+        locks(&cluster, &context.flags, cursor.after),
+        leases(&cluster, &context.flags)
+    ) {
+        Ok((locks, leases)) => html! { (locks) (leases) },
+        Err(error) => failure("the locks and leases", &error),
+    };
+    respond(layout::LOCKS.page(
+        &cluster,
+        "Locks and elections, and the leases that hold them.",
+        &body,
+    ))
+}
+
+async fn locks(cluster: &ClusterView, flags: &ConnectionFlags, after: String) -> Result<Markup, String> {
+    let request = v1::ListLocksRequest {
+        prefix: String::new(),
+        after,
+    };
+    let locks = leader_response(cluster.admin()?.list_locks(request)).await?.locks;
+    let (shown, rest) = locks.split_at(locks.len().min(PAGE_SIZE as usize));
+    let row = |lock: &v1::LockStatus| Row {
+        id: format!("lock-{}", query_value(&lock.name)),
+        cells: [
+            html! { strong { (lock.name) } },
+            html! { @for holder in &lock.holders { div { (holder_name(holder)) } } },
+            html! { @for holder in &lock.holders { div { (lock_mode(holder)) } } },
+            html! { @for holder in &lock.holders { div { (holder.token) } } },
+            highlighted(lock.waiting_count.into(), Tone::Accent),
+        ],
+        detail: html! {
+            details {
+                summary { "Release" }
+                (action(
+                    "Revokes the lock. Only resources that check fencing tokens are protected from a holder that \
+                     keeps running.",
+                    &flags.action("lock release", &lock.name, &[("force", None)]),
+                ))
+            }
+        },
+    };
+    let columns = [
+        Column::Text("Name"),
+        Column::Text("Holder"),
+        Column::Short("Mode"),
+        Column::Number("Fencing token"),
+        Column::Number("Waiting"),
+    ];
+    let body = html! {
+        @if let Some(last) = shown.last() {
+            (table(columns, shown.iter().map(row)))
+            @if !rest.is_empty() {
+                p.footnote { a href={ "/locks?after=" (query_value(&last.name)) } { "More locks" } }
+            }
+        } @else {
+            (empty("No lock is held", "A lock appears here while it has a holder or a waiter. Try `synod lock NAME -- sleep 60`."))
+        }
+    };
+    Ok(card("locks", "Locks", "", &body))
+}
+
+fn holder_name(holder: &v1::LockHolder) -> Markup {
+    html! {
+        (holder.holder)
+        @if holder.pin_count > 0 {
+            " " (badge(Tone::Warning, &format!("Pinned by {}", counted(holder.pin_count.into(), "commit"))))
+        }
+    }
+}
+
+async fn leases(cluster: &ClusterView, flags: &ConnectionFlags) -> Result<Markup, String> {
+    let request = v1::ListLeasesRequest::default();
+    let leases = leader_response(cluster.admin()?.list_leases(request))
+        .await?
+        .leases;
+    let (shown, rest) = leases.split_at(leases.len().min(PAGE_SIZE as usize));
+    let row = |lease: &v1::LeaseStatus| Row {
+        id: format!("lease-{}", uuid(&lease.lease)),
+        cells: [
+            html! { code { (uuid(&lease.lease)) } },
+            html! { (lease.holder) },
+            match lease.expired {
+                true => badge(Tone::Warning, "Expired, in lock delay"),
+                false => html! {
+                    span { (duration(lease.remaining_ms.into())) span.muted { " of " (duration(lease.ttl_ms.into())) } }
+                },
+            },
+            html! { (lease.claim_count) },
+        ],
+        detail: html! {},
+    };
+    let columns = [
+        Column::Short("Lease"),
+        Column::Text("Holder"),
+        Column::Number("Remaining"),
+        Column::Number("Locks"),
+    ];
+    let body = html! {
+        @if shown.is_empty() {
+            (empty("No leases", "A process holds its locks through a lease, and loses them if it stops renewing it."))
+        } @else {
+            (table(columns, shown.iter().map(row)))
+        }
+        @if !rest.is_empty() {
+            p.footnote { (prose(&format!("There are more leases: `{}` lists all.", flags.complete("synod lease list")))) }
+        }
+    };
+    Ok(card("leases", "Leases", "", &body))
+}

@@ -1,0 +1,180 @@
+//! The queues and dead letters of the databases that the console was started with.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::response::Response;
+use futures::future::join_all;
+use maud::{Markup, html};
+use synod_proto::v1;
+
+use super::{PAGE_SIZE, respond};
+use crate::commands::{action, command};
+use crate::outbox::OutboxSource;
+use crate::text::{duration, queue_notes};
+use crate::widgets::{
+    Column, Row, Tone, ago, badge, card, empty, failure, highlighted, number, prose, query_value, sentence,
+    table,
+};
+use crate::{Context, layout};
+
+pub(crate) async fn page(State(context): State<Arc<Context>>) -> Response {
+    let cluster = context.monitor.cluster().await;
+    let sources = join_all(context.outboxes.iter().map(source)).await;
+    let body = html! {
+        @for source in &sources { (source) }
+        @if sources.is_empty() {
+            section.card { div.empty {
+                h3 { "No database was named" }
+                p { (prose(
+                    "Messages are stored in the services' databases, not in the coordinator. Start a console with \
+                     `--database URL` for each PostgreSQL, MySQL or MariaDB database, or `--service ADDR` for redb.",
+                )) }
+                (command(&context.flags.complete("synod console --database URL")))
+            } }
+        }
+    };
+    respond(layout::OUTBOXES.page(
+        &cluster,
+        "Undelivered messages and dead letters in the services' databases.",
+        &body,
+    ))
+}
+
+async fn source(source: &OutboxSource) -> Markup {
+    match tokio::try_join!(side(source, false), side(source, true)) {
+        Ok((outbox, inbox)) => html! { (outbox) (inbox) },
+        Err(error) => {
+            let id = format!("outbox-{}", query_value(&source.name));
+            card(&id, &source.name, "Outbox", &failure("the messages", &error))
+        }
+    }
+}
+
+/// Renders a database's outbox, or the messages that its inboxes have parked.
+async fn side(source: &OutboxSource, is_inbox: bool) -> Result<Markup, String> {
+    let queues = source.queues(is_inbox).await?;
+    let dead_count: u64 = queues.iter().map(|queue| queue.dead_count).sum();
+    let dead_letters = match dead_count {
+        0 => Vec::new(),
+        _ => source.dead_letters(is_inbox, PAGE_SIZE).await?,
+    };
+    let (subcommand, caption) = match is_inbox {
+        true if queues.is_empty() => return Ok(html! {}),
+        true => ("inbox", "Parked by inboxes"),
+        false => ("outbox", "Outbox"),
+    };
+    let id = format!("{subcommand}-{}", query_value(&source.name));
+    let queue_columns = [
+        Column::Text("Consumer"),
+        Column::Text("Topic"),
+        Column::Short("State"),
+        Column::Number("Pending"),
+        Column::Number("Oldest"),
+        Column::Number("Scheduled"),
+        Column::Number("Dead letters"),
+    ];
+    let queues = match queues.is_empty() {
+        true => empty(
+            "No queues",
+            "A queue appears here when the service opens its outbox with a consumer.",
+        ),
+        false => table(
+            queue_columns,
+            queues.iter().map(|queue| queue_row(&id, queue, is_inbox)),
+        ),
+    };
+    let dead_letter_columns = [
+        Column::Text("Message"),
+        Column::Text("Consumer"),
+        Column::Text("Topic"),
+        Column::Text("Key"),
+        Column::Number("Attempts"),
+        Column::Number("Published"),
+    ];
+    let rows = dead_letters
+        .iter()
+        .map(|message| dead_letter_row(&id, source, subcommand, message));
+    let list = source
+        .flags
+        .complete(&format!("synod {subcommand} list --state dead"));
+    let dead_letter_table = html! {
+        (table(dead_letter_columns, rows))
+        @if dead_count > PAGE_SIZE.into() {
+            p.footnote { (prose(&format!("These are the oldest of {}: `{list}` lists more.", number(dead_count)))) }
+        }
+    };
+    Ok(html! {
+        (card(&id, &source.name, caption, &queues))
+        @if !dead_letters.is_empty() {
+            (card(&format!("dead-{id}"), &format!("Dead letters of {}", source.name), caption, &dead_letter_table))
+        }
+    })
+}
+
+fn queue_row(card_id: &str, queue: &v1::QueueStatus, is_inbox: bool) -> Row<7> {
+    let state = if queue.dead_count > 0 {
+        badge(Tone::Critical, "Dead letters")
+    } else if queue.relay.is_none() {
+        badge(Tone::Warning, "No relay")
+    } else if queue.first_failure.is_some() || !queue.relay_error.is_empty() {
+        badge(Tone::Warning, "Retrying")
+    } else {
+        badge(Tone::Good, "Delivering")
+    };
+    Row {
+        id: format!(
+            "{card_id}/{}/{}",
+            query_value(&queue.consumer),
+            query_value(&queue.topic)
+        ),
+        cells: [
+            html! { strong { (queue.consumer) } },
+            html! { (queue.topic) },
+            state,
+            html! { (number(queue.pending_count)) },
+            html! { @if let Some(age_ms) = queue.oldest_pending_age_ms { (duration(age_ms)) } @else { span.muted { "–" } } },
+            html! { (number(queue.scheduled_count)) },
+            highlighted(queue.dead_count, Tone::Critical),
+        ],
+        detail: html! { @for note in queue_notes(queue, is_inbox) { p.muted { (sentence(&note)) } } },
+    }
+}
+
+fn dead_letter_row(
+    card_id: &str,
+    source: &OutboxSource,
+    subcommand: &str,
+    message: &v1::StoredMessage,
+) -> Row<6> {
+    // Messages from different producers can have the same id.
+    let sequence = message.sequence.to_string();
+    let options = [
+        ("sequence", Some(sequence.as_str())),
+        ("consumer", Some(message.consumer.as_str())),
+    ];
+    let line = |change: &str| {
+        source
+            .flags
+            .action(&format!("{subcommand} {change}"), &message.id, &options)
+    };
+    Row {
+        id: format!("{card_id}/{sequence}"),
+        cells: [
+            html! { code { (message.id) } },
+            html! { (message.consumer) },
+            html! { (message.topic) },
+            html! { (String::from_utf8_lossy(&message.key)) },
+            html! { (message.attempt_count) },
+            html! { @if let Some(unix_ms) = message.time_unix_ms { (ago(unix_ms)) } },
+        ],
+        detail: html! {
+            p.toned.critical { (message.reason) }
+            details {
+                summary { "Requeue or discard" }
+                (action("Retries the message, once the cause is fixed.", &line("requeue")))
+                (action("Deletes the message, which unblocks the later messages of its key.", &line("discard")))
+            }
+        },
+    }
+}

@@ -1,0 +1,191 @@
+//! The cluster at a glance: health, warnings, charts, replicas and databases.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::response::Response;
+use maud::{Markup, html};
+use synod_proto::environment::WallClock;
+use synod_proto::v1::{DatabaseStatus, StatusResponse};
+
+use super::respond;
+use crate::chart::charts;
+use crate::commands::{ConnectionFlags, action, command};
+use crate::health::{Health, is_stalled};
+use crate::monitor::{ClusterView, ReplicaView};
+use crate::text::{age, uuid};
+use crate::widgets::{
+    Column, Row, Tone, badge, card, counted, database_name, empty, highlighted, notice, number, prose,
+    sentence, table,
+};
+use crate::{Context, layout};
+
+/// The commands that replicas suggest in their warnings, and that take the connection flags.
+const SUGGESTED_COMMANDS: [&str; 5] = [
+    "synod clock ",
+    "synod member ",
+    "synod restore check",
+    "synod restore release",
+    "synod txn ",
+];
+
+pub(crate) async fn page(State(context): State<Arc<Context>>) -> Response {
+    let cluster = context.monitor.cluster().await;
+    let health = Health::of(&cluster);
+    let body = html! {
+        div id="health" role="status" { (notice(health.tone, &html! { p { (prose(&health.sentence)) } })) }
+        (warnings(&cluster, &context.flags))
+        (charts(&cluster.samples))
+        (replicas(&cluster))
+        @if let Ok((_, leader)) = cluster.leader() { (databases(leader, &context.flags)) }
+    };
+    respond(layout::OVERVIEW.page(
+        &cluster,
+        "The coordinator's replicas, and the databases that use it.",
+        &body,
+    ))
+}
+
+fn warnings(cluster: &ClusterView, flags: &ConnectionFlags) -> Markup {
+    let is_command = |code: &&str| SUGGESTED_COMMANDS.iter().any(|prefix| code.starts_with(prefix));
+    let notices = html! {
+        @for (replica, text) in cluster.warnings() {
+            (notice(Tone::Warning, &html! {
+                p { strong { "Replica " (replica) ": " } (prose(&sentence(text))) }
+                @for code in text.split('`').skip(1).step_by(2).filter(is_command) { (command(&flags.complete(code))) }
+            }))
+        }
+    };
+    html! { @if !notices.0.is_empty() { (card("warnings", "Warnings", "", &notices)) } }
+}
+
+fn replicas(cluster: &ClusterView) -> Markup {
+    let columns = [
+        Column::Short("Replica"),
+        Column::Short("Role"),
+        Column::Text("Address"),
+        Column::Short("Version"),
+        Column::Number("Applied slot"),
+        Column::Number("Sessions"),
+    ];
+    let now_unix_ms = WallClock::system().now().0;
+    let changed_at = cluster.leader_changed_at_unix_ms;
+    let caption = changed_at.map(|unix_ms| format!("The leader changed {}", age(now_unix_ms, unix_ms)));
+    let rows = cluster.replicas.iter().map(replica_row);
+    card(
+        "replicas",
+        "Replicas",
+        &caption.unwrap_or_default(),
+        &table(columns, rows),
+    )
+}
+
+fn replica_row(replica: &ReplicaView) -> Row<6> {
+    let status = replica.status.as_ref().ok();
+    let role = match status {
+        None => badge(Tone::Critical, "Unreachable"),
+        Some(status) if !status.read_only.is_empty() => badge(Tone::Critical, "Read-only"),
+        Some(status) if status.admission != "admitted" => badge(Tone::Warning, "Not admitted"),
+        Some(status) if status.role == "leader" => badge(Tone::Accent, "Leader"),
+        Some(status) if status.role == "candidate" => badge(Tone::Warning, "Candidate"),
+        Some(status) if is_learner(status) => badge(Tone::Neutral, "Learner"),
+        Some(_) => badge(Tone::Neutral, "Follower"),
+    };
+    let details = status.filter(|status| !status.redacted);
+    Row {
+        id: format!("replica-{}", replica.address),
+        cells: [
+            html! { strong { @if let Some(id) = replica.id { "Replica " (id) } @else { "Unknown" } } },
+            role,
+            html! { code { (replica.address) } },
+            html! { @if let Some(status) = status { (status.version) } },
+            html! { @if let Some(status) = details { (number(status.applied_up_to)) } },
+            html! { @if let Some(status) = details { (number(status.session_count)) } },
+        ],
+        detail: html! { @if let Err(error) = &replica.status { p.muted { (sentence(error)) } } },
+    }
+}
+
+fn is_learner(status: &StatusResponse) -> bool {
+    status
+        .members
+        .iter()
+        .any(|member| member.replica == status.replica && member.role == "learner")
+}
+
+fn databases(leader: &StatusResponse, flags: &ConnectionFlags) -> Markup {
+    let columns = [
+        Column::Text("Database"),
+        Column::Short("State"),
+        Column::Short("Id"),
+        Column::Number("Sessions"),
+        Column::Number("Unacknowledged"),
+        Column::Number("Hazards"),
+    ];
+    let omitted_count = leader
+        .database_count
+        .saturating_sub(leader.databases.len() as u64);
+    // The leader sorts by backlog, which would reorder the rows at every refresh.
+    let mut databases: Vec<_> = leader.databases.iter().collect();
+    databases.sort_by_key(|&one| {
+        (
+            one.hazard_count == 0,
+            !is_stalled(one),
+            &one.resource_name,
+            &one.resource,
+        )
+    });
+    let body = html! {
+        @if databases.is_empty() {
+            (empty("No database is connected", "A database appears here when a service attaches it to the coordinator."))
+        } @else {
+            (table(columns, databases.iter().map(|database| database_row(database, flags))))
+        }
+        @if omitted_count > 0 {
+            p.footnote { "And " (counted(omitted_count, "other database")) ", with no more hazards or unacknowledged commits." }
+        }
+    };
+    card("databases", "Databases", "", &body)
+}
+
+fn database_row(database: &DatabaseStatus, flags: &ConnectionFlags) -> Row<6> {
+    let id = uuid(&database.resource);
+    let state = match (database.hazard_count, database.session_count) {
+        (1.., _) => badge(Tone::Critical, "Hazard"),
+        (_, 0) => badge(Tone::Warning, "No service"),
+        _ => badge(Tone::Good, "Connected"),
+    };
+    let in_doubt = html! { a href="/transactions?filter=in-doubt" { "Show the transactions" } };
+    Row {
+        id: format!("database-{id}"),
+        cells: [
+            html! {
+                strong { (database_name(&database.resource, &database.resource_name)) }
+                @if !database.owner.is_empty() { div.muted { (database.owner) } }
+            },
+            state,
+            html! { code.muted { (id) } },
+            html! { (number(database.session_count)) },
+            html! { (number(database.unacknowledged_count)) },
+            highlighted(database.hazard_count, Tone::Critical),
+        ],
+        detail: html! {
+            @if database.hazard_count > 0 {
+                p.muted { "A committed branch was lost or finished manually. " (in_doubt) }
+            } @else if is_stalled(database) {
+                p.muted { "Its rows stay locked until a service that uses it starts. " (in_doubt) }
+                details {
+                    summary { "Recover or forget" }
+                    (action(
+                        "Finishes the prepared branches without the service. URL is that of the database.",
+                        &flags.complete("synod database recover URL"),
+                    ))
+                    (action(
+                        "Counts the deliveries to a permanently lost database. With --yes, settles them.",
+                        &flags.action("txn forget", &id, &[]),
+                    ))
+                }
+            }
+        },
+    }
+}

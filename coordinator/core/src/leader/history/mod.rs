@@ -1,0 +1,138 @@
+//! The leader's history of decided transactions, with their initiators' reports. See [`synod_proto::history`].
+//!
+//! It is diagnostic state: no decision reads it, and it ends with the leadership. It consists of two ring buffers
+//! of equal size. Fast commits are nearly all of the traffic and have one to themselves, so that they cannot evict
+//! the slow, aborted and retried transactions in the other.
+//!
+//! Recording only appends, and has no index to maintain. A transaction may therefore have several entries: one for
+//! its decision, and one for each request that arrived afterwards with a report. `query` scans and merges them.
+
+mod query;
+mod ring;
+
+use super::{LeaderContext, LeaderState};
+use crate::time::Timestamp;
+use alloc::boxed::Box;
+use alloc::vec::Vec;
+use ring::{AbortDetails, HistoryEntry, HistoryRing};
+use synod_proto::auth::{Identity, Principal};
+use synod_proto::history::{EncodedReport, ReportSummary};
+use synod_proto::ids::{Gtid, ResourceId, UnixMillis};
+use synod_proto::limits::MAX_BRANCHES;
+use synod_proto::routing::RoutedBranch;
+use synod_proto::session::{AbortCause, Decision};
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct History {
+    since: UnixMillis,
+    fast: HistoryRing,
+    notable: HistoryRing,
+}
+
+/// A report that is waiting for its transaction's outcome.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct PendingReport {
+    encoded: EncodedReport,
+    reporter: Option<Identity>,
+    received_at: Timestamp,
+}
+
+impl PendingReport {
+    pub(super) fn new(encoded: EncodedReport, principal: &Principal, received_at: Timestamp) -> Self {
+        let reporter = match principal {
+            Principal::Insecure => None,
+            Principal::Authenticated(subject) => Some(subject.identity().clone()),
+        };
+        Self {
+            encoded,
+            reporter,
+            received_at,
+        }
+    }
+
+    pub(super) fn into_encoded(self) -> EncodedReport {
+        self.encoded
+    }
+}
+
+/// A decision as the history records it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct DecisionEvent<'a> {
+    pub(super) gtid: Gtid,
+    pub(super) decision: &'a Decision,
+    pub(super) decided_at: UnixMillis,
+    /// Whether the outcome was decided just now. Otherwise, only a report is worth an entry.
+    pub(super) is_first: bool,
+}
+
+impl History {
+    pub(super) fn begin(&mut self, now: UnixMillis) {
+        self.since = now;
+    }
+
+    pub(super) fn size_bytes(&self) -> usize {
+        self.fast.size_bytes() + self.notable.size_bytes()
+    }
+}
+
+impl LeaderState {
+    /// Appends a decision to the history. `branches` are those of the proposal, and are read only after an abort.
+    pub(super) fn record_history(
+        &mut self,
+        cx: &LeaderContext<'_>,
+        event: DecisionEvent<'_>,
+        report: Option<&PendingReport>,
+        branches: impl Iterator<Item = RoutedBranch>,
+    ) {
+        let report = report.and_then(|one| Some((one, ReportSummary::split(one.encoded.as_bytes())?.0)));
+        if !self.is_serving || !event.is_first && report.is_none() {
+            return;
+        }
+        let abort = match event.decision {
+            Decision::Committed => None,
+            Decision::Aborted(cause) => Some(self.abort_details(event.gtid, cause, branches)),
+            Decision::Mismatch | Decision::Expired | Decision::Done => return,
+        };
+        let entry = HistoryEntry {
+            gtid: event.gtid,
+            decided_at: event.decided_at,
+            decision_us: report.map_or(0, |(one, _)| {
+                u32::try_from(cx.now.monotonic.since(one.received_at)).unwrap_or(u32::MAX)
+            }),
+            summary: report.map(|(_, summary)| summary),
+            reporter: report.and_then(|(one, _)| one.reporter.clone()),
+            abort,
+        };
+        let ring = match entry.abort.is_some() || entry.previous().is_some() || entry.is_slow() {
+            true => &mut self.history.notable,
+            false => &mut self.history.fast,
+        };
+        let encoded = report.map_or(&[][..], |(one, _)| one.encoded.as_bytes());
+        ring.push(entry, encoded, cx.config.limits.max_history_bytes / 2);
+    }
+
+    /// Collects the databases of an aborted transaction, which its outcome record does not have.
+    fn abort_details(
+        &self,
+        gtid: Gtid,
+        cause: &AbortCause,
+        proposed: impl Iterator<Item = RoutedBranch>,
+    ) -> Box<AbortDetails> {
+        let shared = self.voting.shared_branches(gtid);
+        let named = proposed.chain(shared).map(|routed| routed.branch);
+        let (mut databases, mut cause_database) = (Vec::<ResourceId>::new(), None);
+        for branch in named.chain(self.inquiries.unresolved.to_commit(gtid)) {
+            if cause.branch == Some((branch.call, branch.execution)) {
+                cause_database = Some(branch.resource);
+            }
+            if databases.len() < MAX_BRANCHES && !databases.contains(&branch.resource) {
+                databases.push(branch.resource);
+            }
+        }
+        Box::new(AbortDetails {
+            cause: cause.clone(),
+            cause_database,
+            databases,
+        })
+    }
+}

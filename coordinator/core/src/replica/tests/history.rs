@@ -1,0 +1,217 @@
+//! The leader's history: what it records, what it evicts, and that a report cannot affect a decision.
+
+use super::voting::{hosted, request as prepare_and_decide, voting};
+use super::*;
+use synod_proto::auth::{Role, Subject};
+use synod_proto::history::{
+    HistoryFilter, HistoryPage, HistoryQuery, HistoryRecord, SLOW_US, SpanKind, TransactionReport,
+};
+use synod_proto::session::Vote;
+
+fn report(label: &str, previous: Option<Gtid>) -> TransactionReport {
+    TransactionReport {
+        labels: vec![label.parse().unwrap()],
+        attempt: 1 + u32::from(previous.is_some()),
+        previous,
+        ..TransactionReport::default()
+    }
+}
+
+fn with_report(mut request: SessionRequest, encoded: EncodedReport) -> SessionRequest {
+    if let SessionRequest::Decide { report, .. } | SessionRequest::PrepareAndDecide { report, .. } =
+        &mut request
+    {
+        *report = encoded;
+    }
+    request
+}
+
+fn gtids(records: &[HistoryRecord]) -> Vec<Gtid> {
+    records.iter().map(|record| record.gtid).collect()
+}
+
+impl ReplicaFixture {
+    fn decide_with(&mut self, decide: &Decide, report: EncodedReport) -> Vec<OutgoingResponse> {
+        self.request_and_sync(SESSION, with_report(propose_as(1, decide), report))
+    }
+
+    fn report_as(&mut self, name: &str, decide: &Decide, report: TransactionReport) {
+        let out = self.step(ReplicaInput::Request {
+            session: SESSION,
+            principal: Principal::Authenticated(Subject::new(Role::Service, name.parse().unwrap())),
+            request: with_report(propose_as(1, decide), report.encode(0)),
+        });
+        self.sync_all(out);
+    }
+
+    fn history(&mut self, query: HistoryQuery) -> HistoryPage {
+        let request = RequestId(9);
+        let responses = self.request_and_sync(SESSION, SessionRequest::ListHistory { request, query });
+        match responses.into_iter().next().map(|sent| sent.response) {
+            Some(SessionResponse::ListedHistory { page, .. }) => page,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn attempts(&mut self, gtid: Gtid) -> Vec<HistoryRecord> {
+        self.history(HistoryQuery::Attempts(gtid)).records
+    }
+
+    /// Pages through a search.
+    fn search(&mut self, labels: &[&str], filter: HistoryFilter) -> Vec<Gtid> {
+        let mut found = Vec::new();
+        loop {
+            let page = self.history(HistoryQuery::Search {
+                labels: labels.iter().map(|label| label.parse().unwrap()).collect(),
+                filter,
+                after: found.last().copied(),
+                max_count: 2,
+            });
+            if page.records.is_empty() {
+                return found;
+            }
+            found.extend(gtids(&page.records));
+        }
+    }
+}
+
+#[test]
+fn fast_commits_evict_neither_slow_nor_aborted_transactions_nor_retries() {
+    const MAX_BYTES: usize = 4 << 10;
+    let mut bench = serving();
+    bench.replica.config.limits.max_history_bytes = MAX_BYTES;
+    let [aborted, retried, slow] = [0, 1, 2].map(|offset_ms| at(offset_ms, 1));
+    let retry = TransactionReport {
+        earlier_attempts_us: SLOW_US,
+        ..report("order=17", Some(aborted))
+    };
+    bench.decide_with(&of(aborted, abort()), report("order=17", None).encode(5));
+    bench.decide_with(&of(retried, commit(&[1])), retry.encode(5));
+    bench.decide_with(
+        &of(slow, commit(&[1])),
+        report("order=18", None).encode(5).delayed_by(SLOW_US),
+    );
+    for number in 0..200 {
+        // The labels differ in length, so that reports wrap around the end of the buffer.
+        let label = alloc::format!("fast={number}");
+        bench.decide_with(
+            &of(at(10 + number, 1), commit(&[1])),
+            report(&label, None).encode(5),
+        );
+        assert!(bench.replica.queues().history_bytes <= MAX_BYTES);
+        assert_eq!(bench.search(&[&label], HistoryFilter::All), [at(10 + number, 1)]);
+    }
+
+    assert_eq!(
+        bench.search(&["order=17"], HistoryFilter::All),
+        [retried, aborted]
+    );
+    assert_eq!(bench.search(&["order=17", "order=18"], HistoryFilter::All), []);
+    assert_eq!(bench.search(&[], HistoryFilter::Aborted), [aborted]);
+    assert_eq!(bench.search(&[], HistoryFilter::Slow), [slow, retried]);
+    let attempts = bench.attempts(aborted);
+    assert_eq!(attempts, bench.attempts(retried));
+    let links: Vec<_> = attempts.iter().map(|one| (one.previous(), one.next)).collect();
+    assert_eq!(links, [(None, Some(retried)), (Some(aborted), None)]);
+    let evicted = bench.history(HistoryQuery::Attempts(at(10, 1)));
+    assert_eq!(evicted.records, []);
+    assert_eq!(evicted.coverage.fast_evicted_up_to, Some(bench.now.wall));
+    assert_eq!(evicted.coverage.notable_evicted_up_to, None);
+}
+
+#[test]
+fn report_that_arrives_after_the_leaders_abort_joins_its_record() {
+    let mut bench = serving();
+    bench.wait_and_sync(2_000_000);
+    bench.request_and_sync(SESSION, inquire(branch(1), WALL.plus(1)));
+    let [unreported] = bench.attempts(gtid()).try_into().unwrap();
+    assert_eq!(unreported.cause.as_ref().unwrap().kind, AbortKind::Deadline);
+    assert_eq!(
+        (&unreported.databases[..], &unreported.report),
+        (&[DATABASE.into()][..], &None)
+    );
+
+    let late = report("order=17", None).encode(3_000_000);
+    for wait_us in [0, 500, 0] {
+        bench.decide_with(&abort(), late.delayed_by(wait_us));
+    }
+    let [reported] = bench.attempts(gtid()).try_into().unwrap();
+    assert_eq!(
+        (&reported.cause, &reported.databases),
+        (&unreported.cause, &unreported.databases)
+    );
+    assert_eq!(reported.duration_us, 3_000_500);
+    assert_eq!(bench.search(&["order=17"], HistoryFilter::Aborted), [gtid()]);
+}
+
+#[test]
+fn vote_of_a_shared_branch_is_timed_and_attributed_to_its_database() {
+    let mut bench = hosted();
+    let request = with_report(
+        prepare_and_decide(1, &[], &[2]),
+        report("order=17", None).encode(7),
+    );
+    bench.request_and_sync(SESSION, request);
+    bench.wait_and_sync(40_000);
+    bench.host(voting(
+        2,
+        Vote::Abort {
+            cause: "disk full".into(),
+        },
+    ));
+    let [record] = bench.attempts(gtid()).try_into().unwrap();
+    assert_eq!(record.cause_database, Some(DATABASE.into()));
+    let [span] = record.report.unwrap().timeline.spans.try_into().unwrap();
+    assert_eq!(
+        (span.kind, span.start_us, span.duration_us),
+        (SpanKind::Decision, 7, 40_000)
+    );
+}
+
+#[test]
+fn forged_report_is_attributed_to_its_sender_and_hides_nothing() {
+    let mut bench = serving();
+    let [first, second, forged] = [0, 1, 2].map(|offset_ms| at(offset_ms, 1));
+    bench.report_as("forger", &of(first, abort()), report("order=0", None));
+    bench.report_as("orders", &of(first, abort()), report("order=17", None));
+    bench.report_as("orders", &of(second, abort()), report("order=17", Some(first)));
+    bench.report_as("forger", &of(forged, abort()), report("order=17", Some(second)));
+    let records = bench.attempts(second);
+    let shown: Vec<_> = records
+        .iter()
+        .map(|one| {
+            (
+                one.gtid,
+                one.reporter.as_ref().unwrap().as_str(),
+                one.labels()[0].value(),
+                one.next,
+            )
+        })
+        .collect();
+    let expected = [
+        (first, "forger", "0", None),
+        (first, "orders", "17", Some(second)),
+        (second, "orders", "17", None),
+    ];
+    assert_eq!(shown, expected);
+}
+
+#[test]
+fn no_report_changes_the_log_or_the_responses() {
+    let decide = |report| {
+        let mut bench = serving();
+        let out = bench.send_request(with_report(propose_as(1, &commit(&[1])), report));
+        let responses = bench.sync_all(out);
+        assert_eq!(gtids(&bench.attempts(gtid())), [gtid()]);
+        // The state includes a digest of all entries.
+        (responses, bench.replica.machine().clone())
+    };
+    let expected = decide(EncodedReport::NONE);
+    let valid = report("order=17", Some(gtid())).encode(u32::MAX);
+    let valid = valid.as_bytes();
+    let truncated = (1..=valid.len()).map(|length| valid[..length].to_vec());
+    let corrupted = (0..valid.len()).map(|index| [&valid[..index], &[0xff], &valid[index + 1..]].concat());
+    for bytes in truncated.chain(corrupted).chain([vec![1; 1 << 16]]) {
+        assert_eq!(decide(Bytes::from(bytes).into()), expected);
+    }
+}

@@ -1,0 +1,20 @@
+# Build from the root of the repository:
+#
+#   docker build --file coordinator/deploy/Dockerfile --tag synod:0.1.0 .
+
+FROM rust:1.95-trixie AS build
+WORKDIR /source
+COPY . .
+RUN cargo install --locked --path coordinator/cli --root /usr/local
+
+FROM debian:trixie-slim
+# `synod database` verifies database servers against the system's CAs.
+COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
+COPY --from=build /usr/local/bin/synod /usr/local/bin/
+# A new Docker volume inherits the owner of its mount point.
+RUN install --directory --owner 10001 --group 10001 --mode 700 /var/lib/synod
+# Numeric, so that Kubernetes can verify `runAsNonRoot`.
+USER 10001:10001
+EXPOSE 7401 7501
+ENTRYPOINT ["synod"]
+CMD ["start"]

@@ -1,0 +1,213 @@
+# Prometheus alert rules for Synod. Scrape each cluster, and each service, as its own job; the names of the jobs do not
+# matter. After a change, run `promtool test rules alerts.test.yaml`.
+groups:
+  - name: synod-cluster
+    rules:
+      # The lookback keeps the alert firing after every replica has disappeared, whatever the job is named.
+      - alert: SynodNoLeader
+        expr: |
+          count by (job) (last_over_time(synod_replica_info[1d]))
+          unless on (job) synod_is_leader == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: The cluster {{ $labels.job }} has no leader, or none that Prometheus can reach.
+          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodnoleader
+
+      - alert: SynodReplicaDown
+        expr: max by (job, peer) (synod_peer_connected) == 0
+        for: 3m
+        labels: { severity: warning }
+        annotations:
+          summary: No replica of {{ $labels.job }} is connected to replica {{ $labels.peer }}.
+          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodreplicadown
+
+      - alert: SynodReplicaNotReady
+        expr: synod_ready == 0 and on (job) synod_is_leader == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The replica {{ $labels.instance }} runs, but is not ready.
+          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodreplicanotready
+
+      - alert: SynodReplicaWarning
+        expr: synod_warnings > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: The replica {{ $labels.instance }} reports a warning; run synod status.
+          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodreplicawarning
+
+      - alert: SynodFrequentLeaderChanges
+        expr: max by (job) (increase(synod_leader_changes_total[15m])) > 6
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: The leader of {{ $labels.job }} changes frequently.
+          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodfrequentleaderchanges
+
+      - alert: SynodReplicationLag
+        expr: |
+          synod_replication_lag_entries > 10000
+          and on (job, instance, peer) synod_peer_connected == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: Replica {{ $labels.peer }} of {{ $labels.job }} does not keep up with the leader.
+          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodreplicationlag
+
+      - alert: SynodSlowDisk
+        expr: histogram_quantile(0.99, rate(synod_fsync_duration_seconds_bucket[5m])) > 0.25
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: More than 1% of the syncs of {{ $labels.instance }} take over 250 ms.
+          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodslowdisk
+
+      - alert: SynodDiskAlmostFull
+        expr: synod_disk_available_bytes / synod_disk_size_bytes < 0.1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The disk of {{ $labels.instance }} has {{ $value | humanizePercentage }} of its space left.
+          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synoddiskalmostfull
+
+      - alert: SynodOutcomeTableAlmostFull
+        expr: max by (job) (synod_outcome_table_used / synod_outcome_table_capacity) > 0.8
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: The outcome table of {{ $labels.job }} is {{ $value | humanizePercentage }} full.
+          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodoutcometablealmostfull
+
+      - alert: SynodCertificateExpiring
+        expr: synod_certificate_expiry_timestamp_seconds - time() < 7 * 86400
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires within 7 days.
+          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodcertificateexpiring
+
+      - alert: SynodAccessDenied
+        expr: sum by (job, kind) (rate(synod_denials_total[5m])) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: The cluster {{ $labels.job }} keeps denying a {{ $labels.kind }}.
+          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodaccessdenied
+
+  - name: synod-transactions
+    rules:
+      # A new leader needs a moment to learn of a hazard.
+      - alert: SynodHeuristicHazard
+        expr: max by (job, database) (max_over_time(synod_database_hazards[5m])) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: A branch of a committed transaction did not commit in the database {{ $labels.database }}.
+          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodheuristichazard
+
+      - alert: SynodServiceDown
+        expr: |
+          sum by (job, database) (synod_database_unacknowledged_branches) > 0
+          and sum by (job, database) (synod_database_sessions) == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: Commits wait for the database {{ $labels.database }}, and no instance of its service is connected.
+          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodservicedown
+
+      # The age counts from the begin, and a transaction may work for 5 minutes.
+      - alert: SynodCommitNotDelivered
+        expr: |
+          max by (job) (synod_oldest_unfinished_age_seconds and on (job, instance) synod_is_leader == 1)
+          > 360
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: A commit in {{ $labels.job }} is unfinished {{ $value | humanizeDuration }} after its transaction began.
+          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodcommitnotdelivered
+
+      - alert: SynodHighAbortRate
+        expr: |
+          sum by (job) (rate(synod_outcomes_total{result="aborted"}[5m]))
+          / sum by (job) (rate(synod_outcomes_total[5m])) > 0.25
+          and sum by (job) (increase(synod_outcomes_total{result="aborted"}[5m])) > 10
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the transactions in {{ $labels.job }} abort."
+          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodhighabortrate
+
+  - name: synod-services
+    rules:
+      - alert: SynodServiceDisconnected
+        expr: synod_participant_connected == 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: The instance {{ $labels.instance }} of {{ $labels.job }} cannot reach a leader.
+          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodservicedisconnected
+
+      - alert: SynodDatabaseNotAttached
+        expr: |
+          synod_participant_database_attached == 0
+          and on (job, instance) synod_participant_connected == 1
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: The coordinator does not accept the database {{ $labels.database }} from {{ $labels.instance }}.
+          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synoddatabasenotattached
+
+      - alert: SynodSlowBranches
+        expr: |
+          histogram_quantile(0.95,
+            sum by (job, database, le) (rate(synod_participant_branch_duration_seconds_bucket[5m]))
+          ) > 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: More than 5% of the branches on the database {{ $labels.database }} take over 1 s.
+          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodslowbranches
+
+      - alert: SynodBranchInDoubt
+        expr: max by (job, database) (synod_participant_oldest_prepared_branch_age_seconds) > 60
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: A prepared branch has held its locks in the database {{ $labels.database }} for {{ $value | humanizeDuration }}.
+          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodbranchindoubt
+
+  - name: synod-messages
+    rules:
+      # Every instance of a service reports the same queues, so these rules take the maximum.
+      - alert: SynodMessagesStalled
+        expr: |
+          max by (job, database, consumer, side) (
+            label_replace(synod_outbox_oldest_pending_message_age_seconds, "side", "outbox", "", "")
+            or label_replace(synod_inbox_oldest_pending_message_age_seconds, "side", "inbox", "", "")
+          ) > 60
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Messages for {{ $labels.consumer }} are waiting in the {{ $labels.side }} of the database {{ $labels.database }}.
+          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodmessagesstalled
+
+      - alert: SynodDeadLetters
+        expr: |
+          max by (job, database, consumer, side) (
+            label_replace(synod_outbox_dead_letters, "side", "outbox", "", "")
+            or label_replace(synod_inbox_dead_letters, "side", "inbox", "", "")
+          ) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: The {{ $labels.side }} of the database {{ $labels.database }} has dead letters for {{ $labels.consumer }}.
+          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synoddeadletters
+
+      - alert: SynodMessageMetricsStale
+        expr: min by (job, database) (synod_outbox_sample_age_seconds) > 300
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: No instance of {{ $labels.job }} can read the outbox of the database {{ $labels.database }}.
+          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodmessagemetricsstale

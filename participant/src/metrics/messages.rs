@@ -1,0 +1,202 @@
+//! The metrics of the outbox and the inboxes, which a background task reads from their tables.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::fmt;
+use std::time::Duration;
+
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::DescriptorEncoder;
+use prometheus_client::metrics::gauge::ConstGauge;
+use synod_proto::database::DatabaseName;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::encode_family;
+use crate::error::BoxError;
+use crate::outbox::QueueStatus;
+use crate::outbox::store::{INBOX_PREFIX, OutboxStore, Side};
+
+/// A sample scans every stored message. The pause after it is this many times as long as the scan, within the bounds
+/// below, so that a large backlog does not keep its database busy.
+const PAUSE_FACTOR: u32 = 20;
+const MIN_PAUSE: Duration = Duration::from_secs(5);
+const MAX_PAUSE: Duration = Duration::from_secs(120);
+
+/// Keeps a silent connection from ending the sampling.
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A collector of the [metrics](crate::metrics) whose names start with `synod_outbox_` and `synod_inbox_`. It needs no
+/// coordinator.
+///
+/// It covers every consumer in a database, including [steps](crate::steps) and the consumers of other processes, so all
+/// instances of a service report the same values. A background task samples them every 5 s, or down to every 2 minutes
+/// if a backlog makes that slow. While a database is unavailable, its last values remain and
+/// `synod_outbox_sample_age_seconds` grows.
+#[derive(Debug)]
+pub struct MessageMetrics {
+    samplers: Vec<Sampler>,
+}
+
+#[derive(Debug)]
+struct Sampler {
+    latest: watch::Receiver<Sample>,
+    _task: AbortOnDropHandle<Infallible>,
+}
+
+#[derive(Clone, Debug)]
+struct Sample {
+    /// Empty until the id of a database without a name has been read.
+    database: String,
+    /// Before the first sample, the time at which sampling began.
+    taken_at: Instant,
+    queues: Vec<QueueStatus>,
+}
+
+/// The messages of one consumer, over all its topics. A broker chooses an inbox's topics, so they are not a label.
+#[derive(Default)]
+struct Backlog {
+    pending_count: u64,
+    scheduled_count: u64,
+    dead_count: u64,
+    oldest_pending_age: Duration,
+}
+
+type BacklogLabels<'a> = [(&'static str, &'a str); 2];
+
+impl MessageMetrics {
+    /// Starts sampling a database, until the collector is dropped. It holds a clone of the store until then.
+    ///
+    /// # Panics
+    /// Panics if called outside a tokio runtime.
+    #[must_use]
+    pub fn of(store: &impl OutboxStore) -> Box<Self> {
+        let samplers = vec![Sampler::start(store)];
+        Box::new(Self { samplers })
+    }
+
+    /// Adds another database. Two collectors in one registry would declare each metric twice.
+    ///
+    /// # Panics
+    /// Panics if called outside a tokio runtime.
+    #[must_use]
+    pub fn and(mut self: Box<Self>, store: &impl OutboxStore) -> Box<Self> {
+        self.samplers.push(Sampler::start(store));
+        self
+    }
+}
+
+impl Collector for MessageMetrics {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let latest = |sampler: &Sampler| sampler.latest.borrow().clone();
+        let samples: Vec<_> = self.samplers.iter().map(latest).collect();
+        for (side, prefix) in [(Side::Outbox, "synod_outbox"), (Side::Inbox, "synod_inbox")] {
+            let backlogs = backlogs(&samples, side);
+            let mut gauge = |name: &str, help: &str, value: fn(&Backlog) -> f64| {
+                let series = backlogs.iter();
+                let series = series.map(|(labels, backlog)| (*labels, ConstGauge::new(value(backlog))));
+                encode_family(&mut encoder, &format!("{prefix}_{name}"), help, series)
+            };
+            gauge(
+                "pending_messages",
+                "Stored messages that are due and not yet delivered.",
+                |backlog| backlog.pending_count as f64,
+            )?;
+            gauge(
+                "oldest_pending_message_age_seconds",
+                "Age of the oldest pending message, or 0 if there is none.",
+                |backlog| backlog.oldest_pending_age.as_secs_f64(),
+            )?;
+            gauge("dead_letters", "Messages that wait for an operator.", |backlog| {
+                backlog.dead_count as f64
+            })?;
+            if side == Side::Outbox {
+                gauge(
+                    "scheduled_messages",
+                    "Messages that are not yet due.",
+                    |backlog| backlog.scheduled_count as f64,
+                )?;
+            }
+        }
+
+        let mut ages = BTreeMap::<_, Duration>::new();
+        for sample in &samples {
+            let age = ages.entry([("database", &*sample.database)]).or_default();
+            *age = sample.taken_at.elapsed().max(*age);
+        }
+        encode_family(
+            &mut encoder,
+            "synod_outbox_sample_age_seconds",
+            "Time since the metrics of the outbox and the inboxes were last read from the database.",
+            ages.into_iter()
+                .map(|(labels, age)| (labels, ConstGauge::new(age.as_secs_f64()))),
+        )
+    }
+}
+
+fn backlogs(samples: &[Sample], side: Side) -> BTreeMap<BacklogLabels<'_>, Backlog> {
+    let mut backlogs = BTreeMap::<_, Backlog>::new();
+    for sample in samples {
+        for status in &sample.queues {
+            let consumer = match (side, status.queue.consumer.strip_prefix(INBOX_PREFIX)) {
+                (Side::Outbox, None) => &*status.queue.consumer,
+                (Side::Inbox, Some(inbox)) => inbox,
+                (Side::Outbox, Some(_)) | (Side::Inbox, None) => continue,
+            };
+            let labels = [("database", &*sample.database), ("consumer", consumer)];
+            let backlog = backlogs.entry(labels).or_default();
+            backlog.pending_count += status.pending_count;
+            backlog.scheduled_count += status.scheduled_count;
+            backlog.dead_count += status.dead_count;
+            let age = status.oldest_pending_age.unwrap_or_default();
+            backlog.oldest_pending_age = backlog.oldest_pending_age.max(age);
+        }
+    }
+    backlogs
+}
+
+impl Sampler {
+    fn start(store: &impl OutboxStore) -> Self {
+        let (sender, latest) = watch::channel(Sample {
+            database: DatabaseName::new(&store.name()).to_string(),
+            taken_at: Instant::now(),
+            queues: Vec::new(),
+        });
+        let _task = AbortOnDropHandle::new(tokio::spawn(sample_forever(store.clone(), sender)));
+        Self { latest, _task }
+    }
+}
+
+async fn sample_forever(store: impl OutboxStore, latest: watch::Sender<Sample>) -> Infallible {
+    let mut is_failing = false;
+    loop {
+        let database = latest.borrow().database.clone();
+        let started_at = Instant::now();
+        let sampled = timeout(SAMPLE_TIMEOUT, sample(&store, database.clone())).await;
+        match sampled.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+            Ok(sample) => {
+                is_failing = false;
+                latest.send_replace(sample);
+            }
+            Err(error) => {
+                if !std::mem::replace(&mut is_failing, true) {
+                    tracing::warn!(database, %error, "cannot read the metrics of the outbox; retrying");
+                }
+            }
+        }
+        sleep((started_at.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE)).await;
+    }
+}
+
+async fn sample(store: &impl OutboxStore, mut database: String) -> Result<Sample, BoxError> {
+    if database.is_empty() {
+        database = store.identity(None).await?.resource.to_string();
+    }
+    let queues = store.outbox_tables().status().await?;
+    Ok(Sample {
+        database,
+        taken_at: Instant::now(),
+        queues,
+    })
+}

@@ -1,0 +1,108 @@
+//! The recorder with the feature `prometheus`.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use prometheus_client::metrics::histogram::Histogram;
+use synod_proto::database::Database;
+use synod_proto::ids::ResourceId;
+use tokio::time::Instant;
+
+use super::AttemptResult;
+
+/// From a local fsync to the default deadline. The alert `SynodSlowBranches` depends on the bound of 1 s.
+const BUCKETS_SECONDS: [f64; 14] = [
+    0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0,
+];
+
+pub(crate) struct MetricsRecorder {
+    /// Indexed by [`AttemptResult`].
+    attempt_counts: [AtomicU64; 4],
+    commit_durations: Histogram,
+    databases: Mutex<BTreeMap<ResourceId, DatabaseSeries>>,
+}
+
+/// Names are not unique, so databases with the same label share their series.
+#[derive(Clone)]
+pub(crate) struct DatabaseSeries {
+    pub(crate) label: String,
+    pub(crate) branch_durations: Histogram,
+}
+
+/// Adds its lifetime to a histogram when it is dropped.
+#[derive(Debug)]
+pub(crate) struct Timer {
+    started_at: Instant,
+    histogram: Option<Histogram>,
+}
+
+impl MetricsRecorder {
+    pub(crate) fn new() -> Self {
+        Self {
+            attempt_counts: Default::default(),
+            commit_durations: Histogram::new(BUCKETS_SECONDS),
+            databases: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn add_database(&self, database: &Database) {
+        let label = match database.name.is_empty() {
+            true => database.id.to_string(),
+            false => database.name.to_string(),
+        };
+        let mut databases = self.lock_databases();
+        let known = databases.values().find(|series| series.label == label).cloned();
+        let series = known.unwrap_or_else(|| DatabaseSeries {
+            label,
+            branch_durations: Histogram::new(BUCKETS_SECONDS),
+        });
+        databases.insert(database.id, series);
+    }
+
+    pub(crate) fn count_attempt(&self, result: AttemptResult) {
+        self.attempt_counts[result as usize].fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn time_commit(&self) -> Timer {
+        Timer::start(Some(&self.commit_durations))
+    }
+
+    pub(crate) fn time_branch(&self, resource: ResourceId) -> Timer {
+        let databases = self.lock_databases();
+        Timer::start(databases.get(&resource).map(|series| &series.branch_durations))
+    }
+
+    pub(crate) fn attempt_count(&self, result: AttemptResult) -> u64 {
+        self.attempt_counts[result as usize].load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn commit_durations(&self) -> &Histogram {
+        &self.commit_durations
+    }
+
+    pub(crate) fn databases(&self) -> BTreeMap<ResourceId, DatabaseSeries> {
+        self.lock_databases().clone()
+    }
+
+    fn lock_databases(&self) -> MutexGuard<'_, BTreeMap<ResourceId, DatabaseSeries>> {
+        self.databases.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Timer {
+    fn start(histogram: Option<&Histogram>) -> Self {
+        Self {
+            started_at: Instant::now(),
+            histogram: histogram.cloned(),
+        }
+    }
+}
+
+impl Drop for Timer {
+    fn drop(&mut self) {
+        if let Some(histogram) = &self.histogram {
+            histogram.observe(self.started_at.elapsed().as_secs_f64());
+        }
+    }
+}

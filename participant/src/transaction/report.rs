@@ -1,0 +1,133 @@
+//! What a scope records for the leader's history: its timeline and, at the initiator, the labels and the previous
+//! attempt. See [`synod_proto::history`].
+
+use std::collections::BTreeMap;
+
+use synod_proto::history::{
+    EncodedReport, Label, MAX_LABELS, SpanKind, Timeline, TimelineSpan, TransactionReport,
+};
+use synod_proto::ids::{CallId, Gtid, ResourceId};
+use tokio::time::Instant;
+
+use crate::error::text::redact_urls;
+
+/// The error of a span that has not finished when the timeline is sent.
+const UNFINISHED: &str = "still running when the work ended";
+
+pub(super) struct ReportRecorder {
+    began_at: Instant,
+    /// A call or a branch has at most one span at a time.
+    running: BTreeMap<CallId, TimelineSpan>,
+    finished: Timeline,
+    attempts: EarlierAttempts,
+}
+
+/// What an attempt of [`retry`](crate::retry) inherits from those before it.
+#[derive(Clone, Debug, Default)]
+pub(super) struct EarlierAttempts {
+    count: u32,
+    first_began_at: Option<Instant>,
+    /// The last one that did any work. The coordinator never learns of the others.
+    previous: Option<Gtid>,
+    labels: Vec<Label>,
+}
+
+impl ReportRecorder {
+    pub(super) fn new() -> Self {
+        Self {
+            began_at: Instant::now(),
+            running: BTreeMap::new(),
+            finished: Timeline::default(),
+            attempts: EarlierAttempts::default(),
+        }
+    }
+
+    /// Sets or replaces a label. Returns `false` if there are too many.
+    pub(super) fn label(&mut self, label: Label) -> bool {
+        let labels = &mut self.attempts.labels;
+        match labels.iter().position(|known| known.key() == label.key()) {
+            Some(index) => labels[index] = label,
+            None if labels.len() < MAX_LABELS => labels.push(label),
+            None => return false,
+        }
+        true
+    }
+
+    pub(super) fn follow(&mut self, attempts: EarlierAttempts) {
+        self.attempts = attempts;
+    }
+
+    /// Returns what the next attempt inherits. `gtid` is this attempt's, unless it did no work.
+    pub(super) fn for_next_attempt(&self, gtid: Option<Gtid>) -> EarlierAttempts {
+        let earlier = &self.attempts;
+        EarlierAttempts {
+            count: earlier.count.saturating_add(1),
+            first_began_at: earlier.first_began_at.or(Some(self.began_at)),
+            previous: gtid.or(earlier.previous),
+            labels: earlier.labels.clone(),
+        }
+    }
+
+    pub(super) fn start_call(&mut self, call: CallId, target: &str) {
+        let span = TimelineSpan {
+            name: target.to_owned(),
+            ..TimelineSpan::new(SpanKind::Call, self.elapsed_us(), 0)
+        };
+        self.running.insert(call, span);
+    }
+
+    pub(super) fn start_on_database(&mut self, call: CallId, kind: SpanKind, resource: ResourceId) {
+        let span = TimelineSpan {
+            resource: Some(resource),
+            ..TimelineSpan::new(kind, self.elapsed_us(), 0)
+        };
+        self.running.insert(call, span);
+    }
+
+    pub(super) fn finish(&mut self, call: CallId, error: Option<&str>) {
+        self.finish_call(call, error, Timeline::default());
+    }
+
+    /// Finishes a span, with the timeline from the callee's response.
+    pub(super) fn finish_call(&mut self, call: CallId, error: Option<&str>, nested: Timeline) {
+        if let Some(span) = self.running.remove(&call) {
+            let span = self.ended(span, error);
+            self.finished.insert(span, nested);
+        }
+    }
+
+    pub(super) fn timeline(&self) -> Timeline {
+        let mut timeline = self.finished.clone();
+        for span in self.running.values() {
+            timeline.insert(self.ended(span.clone(), Some(UNFINISHED)), Timeline::default());
+        }
+        timeline
+    }
+
+    /// Returns the report for a proposal. `abort_reason` is empty for a commit.
+    pub(super) fn report(&self, abort_reason: &str) -> EncodedReport {
+        let earlier = &self.attempts;
+        let earlier_attempts = self.began_at - earlier.first_began_at.unwrap_or(self.began_at);
+        let report = TransactionReport {
+            labels: earlier.labels.clone(),
+            attempt: earlier.count.saturating_add(1),
+            previous: earlier.previous,
+            earlier_attempts_us: u64::try_from(earlier_attempts.as_micros()).unwrap_or(u64::MAX),
+            abort_reason: abort_reason.to_owned(),
+            timeline: self.timeline(),
+        };
+        report.encode(self.elapsed_us())
+    }
+
+    fn ended(&self, span: TimelineSpan, error: Option<&str>) -> TimelineSpan {
+        TimelineSpan {
+            duration_us: self.elapsed_us().saturating_sub(span.start_us),
+            error: error.map(redact_urls),
+            ..span
+        }
+    }
+
+    fn elapsed_us(&self) -> u32 {
+        u32::try_from(self.began_at.elapsed().as_micros()).unwrap_or(u32::MAX)
+    }
+}

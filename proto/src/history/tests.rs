@@ -1,0 +1,86 @@
+//! Tests of reports, timelines and the explanations of missing records.
+
+use super::*;
+use crate::ids::ResourceId;
+use alloc::string::ToString as _;
+use alloc::vec;
+
+fn call(name: &str, start_us: u32, duration_us: u32) -> TimelineSpan {
+    TimelineSpan {
+        name: name.into(),
+        ..TimelineSpan::new(SpanKind::Call, start_us, duration_us)
+    }
+}
+
+#[test]
+fn nested_spans_follow_their_call_and_stay_within_it() {
+    let mut nested = Timeline::default();
+    nested.insert(call("late", 90, 500), Timeline::default());
+    nested.insert(call("slow", 5, 80), Timeline::default());
+    let mut timeline = Timeline::default();
+    timeline.insert(call("parallel", 20, 60), Timeline::default());
+    timeline.insert(call("outer", 10, 100), nested);
+    let spans = timeline.spans.iter();
+    let spans: Vec<_> = spans
+        .map(|one| (one.name.as_str(), one.depth, one.start_us, one.duration_us))
+        .collect();
+    let expected = [
+        ("outer", 0, 10, 100),
+        ("slow", 1, 15, 80),
+        ("late", 1, 100, 10),
+        ("parallel", 0, 20, 60),
+    ];
+    assert_eq!(spans, expected);
+    assert_eq!(timeline.longest().unwrap().name, "slow");
+}
+
+#[test]
+fn largest_report_fits_and_keeps_the_failed_and_the_longest_spans() {
+    let long = "é".repeat(1_000);
+    let mut timeline = Timeline::default();
+    for number in 0..1_000 {
+        let span = TimelineSpan {
+            resource: Some(ResourceId([0xff; 16])),
+            error: (number == 3).then(|| long.clone()),
+            ..call(&long, u32::MAX, if number == 500 { u32::MAX } else { number })
+        };
+        timeline.insert(span, Timeline::default());
+    }
+    let report = TransactionReport {
+        labels: vec![Label::new("k".repeat(32), long.as_str()).unwrap(); 2 * MAX_LABELS],
+        attempt: u32::MAX,
+        previous: Some(Gtid::new(UnixMillis(1), [1; 10])),
+        earlier_attempts_us: u64::MAX,
+        abort_reason: long,
+        timeline,
+    };
+    let encoded = report.clone().encode(u32::MAX).delayed_by(3).delayed_by(4);
+    let (summary, _) = ReportSummary::split(encoded.as_bytes()).unwrap();
+    assert_eq!((summary.work_us, summary.leader_wait_us), (u32::MAX, 7));
+    assert!(TransactionReport::has_labels(encoded.as_bytes(), &report.labels));
+    let Timeline { spans, omitted_count } = TransactionReport::decode(encoded.as_bytes()).unwrap().timeline;
+    assert_eq!(spans.len() + omitted_count as usize, 1_000);
+    assert_eq!((spans[0].duration_us, spans[1].duration_us), (3, u32::MAX));
+}
+
+#[test]
+fn missing_record_is_explained_by_the_reasons_that_apply() {
+    let coverage = HistoryCoverage {
+        since: UnixMillis(10),
+        fast_evicted_up_to: Some(UnixMillis(30)),
+        notable_evicted_up_to: Some(UnixMillis(20)),
+    };
+    let explain = |began_at, outcome| {
+        let gtid = Gtid::new(UnixMillis(began_at), [0; 10]);
+        coverage.explain_missing(gtid, Some(outcome), |time| time.0.to_string())
+    };
+    assert_eq!(
+        explain(25, Outcome::Committed),
+        "fast commits decided up to 30 were evicted"
+    );
+    assert_eq!(
+        explain(5, Outcome::Aborted),
+        "a change of leader clears it, and the current leader took over at 10; slow, aborted and \
+         retried transactions decided up to 20 were evicted"
+    );
+}

@@ -1,0 +1,174 @@
+//! Timelines: where the time of a transaction or a call went.
+
+use crate::ids::ResourceId;
+use crate::text::truncate_to;
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::cmp::Reverse;
+use core::fmt;
+use serde::{Deserialize, Serialize};
+
+/// Maximum size of a timeline, in bytes: about 40 spans.
+pub(super) const MAX_TIMELINE_BYTES: usize = 2 << 10;
+
+/// Maximum length of a span's name and of its error, in bytes.
+const MAX_SPAN_TEXT_BYTES: usize = 120;
+
+/// Upper bound on the size of a span without its strings, in protobuf and in a report.
+const SPAN_BYTES: usize = 42;
+
+/// The spans of a transaction or of one call, in order of start. Each call is followed by its nested spans.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Timeline {
+    pub spans: Vec<TimelineSpan>,
+    /// The number of spans that did not fit.
+    pub omitted_count: u32,
+}
+
+/// A period that a transaction spent on one thing.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct TimelineSpan {
+    pub kind: SpanKind,
+    /// The database of a branch or a prepare.
+    pub resource: Option<ResourceId>,
+    /// The target of a call. For a database, the leader fills in its display name, or else its id.
+    pub name: String,
+    /// The number of calls between the timeline's owner and the service that ran the span.
+    pub depth: u8,
+    /// Microseconds since the timeline began.
+    pub start_us: u32,
+    pub duration_us: u32,
+    /// Why the span failed; `None` if it succeeded.
+    pub error: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum SpanKind {
+    /// Work on a branch, including the waits for a connection and for locks.
+    Branch,
+    /// One call's work on a shared branch, including the wait for its turn.
+    SharedBranch,
+    Prepare,
+    /// A call to another service, or the try of a step.
+    Call,
+    /// The initiator's request waited for a leader, or for a response that never came.
+    LeaderWait,
+    /// The leader prepared the shared branches and replicated the outcome.
+    Decision,
+}
+
+impl fmt::Display for SpanKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Branch => "branch",
+            Self::SharedBranch => "shared branch",
+            Self::Prepare => "prepare",
+            Self::Call => "call",
+            Self::LeaderWait => "wait for a leader",
+            Self::Decision => "decision",
+        })
+    }
+}
+
+impl TimelineSpan {
+    /// Creates a successful span of the timeline's owner, without a database or a name.
+    #[must_use]
+    pub const fn new(kind: SpanKind, start_us: u32, duration_us: u32) -> Self {
+        Self {
+            kind,
+            resource: None,
+            name: String::new(),
+            depth: 0,
+            start_us,
+            duration_us,
+            error: None,
+        }
+    }
+
+    fn size_bytes(&self) -> usize {
+        SPAN_BYTES + self.name.len() + self.error.as_ref().map_or(0, String::len)
+    }
+
+    fn truncate_strings(mut self) -> Self {
+        self.name = truncate_to(self.name, MAX_SPAN_TEXT_BYTES);
+        self.error = self.error.map(|error| truncate_to(error, MAX_SPAN_TEXT_BYTES));
+        self
+    }
+}
+
+/// Formats what the span was spent on, such as `branch stock` or `call POST /reserve`.
+impl fmt::Display for TimelineSpan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.name.is_empty() {
+            true => write!(f, "{}", self.kind),
+            false => write!(f, "{} {}", self.kind, self.name),
+        }
+    }
+}
+
+impl Timeline {
+    /// Adds a finished span and, for a call, the callee's timeline. The two clocks are unrelated, so the callee's
+    /// timeline is taken to begin with the call, and is cut off at its end.
+    pub fn insert(&mut self, span: TimelineSpan, nested: Self) {
+        let (start_us, duration_us) = (span.start_us, span.duration_us);
+        let shifted = nested.spans.into_iter().map(|one| {
+            let offset_us = one.start_us.min(duration_us);
+            TimelineSpan {
+                depth: one.depth.saturating_add(1),
+                start_us: start_us.saturating_add(offset_us),
+                duration_us: one.duration_us.min(duration_us - offset_us),
+                ..one
+            }
+        });
+        let is_later = |one: &TimelineSpan| one.depth == 0 && one.start_us > start_us;
+        let index = self.spans.iter().position(is_later).unwrap_or(self.spans.len());
+        let added = [span].into_iter().chain(shifted);
+        self.spans
+            .splice(index..index, added.map(TimelineSpan::truncate_strings));
+        self.omitted_count = self.omitted_count.saturating_add(nested.omitted_count);
+        self.shrink_to(MAX_TIMELINE_BYTES);
+    }
+
+    /// Omits spans until those that remain encode in `max_bytes`: successful ones before failed ones, and the
+    /// shortest first.
+    pub fn shrink_to(&mut self, max_bytes: usize) {
+        let mut size_bytes = self.size_bytes();
+        while size_bytes > max_bytes {
+            let spans = self.spans.iter().enumerate();
+            let least =
+                spans.min_by_key(|(_, one)| (one.error.is_some(), one.duration_us, Reverse(one.depth)));
+            let Some((index, _)) = least else { return };
+            size_bytes -= self.spans.remove(index).size_bytes();
+            self.omitted_count = self.omitted_count.saturating_add(1);
+        }
+    }
+
+    /// Returns whether [`insert`](Self::insert) could have built a timeline of this size.
+    #[must_use]
+    pub fn is_within_limits(&self) -> bool {
+        let fits = |one: &TimelineSpan| {
+            one.name.len().max(one.error.as_ref().map_or(0, String::len)) <= MAX_SPAN_TEXT_BYTES
+        };
+        self.size_bytes() <= MAX_TIMELINE_BYTES && self.spans.iter().all(fits)
+    }
+
+    /// Returns the longest span that has no nested span of at least half its duration. It is the best single answer
+    /// to where the time went.
+    #[must_use]
+    pub fn longest(&self) -> Option<&TimelineSpan> {
+        let is_explained = |index: usize, span: &TimelineSpan| {
+            let following = self.spans[index + 1..].iter();
+            let mut nested = following.take_while(|one| one.depth > span.depth);
+            nested.any(|one| one.duration_us >= span.duration_us / 2)
+        };
+        let spans = self.spans.iter().enumerate();
+        let candidates = spans.filter(|(index, span)| !is_explained(*index, span));
+        candidates
+            .map(|(_, span)| span)
+            .max_by_key(|span| span.duration_us)
+    }
+
+    fn size_bytes(&self) -> usize {
+        self.spans.iter().map(TimelineSpan::size_bytes).sum()
+    }
+}

@@ -1,0 +1,233 @@
+//! The web console in headless Chromium. Screenshots are saved in `target/tmp/console`.
+
+mod shop;
+mod webdriver;
+
+use std::fs;
+
+use serde_json::json;
+use synod_processes::eventually;
+use synod_processes::process::{ChildProcess, command};
+
+use shop::{MARKUP, Shop};
+use webdriver::{Browser, ENTER, TAB};
+
+/// Upper bound on the tab stops that precede an element.
+const MAX_TAB_STOPS: usize = 30;
+
+/// The steps share a cluster and a browser, which are slow to start.
+#[tokio::test(flavor = "multi_thread")]
+async fn console_shows_every_page_and_follows_a_failover() {
+    let browser = Browser::start().await;
+    let mut shop = Shop::start().await;
+    every_page_renders(&browser, &shop).await;
+    keyboard_reaches_pages_and_commands(&browser, &shop).await;
+    refresh_keeps_focus_and_typed_text(&browser, &shop).await;
+    open_page_follows_a_failover(&browser, &mut shop).await;
+    assert_eq!(browser.take_errors().await, [""; 0]);
+
+    browser.open(&format!("{}/nowhere", shop.url)).await;
+    browser.wait_for_text("Page not found").await;
+    browser.save("not-found").await;
+    shop.console.kill().await;
+    browser.wait_for_text("The console is not responding").await;
+    browser.save("offline").await;
+    browser.close().await;
+}
+
+/// Each round sells out, so the next can place orders only if the example has restocked.
+#[tokio::test(flavor = "multi_thread")]
+async fn order_inventory_keeps_orders_flowing_in_its_console() {
+    let directory = tempfile::tempdir().unwrap();
+    let orders: String = (0..16).map(|index| format!("o{index},Ada,MUG,1\n")).collect();
+    fs::write(
+        directory.path().join("orders.csv"),
+        format!("order_id,customer,sku,quantity\n{orders}"),
+    )
+    .unwrap();
+    fs::write(directory.path().join("stock.csv"), "sku,quantity\nMUG,14\n").unwrap();
+    let mut example = command("order_inventory");
+    example.current_dir(directory.path());
+    example.args([
+        "--console",
+        "--in-flight=1",
+        "--orders=orders.csv",
+        "--stock=stock.csv",
+        "--keep=data",
+    ]);
+    let mut example = ChildProcess::start("order_inventory", example, directory.path());
+    let url = example.line("console").await;
+    for round in 1..=2 {
+        let report = format!("round {round}: placed 14 of 16 orders");
+        eventually(&report, async || {
+            example.log_output().contains(&report).then_some(())
+        })
+        .await;
+    }
+    assert!(example.log_output().matches("sent SIGKILL").count() >= 6);
+    let client = reqwest::Client::builder().no_proxy().build().unwrap();
+    for (path, text) in [
+        ("/", "inventory"),
+        ("/transactions", "Committed"),
+        ("/outboxes", "billing"),
+    ] {
+        eventually(&format!("{path} shows `{text}`"), async || {
+            let page = client
+                .get(format!("{url}{path}"))
+                .send()
+                .await
+                .ok()?
+                .text()
+                .await
+                .ok()?;
+            page.contains(text).then_some(())
+        })
+        .await;
+    }
+    assert_eq!(example.terminate().await, Some(130));
+}
+
+async fn every_page_renders(browser: &Browser, shop: &Shop) {
+    let [retried, slow, aborted] =
+        [shop.retried, shop.slow, shop.aborted].map(|gtid| format!("/transactions/{gtid}"));
+    let (label, declined) = (
+        format!("order={MARKUP}"),
+        format!("the card {MARKUP} was declined"),
+    );
+    let pages: [(&str, &str, &[&str]); 12] = [
+        ("overview", "/", &["The cluster is healthy", "ledger<i>"]),
+        ("transactions", "/transactions", &["order=o-16", &label]),
+        ("aborted", "/transactions?filter=aborted", &[&declined]),
+        ("slow", "/transactions?filter=slow", &["order=o-17"]),
+        (
+            "in-doubt",
+            "/transactions?filter=in-doubt",
+            &["Nothing is in doubt"],
+        ),
+        (
+            "no-match",
+            "/transactions?search=order%3Do-1",
+            &["lost when the leader changes"],
+        ),
+        (
+            "transaction-retried",
+            &retried,
+            &["Attempt 1 aborted", &format!("the price of {MARKUP} changed")],
+        ),
+        ("transaction-slow", &slow, &["This transaction was slow", "stock"]),
+        ("transaction-aborted", &aborted, &[&declined, &label, "ledger<i>"]),
+        (
+            "locks",
+            "/locks",
+            &[&format!("closing/{MARKUP}"), &format!("worker {MARKUP}")],
+        ),
+        (
+            "outboxes",
+            "/outboxes",
+            &[&format!("unknown customer {MARKUP}"), "Dead letters of"],
+        ),
+        ("audit", "/audit", &[&format!("the export {MARKUP} hangs")]),
+    ];
+    for (name, path, texts) in pages {
+        browser.open(&format!("{}{path}", shop.url)).await;
+        for text in texts {
+            browser.wait_for_text(text).await;
+        }
+        browser
+            .evaluate("document.querySelectorAll('details').forEach((one) => one.open = true)")
+            .await;
+        for (variant, width, scheme) in [
+            ("narrow", 360, "light"),
+            ("dark", 1280, "dark"),
+            ("light", 1280, "light"),
+        ] {
+            browser.emulate(width, scheme).await;
+            browser.save(&format!("{name}-{variant}")).await;
+            let observed = browser.evaluate(
+                "{
+                    width: document.documentElement.scrollWidth,
+                    isDark: getComputedStyle(document.body).backgroundColor.match(/\\d+/)[0] < 128,
+                    injectedCount: document.querySelectorAll('i').length,
+                    origins: [...new Set(performance.getEntriesByType('resource').map((one) => new URL(one.name).origin))],
+                }",
+            );
+            let expected = json!({ "width": width, "isDark": scheme == "dark", "injectedCount": 0, "origins": [shop.url] });
+            assert_eq!(observed.await, expected, "{name}-{variant}");
+        }
+        assert_eq!(browser.take_errors().await, [""; 0], "{name}");
+    }
+}
+
+async fn keyboard_reaches_pages_and_commands(browser: &Browser, shop: &Shop) {
+    browser.open(&shop.url).await;
+    activate(browser, "Skip to content").await;
+    browser.wait_for("document.activeElement.id === 'main'").await;
+
+    browser.open(&shop.url).await;
+    activate(browser, "Transactions").await;
+    browser
+        .wait_for("location.pathname === '/transactions' && document.readyState === 'complete'")
+        .await;
+    browser.press(&format!("/order=o-17{ENTER}")).await;
+    browser
+        .wait_for("location.search.includes('o-17') && document.readyState === 'complete'")
+        .await;
+    activate(browser, &shop.slow.to_string()).await;
+    browser.wait_for_text("This transaction was slow").await;
+
+    browser.open(&format!("{}/locks", shop.url)).await;
+    activate(browser, "Release").await;
+    browser.wait_for_text(&format!("'closing/{MARKUP}'")).await;
+}
+
+/// Tabs to the element with this text, checks that its focus is visible, and presses Enter.
+async fn activate(browser: &Browser, text: &str) {
+    for _ in 0..MAX_TAB_STOPS {
+        browser.press(TAB).await;
+        if browser.evaluate("document.activeElement.textContent").await == text {
+            let outline = browser.evaluate("getComputedStyle(document.activeElement).outlineStyle");
+            assert_eq!(outline.await, "solid", "{text}");
+            return browser.press(ENTER).await;
+        }
+    }
+    panic!("the Tab key does not reach `{text}`");
+}
+
+async fn refresh_keeps_focus_and_typed_text(browser: &Browser, shop: &Shop) {
+    browser.open(&format!("{}/transactions", shop.url)).await;
+    browser.press("/order=").await;
+    shop.commit("o-18").await;
+    browser.wait_for_text("order=o-18").await;
+    browser.press("o").await;
+    let focused = browser.evaluate("[document.activeElement.id, document.activeElement.value]");
+    assert_eq!(focused.await, json!(["search", "order=o"]));
+}
+
+async fn open_page_follows_a_failover(browser: &Browser, shop: &mut Shop) {
+    browser.open(&shop.url).await;
+    browser.wait_for_text("The cluster is healthy").await;
+    let killed = shop.cluster.leader().await;
+    shop.cluster.kill(killed).await;
+    let leader = shop.cluster.leader().await;
+    browser
+        .wait_for_text(&format!(
+            "Replica {killed} is unreachable, and replica {leader} is leading"
+        ))
+        .await;
+    browser.save("failover").await;
+
+    shop.cluster.kill(leader).await;
+    browser.wait_for_text("Unavailable").await;
+    browser.save("no-quorum").await;
+
+    shop.cluster.start_replica(killed).await;
+    shop.cluster.start_replica(leader).await;
+    browser.wait_for_text("The cluster is healthy").await;
+    browser
+        .open(&format!("{}/transactions/{}", shop.url, shop.slow))
+        .await;
+    browser
+        .wait_for_text("This transaction is not in the history")
+        .await;
+    browser.save("history-lost").await;
+}

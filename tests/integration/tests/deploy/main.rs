@@ -1,0 +1,151 @@
+//! Starts clusters from the files in `coordinator/deploy`, without a container engine or systemd.
+
+mod deployment;
+mod manifests;
+mod network;
+
+use std::net::{Ipv4Addr, TcpListener};
+use std::time::Duration;
+
+use synod_processes::eventually;
+use synod_processes::load::{TransferLoad, assert_none_lost};
+use synod_processes::process::Signal;
+use tokio::time::{Instant, sleep};
+
+use deployment::{Deployment, ORDINALS, PORT};
+use manifests::Probe;
+
+/// The duration of a lookup that is slower than every connect timeout.
+const SLOW_LOOKUP_S: u32 = 3;
+
+/// Longer than the time after which `/livez` reports a stuck replica.
+const OUTAGE: Duration = Duration::from_secs(35);
+
+/// Number of commits that show that the cluster works.
+const COMMIT_COUNT: usize = 10;
+
+#[tokio::test]
+async fn pods_start_while_their_names_resolve_late_and_slowly() {
+    let mut pods = Deployment::of(manifests::kubernetes).await;
+    for ordinal in ORDINALS {
+        pods.start(ordinal).await;
+    }
+    pods.wait_for_log("failed to lookup address").await;
+    for ordinal in ORDINALS {
+        assert!(pods.passes(ordinal, Probe::Liveness).await);
+        assert!(!pods.passes(ordinal, Probe::Readiness).await);
+    }
+
+    for ordinal in ORDINALS {
+        pods.publish(ordinal, SLOW_LOOKUP_S);
+    }
+    pods.wait_until_ready(&ORDINALS).await;
+    pods.wait_until_healthy_from_outside().await;
+    assert!(pods.cli(&pods.endpoints(), "member list").await.is_some());
+    assert_commits(&pods).await;
+}
+
+#[tokio::test]
+async fn lookup_that_never_ends_delays_no_exit() {
+    let mut pods = Deployment::of(manifests::kubernetes).await;
+    for spec in &pods.specs {
+        pods.network.publish(&spec.host, Ipv4Addr::LOCALHOST, 3_600);
+    }
+    pods.start(0).await;
+    pods.wait_for_log("no response within").await;
+    assert_eq!(pods.cli(&pods.endpoints(), "status").await, None);
+    assert_eq!(pods.take(0).terminate().await, Some(0));
+}
+
+#[tokio::test]
+async fn survivor_of_a_lost_quorum_is_live_but_not_ready() {
+    let mut pods = Deployment::of(manifests::kubernetes).await;
+    pods.start_and_publish_all().await;
+    let survivor = pods.wait_until_healthy(&pods.endpoints()).await;
+    for ordinal in ORDINALS.into_iter().filter(|ordinal| *ordinal != survivor) {
+        pods.take(ordinal).kill().await;
+    }
+    eventually("the survivor is not ready", async || {
+        (!pods.passes(survivor, Probe::Readiness).await).then_some(())
+    })
+    .await;
+    let end = Instant::now() + OUTAGE;
+    while Instant::now() < end {
+        assert!(pods.passes(survivor, Probe::Liveness).await);
+        assert!(!pods.passes(survivor, Probe::Readiness).await);
+        sleep(Duration::from_secs(1)).await;
+    }
+
+    // The README's procedure for a fix while no pod is ready: all pods are replaced at once.
+    assert_eq!(pods.take(survivor).terminate().await, Some(0));
+    pods.start_and_publish_all().await;
+    pods.wait_until_ready(&ORDINALS).await;
+    assert_commits(&pods).await;
+}
+
+#[tokio::test]
+async fn j1_pods_change_their_addresses_under_load_and_nothing_aborts() {
+    let mut pods = Deployment::of(manifests::kubernetes).await;
+    pods.start_and_publish_all().await;
+    let leader = pods.wait_until_healthy(&pods.endpoints()).await;
+    let services = pods.start_services().await;
+    let load = TransferLoad::start_light(&services[0], false);
+    load.wait_for_commits(COMMIT_COUNT).await;
+
+    // The leader's node fails. Its connections go silent, and so does its address for the rest of the test.
+    let lost = pods.take(leader);
+    lost.signal(Signal::STOP);
+    pods.wait_for_log("no data received").await;
+    load.wait_for_commits(COMMIT_COUNT).await;
+    lost.kill().await;
+    let _silent = TcpListener::bind((pods.addresses[&leader], PORT)).unwrap();
+    pods.start(leader).await;
+    pods.wait_until_ready(&[leader]).await;
+    pods.publish(leader, 0);
+    let lead = format!("member lead {} --reason test", leader + 1);
+    eventually(&lead, async || pods.cli(&pods.endpoints(), &lead).await).await;
+    load.wait_for_commits(COMMIT_COUNT).await;
+
+    // A rolling update, in which the record of each stopped pod leads to another one for a while.
+    for ordinal in ORDINALS.into_iter().rev() {
+        pods.wait_until_ready(&ORDINALS).await;
+        assert_eq!(pods.take(ordinal).terminate().await, Some(0));
+        let other = (ordinal + 1) % ORDINALS.len();
+        pods.network
+            .publish(&pods.specs[ordinal].host, pods.addresses[&other], 0);
+        let mismatch = format!("expected replica {}, but replica {}", ordinal + 1, other + 1);
+        pods.wait_for_log(&mismatch).await;
+        pods.start(ordinal).await;
+        pods.publish(ordinal, 0);
+        load.wait_for_commits(COMMIT_COUNT).await;
+    }
+    pods.wait_until_healthy(&pods.endpoints()).await;
+    assert_none_lost(&load.stop().await);
+}
+
+#[tokio::test]
+async fn compose_file_starts_a_cluster() {
+    let mut containers = Deployment::of(manifests::compose).await;
+    containers.start_and_publish_all().await;
+    containers.wait_until_healthy_from_outside().await;
+    assert_commits(&containers).await;
+}
+
+#[tokio::test]
+async fn systemd_unit_starts_a_cluster() {
+    let mut machines = Deployment::empty();
+    let addresses = ORDINALS.map(|_| machines.network.allocate());
+    machines.specs = manifests::systemd(machines.directory.path(), &addresses).await;
+    for ordinal in ORDINALS {
+        machines.start(ordinal).await;
+    }
+    machines.wait_until_healthy(&machines.endpoints()).await;
+    assert_commits(&machines).await;
+}
+
+async fn assert_commits(deployment: &Deployment) {
+    let services = deployment.start_services().await;
+    let load = TransferLoad::start_light(&services[0], false);
+    load.wait_for_commits(COMMIT_COUNT).await;
+    load.stop().await;
+}

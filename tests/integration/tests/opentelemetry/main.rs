@@ -1,0 +1,4 @@
+//! Traces across processes, with the feature `opentelemetry`. `participant/tests/spans.rs` tests the spans without it.
+
+mod propagation;
+mod shop;
