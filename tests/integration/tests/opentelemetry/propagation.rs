@@ -40,7 +40,7 @@ const TRACESTATE: &str = "rojo=00f067aa0ba902b7,congo=t61rcWkgMzE";
 /// One test, because the subscriber is global.
 #[tokio::test]
 async fn trace_context_is_carried_kept_and_validated() {
-    let exported = Exported::default();
+    let exported = SpanCollector::default();
     let provider = SdkTracerProvider::builder()
         .with_simple_exporter(exported.clone())
         .build();
@@ -61,7 +61,7 @@ async fn trace_context_is_carried_kept_and_validated() {
 
 async fn grpc_call_continues_the_trace_unless_the_application_sets_another(
     participant: &Participant,
-    exported: &Exported,
+    exported: &SpanCollector,
 ) {
     const METHOD: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
     let (incoming, url) = listen();
@@ -101,7 +101,7 @@ async fn grpc_call_continues_the_trace_unless_the_application_sets_another(
 
 async fn server_prefers_its_middleware_and_ignores_invalid_headers(
     participant: &Participant,
-    exported: &Exported,
+    exported: &SpanCollector,
 ) {
     let serve = async |trace_headers: &[(&'static str, &str)], middleware: Span| {
         let txn = participant.begin();
@@ -157,7 +157,7 @@ async fn server_prefers_its_middleware_and_ignores_invalid_headers(
     }
 }
 
-async fn message_continues_the_trace_within_its_limits(exported: &Exported) {
+async fn message_continues_the_trace_within_its_limits(exported: &SpanCollector) {
     let directory = tempfile::tempdir().unwrap();
     let store = RedbResource::open(directory.path().join("messages.redb")).unwrap();
     let received = Arc::new(Mutex::new(BTreeMap::new()));
@@ -251,9 +251,9 @@ impl TraceService for Callee {
 }
 
 #[derive(Clone, Debug, Default)]
-struct Exported(Arc<Mutex<Vec<SpanData>>>);
+struct SpanCollector(Arc<Mutex<Vec<SpanData>>>);
 
-impl Exported {
+impl SpanCollector {
     /// Waits for a span with this name, and removes it.
     async fn take(&self, name: &str) -> SpanData {
         eventually(&format!("the span `{name}` ends"), async || {
@@ -265,7 +265,7 @@ impl Exported {
     }
 }
 
-impl SpanExporter for Exported {
+impl SpanExporter for SpanCollector {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         self.0.lock().unwrap().extend(batch);
         Ok(())
