@@ -3,7 +3,7 @@
 
 use crate::ids::ResourceId;
 use crate::limits::MAX_DATABASE_NAME_BYTES;
-use alloc::string::String;
+use alloc::string::{String, ToString as _};
 use core::fmt;
 use serde::{Deserialize, Serialize};
 
@@ -63,6 +63,17 @@ pub struct Database {
     pub name: DatabaseName,
 }
 
+impl Database {
+    /// Returns the name, or the id if there is no name.
+    #[must_use]
+    pub fn name_or_id(&self) -> String {
+        match self.name.is_empty() {
+            true => self.id.to_string(),
+            false => self.name.to_string(),
+        }
+    }
+}
+
 /// Creates an unnamed database.
 impl From<ResourceId> for Database {
     fn from(id: ResourceId) -> Self {
@@ -86,7 +97,6 @@ impl fmt::Display for Database {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use alloc::string::ToString as _;
 
     #[test]
     fn name_is_sanitized_and_truncated() {

@@ -3,7 +3,7 @@
 use super::client::{self, ClientArgs, Endpoints, OperatorArgs};
 use super::exit::{CliError, ExitKind};
 use super::output::{present, table};
-use super::progress::Progress;
+use super::progress::ProgressLine;
 use serde_json::{Value, json};
 use std::time::Duration;
 use synod_proto::v1::{self, MemberAction};
@@ -177,7 +177,7 @@ fn replace(old: u8, new: u8, operator: &OperatorArgs) -> Result<ExitKind, CliErr
             // The replica was already removed, or never existed.
             change(operator, MemberAction::Remove, old).await?;
         }
-        let progress = Progress::bar(&format!("replacing replica {old} with replica {new}"));
+        let progress = ProgressLine::bar(&format!("replacing replica {old} with replica {new}"));
         loop {
             let status = leader(&operator.client.endpoints).await?;
             let member = status.members.iter().find(|one| one.replica == u32::from(new));

@@ -7,9 +7,9 @@ use synod_coordinator::stderr;
 const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The progress of the current phase of an operation. Dropping it erases the line.
-pub(super) struct Progress(ProgressBar);
+pub(super) struct ProgressLine(ProgressBar);
 
-impl Progress {
+impl ProgressLine {
     /// Starts a phase whose progress cannot be measured.
     pub(super) fn spinner(phase: &str) -> Self {
         Self::start(phase, None, "")

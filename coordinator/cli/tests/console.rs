@@ -1,6 +1,8 @@
 //! Tests of the web console over plain HTTP.
 
 use crate::cli::{dev, directory, spawn};
+use std::process::Command;
+use synod_console::text::shell_word;
 use synod_processes::eventually;
 use synod_processes::process::ReservedPort;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -40,6 +42,7 @@ async fn dev_console_explains_empty_pages_and_escapes_input() {
             "/transactions?search=%22%3E%3Cb%3E",
             "value=\"&quot;&gt;&lt;b&gt;\"",
         ),
+        ("/transactions?search=%3Do-17", "neither a gtid nor a label"),
         ("/transactions?filter=in-doubt", "Nothing is in doubt"),
         (
             "/transactions/01932f5e-7a3b-7000-8000-000000000001",
@@ -100,4 +103,16 @@ async fn console_reports_outages_and_rejects_other_hosts_and_methods() {
         );
     }
     assert_eq!(console.terminate().await, Some(0));
+}
+
+/// The commands on a page contain names that services supply, and operators paste them into a shell.
+#[test]
+fn quoted_word_reaches_a_command_unchanged() {
+    for word in ["", "a b", "it's", "$HOME `id` *", r"a\'b\", "tab\tescape\u{1b}"] {
+        let quoted = shell_word(word);
+        assert!(!quoted.contains(char::is_control), "{quoted:?}");
+        let script = format!("printf '<%s>' {quoted}");
+        let output = Command::new("bash").args(["-c", &script]).output().unwrap();
+        assert_eq!(String::from_utf8(output.stdout).unwrap(), format!("<{word}>"));
+    }
 }

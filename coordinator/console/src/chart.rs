@@ -21,7 +21,7 @@ const HEIGHT: f64 = 64.0;
 
 /// What the cluster decided between two polls.
 #[derive(Clone)]
-pub(crate) struct Sample {
+pub(crate) struct ChartSample {
     pub(crate) ended_at: Instant,
     /// Zero if no replica responded to both polls.
     duration: Duration,
@@ -38,7 +38,7 @@ struct LatencyBucket {
     count: u64,
 }
 
-impl Sample {
+impl ChartSample {
     /// Sums the differences between the earlier and the later status of each replica.
     pub(crate) fn between<'a>(
         started_at: Instant,
@@ -77,7 +77,7 @@ impl Sample {
     }
 }
 
-pub(crate) fn charts(samples: &VecDeque<Sample>) -> Markup {
+pub(crate) fn charts(samples: &VecDeque<ChartSample>) -> Markup {
     let samples: Vec<_> = samples.iter().collect();
     let commits = series(&samples, |recent| rate(recent, |sample| sample.committed_count));
     let aborts = series(&samples, |recent| rate(recent, |sample| sample.aborted_count));
@@ -92,7 +92,10 @@ pub(crate) fn charts(samples: &VecDeque<Sample>) -> Markup {
 }
 
 /// Returns each sample's age in seconds and its value, oldest first.
-fn series(samples: &[&Sample], value: impl Fn(&[&Sample]) -> Option<f64>) -> Vec<(f64, Option<f64>)> {
+fn series(
+    samples: &[&ChartSample],
+    value: impl Fn(&[&ChartSample]) -> Option<f64>,
+) -> Vec<(f64, Option<f64>)> {
     let point = |index: usize| {
         let age = samples[samples.len() - 1].ended_at - samples[index].ended_at;
         (
@@ -103,14 +106,14 @@ fn series(samples: &[&Sample], value: impl Fn(&[&Sample]) -> Option<f64>) -> Vec
     (0..samples.len()).map(point).collect()
 }
 
-fn rate(samples: &[&Sample], count: impl Fn(&Sample) -> u64) -> Option<f64> {
+fn rate(samples: &[&ChartSample], count: impl Fn(&ChartSample) -> u64) -> Option<f64> {
     let seconds: f64 = samples.iter().map(|sample| sample.duration.as_secs_f64()).sum();
     let count: u64 = samples.iter().map(|sample| count(sample)).sum();
     (seconds > 0.0).then(|| count as f64 / seconds)
 }
 
 /// Interpolates linearly within a bucket, as Prometheus's `histogram_quantile` does.
-fn quantile_us(samples: &[&Sample], quantile: f64) -> Option<f64> {
+fn quantile_us(samples: &[&ChartSample], quantile: f64) -> Option<f64> {
     let mut buckets: Vec<_> = samples.iter().flat_map(|sample| &sample.latencies).collect();
     buckets.sort_by_key(|bucket| bucket.from_us);
     let mut rank = quantile * buckets.iter().map(|bucket| bucket.count as f64).sum::<f64>();

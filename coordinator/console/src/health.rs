@@ -2,12 +2,12 @@
 
 use synod_proto::v1::{DatabaseStatus, StatusResponse};
 
-use crate::monitor::ClusterView;
+use crate::poller::ClusterView;
 use crate::text::duration;
 use crate::widgets::{Tone, counted, database_name, sentence};
 
-/// Age at which an unacknowledged commit is a problem although its database has a session. A delivery normally takes
-/// milliseconds.
+/// Time since its begin after which an unacknowledged commit is a problem although its database has a session. A
+/// whole transaction normally takes milliseconds.
 const OVERDUE_DELIVERY_MS: u64 = 10_000;
 
 pub(crate) struct Health {
@@ -80,7 +80,7 @@ fn problem(cluster: &ClusterView, leader: &StatusResponse) -> Option<String> {
     if leader.oldest_unfinished_age_ms >= OVERDUE_DELIVERY_MS {
         let age = duration(leader.oldest_unfinished_age_ms);
         return Some(format!(
-            "a commit has been waiting for a database's acknowledgement for {age}"
+            "a transaction that began {age} ago has committed, and waits for a database's acknowledgement"
         ));
     }
     let warning_count = cluster.warnings().count() as u64;

@@ -3,7 +3,7 @@
 use maud::{DOCTYPE, Markup, html};
 
 use crate::health::Health;
-use crate::monitor::ClusterView;
+use crate::poller::ClusterView;
 use crate::widgets::{Tone, icon, notice};
 
 /// An entry of the navigation.

@@ -10,9 +10,9 @@ mod chart;
 mod commands;
 mod health;
 mod layout;
-mod monitor;
 mod outbox;
 mod pages;
+mod poller;
 pub mod text;
 mod widgets;
 
@@ -31,8 +31,8 @@ use synod_proto::environment::Connector;
 use tokio::net::TcpListener;
 
 pub use commands::ConnectionFlags;
-use monitor::Monitor;
 pub use outbox::OutboxSource;
+use poller::ClusterPoller;
 
 /// The console's conventional port, just below those of `synod dev`.
 pub const DEFAULT_PORT: u16 = 7400;
@@ -72,8 +72,8 @@ pub struct ConsoleListener {
 }
 
 /// The state that all pages share.
-struct Context {
-    monitor: Monitor,
+struct ConsoleState {
+    poller: ClusterPoller,
     flags: ConnectionFlags,
     outboxes: Vec<OutboxSource>,
 }
@@ -105,8 +105,8 @@ impl Console {
     /// Serves the console until the future is dropped. An unavailable coordinator or database is reported on the
     /// pages that need it.
     pub async fn serve(self, listener: ConsoleListener) {
-        let context = Arc::new(Context {
-            monitor: Monitor::new(),
+        let console = Arc::new(ConsoleState {
+            poller: ClusterPoller::new(),
             flags: self.flags,
             outboxes: self.outboxes,
         });
@@ -134,11 +134,11 @@ impl Console {
             )
             .fallback(pages::not_found)
             .layer(middleware::from_fn(guard))
-            .with_state(context.clone());
+            .with_state(console.clone());
         // Neither future completes: axum retries when it cannot accept a connection.
         tokio::select! {
             _ = axum::serve(listener.listener, router).into_future() => {}
-            () = context.monitor.run(&self.endpoints, &self.connector) => {}
+            () = console.poller.run(&self.endpoints, &self.connector) => {}
         }
     }
 }

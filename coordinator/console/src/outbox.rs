@@ -11,7 +11,7 @@ use tonic::Request;
 use tonic::transport::Channel;
 
 use crate::commands::ConnectionFlags;
-use crate::monitor::response_within;
+use crate::poller::response_within;
 
 /// Timeout of a query. Counting a large backlog takes seconds.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -20,10 +20,10 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct OutboxSource {
     pub(crate) name: String,
     pub(crate) flags: ConnectionFlags,
-    backend: Backend,
+    backend: OutboxBackend,
 }
 
-enum Backend {
+enum OutboxBackend {
     Database(Arc<dyn MessageAdmin>),
     Service(Channel),
 }
@@ -32,14 +32,14 @@ impl OutboxSource {
     /// Reads a database through an admin service in this process. `name` is shown, so it must contain no password.
     #[must_use]
     pub fn database(name: String, flags: ConnectionFlags, service: impl MessageAdmin) -> Self {
-        let backend = Backend::Database(Arc::new(service));
+        let backend = OutboxBackend::Database(Arc::new(service));
         Self { name, flags, backend }
     }
 
     /// Reads a database through the admin service of the process that has it open.
     #[must_use]
     pub fn service(name: String, flags: ConnectionFlags, channel: Channel) -> Self {
-        let backend = Backend::Service(channel);
+        let backend = OutboxBackend::Service(channel);
         Self { name, flags, backend }
     }
 
@@ -47,8 +47,8 @@ impl OutboxSource {
         let request = Request::new(v1::ListQueuesRequest { is_inbox });
         let response = async {
             match &self.backend {
-                Backend::Database(service) => service.list_queues(request).await,
-                Backend::Service(channel) => {
+                OutboxBackend::Database(service) => service.list_queues(request).await,
+                OutboxBackend::Service(channel) => {
                     MessageAdminClient::new(channel.clone())
                         .list_queues(request)
                         .await
@@ -75,8 +75,8 @@ impl OutboxSource {
         });
         let response = async {
             match &self.backend {
-                Backend::Database(service) => service.list_messages(request).await,
-                Backend::Service(channel) => {
+                OutboxBackend::Database(service) => service.list_messages(request).await,
+                OutboxBackend::Service(channel) => {
                     MessageAdminClient::new(channel.clone())
                         .list_messages(request)
                         .await

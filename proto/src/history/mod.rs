@@ -56,7 +56,7 @@ pub struct HistoryPage {
 
 impl HistoryPage {
     /// Explains why the result of [`HistoryQuery::Attempts`] lacks the decided transaction that was asked for, or an
-    /// earlier attempt. Returns `None` if nothing is missing. See [`HistoryCoverage::explain_missing`].
+    /// earlier attempt. Returns `None` if nothing is missing.
     pub fn explain_gaps(
         &self,
         gtid: Gtid,
@@ -119,6 +119,12 @@ impl HistoryRecord {
         self.report.as_ref().map_or(&[], |report| &report.labels)
     }
 
+    /// Returns the report's timeline, if there is a report.
+    #[must_use]
+    pub fn timeline(&self) -> Option<&Timeline> {
+        self.report.as_ref().map(|report| &report.timeline)
+    }
+
     /// Returns the gtid of the previous attempt.
     #[must_use]
     pub fn previous(&self) -> Option<Gtid> {
@@ -165,7 +171,7 @@ impl HistoryCoverage {
 
     /// Explains why a decided transaction has no record, to follow "... in the history: ". `outcome` is
     /// `None` if it is unknown.
-    pub fn explain_missing(
+    fn explain_missing(
         &self,
         gtid: Gtid,
         outcome: Option<Outcome>,

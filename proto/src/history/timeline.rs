@@ -152,8 +152,8 @@ impl Timeline {
         self.size_bytes() <= MAX_TIMELINE_BYTES && self.spans.iter().all(fits)
     }
 
-    /// Returns the longest span that has no nested span of at least half its duration. It is the best single answer
-    /// to where the time went.
+    /// Returns the longest span that has no nested span of at least half its duration. It is the likeliest
+    /// bottleneck.
     #[must_use]
     pub fn longest(&self) -> Option<&TimelineSpan> {
         let is_explained = |index: usize, span: &TimelineSpan| {

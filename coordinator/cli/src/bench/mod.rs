@@ -11,7 +11,7 @@ use super::exit::{CliError, ExitKind};
 use super::output::print;
 use super::start::shut_down_on_signal;
 use crate::errors;
-use crate::progress::Progress;
+use crate::progress::ProgressLine;
 use load::LoadGenerator;
 use serde_json::json;
 use std::pin::Pin;
@@ -175,7 +175,7 @@ async fn measure(args: &BenchArgs, load: &SharedLoad) -> Result<(), CliError> {
     shut_down_on_signal(interrupted.clone())?;
     // Without a rate limit, each transaction starts when its predecessor ends, so only the progress bar needs a timer.
     let pace = pause.map_or(PROGRESS_INTERVAL, |_| PACING_INTERVAL);
-    let progress = Progress::bar("running the benchmark");
+    let progress = ProgressLine::bar("running the benchmark");
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     while let Some(left) = ends.checked_duration_since(Instant::now())
         && timeout(pace.min(left), interrupted.cancelled()).await.is_err()

@@ -6,7 +6,7 @@ mod check;
 use super::client::{self, ClientArgs, OperatorArgs};
 use super::exit::{CliError, ExitKind};
 use super::output::show;
-use super::progress::Progress;
+use super::progress::ProgressLine;
 use super::start;
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -93,7 +93,7 @@ pub(super) fn backup(args: &BackupArgs) -> Result<ExitKind, CliError> {
         .open(&unfinished);
     let mut output = output.map_err(cannot)?;
     let written = client::block_on(async {
-        let progress = Progress::bytes("downloading the backup", None);
+        let progress = ProgressLine::bytes("downloading the backup", None);
         let mut chunks = client::call_leader(&args.client.endpoints, async |client| {
             client.admin.backup(v1::BackupRequest {}).await
         })
@@ -155,7 +155,7 @@ fn directory(from: &Path, number: u32, replica: start::StartArgs) -> Result<Exit
     let replicas = settings.peers.keys().copied().collect();
     let restored = restored(machine, number, &replicas);
     let rejected = |error| RunError::DataDir(settings.data.clone(), error);
-    let progress = Progress::spinner("writing the data directory");
+    let progress = ProgressLine::spinner("writing the data directory");
     DataDir::restore(&settings, &restored).map_err(rejected)?;
     drop(progress);
     let text = format!("`{}` restored", settings.data.display());
@@ -177,7 +177,7 @@ fn read_with(mut decoder: CheckpointDecoder, file: &Path) -> Result<CheckpointDe
         CliError::new(ExitKind::Configuration, text)
     };
     let mut input = File::open(file).map_err(cannot)?;
-    let progress = Progress::bytes(
+    let progress = ProgressLine::bytes(
         "verifying the backup",
         Some(input.metadata().map_err(cannot)?.len()),
     );

@@ -9,7 +9,8 @@ use serde::Serialize;
 use serde_json::json;
 use std::collections::BTreeMap;
 use synod_proto::history::{
-    HistoryCoverage, HistoryFilter, HistoryPage, HistoryQuery, HistoryRecord, Label, NO_REPORT, TimelineSpan,
+    HistoryCoverage, HistoryFilter, HistoryPage, HistoryQuery, HistoryRecord, Label, NO_REPORT, Timeline,
+    TimelineSpan,
 };
 use synod_proto::ids::{Gtid, UnixMillis};
 use synod_proto::session::Outcome;
@@ -148,7 +149,7 @@ fn render_list(records: &[HistoryRecord], now_unix_ms: u64) -> String {
         if record.total_us() > record.duration_us {
             took.push_str(&format!(" of {}", precise_duration(record.total_us())));
         }
-        let longest = record.report.as_ref().and_then(|one| one.timeline.longest());
+        let longest = record.timeline().and_then(Timeline::longest);
         let cause = record.cause.as_ref();
         vec![
             record.gtid.to_string(),
@@ -183,7 +184,8 @@ fn render_attempt(record: &HistoryRecord, now_unix_ms: u64) -> String {
             None => format!("{}: {}", cause.kind, cause.text),
         });
     let report = record.report.as_ref();
-    let is_news = |reason: &String| record.cause.as_ref().is_none_or(|cause| cause.text != *reason);
+    let differs_from_cause =
+        |reason: &String| record.cause.as_ref().is_none_or(|cause| cause.text != *reason);
     let fields = [
         ("began", Some(time_and_age(now_unix_ms, record.gtid.began_at()))),
         (
@@ -193,7 +195,9 @@ fn render_attempt(record: &HistoryRecord, now_unix_ms: u64) -> String {
         ("cause", cause),
         (
             "initiator's reason",
-            report.map(|one| one.abort_reason.clone()).filter(is_news),
+            report
+                .map(|one| one.abort_reason.clone())
+                .filter(differs_from_cause),
         ),
         (
             "databases",
@@ -207,7 +211,7 @@ fn render_attempt(record: &HistoryRecord, now_unix_ms: u64) -> String {
             lines.push_str(&format!("{name}: {}\n", printable(&value)));
         }
     }
-    match report.map(|report| &report.timeline) {
+    match record.timeline() {
         Some(timeline) => {
             let rows = timeline
                 .spans

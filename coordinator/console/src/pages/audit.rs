@@ -8,17 +8,20 @@ use maud::{Markup, html};
 use synod_proto::v1;
 
 use super::{PAGE_SIZE, respond};
-use crate::monitor::{ClusterView, leader_response};
+use crate::poller::{ClusterView, leader_response};
 use crate::widgets::{Column, Row, ago, empty, failure, table};
-use crate::{Context, layout};
+use crate::{ConsoleState, layout};
 
 #[derive(serde::Deserialize)]
-pub(crate) struct Cursor {
+pub(crate) struct AuditCursor {
     before: Option<u64>,
 }
 
-pub(crate) async fn page(State(context): State<Arc<Context>>, Query(cursor): Query<Cursor>) -> Response {
-    let cluster = context.monitor.cluster().await;
+pub(crate) async fn page(
+    State(console): State<Arc<ConsoleState>>,
+    Query(cursor): Query<AuditCursor>,
+) -> Response {
+    let cluster = console.poller.cluster().await;
     let body = records(&cluster, cursor.before).await;
     let body = body.unwrap_or_else(|error| failure("the audit log", &error));
     respond(layout::AUDIT.page(

@@ -1,48 +1,52 @@
-//! What the list of transactions and a transaction's page both show of the leader's history.
+//! The queries and the markup that the list of transactions shares with a transaction's page.
 
 use maud::{Markup, html};
+use synod_proto::database::Database;
+use synod_proto::history::{HistoryCoverage, HistoryPage, HistoryQuery, HistoryRecord};
 use synod_proto::ids::Gtid;
-use synod_proto::session::{AbortCause, AbortKind, DeliveryStatus, TransactionStatus};
+use synod_proto::session::{
+    AbortCause, AbortKind, BranchStatus, DeliveryStatus, InDoubtPage, TransactionStatus,
+};
 use synod_proto::v1;
 use synod_proto::wire::MalformedMessage;
 
-use crate::widgets::{Tone, ago, badge, database_name, query_value};
+use crate::poller::{ClusterView, leader_response};
+use crate::widgets::{Tone, ago, badge, query_value};
+
+pub(super) async fn query(cluster: &ClusterView, query: HistoryQuery) -> Result<HistoryPage, String> {
+    let request = v1::ListHistoryRequest::from(query);
+    decode(leader_response(cluster.admin()?.list_history(request)).await?)
+}
+
+/// Returns up to `max_count` in-doubt transactions above `after`. The leader returns fewer if they have many branches.
+pub(super) async fn in_doubt(
+    cluster: &ClusterView,
+    after: Option<Gtid>,
+    max_count: u32,
+) -> Result<InDoubtPage, String> {
+    let after = after.map(Into::into);
+    let request = v1::ListInDoubtRequest { after, max_count };
+    decode(leader_response(cluster.admin()?.list_in_doubt(request)).await?)
+}
 
 /// Explains which transactions the history cannot contain.
-pub(super) fn limits(coverage: Option<&v1::HistoryCoverage>) -> Markup {
+pub(super) fn limits(coverage: &HistoryCoverage) -> Markup {
     html! {
         "Labels and timings come from the leader's history. It is lost when the leader changes, and evicts fast \
-         commits first."
-        @if let Some(coverage) = coverage {
-            " This leader took over " (ago(coverage.since_unix_ms)) "."
-            @if let Some(unix_ms) = coverage.fast_evicted_up_to_unix_ms {
-                " It has evicted fast commits up to " (ago(unix_ms)) "."
-            }
-            @if let Some(unix_ms) = coverage.notable_evicted_up_to_unix_ms {
-                " It has evicted slow and aborted transactions up to " (ago(unix_ms)) "."
-            }
+         commits first. This leader took over " (ago(coverage.since.0)) "."
+        @if let Some(time) = coverage.fast_evicted_up_to {
+            " It has evicted fast commits up to " (ago(time.0)) "."
+        }
+        @if let Some(time) = coverage.notable_evicted_up_to {
+            " It has evicted slow, aborted and retried transactions up to " (ago(time.0)) "."
         }
     }
 }
 
 /// Renders the state in the outcome table or, once that has expired, the one in the history.
-pub(super) fn status_badge(status: Option<&TransactionStatus>, record: Option<&v1::HistoryRecord>) -> Markup {
+pub(super) fn status_badge(status: Option<&TransactionStatus>, record: Option<&HistoryRecord>) -> Markup {
     match (status, record) {
-        (Some(TransactionStatus::Committed { branches, .. }), _) => {
-            if branches
-                .iter()
-                .any(|branch| matches!(branch.delivery, DeliveryStatus::Hazard(_)))
-            {
-                badge(Tone::Critical, "Hazard")
-            } else if branches
-                .iter()
-                .any(|branch| branch.delivery == DeliveryStatus::Pending)
-            {
-                badge(Tone::Accent, "Delivering")
-            } else {
-                badge(Tone::Good, "Committed")
-            }
-        }
+        (Some(TransactionStatus::Committed { branches, .. }), _) => delivery_badge(branches),
         (Some(TransactionStatus::Aborted(_)), _) => badge(Tone::Critical, "Aborted"),
         (_, Some(record)) if record.cause.is_some() => badge(Tone::Critical, "Aborted"),
         (_, Some(_)) => badge(Tone::Good, "Committed"),
@@ -51,19 +55,34 @@ pub(super) fn status_badge(status: Option<&TransactionStatus>, record: Option<&v
     }
 }
 
+/// Renders the state of a commit's delivery.
+pub(super) fn delivery_badge(branches: &[BranchStatus]) -> Markup {
+    let mut deliveries = branches.iter().map(|branch| &branch.delivery);
+    if deliveries
+        .clone()
+        .any(|delivery| matches!(delivery, DeliveryStatus::Hazard(_)))
+    {
+        badge(Tone::Critical, "Hazard")
+    } else if deliveries.any(|delivery| *delivery == DeliveryStatus::Pending) {
+        badge(Tone::Accent, "Delivering")
+    } else {
+        badge(Tone::Good, "Committed")
+    }
+}
+
 /// Returns the cause of an abort, from whichever source still has it.
-pub(super) fn abort_cause(
-    status: Option<&TransactionStatus>,
-    record: Option<&v1::HistoryRecord>,
-) -> Option<AbortCause> {
+pub(super) fn abort_cause<'a>(
+    status: Option<&'a TransactionStatus>,
+    record: Option<&'a HistoryRecord>,
+) -> Option<&'a AbortCause> {
     match status {
-        Some(TransactionStatus::Aborted(cause)) => Some(cause.clone()),
-        _ => record?.cause.clone()?.try_into().ok(),
+        Some(TransactionStatus::Aborted(cause)) => Some(cause),
+        _ => record?.cause.as_ref(),
     }
 }
 
 /// Describes who or what aborted a transaction.
-pub(super) fn abort_summary(cause: &AbortCause, record: Option<&v1::HistoryRecord>) -> String {
+pub(super) fn abort_summary(cause: &AbortCause, record: Option<&HistoryRecord>) -> String {
     let summary = match cause.kind {
         AbortKind::Requested => "The initiator aborted",
         AbortKind::VotedAbort => "A branch voted to abort",
@@ -75,23 +94,20 @@ pub(super) fn abort_summary(cause: &AbortCause, record: Option<&v1::HistoryRecor
         AbortKind::InitiatorLost => "The initiator was lost",
     };
     match record.and_then(|record| record.cause_database.as_ref()) {
-        Some(database) => format!(
-            "{summary} in {}",
-            database_name(&database.resource, &database.resource_name)
-        ),
+        Some(database) => format!("{summary} in {}", database.name_or_id()),
         None => summary.to_owned(),
     }
 }
 
 /// Renders a record's labels, each as a link that searches for it.
-pub(super) fn labels(record: &v1::HistoryRecord) -> Markup {
-    let labels = record.report.as_ref().map_or(&[][..], |report| &report.labels);
+pub(super) fn labels(record: &HistoryRecord) -> Markup {
+    let labels = record.labels();
     html! {
         @if !labels.is_empty() {
             span.labels {
                 @for label in labels {
-                    a.label href={ "/transactions?search=" (query_value(&format!("{}={}", label.key, label.value))) } {
-                        span { (label.key) "=" } (label.value)
+                    a.label href={ "/transactions?search=" (query_value(&label.to_string())) } {
+                        span { (label.key()) "=" } (label.value())
                     }
                 }
             }
@@ -100,14 +116,11 @@ pub(super) fn labels(record: &v1::HistoryRecord) -> Markup {
 }
 
 /// Lists the databases that a transaction used.
-pub(super) fn databases(status: Option<&TransactionStatus>, record: Option<&v1::HistoryRecord>) -> String {
+pub(super) fn databases(status: Option<&TransactionStatus>, record: Option<&HistoryRecord>) -> String {
     let reported = record.iter().flat_map(|record| &record.databases);
-    let mut names: Vec<_> = reported
-        .map(|one| database_name(&one.resource, &one.resource_name))
-        .collect();
+    let mut names: Vec<_> = reported.map(Database::name_or_id).collect();
     if let Some(TransactionStatus::Committed { branches, .. }) = status {
-        let databases = branches.iter().map(|branch| &branch.resource);
-        names.extend(databases.map(|one| database_name(&one.id.0, one.name.as_str())));
+        names.extend(branches.iter().map(|branch| branch.resource.name_or_id()));
     }
     names.sort_unstable();
     names.dedup();
@@ -118,13 +131,4 @@ pub(super) fn decode<T>(message: impl TryInto<T, Error = MalformedMessage>) -> R
     message.try_into().map_err(|malformed| {
         format!("cannot decode the coordinator's response: {malformed}; use the same version for client and server")
     })
-}
-
-/// Pairs each record with its gtid.
-pub(super) fn with_gtids(records: Vec<v1::HistoryRecord>) -> Vec<(Gtid, v1::HistoryRecord)> {
-    let gtid = |record: &v1::HistoryRecord| Gtid::from_bytes(record.gtid.as_ref().try_into().ok()?).ok();
-    records
-        .into_iter()
-        .filter_map(|record| Some((gtid(&record)?, record)))
-        .collect()
 }

@@ -9,24 +9,27 @@ use synod_proto::v1;
 
 use super::{PAGE_SIZE, respond};
 use crate::commands::{ConnectionFlags, action};
-use crate::monitor::{ClusterView, leader_response};
+use crate::poller::{ClusterView, leader_response};
 use crate::text::{duration, lock_mode, uuid};
 use crate::widgets::{
     Column, Row, Tone, badge, card, counted, empty, failure, highlighted, prose, query_value, table,
 };
-use crate::{Context, layout};
+use crate::{ConsoleState, layout};
 
 #[derive(serde::Deserialize)]
-pub(crate) struct Cursor {
+pub(crate) struct LockCursor {
     #[serde(default)]
     after: String,
 }
 
-pub(crate) async fn page(State(context): State<Arc<Context>>, Query(cursor): Query<Cursor>) -> Response {
-    let cluster = context.monitor.cluster().await;
+pub(crate) async fn page(
+    State(console): State<Arc<ConsoleState>>,
+    Query(cursor): Query<LockCursor>,
+) -> Response {
+    let cluster = console.poller.cluster().await;
     let body = match tokio::try_join!(
-        locks(&cluster, &context.flags, cursor.after),
-        leases(&cluster, &context.flags)
+        locks(&cluster, &console.flags, cursor.after),
+        leases(&cluster, &console.flags)
     ) {
         Ok((locks, leases)) => html! { (locks) (leases) },
         Err(error) => failure("the locks and leases", &error),

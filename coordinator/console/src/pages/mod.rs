@@ -18,13 +18,13 @@ use axum::response::{Html, IntoResponse as _, Response};
 use maud::{Markup, html};
 
 use crate::widgets::empty;
-use crate::{Context, layout};
+use crate::{ConsoleState, layout};
 
 /// Number of rows per page of a list.
 const PAGE_SIZE: u32 = 50;
 
-pub(crate) async fn not_found(State(context): State<Arc<Context>>) -> Response {
-    let cluster = context.monitor.cluster().await;
+pub(crate) async fn not_found(State(console): State<Arc<ConsoleState>>) -> Response {
+    let cluster = console.poller.cluster().await;
     let content = html! {
         header { h1 { "Page not found" } }
         section.card { (empty("There is no page at this address", "Check the address, or choose a section.")) }

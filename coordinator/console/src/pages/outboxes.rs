@@ -16,11 +16,11 @@ use crate::widgets::{
     Column, Row, Tone, ago, badge, card, empty, failure, highlighted, number, prose, query_value, sentence,
     table,
 };
-use crate::{Context, layout};
+use crate::{ConsoleState, layout};
 
-pub(crate) async fn page(State(context): State<Arc<Context>>) -> Response {
-    let cluster = context.monitor.cluster().await;
-    let sources = join_all(context.outboxes.iter().map(source)).await;
+pub(crate) async fn page(State(console): State<Arc<ConsoleState>>) -> Response {
+    let cluster = console.poller.cluster().await;
+    let sources = join_all(console.outboxes.iter().map(source)).await;
     let body = html! {
         @for source in &sources { (source) }
         @if sources.is_empty() {
@@ -30,7 +30,7 @@ pub(crate) async fn page(State(context): State<Arc<Context>>) -> Response {
                     "Messages are stored in the services' databases, not in the coordinator. Start a console with \
                      `--database URL` for each PostgreSQL, MySQL or MariaDB database, or `--service ADDR` for redb.",
                 )) }
-                (command(&context.flags.complete("synod console --database URL")))
+                (command(&console.flags.complete("synod console --database URL")))
             } }
         }
     };

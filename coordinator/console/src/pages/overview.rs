@@ -12,13 +12,13 @@ use super::respond;
 use crate::chart::charts;
 use crate::commands::{ConnectionFlags, action, command};
 use crate::health::{Health, is_stalled};
-use crate::monitor::{ClusterView, ReplicaView};
+use crate::poller::{ClusterView, ReplicaView};
 use crate::text::{age, uuid};
 use crate::widgets::{
     Column, Row, Tone, badge, card, counted, database_name, empty, highlighted, notice, number, prose,
     sentence, table,
 };
-use crate::{Context, layout};
+use crate::{ConsoleState, layout};
 
 /// The commands that replicas suggest in their warnings, and that take the connection flags.
 const SUGGESTED_COMMANDS: [&str; 5] = [
@@ -29,15 +29,17 @@ const SUGGESTED_COMMANDS: [&str; 5] = [
     "synod txn ",
 ];
 
-pub(crate) async fn page(State(context): State<Arc<Context>>) -> Response {
-    let cluster = context.monitor.cluster().await;
+pub(crate) async fn page(State(console): State<Arc<ConsoleState>>) -> Response {
+    let cluster = console.poller.cluster().await;
     let health = Health::of(&cluster);
     let body = html! {
         div id="health" role="status" { (notice(health.tone, &html! { p { (prose(&health.sentence)) } })) }
-        (warnings(&cluster, &context.flags))
+        (warnings(&cluster, &console.flags))
         (charts(&cluster.samples))
         (replicas(&cluster))
-        @if let Ok((_, leader)) = cluster.leader() { (databases(leader, &context.flags)) }
+        @if let Some((_, leader)) = cluster.leader().ok().filter(|(_, leader)| !leader.redacted) {
+            (databases(leader, &console.flags))
+        }
     };
     respond(layout::OVERVIEW.page(
         &cluster,

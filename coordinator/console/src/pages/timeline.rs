@@ -1,32 +1,31 @@
 //! Timelines of a transaction's spans, and of the attempts of a request.
 
 use maud::{Markup, html};
+use synod_proto::history::{HistoryRecord, NO_REPORT, SLOW_US, SpanKind, TimelineSpan};
 use synod_proto::ids::Gtid;
-use synod_proto::v1::{HistoryRecord, SpanKind, TimelineSpan};
 
-use super::history::{abort_cause, abort_summary};
-use crate::widgets::{Tone, counted, database_name, elapsed};
+use super::history::abort_summary;
+use crate::widgets::{Tone, counted, elapsed, sentence};
 
 /// Deeper spans are indented no further.
-const MAX_INDENT: u32 = 4;
+const MAX_INDENT: u8 = 4;
 
 /// Renders one attempt: the transaction, and below it each call, branch and prepare.
 pub(super) fn spans(record: &HistoryRecord) -> Markup {
-    let ends = spans_of(record)
+    let spans = record.timeline().map_or(&[][..], |timeline| &timeline.spans);
+    let ends = spans
         .iter()
         .map(|span| u64::from(span.start_us) + u64::from(span.duration_us));
     let total_us = ends.fold(record.duration_us, u64::max);
-    let timeline = record.report.as_ref().and_then(|report| report.timeline.as_ref());
-    let omitted_count = timeline.map_or(0, |timeline| timeline.omitted_count);
+    let omitted_count = record.timeline().map_or(0, |timeline| timeline.omitted_count);
     html! {
         div.timeline {
             (axis(total_us))
             div.span.(outcome_tone(record)) { strong { "Transaction" } (bar(0, record.duration_us, total_us)) }
-            @for span in spans_of(record) {
+            @for span in spans {
                 div.span.branch.(span_tone(span)) {
                     div data-depth=(span.depth.min(MAX_INDENT)) {
-                        @let (kind, name) = describe(span);
-                        span.muted { (kind) } " " (name)
+                        span.muted { (title(span.kind)) } " " (span.name)
                     }
                     (bar(span.start_us.into(), span.duration_us.into(), total_us))
                     @if let Some(error) = &span.error { p data-depth=(span.depth.min(MAX_INDENT)) { (error) } }
@@ -34,7 +33,7 @@ pub(super) fn spans(record: &HistoryRecord) -> Markup {
             }
         }
         @if record.report.is_none() {
-            p.footnote { "The initiator sent no report to this leader, so only the total time is known." }
+            p.footnote { (sentence(NO_REPORT)) }
         } @else if omitted_count > 0 {
             p.footnote { "The report omits " (counted(omitted_count.into(), "short span")) "." }
         }
@@ -42,33 +41,32 @@ pub(super) fn spans(record: &HistoryRecord) -> Markup {
 }
 
 /// Renders all attempts on one axis, each with a link to its page.
-pub(super) fn attempts(attempts: &[(Gtid, HistoryRecord)], current: Gtid) -> Markup {
+pub(super) fn attempts(attempts: &[HistoryRecord], current: Gtid) -> Markup {
     let first_ms = attempts
         .iter()
-        .map(|(gtid, _)| gtid.began_at().0)
+        .map(|record| record.gtid.began_at().0)
         .min()
         .unwrap_or_default();
-    let start_us = |gtid: &Gtid| (gtid.began_at().0 - first_ms).saturating_mul(1000);
+    let start_us = |record: &HistoryRecord| (record.gtid.began_at().0 - first_ms).saturating_mul(1000);
     let ends = attempts
         .iter()
-        .map(|(gtid, record)| start_us(gtid).saturating_add(record.duration_us));
+        .map(|record| start_us(record).saturating_add(record.duration_us));
     let total_us = ends.max().unwrap_or_default();
     html! {
         div.timeline {
             (axis(total_us))
-            @for (gtid, record) in attempts {
+            @for record in attempts {
                 @let title = match &record.report {
                     Some(report) => format!("Attempt {}", report.attempt),
                     None => "Attempt".to_owned(),
                 };
-                @let cause = abort_cause(None, Some(record));
                 div.span.(outcome_tone(record)) {
                     div {
-                        @if *gtid == current { strong { (title) } } @else { a href={ "/transactions/" (gtid.to_string()) } { (title) } }
-                        span.muted { @if cause.is_some() { " aborted" } @else { " committed" } }
+                        @if record.gtid == current { strong { (title) } } @else { a href={ "/transactions/" (record.gtid.to_string()) } { (title) } }
+                        span.muted { " " (record.outcome().to_string()) }
                     }
-                    (bar(start_us(gtid), record.duration_us, total_us))
-                    @if let Some(cause) = &cause {
+                    (bar(start_us(record), record.duration_us, total_us))
+                    @if let Some(cause) = &record.cause {
                         p { (abort_summary(cause, Some(record))) @if !cause.text.is_empty() { ": " (cause.text) } }
                     }
                 }
@@ -77,24 +75,17 @@ pub(super) fn attempts(attempts: &[(Gtid, HistoryRecord)], current: Gtid) -> Mar
     }
 }
 
-/// Says where most of a slow request's time went.
+/// Says where most of a request's time went, if it was slow.
 pub(super) fn bottleneck(record: &HistoryRecord) -> Option<String> {
-    let spans = spans_of(record);
-    // A span that contains others is only as slow as they are.
-    let is_leaf = |&(index, span): &(usize, &TimelineSpan)| {
-        span.kind() != SpanKind::Call || spans.get(index + 1).is_none_or(|next| next.depth <= span.depth)
-    };
-    let (_, span) = spans
-        .iter()
-        .enumerate()
-        .filter(is_leaf)
-        .max_by_key(|(_, span)| span.duration_us)?;
-    let earlier_us = record.report.as_ref()?.earlier_attempts_us;
-    if earlier_us > record.duration_us {
-        return Some(format!("Earlier attempts took {}", elapsed(earlier_us)));
+    let report = record.report.as_ref().filter(|_| record.total_us() >= SLOW_US)?;
+    if report.earlier_attempts_us > record.duration_us {
+        return Some(format!(
+            "Earlier attempts took {}",
+            elapsed(report.earlier_attempts_us)
+        ));
     }
-    let (kind, name) = describe(span);
-    let step = format!("{kind} {name}");
+    let span = report.timeline.longest()?;
+    let step = format!("{} {}", title(span.kind), span.name);
     Some(format!(
         "{} took {}",
         step.trim_end(),
@@ -102,40 +93,24 @@ pub(super) fn bottleneck(record: &HistoryRecord) -> Option<String> {
     ))
 }
 
-/// Returns the duration of a request, from the begin of its first attempt.
-pub(super) fn total_us(record: &HistoryRecord) -> u64 {
-    let earlier_us = record
-        .report
-        .as_ref()
-        .map_or(0, |report| report.earlier_attempts_us);
-    record.duration_us.saturating_add(earlier_us)
-}
-
-fn spans_of(record: &HistoryRecord) -> &[TimelineSpan] {
-    let timeline = record.report.as_ref().and_then(|report| report.timeline.as_ref());
-    timeline.map_or(&[], |timeline| &timeline.spans)
-}
-
-/// Returns a span's kind, and the name of its database or target.
-fn describe(span: &TimelineSpan) -> (&'static str, String) {
-    let kind = match span.kind() {
+/// Returns the words that precede the name of a span's database or target.
+fn title(kind: SpanKind) -> &'static str {
+    match kind {
         SpanKind::Branch => "Branch in",
         SpanKind::SharedBranch => "Shared branch in",
         SpanKind::Prepare => "Prepare in",
         SpanKind::Call => "Call",
         SpanKind::LeaderWait => "Waiting for a leader",
         SpanKind::Decision => "Decision",
-        SpanKind::Unspecified => "Span",
-    };
-    (kind, database_name(&span.resource, &span.name))
+    }
 }
 
 fn span_tone(span: &TimelineSpan) -> Tone {
-    match span.kind() {
+    match span.kind {
         _ if span.error.is_some() => Tone::Critical,
         SpanKind::Branch | SpanKind::SharedBranch | SpanKind::Prepare => Tone::Accent,
         SpanKind::LeaderWait => Tone::Warning,
-        _ => Tone::Neutral,
+        SpanKind::Call | SpanKind::Decision => Tone::Neutral,
     }
 }
 

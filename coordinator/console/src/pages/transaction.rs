@@ -5,31 +5,28 @@ use std::sync::Arc;
 use axum::extract::{Path, State};
 use axum::response::Response;
 use maud::{Markup, html};
-use synod_proto::database::Database;
-use synod_proto::history::SLOW_US;
+use synod_proto::history::{HistoryQuery, HistoryRecord};
 use synod_proto::ids::Gtid;
-use synod_proto::session::{BranchStatus, DeliveryStatus, InDoubtPage, InDoubtState, TransactionStatus};
+use synod_proto::session::{BranchStatus, DeliveryStatus, InDoubtState, TransactionStatus};
 use synod_proto::v1;
 
 use super::history::{self, decode};
 use super::{not_found, respond, timeline};
 use crate::commands::{ConnectionFlags, action};
 use crate::health::is_stalled;
-use crate::monitor::{ClusterView, leader_response};
-use crate::widgets::{
-    Column, Row, Tone, ago, badge, card, counted, database_name, elapsed, failure, notice, table,
-};
-use crate::{Context, layout};
+use crate::poller::{ClusterView, leader_response};
+use crate::widgets::{Column, Row, Tone, ago, badge, card, counted, elapsed, failure, notice, table};
+use crate::{ConsoleState, layout};
 
 /// Number of in-doubt transactions that are searched for an undecided one. It is the RPC's largest page.
 const IN_DOUBT_SEARCH_COUNT: u32 = 1000;
 
-pub(crate) async fn page(State(context): State<Arc<Context>>, Path(gtid): Path<String>) -> Response {
+pub(crate) async fn page(State(console): State<Arc<ConsoleState>>, Path(gtid): Path<String>) -> Response {
     let Ok(gtid) = gtid.parse::<Gtid>() else {
-        return not_found(State(context)).await;
+        return not_found(State(console)).await;
     };
-    let cluster = context.monitor.cluster().await;
-    let details = details(&cluster, &context.flags, gtid).await;
+    let cluster = console.poller.cluster().await;
+    let details = details(&cluster, &console.flags, gtid).await;
     let (status, body) = details.unwrap_or_else(|error| (html! {}, failure("the transaction", &error)));
     let content = html! {
         header {
@@ -49,18 +46,9 @@ async fn details(
 ) -> Result<(Markup, Markup), String> {
     let request = v1::OutcomeRequest { gtid: gtid.into() };
     let status: TransactionStatus = decode(leader_response(cluster.coordinator()?.outcome(request)).await?)?;
-    let request = v1::ListHistoryRequest {
-        gtid: Some(gtid.into()),
-        ..v1::ListHistoryRequest::default()
-    };
-    let history = leader_response(cluster.admin()?.list_history(request)).await?;
-    let attempts = history::with_gtids(history.records);
+    let page = history::query(cluster, HistoryQuery::Attempts(gtid)).await?;
     // There is one record for each identity that has reported on the transaction.
-    let records: Vec<_> = attempts
-        .iter()
-        .filter(|(one, _)| *one == gtid)
-        .map(|(_, record)| record)
-        .collect();
+    let records: Vec<_> = page.records.iter().filter(|record| record.gtid == gtid).collect();
     let record = records.first().copied();
     let progress = match &status {
         TransactionStatus::Committed {
@@ -70,20 +58,33 @@ async fn details(
         TransactionStatus::Undecided => undecided(cluster, flags, gtid).await?,
         TransactionStatus::Aborted(_) | TransactionStatus::Expired => html! {},
     };
+    let is_missing = |gtid| page.records.iter().all(|record| record.gtid != gtid);
+    let missing = |title| html! { div.empty { h3 { (title) } p { (history::limits(&page.coverage)) } } };
     let body = html! {
-        (explanation(&status, record))
-        section.card id="facts" { (facts(gtid, &status, record)) }
-        @for (index, record) in records.iter().enumerate() {
-            @let reporter = record.report.as_ref().map_or("", |report| report.reporter.as_str());
-            (card(&format!("timeline-{index}"), "Timeline", reporter, &timeline::spans(record)))
-        }
-        @if records.is_empty() && status != TransactionStatus::Undecided {
-            (card("timeline", "Timeline", "", &html! {
-                div.empty { h3 { "This transaction is not in the history" } p { (history::limits(history.coverage.as_ref())) } }
+        @if records.len() > 1 {
+            (notice(Tone::Warning, &html! {
+                strong { "Several identities reported on this transaction" }
+                p { "Only one of them began it. Each report follows, with its sender's name on the timeline." }
             }))
         }
-        @if attempts.len() > records.len() {
-            (card("attempts", "Attempts", "Each attempt is a transaction of its own", &timeline::attempts(&attempts, gtid)))
+        @for (index, record) in records.iter().enumerate() {
+            @let reporter = record.reporter.as_ref().map_or("", |reporter| reporter.as_str());
+            (explanation(&status, Some(record)))
+            section.card id={ "facts-" (index) } { (facts(gtid, &status, Some(record))) }
+            (card(&format!("timeline-{index}"), "Timeline", reporter, &timeline::spans(record)))
+        }
+        @if records.is_empty() {
+            (explanation(&status, None))
+            section.card id="facts" { (facts(gtid, &status, None)) }
+            @if status != TransactionStatus::Undecided {
+                (card("timeline", "Timeline", "", &missing("This transaction is not in the history")))
+            }
+        }
+        @if page.records.len() > records.len() {
+            (card("attempts", "Attempts", "Each attempt is a transaction of its own", &timeline::attempts(&page.records, gtid)))
+        }
+        @if page.records.iter().filter_map(HistoryRecord::previous).any(is_missing) {
+            (card("earlier", "Earlier attempts", "", &missing("An earlier attempt is not in the history")))
         }
         (progress)
     };
@@ -91,34 +92,33 @@ async fn details(
 }
 
 /// Says why the transaction aborted, and why it was slow.
-fn explanation(status: &TransactionStatus, record: Option<&v1::HistoryRecord>) -> Markup {
-    let slow = record.filter(|record| timeline::total_us(record) >= SLOW_US);
+fn explanation(status: &TransactionStatus, record: Option<&HistoryRecord>) -> Markup {
     let reason = record
         .and_then(|record| record.report.as_ref())
         .map_or("", |report| report.abort_reason.as_str());
     html! {
         @if let Some(cause) = history::abort_cause(Some(status), record) {
             (notice(Tone::Critical, &html! {
-                strong { (history::abort_summary(&cause, record)) }
+                strong { (history::abort_summary(cause, record)) }
                 @if !cause.text.is_empty() { p { (cause.text) } }
                 @if !cause.text.contains(reason) { p { "The initiator reported: " (reason) } }
             }))
         }
-        @if let Some(bottleneck) = slow.and_then(timeline::bottleneck) {
+        @if let Some(bottleneck) = record.and_then(timeline::bottleneck) {
             (notice(Tone::Warning, &html! { strong { "This transaction was slow" } p { (bottleneck) "." } }))
         }
         @if *status == TransactionStatus::Expired && record.is_none() {
             (notice(Tone::Neutral, &html! {
                 strong { "The outcome is no longer known" }
-                p { "The coordinator keeps an outcome for ten minutes, or until every database has acknowledged it." }
+                p { "The coordinator keeps an outcome for ten minutes by default, or until every database has acknowledged it." }
             }))
         }
     }
 }
 
-fn facts(gtid: Gtid, status: &TransactionStatus, record: Option<&v1::HistoryRecord>) -> Markup {
+fn facts(gtid: Gtid, status: &TransactionStatus, record: Option<&HistoryRecord>) -> Markup {
     let report = record.and_then(|record| record.report.as_ref());
-    let retried = record.filter(|record| timeline::total_us(record) > record.duration_us);
+    let retried = record.filter(|record| record.total_us() > record.duration_us);
     let facts = [
         ("Began", ago(gtid.began_at().0)),
         (
@@ -131,7 +131,7 @@ fn facts(gtid: Gtid, status: &TransactionStatus, record: Option<&v1::HistoryReco
         ),
         (
             "With earlier attempts",
-            html! { @if let Some(record) = retried { (elapsed(timeline::total_us(record))) } },
+            html! { @if let Some(record) = retried { (elapsed(record.total_us())) } },
         ),
         ("Databases", html! { (history::databases(Some(status), record)) }),
         ("Labels", record.map_or_else(|| html! {}, history::labels)),
@@ -152,7 +152,7 @@ fn deliveries(
     let row = |(index, branch): (usize, &BranchStatus)| Row {
         id: format!("branch-{index}"),
         cells: [
-            html! { strong { (name(&branch.resource)) } },
+            html! { strong { (branch.resource.name_or_id()) } },
             html! { code.muted { (branch.resource.id.to_string()) } },
             match branch.delivery {
                 DeliveryStatus::Pending => badge(Tone::Warning, "Pending"),
@@ -198,7 +198,7 @@ fn deliveries(
 
 /// Explains why a committed branch is unfinished, if it is.
 pub(super) fn waiting_reason(cluster: &ClusterView, branch: &BranchStatus) -> Option<String> {
-    let name = name(&branch.resource);
+    let name = branch.resource.name_or_id();
     let (_, leader) = cluster.leader().ok()?;
     let database = leader
         .databases
@@ -219,20 +219,19 @@ pub(super) fn waiting_reason(cluster: &ClusterView, branch: &BranchStatus) -> Op
 }
 
 async fn undecided(cluster: &ClusterView, flags: &ConnectionFlags, gtid: Gtid) -> Result<Markup, String> {
-    let request = v1::ListInDoubtRequest {
-        after: None,
-        max_count: IN_DOUBT_SEARCH_COUNT,
-    };
-    let page: InDoubtPage = decode(leader_response(cluster.admin()?.list_in_doubt(request)).await?)?;
+    // The list is in gtid order, which is the order of the begin.
+    let earlier = Gtid::new(gtid.began_at().minus(1), [0xff; 10]);
+    let page = history::in_doubt(cluster, Some(earlier), IN_DOUBT_SEARCH_COUNT).await?;
     let state = page
         .transactions
         .iter()
         .find(|one| one.gtid == gtid)
         .map(|one| &one.state);
     let waiting: Vec<_> = match state {
-        Some(InDoubtState::Undecided { branches, .. }) => {
-            branches.iter().map(|branch| name(&branch.resource)).collect()
-        }
+        Some(InDoubtState::Undecided { branches, .. }) => branches
+            .iter()
+            .map(|branch| branch.resource.name_or_id())
+            .collect(),
         _ => Vec::new(),
     };
     let body = html! {
@@ -256,8 +255,4 @@ async fn undecided(cluster: &ClusterView, flags: &ConnectionFlags, gtid: Gtid) -
         }
     };
     Ok(card("undecided", "No outcome yet", "", &body))
-}
-
-fn name(database: &Database) -> String {
-    database_name(&database.id.0, database.name.as_str())
 }

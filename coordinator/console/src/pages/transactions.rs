@@ -6,21 +6,19 @@ use std::sync::Arc;
 use axum::extract::{Query, State};
 use axum::response::{IntoResponse as _, Redirect, Response};
 use maud::{Markup, html};
-use synod_proto::history::SLOW_US;
+use synod_proto::history::{HistoryFilter, HistoryQuery, HistoryRecord, Label, SLOW_US};
 use synod_proto::ids::Gtid;
-use synod_proto::session::{
-    InDoubtPage, InDoubtState, InDoubtTransaction, TransactionStatus, TransactionSummary,
-};
+use synod_proto::session::{InDoubtState, InDoubtTransaction, TransactionStatus, TransactionSummary};
 use synod_proto::v1;
 
 use super::history::{self, decode};
 use super::transaction::waiting_reason;
 use super::{PAGE_SIZE, respond, timeline};
-use crate::monitor::{ClusterView, leader_response};
+use crate::poller::{ClusterView, leader_response};
 use crate::widgets::{
-    Column, Row, Tone, ago, badge, counted, database_name, elapsed, empty, failure, icon, query_value, table,
+    Column, Row, Tone, ago, badge, counted, elapsed, empty, failure, icon, query_value, table,
 };
-use crate::{Context, layout};
+use crate::{ConsoleState, layout};
 
 #[derive(Clone, Default, serde::Deserialize)]
 #[serde(default)]
@@ -44,9 +42,10 @@ enum Filter {
 
 /// What the outcome table and the history know of a transaction. Either may have dropped it.
 #[derive(Default)]
-struct Sources {
+struct TransactionView {
     status: Option<TransactionStatus>,
-    record: Option<v1::HistoryRecord>,
+    /// One for each identity that has reported on the transaction.
+    records: Vec<HistoryRecord>,
 }
 
 impl Filter {
@@ -77,15 +76,15 @@ impl Selection {
 }
 
 pub(crate) async fn page(
-    State(context): State<Arc<Context>>,
+    State(console): State<Arc<ConsoleState>>,
     Query(selection): Query<Selection>,
 ) -> Response {
     let search = selection.search.trim();
     if let Ok(gtid) = search.parse::<Gtid>() {
         return Redirect::to(&format!("/transactions/{gtid}")).into_response();
     }
-    let cluster = context.monitor.cluster().await;
-    let results = match search.split_once('=') {
+    let cluster = console.poller.cluster().await;
+    let results = match search.parse().ok() {
         _ if selection.filter == Filter::InDoubt => in_doubt(&cluster, &selection).await,
         None if !search.is_empty() => Ok(empty(
             "This is neither a gtid nor a label",
@@ -135,16 +134,16 @@ fn toolbar(selection: &Selection) -> Markup {
 async fn decided(
     cluster: &ClusterView,
     selection: &Selection,
-    label: Option<(&str, &str)>,
+    label: Option<Label>,
 ) -> Result<Markup, String> {
     let after = selection.after.parse::<Gtid>().ok();
     let (history_filter, table_filter) = match selection.filter {
-        Filter::Slow => (v1::HistoryFilter::Slow, None),
-        Filter::Aborted => (v1::HistoryFilter::Aborted, Some(v1::TransactionFilter::Aborted)),
-        Filter::All | Filter::InDoubt => (v1::HistoryFilter::All, Some(v1::TransactionFilter::All)),
+        Filter::Slow => (HistoryFilter::Slow, None),
+        Filter::Aborted => (HistoryFilter::Aborted, Some(v1::TransactionFilter::Aborted)),
+        Filter::All | Filter::InDoubt => (HistoryFilter::All, Some(v1::TransactionFilter::All)),
     };
-    let mut found: BTreeMap<Gtid, Sources> = BTreeMap::new();
-    if let (Some(filter), None) = (table_filter, label) {
+    let mut found: BTreeMap<Gtid, TransactionView> = BTreeMap::new();
+    if let (Some(filter), None) = (table_filter, &label) {
         let request = v1::ListRequest {
             after: after.map(Into::into),
             filter: filter.into(),
@@ -156,32 +155,28 @@ async fn decided(
             found.entry(summary.gtid).or_default().status = Some(summary.status);
         }
     }
-    let labels = label.map(|(key, value)| v1::Label {
-        key: key.to_owned(),
-        value: value.to_owned(),
-    });
-    let request = v1::ListHistoryRequest {
-        gtid: None,
-        labels: labels.into_iter().collect(),
-        filter: history_filter.into(),
-        after: after.map(Into::into),
+    let search = HistoryQuery::Search {
+        labels: label.iter().cloned().collect(),
+        filter: history_filter,
+        after,
         max_count: PAGE_SIZE,
     };
-    let history = leader_response(cluster.admin()?.list_history(request)).await?;
-    for (gtid, record) in history::with_gtids(history.records) {
-        found.entry(gtid).or_default().record.get_or_insert(record);
+    let page = history::query(cluster, search).await?;
+    for record in page.records {
+        found.entry(record.gtid).or_default().records.push(record);
     }
-    let limits = history::limits(history.coverage.as_ref());
+    let limits = history::limits(&page.coverage);
     let shown: Vec<_> = found.iter().rev().take(PAGE_SIZE as usize).collect();
     let Some((last, _)) = shown.last() else {
         let title = match selection.filter {
+            _ if after.is_some() => "No more transactions",
             _ if label.is_some() => "The history has no such transaction",
             Filter::Slow => "The history has no slow transactions",
             Filter::Aborted => "No recent aborts",
             Filter::All | Filter::InDoubt => "No recent transactions",
         };
         return Ok(
-            html! { div.empty { h3 { (title) } p { "Outcomes are kept for ten minutes. " (limits) } } },
+            html! { div.empty { h3 { (title) } p { "Outcomes are kept for ten minutes by default. " (limits) } } },
         );
     };
     let columns = [
@@ -193,14 +188,14 @@ async fn decided(
         Column::Number("Began"),
     ];
     Ok(html! {
-        (table(columns, shown.iter().map(|(gtid, sources)| decided_row(**gtid, sources))))
+        (table(columns, shown.iter().map(|(gtid, view)| decided_row(**gtid, view))))
         p.footnote { @if shown.len() == PAGE_SIZE as usize { (selection.next_page(**last)) " · " } (limits) }
     })
 }
 
-fn decided_row(gtid: Gtid, sources: &Sources) -> Row<6> {
-    let (status, record) = (sources.status.as_ref(), sources.record.as_ref());
-    let slow = record.filter(|record| timeline::total_us(record) >= SLOW_US);
+fn decided_row(gtid: Gtid, view: &TransactionView) -> Row<6> {
+    let (status, record) = (view.status.as_ref(), view.records.first());
+    let slow = record.filter(|record| record.total_us() >= SLOW_US);
     Row {
         id: format!("txn-{gtid}"),
         cells: [
@@ -208,25 +203,24 @@ fn decided_row(gtid: Gtid, sources: &Sources) -> Row<6> {
             history::status_badge(status, record),
             record.map_or_else(|| html! {}, history::labels),
             html! { (history::databases(status, record)) },
-            html! { @if let Some(record) = record { span class=[slow.map(|_| "toned warning")] { (elapsed(timeline::total_us(record))) } } },
+            html! { @if let Some(record) = record { span class=[slow.map(|_| "toned warning")] { (elapsed(record.total_us())) } } },
             html! { span.muted { (ago(gtid.began_at().0)) } },
         ],
         detail: html! {
             @if let Some(cause) = history::abort_cause(status, record) {
-                p.muted { (history::abort_summary(&cause, record)) @if !cause.text.is_empty() { ": " (cause.text) } }
+                p.muted { (history::abort_summary(cause, record)) @if !cause.text.is_empty() { ": " (cause.text) } }
             } @else if let Some(bottleneck) = slow.and_then(timeline::bottleneck) {
                 p.muted { (bottleneck) }
+            }
+            @if view.records.len() > 1 {
+                p.muted { "Several identities reported on this transaction, and this row shows only one report." }
             }
         },
     }
 }
 
 async fn in_doubt(cluster: &ClusterView, selection: &Selection) -> Result<Markup, String> {
-    let request = v1::ListInDoubtRequest {
-        after: selection.after.parse::<Gtid>().ok().map(Into::into),
-        max_count: PAGE_SIZE,
-    };
-    let page: InDoubtPage = decode(leader_response(cluster.admin()?.list_in_doubt(request)).await?)?;
+    let page = history::in_doubt(cluster, selection.after.parse().ok(), PAGE_SIZE).await?;
     let limits = html! {
         "An undecided transaction is listed only if one of its branches has inquired since this leader took over, "
         (ago(page.inquiries_since.0)) "."
@@ -239,6 +233,7 @@ async fn in_doubt(cluster: &ClusterView, selection: &Selection) -> Result<Markup
             div.empty { h3 { "Nothing is in doubt" } p { "Every database has acknowledged its commits. " (limits) } }
         });
     };
+    let next = history::in_doubt(cluster, Some(last.gtid), 1).await?;
     let columns = [
         Column::Short("Transaction"),
         Column::Short("State"),
@@ -247,7 +242,7 @@ async fn in_doubt(cluster: &ClusterView, selection: &Selection) -> Result<Markup
     ];
     Ok(html! {
         (table(columns, page.transactions.iter().map(|transaction| in_doubt_row(cluster, transaction))))
-        p.footnote { @if page.transactions.len() == PAGE_SIZE as usize { (selection.next_page(last.gtid)) " · " } (limits) }
+        p.footnote { @if !next.transactions.is_empty() { (selection.next_page(last.gtid)) " · " } (limits) }
     })
 }
 
@@ -257,7 +252,7 @@ fn in_doubt_row(cluster: &ClusterView, transaction: &InDoubtTransaction) -> Row<
             recorded_at,
             branches,
         } => (
-            badge(Tone::Accent, "Delivering"),
+            history::delivery_badge(branches),
             recorded_at,
             branches.iter().map(|branch| &branch.resource).collect(),
             html! { @for reason in branches.iter().filter_map(|branch| waiting_reason(cluster, branch)) { p.muted { (reason) } } },
@@ -273,10 +268,7 @@ fn in_doubt_row(cluster: &ClusterView, transaction: &InDoubtTransaction) -> Row<
             html! { p.muted { "Prepared branches hold their locks until the initiator decides or the deadline passes." } },
         ),
     };
-    let names: Vec<_> = databases
-        .iter()
-        .map(|one| database_name(&one.id.0, one.name.as_str()))
-        .collect();
+    let names: Vec<_> = databases.iter().map(|one| one.name_or_id()).collect();
     Row {
         id: format!("txn-{}", transaction.gtid),
         cells: [

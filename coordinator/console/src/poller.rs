@@ -1,7 +1,7 @@
-//! Polls the status of every replica in the background. A page therefore never waits for a silent replica, and the
-//! charts have data from before the page was opened.
+//! Polls the status of every replica in the background. A page therefore never waits for an unresponsive replica,
+//! and the charts have data from before the page was opened.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Response, Status};
 
-use crate::chart::{MAX_WINDOW, Sample};
+use crate::chart::{ChartSample, MAX_WINDOW};
 use crate::text::{format_status, missing_leader};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -29,7 +29,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum response size. It exceeds the coordinator's largest response, a page of a list.
 const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
-pub(crate) struct Monitor {
+pub(crate) struct ClusterPoller {
     /// `None` until the first poll has completed.
     latest: watch::Sender<Option<Arc<ClusterView>>>,
 }
@@ -42,7 +42,7 @@ pub(crate) struct ClusterView {
     /// The endpoints, followed by the other members.
     pub(crate) replicas: Vec<ReplicaView>,
     /// Oldest first.
-    pub(crate) samples: VecDeque<Sample>,
+    pub(crate) samples: VecDeque<ChartSample>,
     /// The latest leader that the console has seen.
     last_leader: Option<u32>,
     pub(crate) leader_changed_at_unix_ms: Option<u64>,
@@ -58,7 +58,7 @@ pub(crate) struct ReplicaView {
     channel: Option<Channel>,
 }
 
-impl Monitor {
+impl ClusterPoller {
     pub(crate) fn new() -> Self {
         let latest = watch::Sender::new(None);
         Self { latest }
@@ -87,7 +87,11 @@ impl Monitor {
             let statuses = cluster.replicas.iter().zip(&replicas);
             let statuses =
                 statuses.filter_map(|(old, new)| old.status.as_ref().ok().zip(new.status.as_ref().ok()));
-            let sample = Sample::between(previous_at, polled_at, statuses);
+            // Two endpoints may lead to one replica, and one endpoint to different replicas in turn.
+            let mut counted = BTreeSet::new();
+            let statuses =
+                statuses.filter(|(old, new)| old.replica == new.replica && counted.insert(new.replica));
+            let sample = ChartSample::between(previous_at, polled_at, statuses);
             cluster.samples.push_back(sample);
             cluster
                 .samples
