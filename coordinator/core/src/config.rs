@@ -31,7 +31,8 @@ pub struct Limits {
     pub max_entry_bytes: usize,
     /// Maximum number of commands queued for the log. Further commands are rejected as overloaded.
     pub max_queued_commands: usize,
-    /// Maximum bytes of commands queued for the log.
+    /// Maximum bytes of commands queued for the log. A command's report for the history is not counted; it adds at
+    /// most 4 KiB.
     pub max_queue_bytes: usize,
     /// Maximum number of outcomes in the outcome table. Beyond it, new gtids are rejected as overloaded. A
     /// commit that is waiting for a database counts as

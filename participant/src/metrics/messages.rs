@@ -41,12 +41,12 @@ pub struct MessageMetrics {
 
 #[derive(Debug)]
 struct Sampler {
-    latest: watch::Receiver<Sample>,
+    latest: watch::Receiver<QueueSample>,
     _task: AbortOnDropHandle<Infallible>,
 }
 
 #[derive(Clone, Debug)]
-struct Sample {
+struct QueueSample {
     /// Empty until the id of a database without a name has been read.
     database: String,
     /// Before the first sample, the time at which sampling began.
@@ -135,7 +135,7 @@ impl Collector for MessageMetrics {
     }
 }
 
-fn backlogs(samples: &[Sample], side: Side) -> BTreeMap<BacklogLabels<'_>, Backlog> {
+fn backlogs(samples: &[QueueSample], side: Side) -> BTreeMap<BacklogLabels<'_>, Backlog> {
     let mut backlogs = BTreeMap::<_, Backlog>::new();
     for sample in samples {
         for status in &sample.queues {
@@ -158,7 +158,7 @@ fn backlogs(samples: &[Sample], side: Side) -> BTreeMap<BacklogLabels<'_>, Backl
 
 impl Sampler {
     fn start(store: &impl OutboxStore) -> Self {
-        let (sender, latest) = watch::channel(Sample {
+        let (sender, latest) = watch::channel(QueueSample {
             database: DatabaseName::new(&store.name()).to_string(),
             taken_at: Instant::now(),
             queues: Vec::new(),
@@ -168,7 +168,7 @@ impl Sampler {
     }
 }
 
-async fn sample_forever(store: impl OutboxStore, latest: watch::Sender<Sample>) -> Infallible {
+async fn sample_forever(store: impl OutboxStore, latest: watch::Sender<QueueSample>) -> Infallible {
     let mut is_failing = false;
     loop {
         let database = latest.borrow().database.clone();
@@ -189,12 +189,12 @@ async fn sample_forever(store: impl OutboxStore, latest: watch::Sender<Sample>) 
     }
 }
 
-async fn sample(store: &impl OutboxStore, mut database: String) -> Result<Sample, BoxError> {
+async fn sample(store: &impl OutboxStore, mut database: String) -> Result<QueueSample, BoxError> {
     if database.is_empty() {
         database = store.identity(None).await?.resource.to_string();
     }
     let queues = store.outbox_tables().status().await?;
-    Ok(Sample {
+    Ok(QueueSample {
         database,
         taken_at: Instant::now(),
         queues,

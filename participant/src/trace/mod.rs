@@ -6,10 +6,10 @@
 //! | `spans.rs` | the name and the fields of each span |
 //! | `lifetime.rs` | spans that last longer than one function, and their status |
 //! | `headers.rs` | the trace context in the headers of calls and messages |
-//! | `w3c.rs` | [`TraceContext`], or `absent.rs` without the feature `opentelemetry` |
+//! | `w3c.rs` | [`TraceContext`], or `disabled.rs` without the feature `opentelemetry` |
 
 #[cfg(not(feature = "opentelemetry"))]
-mod absent;
+mod disabled;
 pub(crate) mod headers;
 mod lifetime;
 pub(crate) mod spans;
@@ -17,7 +17,7 @@ pub(crate) mod spans;
 mod w3c;
 
 #[cfg(not(feature = "opentelemetry"))]
-pub(crate) use absent::TraceContext;
+pub(crate) use disabled::TraceContext;
 pub(crate) use lifetime::{PendingSpan, PrepareSpans, RetrySpan, ScopeSpan};
 #[cfg(feature = "opentelemetry")]
 pub(crate) use w3c::TraceContext;

@@ -423,11 +423,11 @@ impl Scope {
     /// Builds the commit request, or returns `None` if there is nothing to decide.
     pub(super) fn commit_request(&self) -> Result<Option<CommitSubmission>, Error> {
         let mut state = self.state();
-        let report = state.recorder.report("");
-        let votes = &mut state.core.votes;
-        if votes.is_trivial() {
+        if state.core.votes.is_trivial() {
             return Ok(None);
         }
+        let report = state.recorder.report("");
+        let votes = &mut state.core.votes;
         votes
             .submit_commit()
             .map(|commit| Some(CommitSubmission { report, ..commit }))

@@ -47,10 +47,7 @@ impl MetricsRecorder {
     }
 
     pub(crate) fn add_database(&self, database: &Database) {
-        let label = match database.name.is_empty() {
-            true => database.id.to_string(),
-            false => database.name.to_string(),
-        };
+        let label = database.name_or_id();
         let mut databases = self.lock_databases();
         let known = databases.values().find(|series| series.label == label).cloned();
         let series = known.unwrap_or_else(|| DatabaseSeries {

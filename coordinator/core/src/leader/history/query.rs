@@ -9,7 +9,6 @@ use super::ring::{HistoryEntry, StoredEntry};
 use crate::state_machine::databases::DatabaseRegistry;
 use crate::state_machine::queries::page_length;
 use alloc::collections::{BTreeMap, BTreeSet};
-use alloc::string::ToString as _;
 use alloc::vec::Vec;
 use synod_proto::auth::Identity;
 use synod_proto::history::{
@@ -146,8 +145,8 @@ impl History {
 /// find them all. A fixed number also bounds the work for links in a hostile order.
 fn chain(gtid: Gtid, links: &[[Gtid; 2]]) -> BTreeSet<Gtid> {
     let mut found = BTreeSet::from([gtid]);
-    let there_and_back = links.iter().chain(links.iter().rev());
-    for link in there_and_back.clone().chain(there_and_back) {
+    let both_directions = links.iter().chain(links.iter().rev());
+    for link in both_directions.clone().chain(both_directions) {
         if found.len() < MAX_ATTEMPTS && link.iter().any(|one| found.contains(one)) {
             found.extend(link);
         }
@@ -195,11 +194,7 @@ fn record(
     if let Some(report) = &mut report {
         for span in &mut report.timeline.spans {
             let Some(resource) = span.resource else { continue };
-            let database = databases.get(resource);
-            span.name = match database.name.is_empty() {
-                true => resource.to_string(),
-                false => database.name.to_string(),
-            };
+            span.name = databases.get(resource).name_or_id();
             if !resources.contains(&resource) {
                 resources.push(resource);
             }

@@ -197,6 +197,22 @@ fn forged_report_is_attributed_to_its_sender_and_hides_nothing() {
 }
 
 #[test]
+fn forged_links_do_not_use_up_the_initiators_attempts() {
+    let mut bench = serving();
+    let [first, second] = [0, 1].map(|offset_ms| at(offset_ms, 1));
+    bench.report_as("orders", &of(first, abort()), report("order=17", None));
+    bench.report_as("orders", &of(second, abort()), report("order=17", Some(first)));
+    bench.report_as("forger", &of(first, abort()), report("order=0", None));
+    for offset_ms in 2..100 {
+        let forged = of(at(offset_ms, 1), abort());
+        bench.report_as("forger", &forged, report("order=0", Some(first)));
+    }
+    let mut records = bench.attempts(first);
+    records.retain(|one| one.reporter.as_ref().unwrap().as_str() == "orders");
+    assert_eq!(gtids(&records), [first, second]);
+}
+
+#[test]
 fn no_report_changes_the_log_or_the_responses() {
     let decide = |report| {
         let mut bench = serving();
