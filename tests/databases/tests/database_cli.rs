@@ -3,6 +3,7 @@
 use std::process::Stdio;
 use std::time::Duration;
 
+use sha2::{Digest as _, Sha256};
 use sqlx::{AssertSqlSafe, Connection as _, MySqlConnection, PgConnection, Row as _};
 use synod::resource::{BranchContext, ResourceManager};
 use synod::stores::mysql::MySqlResource;
@@ -413,4 +414,13 @@ async fn postgres_with_tls_and_a_schema_is_recovered() {
         .await,
         [""; 0]
     );
+}
+
+/// J9: a database that has applied a migration would never see an edit of it. Add a migration instead.
+#[test]
+fn released_migrations_are_unchanged() {
+    let postgres = include_str!("../../../participant/src/stores/postgres/migrations/0001_initial.sql");
+    let mysql = include_str!("../../../participant/src/stores/mysql/migrations/0001_initial.sql");
+    let digests = [postgres, mysql].map(|text| format!("{:.16x}", Sha256::digest(text)));
+    assert_eq!(digests, ["c099501535d87381", "ba09ef815976dccd"]);
 }

@@ -32,7 +32,7 @@ pub(super) const MARKER: ByteTable = TableDefinition::new("synod:marker");
 pub(super) const RESERVED_PREFIX: &str = "synod:";
 
 /// Version of the table layout and of the row types, which determine the encoding. Files with another version
-/// are rejected.
+/// are rejected, so a release that increments it must also convert files of the previous one.
 pub(super) const FORMAT: u32 = 1;
 
 pub(super) const NAME_FORMAT: &str = "format";

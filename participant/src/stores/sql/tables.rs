@@ -57,8 +57,7 @@ impl SystemTables {
     /// Applies pending migrations. The caller must hold a lock that excludes other processes.
     ///
     /// # Errors
-    /// Fails if the schema is newer than this library supports, or the role is not allowed to create the
-    /// tables.
+    /// Fails if a newer library has changed the tables incompatibly, or the role is not allowed to create them.
     pub(crate) async fn migrate(
         &self,
         connection: &mut dyn SqlConnection,
@@ -86,10 +85,7 @@ impl SystemTables {
             migrations.len() as u64,
         );
         if found > known {
-            return Err(ResourceError::Invalid(format!(
-                "the `synod_…` tables have version {found}, but this build supports only up to \
-                 {known}; upgrade the application"
-            )));
+            return self.check_compatible(connection, known).await;
         }
         for (version, migration) in (1u64..).zip(migrations).filter(|(version, _)| *version > found) {
             let text = migration_sql(version, migration);
@@ -112,12 +108,13 @@ impl SystemTables {
                  schema are those of the service"
             )));
         }
-        if found != known {
+        if found < known {
             return Err(ResourceError::Invalid(format!(
                 "the `synod_…` tables have version {found}, but this build expects {known}; use the \
                  version of Synod that last opened the database"
             )));
         }
+        self.check_compatible(connection, known).await?;
         let find = "SELECT id FROM synod_resource WHERE id <> ?";
         match self.run(connection, find, vec![[][..].into()]).await?.value() {
             Some(_) => Ok(()),
@@ -125,6 +122,24 @@ impl SystemTables {
                 "no service has opened the `synod_…` tables in `{schema}` yet; check that the URL and the \
                  schema are those of the service"
             ))),
+        }
+    }
+
+    /// Checks that a library with `known` migrations can use the tables, which a newer one may have migrated. This
+    /// lets an instance restart during a rolling upgrade, and a service be downgraded.
+    async fn check_compatible(
+        &self,
+        connection: &mut dyn SqlConnection,
+        known: u64,
+    ) -> Result<(), ResourceError> {
+        let find = "SELECT oldest_compatible_version FROM synod_resource";
+        let found = self.run(connection, find, vec![]).await?;
+        match found.value().map_or(0, SqlValue::integer) {
+            required if required > known => Err(ResourceError::Invalid(format!(
+                "the `synod_…` tables require schema version {required}, but this build supports only up to \
+                 {known}; upgrade the application"
+            ))),
+            _ => Ok(()),
         }
     }
 

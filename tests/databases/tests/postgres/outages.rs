@@ -94,9 +94,9 @@ async fn checkpoint_with_many_prepared_branches_only_delays_commits() {
     assert_eq!(shop.store.in_doubt().await.unwrap(), []);
 }
 
-/// D9: existing tables keep their rows. Tables with a newer schema version are rejected.
+/// D9: existing tables keep their rows. Tables of a newer version are rejected only if it is incompatible.
 #[tokio::test(flavor = "multi_thread")]
-async fn existing_tables_are_kept_and_a_newer_schema_is_rejected() {
+async fn existing_tables_are_kept_and_an_incompatible_schema_is_rejected() {
     let url = SERVER.create_database("of_version_1").unwrap();
     let mut admin = connect(&url).await;
     let first = include_str!("../../../../participant/src/stores/postgres/migrations/0001_initial.sql");
@@ -110,6 +110,14 @@ async fn existing_tables_are_kept_and_a_newer_schema_is_rejected() {
     run(
         &mut admin,
         "SELECT * FROM synod_fence; UPDATE synod_resource SET version = 99",
+    )
+    .await
+    .unwrap();
+    PostgresResource::open(&url).await.unwrap();
+    assert_eq!(text(&mut admin, "SELECT version FROM synod_resource").await, "99");
+    run(
+        &mut admin,
+        "UPDATE synod_resource SET oldest_compatible_version = 2",
     )
     .await
     .unwrap();

@@ -3,11 +3,13 @@
 CREATE TABLE IF NOT EXISTS synod_resource (
     singleton SMALLINT PRIMARY KEY,
     version BIGINT NOT NULL,
+    -- A library that knows at least this version can use the tables. A migration raises it only if it must.
+    oldest_compatible_version BIGINT NOT NULL,
     id VARBINARY(16) NOT NULL,
     -- Cluster id of the coordinator that the database is bound to; empty until it is first attached.
     cluster_id VARBINARY(16) NOT NULL
 ) ENGINE = InnoDB;
-INSERT INTO synod_resource SELECT 1, 0, '', '' FROM DUAL WHERE NOT EXISTS (SELECT * FROM synod_resource);
+INSERT INTO synod_resource SELECT 1, 0, 1, '', '' FROM DUAL WHERE NOT EXISTS (SELECT * FROM synod_resource);
 -- Commit markers. A branch inserts its row before it votes, so the row is visible if and only if the branch
 -- committed.
 CREATE TABLE IF NOT EXISTS synod_branch (

@@ -2,11 +2,13 @@
 CREATE TABLE synod_resource (
     singleton SMALLINT PRIMARY KEY,
     version BIGINT NOT NULL,
+    -- A library that knows at least this version can use the tables. A migration raises it only if it must.
+    oldest_compatible_version BIGINT NOT NULL,
     id BYTEA NOT NULL,
     -- Cluster id of the coordinator that the database is bound to; empty until it is first attached.
     cluster_id BYTEA NOT NULL
 );
-INSERT INTO synod_resource VALUES (1, 0, '', '');
+INSERT INTO synod_resource VALUES (1, 0, 1, '', '');
 -- Commit markers. A branch inserts its row before it votes, so the row is visible if and only if the branch
 -- committed.
 CREATE TABLE synod_branch (
