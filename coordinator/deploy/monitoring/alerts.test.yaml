@@ -213,13 +213,11 @@ tests:
               runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodheuristichazard
       - { alertname: SynodHeuristicHazard, eval_time: 10m, exp_alerts: [] }
 
-  # One instance is enough, and an idle service may stop.
+  # An idle service may stop.
   - interval: 1m
     input_series:
-      - { series: 'synod_database_unacknowledged_branches{job="synod",instance="r1",database="stock"}', values: 3x10 }
-      - { series: 'synod_database_sessions{job="synod",instance="r1",database="stock"}', values: 2 1 1 1 0x6 }
-      - { series: 'synod_database_unacknowledged_branches{job="synod",instance="r1",database="orders"}', values: 0x10 }
-      - { series: 'synod_database_sessions{job="synod",instance="r1",database="orders"}', values: 0x10 }
+      - { series: 'synod_database_stalled_branches{job="synod",instance="r1",database="stock"}', values: 0x3 3x6 }
+      - { series: 'synod_database_stalled_branches{job="synod",instance="r1",database="orders"}', values: 0x10 }
     alert_rule_test:
       - { alertname: SynodServiceDown, eval_time: 4m, exp_alerts: [] }
       - alertname: SynodServiceDown

@@ -107,9 +107,7 @@ groups:
           runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodheuristichazard
 
       - alert: SynodServiceDown
-        expr: |
-          sum by (job, database) (synod_database_unacknowledged_branches) > 0
-          and sum by (job, database) (synod_database_sessions) == 0
+        expr: max by (job, database) (synod_database_stalled_branches) > 0
         for: 1m
         labels: { severity: critical }
         annotations:

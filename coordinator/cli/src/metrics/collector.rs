@@ -221,6 +221,11 @@ fn encode_clients(out: &mut MetricWriter<'_>, snapshot: &MonitorSnapshot) -> fmt
         sum_by_name(databases, |database| database.unacknowledged_count),
     )?;
     out.gauges(
+        "synod_database_stalled_branches",
+        "Unacknowledged branches of a database that no session serves.",
+        sum_by_name(databases, stalled_count),
+    )?;
+    out.gauges(
         "synod_database_hazards",
         "Committed branches that the database lost or resolved by hand.",
         sum_by_name(databases, |database| database.hazard_count),
@@ -288,6 +293,14 @@ fn encode_host(out: &mut MetricWriter<'_>, host: &HostSample, started_at: System
         "Start of the process, as Unix time.",
         unix_seconds(started_at),
     )
+}
+
+/// An alert cannot derive this from the other series, where the sessions of a database hide another with its name.
+fn stalled_count(database: &DatabaseStatus) -> usize {
+    match database.session_count {
+        0 => database.unacknowledged_count,
+        _ => 0,
+    }
 }
 
 /// Adds up the databases that have the same name, whose series would otherwise collide.
@@ -389,15 +402,18 @@ mod tests {
                 name: DatabaseName::new(name),
             },
             owner: None,
-            session_count: usize::from(number),
-            unacknowledged_count: 0,
+            session_count: usize::from(number == 1),
+            unacknowledged_count: usize::from(number),
             hazard_count: 0,
         });
-        let expected =
-            [("orders", 5), ("unnamed", 2)].map(|(name, sum)| ([("database", name.to_owned())], sum));
+        let series = |orders, unnamed| {
+            let sums = [("orders", orders), ("unnamed", unnamed)];
+            BTreeMap::from(sums.map(|(name, sum)| ([("database", name.to_owned())], sum)))
+        };
         assert_eq!(
-            sum_by_name(&databases, |one| one.session_count),
-            BTreeMap::from(expected)
+            sum_by_name(&databases, |one| one.unacknowledged_count),
+            series(5, 2)
         );
+        assert_eq!(sum_by_name(&databases, stalled_count), series(4, 2));
     }
 }

@@ -152,6 +152,11 @@ impl Deployment {
         self.inventory.start(&self.cluster);
     }
 
+    /// Returns the address of the instance that orders call.
+    pub(crate) fn inventory_address(&self) -> String {
+        self.inventory.ports[0].address()
+    }
+
     pub(crate) async fn alter_inventory(&self, statement: &'static str) {
         let mut connection = MySqlConnection::connect(&self.inventory.database_url)
             .await
@@ -195,7 +200,7 @@ impl Deployment {
     }
 
     async fn reserve_and_invoice(&self, txn: &Transaction, sku: &str) -> Result<(), BoxError> {
-        let url = format!("http://{}/reservations", self.inventory.ports[0].address());
+        let url = format!("http://{}/reservations", self.inventory_address());
         // Reserves nothing, so that the stock lasts for any number of orders.
         let request = self.http.post(url).json(&json!({ "sku": sku, "quantity": 0 }));
         txn.send(request).await?.error_for_status()?;

@@ -93,6 +93,7 @@ async fn explain_a_stopped_service(shop: &mut Deployment) {
     shop.wait_for_page("/", &[cause]).await;
     shop.wait_for_page("/transactions?filter=in-doubt", &[&gtid, cause])
         .await;
+    explain_calls_to_the_stopped_service(shop).await;
 
     shop.start_inventory();
     committed.delivered(Duration::from_secs(30)).await.unwrap();
@@ -100,6 +101,20 @@ async fn explain_a_stopped_service(shop: &mut Deployment) {
         shop.prometheus.alert(alert).await.is_none().then_some(())
     })
     .await;
+}
+
+/// Most stops leave no commit waiting. Then the only symptom is that new transactions abort.
+async fn explain_calls_to_the_stopped_service(shop: &Deployment) {
+    let alert = &[("alertname", "SynodHighAbortRate")];
+    assert_eq!(shop.prometheus.alert(alert).await, None);
+    eventually("SynodHighAbortRate is active", async || {
+        shop.try_order("o-18", "nut").await.unwrap_err();
+        shop.prometheus.alert(alert).await
+    })
+    .await;
+    let call = format!("{}/reservations", shop.inventory_address());
+    shop.wait_for_page("/transactions?filter=aborted&search=order%3Do-18", &[&call])
+        .await;
 }
 
 /// The unit tests of the rules make up their series, so only this test notices a misspelled or renamed metric.
