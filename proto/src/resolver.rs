@@ -37,6 +37,18 @@ struct NameState {
 
 type Lookup = watch::Receiver<Option<io::Result<Vec<SocketAddr>>>>;
 
+impl NameState {
+    /// `addresses` is `None` if the lookup failed.
+    fn on_lookup_end(&mut self, now: Instant, addresses: Option<&[SocketAddr]>) {
+        self.lookup = None;
+        if let Some(addresses) = addresses {
+            (self.addresses, self.failing_since) = (Some(addresses.to_vec()), None);
+        } else if now - *self.failing_since.get_or_insert(now) > MAX_STALENESS {
+            self.addresses = None;
+        }
+    }
+}
+
 /// Returns the addresses of a `host:port`. Cancelling the future does not cancel the lookup.
 pub(crate) async fn resolve(name: &str) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = name.parse() {
@@ -73,12 +85,7 @@ fn start_lookup(name: String) -> io::Result<Lookup> {
             let result = name.to_socket_addrs().map(Vec::from_iter);
             let mut names = lock_names();
             let state = names.entry(name).or_default();
-            state.lookup = None;
-            if let Ok(addresses) = &result {
-                (state.addresses, state.failing_since) = (Some(addresses.clone()), None);
-            } else if state.failing_since.get_or_insert_with(Instant::now).elapsed() > MAX_STALENESS {
-                state.addresses = None;
-            }
+            state.on_lookup_end(Instant::now(), result.as_deref().ok());
             sender.send_replace(Some(result));
         })?;
     Ok(lookup)
@@ -86,4 +93,28 @@ fn start_lookup(name: String) -> io::Result<Lookup> {
 
 fn lock_names() -> MutexGuard<'static, BTreeMap<String, NameState>> {
     NAMES.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_expire_only_after_an_unbroken_series_of_failed_lookups() {
+        let (start, mut state) = (Instant::now(), NameState::default());
+        let addresses = [SocketAddr::from(([192, 0, 2, 1], 7401))];
+        for (seconds, succeeds, is_known) in [
+            (0, true, true),
+            (1_000, false, true),
+            (1_300, false, true),
+            (1_301, true, true),
+            (1_302, false, true),
+            (1_603, false, false),
+            (1_604, true, true),
+        ] {
+            let now = start + Duration::from_secs(seconds);
+            state.on_lookup_end(now, succeeds.then_some(&addresses));
+            assert_eq!(state.addresses.is_some(), is_known, "after {seconds} s");
+        }
+    }
 }

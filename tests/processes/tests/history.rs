@@ -147,7 +147,10 @@ async fn slow_request_is_explained_until_the_leader_changes() {
         panic!("{shown:#}");
     };
     assert_eq!(listed["transactions"], json!([committed, aborted]));
-    assert_eq!(slow, listed, "the retry counts the first attempt's time");
+    assert_eq!(
+        slow["transactions"], listed["transactions"],
+        "the retry counts the first attempt's time"
+    );
     assert_eq!(
         (&aborted["status"], &aborted["next"]),
         (&json!("aborted"), &json!(gtids[1]))

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use futures::{StreamExt as _, stream};
 use synod_processes::certificates::{Certificates, OPERATOR};
 use synod_processes::cluster::{Cluster, REPLICAS};
 use synod_processes::fixture::{BankFixture, LONG_DEADLINE_MS, LogDirectory};
@@ -10,6 +11,8 @@ use synod_processes::metrics::{Scrape, get};
 use synod_processes::process::{ChildProcess, run};
 use synod_processes::{Failpoint, certificates, eventually};
 use synod_proto::ids::{Gtid, UnixMillis};
+use synod_proto::session::{SessionRequest, TransactionStatus};
+use synod_proto::v1;
 
 const COMMITTED: &str = r#"synod_outcomes_total{result="committed",cause="none"}"#;
 const ABORTED: &str = r#"synod_outcomes_total{result="aborted",cause="operator"}"#;
@@ -106,14 +109,50 @@ async fn check_backlog_and_locks(fixture: &mut BankFixture) {
     for secret in [&gtid.to_string()[..13], "secret", &certificates::identity("")] {
         assert!(!scrape.0.contains(secret), "{secret}: {}", scrape.0);
     }
+    check_hazard(&fixture.cluster, gtid).await;
 
     fixture.destination.resume().await;
     transfer.await.unwrap().unwrap();
     let idle = [
+        ("synod_hazards", 0.0),
         ("synod_unfinished_transactions", 0.0),
         ("synod_oldest_unfinished_age_seconds", 0.0),
     ];
     await_leader_values(&fixture.cluster, &idle).await;
+}
+
+/// Reports the stalled branch of a commit as lost, as its participant would.
+async fn check_hazard(cluster: &Cluster, gtid: Gtid) {
+    // Only the leader knows a hazard, so it is reported again after an election.
+    eventually("the hazard is counted for its database", async || {
+        let TransactionStatus::Committed { branches, .. } = cluster.outcome(gtid).await else {
+            panic!("{gtid} is not committed");
+        };
+        let stalled = branches
+            .iter()
+            .find(|branch| branch.resource.name_or_id() == "there")?;
+        let (call, execution) = stalled.id?;
+        let hazard = SessionRequest::Hazard {
+            branch: gtid.branch(call, execution),
+            resource: stalled.resource.id,
+            text: "the branch is gone".to_owned(),
+        };
+        let message = v1::SessionRequests {
+            requests: vec![hazard.into()],
+            acknowledged: Vec::new(),
+        };
+        let leader = cluster.leader().await;
+        let requests = stream::iter([message]).chain(stream::pending());
+        let _session = cluster.client(leader).await?.session(requests).await.ok()?;
+        let scrape = scrape(cluster, leader).await?;
+        let series = [
+            "synod_hazards",
+            r#"synod_database_hazards{database="there"}"#,
+            r#"synod_database_hazards{database="here"}"#,
+        ];
+        (series.map(|series| scrape.value(series)) == [1.0, 1.0, 0.0].map(Some)).then_some(())
+    })
+    .await;
 }
 
 async fn check_security(cluster: &Cluster, expires_at: SystemTime) {
