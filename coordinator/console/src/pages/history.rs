@@ -33,7 +33,8 @@ pub(super) async fn in_doubt(
 pub(super) fn limits(coverage: &HistoryCoverage) -> Markup {
     html! {
         "Labels and timings come from the leader's history. It is lost when the leader changes, and evicts fast \
-         commits first. This leader took over " (ago(coverage.since.0)) "."
+         commits first. A transaction without a branch or call never reaches it. This leader took over "
+        (ago(coverage.since.0)) "."
         @if let Some(time) = coverage.fast_evicted_up_to {
             " It has evicted fast commits up to " (ago(time.0)) "."
         }
