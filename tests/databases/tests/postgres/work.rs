@@ -89,7 +89,9 @@ async fn d4_branch_is_prepared_regardless_of_its_role_and_settings() {
         "SET LOCAL ROLE pg_monitor",
         "SET SESSION AUTHORIZATION pg_monitor; SET ROLE pg_read_all_stats",
         "SET SESSION AUTHORIZATION pg_monitor; SET LOCAL SESSION AUTHORIZATION postgres",
-        "SET search_path = nowhere; SET standard_conforming_strings = off",
+        // PostgreSQL 19 no longer allows nonstandard strings.
+        "SET search_path = nowhere; SELECT set_config('standard_conforming_strings', 'off', false) \
+         WHERE current_setting('server_version_num')::int < 190000",
     ] {
         let (branch, proof) = shop.prepared(&format!("{SELL}; {set}")).await;
         assert_eq!(text(&mut shop.admin, owner).await, "postgres", "{set}");
