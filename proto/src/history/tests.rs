@@ -12,6 +12,11 @@ fn call(name: &str, start_us: u32, duration_us: u32) -> TimelineSpan {
     }
 }
 
+fn bottlenecks(timeline: &Timeline) -> Vec<&str> {
+    let spans = timeline.bottlenecks().into_iter();
+    spans.map(|span| span.name.as_str()).collect()
+}
+
 #[test]
 fn nested_spans_follow_their_call_and_stay_within_it() {
     let mut nested = Timeline::default();
@@ -31,7 +36,29 @@ fn nested_spans_follow_their_call_and_stay_within_it() {
         ("parallel", 0, 20, 60),
     ];
     assert_eq!(spans, expected);
-    assert_eq!(timeline.longest().unwrap().name, "slow");
+    assert_eq!(bottlenecks(&timeline), ["slow"]);
+}
+
+#[test]
+fn branch_that_is_open_during_slow_work_is_not_blamed_for_it() {
+    let branches = |spans: &[(&str, u32, u32)]| {
+        let mut timeline = Timeline::default();
+        for &(name, start_us, duration_us) in spans {
+            let mut span = call(name, start_us, duration_us);
+            span.kind = SpanKind::Branch;
+            timeline.insert(span, Timeline::default());
+        }
+        timeline
+    };
+    let mut timeline = branches(&[("orders", 0, 100)]);
+    timeline.insert(call("/after", 100, 60), Timeline::default());
+    assert_eq!(bottlenecks(&timeline), ["orders"]);
+    timeline.insert(call("/reserve", 5, 90), branches(&[("stock", 1, 80)]));
+    timeline.insert(call("/parallel", 6, 70), branches(&[("ledger", 1, 60)]));
+    assert_eq!(bottlenecks(&timeline), ["stock"]);
+
+    let timeline = branches(&[("orders", 0, 100), ("wallets", 2, 97), ("later", 90, 80)]);
+    assert_eq!(bottlenecks(&timeline), ["orders", "wallets"]);
 }
 
 #[test]

@@ -85,6 +85,16 @@ impl TimelineSpan {
         }
     }
 
+    fn is_branch(&self) -> bool {
+        matches!(self.kind, SpanKind::Branch | SpanKind::SharedBranch)
+    }
+
+    fn covers_half_of(&self, other: &Self) -> bool {
+        let end_us = |span: &Self| span.start_us.saturating_add(span.duration_us);
+        let start_us = self.start_us.max(other.start_us);
+        end_us(self).min(end_us(other)).saturating_sub(start_us) >= other.duration_us / 2
+    }
+
     fn size_bytes(&self) -> usize {
         SPAN_BYTES + self.name.len() + self.error.as_ref().map_or(0, String::len)
     }
@@ -152,20 +162,38 @@ impl Timeline {
         self.size_bytes() <= MAX_TIMELINE_BYTES && self.spans.iter().all(fits)
     }
 
-    /// Returns the longest span that has no nested span of at least half its duration. It is the likeliest
-    /// bottleneck.
+    /// Returns the likeliest bottleneck: the longest span that is not half covered by a span that it waited for.
+    ///
+    /// A branch lasts as long as its local transaction is open, even while the service waits for another database. So
+    /// a branch is followed by the service's other branches that were open for at least half of that time.
     #[must_use]
-    pub fn longest(&self) -> Option<&TimelineSpan> {
-        let is_explained = |index: usize, span: &TimelineSpan| {
-            let following = self.spans[index + 1..].iter();
-            let mut nested = following.take_while(|one| one.depth > span.depth);
-            nested.any(|one| one.duration_us >= span.duration_us / 2)
+    pub fn bottlenecks(&self) -> Vec<&TimelineSpan> {
+        let candidates = (0..self.spans.len()).filter(|index| !self.is_explained(*index));
+        let Some(index) = candidates.max_by_key(|index| self.spans[*index].duration_us) else {
+            return Vec::new();
         };
-        let spans = self.spans.iter().enumerate();
-        let candidates = spans.filter(|(index, span)| !is_explained(*index, span));
-        candidates
-            .map(|(_, span)| span)
-            .max_by_key(|span| span.duration_us)
+        let others = self.during_branch(index).filter(|one| one.is_branch());
+        [&self.spans[index]].into_iter().chain(others).collect()
+    }
+
+    /// Returns whether half of a call was spent in one nested span, or half of a branch in one call.
+    fn is_explained(&self, index: usize) -> bool {
+        let span = &self.spans[index];
+        let following = self.spans[index + 1..].iter();
+        let mut nested = following.take_while(|one| one.depth > span.depth);
+        nested.any(|one| one.covers_half_of(span))
+            || self.during_branch(index).any(|one| one.kind == SpanKind::Call)
+    }
+
+    /// If the span is a branch, returns the other spans of the same service that cover at least half of it.
+    fn during_branch(&self, index: usize) -> impl Iterator<Item = &TimelineSpan> {
+        let span = &self.spans[index];
+        let is_in_same_call = |one: &&TimelineSpan| one.depth >= span.depth;
+        let earlier = self.spans[..index].iter().rev().take_while(is_in_same_call);
+        let later = self.spans[index + 1..].iter().take_while(is_in_same_call);
+        earlier
+            .chain(later)
+            .filter(|one| span.is_branch() && one.depth == span.depth && one.covers_half_of(span))
     }
 
     fn size_bytes(&self) -> usize {

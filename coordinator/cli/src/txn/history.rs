@@ -149,7 +149,7 @@ fn render_list(records: &[HistoryRecord], now_unix_ms: u64) -> String {
         if record.total_us() > record.duration_us {
             took.push_str(&format!(" of {}", precise_duration(record.total_us())));
         }
-        let longest = record.timeline().and_then(Timeline::longest);
+        let bottlenecks = record.timeline().into_iter().flat_map(Timeline::bottlenecks);
         let cause = record.cause.as_ref();
         vec![
             record.gtid.to_string(),
@@ -157,13 +157,20 @@ fn render_list(records: &[HistoryRecord], now_unix_ms: u64) -> String {
             age(now_unix_ms, record.gtid.began_at().0),
             attempt(record),
             took,
-            longest.map_or_else(String::new, ToString::to_string),
+            join(bottlenecks.map(ToString::to_string)),
             join(record.labels().iter().map(ToString::to_string)),
             cause.map_or_else(String::new, |cause| format!("{}: {}", cause.kind, cause.text)),
         ]
     };
     let header = [
-        "GTID", "STATUS", "BEGAN", "ATTEMPT", "TOOK", "LONGEST", "LABELS", "CAUSE",
+        "GTID",
+        "STATUS",
+        "BEGAN",
+        "ATTEMPT",
+        "TOOK",
+        "BOTTLENECK",
+        "LABELS",
+        "CAUSE",
     ];
     table(&header, records.iter().map(row))
 }

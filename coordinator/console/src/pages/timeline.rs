@@ -84,13 +84,15 @@ pub(super) fn bottleneck(record: &HistoryRecord) -> Option<String> {
             elapsed(report.earlier_attempts_us)
         ));
     }
-    let span = report.timeline.longest()?;
-    let step = format!("{} {}", title(span.kind), span.name);
-    Some(format!(
-        "{} took {}",
-        step.trim_end(),
-        elapsed(span.duration_us.into())
-    ))
+    let spans = report.timeline.bottlenecks();
+    let longest = spans.first()?;
+    let names: Vec<_> = spans.iter().map(|span| span.name.as_str()).collect();
+    let subject = match names[..] {
+        [name] => format!("{} {name}", title(longest.kind)),
+        _ => format!("Overlapping branches in {}", names.join(", ")),
+    };
+    let duration = elapsed(longest.duration_us.into());
+    Some(format!("{} took {duration}", subject.trim_end()))
 }
 
 /// Returns the words that precede the name of a span's database or target.
