@@ -69,7 +69,7 @@ impl TransactionHandle {
         if (final_url.origin(), final_url.path(), final_url.query())
             != (url.origin(), url.path(), url.query())
         {
-            let message = redact_urls(&format!("redirected to {final_url}; call that URL directly"));
+            let message = format!("redirected to {final_url}; call that URL directly");
             return Err(call.fail(&message, false, Some(&parts.headers)));
         }
         parts.extensions.insert(call.id());
@@ -77,11 +77,7 @@ impl TransactionHandle {
             call.complete(parts.status, &parts.headers)?;
         } else {
             let is_retryable = is_retryable_http_status(parts.status);
-            call.fail(
-                &redact_urls(&describe(&parts, &body)),
-                is_retryable,
-                Some(&parts.headers),
-            );
+            call.fail(&describe(&parts, &body), is_retryable, Some(&parts.headers));
         }
         // A handler that forwards this response must not forward the votes as its own.
         parts.headers.remove(VOTES_HEADER);
@@ -101,11 +97,7 @@ pub fn call_id(response: &Response) -> Option<CallId> {
 
 fn fail(call: OutgoingCall, error: reqwest::Error, headers: Option<&HeaderMap>) -> Error {
     let error = error.without_url();
-    call.fail(
-        &redact_urls(&error_message(&error)),
-        error.is_retryable(),
-        headers,
-    )
+    call.fail(&error_message(&error), error.is_retryable(), headers)
 }
 
 /// Returns an error response's status, and its message if it is plain text or a problem detail (RFC 9457).

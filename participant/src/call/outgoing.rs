@@ -157,13 +157,14 @@ impl OutgoingCall {
     }
 
     fn record_failure(mut self, message: &str, is_retryable: bool, votes: Option<CallVotes>) -> Error {
+        let message = redact_urls(message);
         self.span.fail(&message);
         let call = self.id();
-        self.pending.fail(message, is_retryable, votes);
+        self.pending.fail(&message, is_retryable, votes);
         Error::CallFailed {
             call,
             target: self.target.to_string(),
-            message: truncate_text(message.to_owned()),
+            message: truncate_text(message),
             is_retryable,
         }
     }

@@ -205,6 +205,8 @@ impl Transaction {
     /// prepared are notified immediately. During a coordinator [outage](Participant::is_ready) it fails
     /// without waiting, and the abort continues in the background.
     ///
+    /// The coordinator stores `reason` with the outcome, without the credentials and queries of its URLs.
+    ///
     /// # Errors
     /// See [`AbortError`]. The transaction does not commit even if this fails.
     pub async fn abort(self, reason: &str) -> Result<(), AbortError> {

@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::report::{EarlierAttempts, ReportRecorder};
 use super::{Error, Retryable as _};
-use crate::error::text::error_message;
+use crate::error::text::{error_message, redact_urls};
 use crate::random::random_u64;
 use crate::resource::{BranchContext, PrepareResult, ResourceError};
 use crate::session::{Participant, WorkGuard};
@@ -395,7 +395,7 @@ impl Scope {
         self.span.fail(&cause);
         let shared = {
             let mut state = self.state();
-            state.core.fail(cause);
+            state.core.fail(&redact_urls(cause));
             state.on_closed();
             std::mem::take(&mut state.shared)
         };
@@ -448,7 +448,7 @@ impl Scope {
     pub(super) fn abort(&self, reason: Option<&str>) -> Option<AbortSubmission> {
         let mut state = self.state();
         state.on_closed();
-        let cause = reason.map(|reason| AbortCause::new(AbortKind::Requested, reason));
+        let cause = reason.map(|reason| AbortCause::new(AbortKind::Requested, redact_urls(reason)));
         let mut abort = state.core.abort(cause)?;
         if let Proposal::Abort { cause, .. } = &abort.decide.proposal {
             abort.report = state.recorder.report(&cause.text);
@@ -541,7 +541,7 @@ impl ScopeState {
 
     /// Returns the cause for a branch's abort vote, and adds the database's name to a database error.
     fn record_branch_failure(&mut self, call: CallId, error: &mut Error) -> String {
-        let cause = error_message(error);
+        let cause = redact_urls(&error_message(error));
         self.recorder.finish(call, Some(&cause));
         let branch = &self.record_failure(call, error.is_retryable()).target;
         if let Error::Resource { target, .. } = error {

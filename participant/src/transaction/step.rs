@@ -21,8 +21,8 @@ use crate::session::WorkGuard;
 pub(crate) struct PendingTry {
     scope: Arc<Scope>,
     start: StepStart,
-    /// Whether a failure prevents the commit.
     resource: ResourceId,
+    /// Whether a failure prevents the commit.
     is_required: bool,
     is_settled: bool,
 }

@@ -6,9 +6,9 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use synod::stores::redb::RedbResource;
 use synod::{BoxError, Error, Participant, Resource, RetryOptions, TransactionHandle};
-use synod_processes::STEP_TIMEOUT;
 use synod_processes::cluster::Cluster;
 use synod_processes::process::run;
+use synod_processes::{STEP_TIMEOUT, eventually};
 
 /// Long enough to make a transaction slow.
 const DELAY: Duration = Duration::from_millis(1_050);
@@ -197,4 +197,45 @@ async fn slow_request_is_explained_until_the_leader_changes() {
         printed.contains("connection refused") && printed.contains(reason),
         "{printed}"
     );
+}
+
+#[tokio::test]
+async fn abort_causes_omit_the_credentials_and_queries_of_urls() {
+    const MESSAGE: &str = "cannot reach https://ada:secret@bank/pay?token=secret";
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = Cluster::start("causes", directory.path()).await;
+    let orders = Service::start(&cluster, "orders").await;
+    let method = "POST".parse().unwrap();
+    let [aborted, failed_call, failed_handler] = [(); 3].map(|()| orders.participant.begin());
+    let gtids = [&aborted, &failed_call, &failed_handler].map(|txn| txn.gtid().to_string());
+
+    orders.write(&aborted, false, Duration::ZERO).await.unwrap();
+    aborted.abort(MESSAGE).await.unwrap();
+
+    failed_call
+        .start_call(&method, "/pay")
+        .unwrap()
+        .fail(MESSAGE, false, None);
+    failed_call.commit().await.unwrap_err();
+
+    let call = failed_handler.start_call(&method, "/pay").unwrap();
+    let accepted = orders
+        .participant
+        .accept_call(&method, &call.headers())
+        .unwrap()
+        .unwrap();
+    let incoming = accepted.join();
+    let handler = orders.write(&incoming, false, Duration::ZERO);
+    let (_, headers) = accepted.serve(handler, |_| Some(MESSAGE.to_owned())).await;
+    call.complete("200".parse().unwrap(), &headers).unwrap_err();
+    failed_handler.commit().await.unwrap_err();
+
+    for gtid in gtids {
+        let shown = eventually("the cause is recorded", async || {
+            let shown = cluster.cli(&["txn", "get", &gtid]).await.1.to_string();
+            shown.contains("bank/pay").then_some(shown)
+        })
+        .await;
+        assert!(!shown.contains("secret"), "{shown}");
+    }
 }
