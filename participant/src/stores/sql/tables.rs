@@ -114,7 +114,9 @@ impl SystemTables {
                  version of Synod that last opened the database"
             )));
         }
-        self.check_compatible(connection, known).await?;
+        if found > known {
+            self.check_compatible(connection, known).await?;
+        }
         let find = "SELECT id FROM synod_resource WHERE id <> ?";
         match self.run(connection, find, vec![[][..].into()]).await?.value() {
             Some(_) => Ok(()),
