@@ -5,10 +5,12 @@ use crate::database_admin::{LocationArgs, Store};
 use crate::exit::{CliError, ExitKind};
 use crate::output::announce;
 use crate::start;
+use std::sync::Arc;
 use std::{env, fmt};
 use synod_console::text::shell_word;
 use synod_console::{ConnectionFlags, Console, ConsoleListener, OutboxSource};
 use synod_proto::secrets;
+use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Endpoint;
 
@@ -53,12 +55,8 @@ pub(super) fn run(args: &ConsoleArgs) -> Result<ExitKind, CliError> {
             },
             outboxes: Vec::new(),
         };
-        // Keeps the databases open.
-        let mut stores = Vec::new();
-        for database in or_variable(&args.database, "SYNOD_DATABASE_URL") {
-            let (source, store) = open_database(&database, args.schema.as_deref()).await?;
-            console.outboxes.push(source);
-            stores.push(store);
+        for url in or_variable(&args.database, "SYNOD_DATABASE_URL") {
+            console.outboxes.push(database(&url, args.schema.as_deref())?);
         }
         for address in or_variable(&args.service, "SYNOD_SERVICE") {
             console.outboxes.push(service(&address, &args.endpoints)?);
@@ -81,7 +79,7 @@ pub(super) async fn serve(console: Console, port: Option<u16>) -> Result<(), Cli
     Ok(())
 }
 
-async fn open_database(argument: &str, schema: Option<&str>) -> Result<(OutboxSource, Store), CliError> {
+fn database(argument: &str, schema: Option<&str>) -> Result<OutboxSource, CliError> {
     let usage = |text: String| CliError::new(ExitKind::Usage, text);
     let url = secrets::read_url(argument).map_err(usage)?;
     // An open redb file would keep its service from starting.
@@ -104,11 +102,17 @@ async fn open_database(argument: &str, schema: Option<&str>) -> Result<(OutboxSo
     flags
         .text
         .extend(schema.map(|schema| format!(" --schema {}", shell_word(schema))));
-    let store = LocationArgs::new(argument.to_owned(), schema.map(str::to_owned))
-        .open()
-        .await;
-    let store = store.map_err(|error| CliError::new(error.exit, format!("{name}: {}", error.message)))?;
-    Ok((OutboxSource::database(name, flags, store.admin_service()), store))
+    let location = LocationArgs::new(argument.to_owned(), schema.map(str::to_owned));
+    location.check()?;
+    let shared = Arc::new((location, OnceCell::new()));
+    Ok(OutboxSource::database(name, flags, move || {
+        let shared = shared.clone();
+        async move {
+            let (location, store) = &*shared;
+            let store = store.get_or_try_init(|| location.open()).await;
+            store.map(Store::admin_service).map_err(|error| error.message)
+        }
+    }))
 }
 
 fn service(address: &str, endpoints: &Endpoints) -> Result<OutboxSource, CliError> {

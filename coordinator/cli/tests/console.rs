@@ -3,6 +3,8 @@
 use crate::cli::{dev, directory, spawn};
 use std::process::Command;
 use synod_console::text::shell_word;
+use synod_processes::cluster::Cluster;
+use synod_processes::console::ConsoleProcess;
 use synod_processes::eventually;
 use synod_processes::process::ReservedPort;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -103,6 +105,33 @@ async fn console_reports_outages_and_rejects_other_hosts_and_methods() {
         );
     }
     assert_eq!(console.terminate().await, Some(0));
+}
+
+#[tokio::test]
+async fn endpoint_of_a_removed_replica_does_not_degrade_the_cluster() {
+    let data = directory();
+    let mut cluster = Cluster::start("shrunk", data.path()).await;
+    let running = ConsoleProcess::start(&cluster, None, &[]).await;
+    running.wait_for_page("/", &["The cluster is healthy"]).await;
+    cluster.kill(3).await;
+    running.wait_for_page("/", &["Replica 3 is unreachable"]).await;
+    cluster.expand(&[4]).await;
+    let replace = [
+        "member", "replace", "3", "4", "--author", "ada", "--reason", "a test",
+    ];
+    eventually("replica 4 replaces replica 3", async || {
+        (cluster.cli(&replace).await.0 == Some(0)).then_some(())
+    })
+    .await;
+    // A console that starts now never learns which replica was at that address.
+    for console in [running, ConsoleProcess::start(&cluster, None, &[]).await] {
+        console
+            .wait_for_page(
+                "/",
+                &["The cluster is healthy, with 3 replicas up", "Not a member"],
+            )
+            .await;
+    }
 }
 
 /// The commands on a page contain names that services supply, and operators paste them into a shell.

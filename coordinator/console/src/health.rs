@@ -22,7 +22,7 @@ impl Health {
             Ok((_, leader)) => match problem(cluster, leader) {
                 Some(problem) => (Tone::Warning, problem),
                 None => {
-                    let replicas = counted(cluster.replicas.len() as u64, "replica");
+                    let replicas = counted(cluster.statuses().count() as u64, "replica");
                     let id = leader.replica;
                     (
                         Tone::Good,
@@ -66,7 +66,8 @@ fn problem(cluster: &ClusterView, leader: &StatusResponse) -> Option<String> {
             "no service is connected to the database {name}, which has {commits} to apply"
         ));
     }
-    if let Some(replica) = cluster.replicas.iter().find(|replica| replica.status.is_err()) {
+    let mut unreachable = cluster.replicas.iter().filter(|replica| replica.status.is_err());
+    if let Some(replica) = unreachable.find(|replica| !cluster.is_obsolete(replica)) {
         let (name, id) = (
             replica
                 .id

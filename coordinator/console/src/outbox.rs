@@ -1,14 +1,14 @@
 //! Reads the queues and dead letters of a service's database.
 
 use std::fmt;
-use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use synod_proto::v1;
 use synod_proto::v1::message_admin_client::MessageAdminClient;
 use synod_proto::v1::message_admin_server::MessageAdmin;
-use tonic::Request;
 use tonic::transport::Channel;
+use tonic::{Request, Status};
 
 use crate::commands::ConnectionFlags;
 use crate::poller::response_within;
@@ -23,16 +23,28 @@ pub struct OutboxSource {
     backend: OutboxBackend,
 }
 
+type AdminFuture = BoxFuture<'static, Result<Box<dyn MessageAdmin>, Status>>;
+
 enum OutboxBackend {
-    Database(Arc<dyn MessageAdmin>),
+    Database(Box<dyn Fn() -> AdminFuture + Send + Sync>),
     Service(Channel),
 }
 
 impl OutboxSource {
     /// Reads a database through an admin service in this process. `name` is shown, so it must contain no password.
+    ///
+    /// `open` is called for each query, and its error is shown on the page. The console therefore also starts during
+    /// an outage of the database.
     #[must_use]
-    pub fn database(name: String, flags: ConnectionFlags, service: impl MessageAdmin) -> Self {
-        let backend = OutboxBackend::Database(Arc::new(service));
+    pub fn database<S: MessageAdmin, F: Future<Output = Result<S, String>> + Send + 'static>(
+        name: String,
+        flags: ConnectionFlags,
+        open: impl Fn() -> F + Send + Sync + 'static,
+    ) -> Self {
+        let backend = OutboxBackend::Database(Box::new(move || {
+            let opening = open();
+            Box::pin(async { Ok(Box::new(opening.await.map_err(Status::unavailable)?) as _) })
+        }));
         Self { name, flags, backend }
     }
 
@@ -47,7 +59,7 @@ impl OutboxSource {
         let request = Request::new(v1::ListQueuesRequest { is_inbox });
         let response = async {
             match &self.backend {
-                OutboxBackend::Database(service) => service.list_queues(request).await,
+                OutboxBackend::Database(open) => open().await?.list_queues(request).await,
                 OutboxBackend::Service(channel) => {
                     MessageAdminClient::new(channel.clone())
                         .list_queues(request)
@@ -75,7 +87,7 @@ impl OutboxSource {
         });
         let response = async {
             match &self.backend {
-                OutboxBackend::Database(service) => service.list_messages(request).await,
+                OutboxBackend::Database(open) => open().await?.list_messages(request).await,
                 OutboxBackend::Service(channel) => {
                     MessageAdminClient::new(channel.clone())
                         .list_messages(request)

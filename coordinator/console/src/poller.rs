@@ -144,7 +144,16 @@ impl ClusterView {
         })
     }
 
-    fn statuses(&self) -> impl Iterator<Item = &StatusResponse> {
+    /// Returns whether an endpoint leads to no member, as after `synod member replace`.
+    pub(crate) fn is_obsolete(&self, endpoint: &ReplicaView) -> bool {
+        let responds = |id| self.statuses().any(|status| status.replica == id);
+        let may_be_there = |id| endpoint.id.map_or_else(|| !responds(id), |known| known == id);
+        self.leader().is_ok_and(|(_, leader)| {
+            !leader.redacted && !leader.members.iter().any(|one| may_be_there(one.replica))
+        })
+    }
+
+    pub(crate) fn statuses(&self) -> impl Iterator<Item = &StatusResponse> {
         self.replicas
             .iter()
             .filter_map(|replica| replica.status.as_ref().ok())

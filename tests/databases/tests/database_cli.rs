@@ -13,6 +13,7 @@ use synod_conformance::PrivateServer;
 use synod_processes::bank::MoveRequest;
 use synod_processes::bank::bank_client::BankClient;
 use synod_processes::cluster::Cluster;
+use synod_processes::console::ConsoleProcess;
 use synod_processes::process::{ChildProcess, ReservedPort, command, run};
 use synod_processes::{STEP_TIMEOUT, eventually};
 use tempfile::TempDir;
@@ -98,7 +99,8 @@ impl Deployment {
         let directory = tempfile::tempdir().unwrap();
         let url = server.create_database("bank").unwrap();
         sql(&url, TABLES).await;
-        let cluster = Cluster::start("deploy", directory.path()).await;
+        let mut cluster = Cluster::new("deploy", directory.path()).with_stable_leader();
+        cluster.start_all().await;
         let initiator = cluster.participant().await;
         let port = ReservedPort::take();
         let mut service = command("bank_service");
@@ -191,6 +193,16 @@ async fn check_recipe(server: &PrivateServer, waiting: &str) {
     assert!(listed.ends_with("no branch is in doubt\n"), "{listed}");
     cluster.wait_all_delivered().await;
     undecided.commit().await.expect_err("the transaction is aborted");
+    check_newer_schema(&url).await;
+}
+
+/// The CLI can use tables that a newer library has migrated, unless that migration is incompatible.
+async fn check_newer_schema(url: &str) {
+    sql(url, "UPDATE synod_resource SET version = 99").await;
+    database(&["in-doubt", url], 0).await;
+    sql(url, "UPDATE synod_resource SET oldest_compatible_version = 99").await;
+    let (_, error) = database(&["in-doubt", url], 1).await;
+    assert!(error.contains("require schema version 99"), "{error}");
 }
 
 #[tokio::test]
@@ -414,6 +426,46 @@ async fn postgres_with_tls_and_a_schema_is_recovered() {
         .await,
         [""; 0]
     );
+}
+
+#[tokio::test]
+async fn console_starts_during_a_database_outage_and_its_commands_work() {
+    let server = PrivateServer::postgres().unwrap();
+    let deployment = Deployment::start(&server).await;
+    let (cluster, url) = (&deployment.cluster, &deployment.url);
+    let committed = deployment.deposit("ada", LONG).await;
+    let undecided = deployment.deposit("bob", LONG).await;
+    let gtids = [committed.gtid(), undecided.gtid()];
+    server.kill().unwrap();
+    let console = ConsoleProcess::start(cluster, None, &["--database", url]).await;
+    committed.label("customer", "ada");
+    committed.commit().await.unwrap();
+    console
+        .wait_for_page("/transactions?search=customer%3Dada", &["Delivering"])
+        .await;
+    console
+        .wait_for_page("/outboxes", &["Cannot load the messages"])
+        .await;
+
+    for (gtid, result) in gtids
+        .iter()
+        .zip(["Settled by an operator", "An operator aborted"])
+    {
+        let path = format!("/transactions/{gtid}");
+        let page = console.wait_for_page(&path, &["synod txn resolve"]).await;
+        let (_, rest) = page.split_once("synod txn resolve").unwrap();
+        let (arguments, _) = rest.split_once("Copy").unwrap();
+        let mut resolve = command("synod");
+        resolve
+            .args(["txn", "resolve"])
+            .args(arguments.split_whitespace());
+        let output = run(resolve).await;
+        assert!(output.status.success(), "{arguments}: {output:?}");
+        console.wait_for_page(&path, &[result]).await;
+    }
+
+    server.start().unwrap();
+    console.wait_for_page("/outboxes", &["No queues"]).await;
 }
 
 /// J9: a database that has applied a migration would never see an edit of it. Add a migration instead.

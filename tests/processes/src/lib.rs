@@ -7,6 +7,7 @@
 //! | [`proxy`] | a TCP proxy that can drop all traffic in one direction |
 //! | [`certificates`] | the CA, certificates and roles file of a test with TLS |
 //! | [`cluster`] | three `synod start` processes |
+//! | [`console`] | a `synod console` process and its pages |
 //! | [`metrics`] | a client for a replica's metrics port |
 //! | [`service`] | one `test_service`: its port, database file and [failpoints](Failpoint) |
 //! | [`bank_service`] | a `test_service` that keeps accounts and initiates transfers |
@@ -24,6 +25,7 @@
 pub mod bank_service;
 pub mod certificates;
 pub mod cluster;
+pub mod console;
 pub mod fixture;
 pub mod ledger;
 pub mod load;

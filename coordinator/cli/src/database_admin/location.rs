@@ -52,6 +52,11 @@ impl LocationArgs {
         Self { database, schema }
     }
 
+    /// Checks the options without connecting.
+    pub(crate) fn check(&self) -> Result<(), CliError> {
+        self.parse().map(drop)
+    }
+
     /// See [`Location::open`].
     pub(crate) async fn open(&self) -> Result<Store, CliError> {
         Ok(self.parse()?.open().await?)

@@ -18,6 +18,11 @@ pub(super) async fn query(cluster: &ClusterView, query: HistoryQuery) -> Result<
     decode(leader_response(cluster.admin()?.list_history(request)).await?)
 }
 
+pub(super) async fn status(cluster: &ClusterView, gtid: Gtid) -> Result<TransactionStatus, String> {
+    let request = v1::OutcomeRequest { gtid: gtid.into() };
+    decode(leader_response(cluster.coordinator()?.outcome(request)).await?)
+}
+
 /// Returns up to `max_count` in-doubt transactions above `after`. The leader returns fewer if they have many branches.
 pub(super) async fn in_doubt(
     cluster: &ClusterView,
@@ -33,7 +38,7 @@ pub(super) async fn in_doubt(
 pub(super) fn limits(coverage: &HistoryCoverage) -> Markup {
     html! {
         "Labels and timings come from the leader's history. It is lost when the leader changes, and evicts fast \
-         commits first. A transaction without a branch or call never reaches it. This leader took over "
+         commits first. A transaction without a branch, call or lock never reaches it. This leader took over "
         (ago(coverage.since.0)) "."
         @if let Some(time) = coverage.fast_evicted_up_to {
             " It has evicted fast commits up to " (ago(time.0)) "."

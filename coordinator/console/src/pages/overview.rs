@@ -73,7 +73,10 @@ fn replicas(cluster: &ClusterView) -> Markup {
     let now_unix_ms = WallClock::system().now().0;
     let changed_at = cluster.leader_changed_at_unix_ms;
     let caption = changed_at.map(|unix_ms| format!("The leader changed {}", age(now_unix_ms, unix_ms)));
-    let rows = cluster.replicas.iter().map(replica_row);
+    let rows = cluster
+        .replicas
+        .iter()
+        .map(|replica| replica_row(cluster, replica));
     card(
         "replicas",
         "Replicas",
@@ -82,9 +85,10 @@ fn replicas(cluster: &ClusterView) -> Markup {
     )
 }
 
-fn replica_row(replica: &ReplicaView) -> Row<6> {
+fn replica_row(cluster: &ClusterView, replica: &ReplicaView) -> Row<6> {
     let status = replica.status.as_ref().ok();
     let role = match status {
+        None if cluster.is_obsolete(replica) => badge(Tone::Neutral, "Not a member"),
         None => badge(Tone::Critical, "Unreachable"),
         Some(status) if !status.read_only.is_empty() => badge(Tone::Critical, "Read-only"),
         Some(status) if status.admission != "admitted" => badge(Tone::Warning, "Not admitted"),

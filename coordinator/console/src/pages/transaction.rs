@@ -8,13 +8,11 @@ use maud::{Markup, html};
 use synod_proto::history::{HistoryQuery, HistoryRecord};
 use synod_proto::ids::Gtid;
 use synod_proto::session::{BranchStatus, DeliveryStatus, InDoubtState, TransactionStatus};
-use synod_proto::v1;
 
-use super::history::{self, decode};
-use super::{not_found, respond, timeline};
+use super::{history, not_found, respond, timeline};
 use crate::commands::{ConnectionFlags, action};
 use crate::health::is_stalled;
-use crate::poller::{ClusterView, leader_response};
+use crate::poller::ClusterView;
 use crate::widgets::{Column, Row, Tone, ago, badge, card, counted, elapsed, failure, notice, table};
 use crate::{ConsoleState, layout};
 
@@ -44,8 +42,7 @@ async fn details(
     flags: &ConnectionFlags,
     gtid: Gtid,
 ) -> Result<(Markup, Markup), String> {
-    let request = v1::OutcomeRequest { gtid: gtid.into() };
-    let status: TransactionStatus = decode(leader_response(cluster.coordinator()?.outcome(request)).await?)?;
+    let status = history::status(cluster, gtid).await?;
     let page = history::query(cluster, HistoryQuery::Attempts(gtid)).await?;
     // There is one record for each identity that has reported on the transaction.
     let records: Vec<_> = page.records.iter().filter(|record| record.gtid == gtid).collect();

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use axum::extract::{Query, State};
 use axum::response::{IntoResponse as _, Redirect, Response};
+use futures::future::try_join_all;
 use maud::{Markup, html};
 use synod_proto::history::{HistoryFilter, HistoryQuery, HistoryRecord, Label, SLOW_US};
 use synod_proto::ids::Gtid;
@@ -46,6 +47,16 @@ struct TransactionView {
     status: Option<TransactionStatus>,
     /// One for each identity that has reported on the transaction.
     records: Vec<HistoryRecord>,
+}
+
+impl TransactionView {
+    /// Looks up a commit that was found only in the history, which does not know whether it has been delivered.
+    async fn load_delivery(&mut self, cluster: &ClusterView, gtid: Gtid) -> Result<(), String> {
+        if self.status.is_none() && self.records.iter().any(|record| record.cause.is_none()) {
+            self.status = Some(history::status(cluster, gtid).await?);
+        }
+        Ok(())
+    }
 }
 
 impl Filter {
@@ -166,7 +177,13 @@ async fn decided(
         found.entry(record.gtid).or_default().records.push(record);
     }
     let limits = history::limits(&page.coverage);
-    let shown: Vec<_> = found.iter().rev().take(PAGE_SIZE as usize).collect();
+    let mut shown: Vec<_> = found.into_iter().rev().take(PAGE_SIZE as usize).collect();
+    try_join_all(
+        shown
+            .iter_mut()
+            .map(|(gtid, view)| view.load_delivery(cluster, *gtid)),
+    )
+    .await?;
     let Some((last, _)) = shown.last() else {
         let title = match selection.filter {
             _ if after.is_some() => "No more transactions",
@@ -188,8 +205,8 @@ async fn decided(
         Column::Number("Began"),
     ];
     Ok(html! {
-        (table(columns, shown.iter().map(|(gtid, view)| decided_row(**gtid, view))))
-        p.footnote { @if shown.len() == PAGE_SIZE as usize { (selection.next_page(**last)) " · " } (limits) }
+        (table(columns, shown.iter().map(|(gtid, view)| decided_row(*gtid, view))))
+        p.footnote { @if shown.len() == PAGE_SIZE as usize { (selection.next_page(*last)) " · " } (limits) }
     })
 }
 

@@ -23,7 +23,7 @@ use synod::{BoxError, Committed, Gtid, MessageId, Participant, Resource, RetryOp
 use synod_conformance::PrivateServer;
 use synod_processes::certificates::{Certificates, OPERATOR, tls_dir};
 use synod_processes::cluster::{Cluster, REPLICAS};
-use synod_processes::eventually;
+use synod_processes::console::ConsoleProcess;
 use synod_processes::fixture::LogDirectory;
 use synod_processes::process::{ChildProcess, ReservedPort, command};
 use tokio::net::TcpListener;
@@ -42,8 +42,7 @@ pub(crate) struct Deployment {
     checkout: Checkout,
     inventory: ShopService,
     _orders: ShopService,
-    _console: ChildProcess,
-    console_port: ReservedPort,
+    pub(crate) console: ConsoleProcess,
     http: reqwest::Client,
     cluster: Cluster,
     _servers: [PrivateServer; 2],
@@ -93,12 +92,7 @@ impl Deployment {
         inventory.start(&cluster);
         orders.start(&cluster);
 
-        let console_port = ReservedPort::take();
-        let address = console_port.address();
-        let (_, port) = address.split_once(':').unwrap();
-        let console = ["console", "--port", port, "--database", &checkout_url];
-        let console = cluster.cli_command(Some(OPERATOR), &console);
-        let console = ChildProcess::start("console", console, directory.path());
+        let console = ConsoleProcess::start(&cluster, Some(OPERATOR), &["--database", &checkout_url]).await;
 
         let targets = vec![
             ("synod", REPLICAS.map(|id| cluster.metrics_address(id)).to_vec()),
@@ -116,8 +110,7 @@ impl Deployment {
             checkout,
             inventory,
             _orders: orders,
-            _console: console,
-            console_port,
+            console,
             http: reqwest::Client::builder().no_proxy().build().unwrap(),
             cluster,
             _servers: [postgres, mariadb],
@@ -177,24 +170,6 @@ impl Deployment {
         id
     }
 
-    /// Waits until the text of a console page contains every phrase.
-    pub(crate) async fn wait_for_page(&self, path: &str, phrases: &[&str]) {
-        let url = format!("http://{}{path}", self.console_port.address());
-        let mut previous = String::new();
-        eventually(&format!("{phrases:?} on the page {path}"), async || {
-            let text = without_tags(&self.get(&url).await.ok()?);
-            if text != previous {
-                println!("{path}: {text}");
-            }
-            previous = text;
-            phrases
-                .iter()
-                .all(|phrase| previous.contains(phrase))
-                .then_some(())
-        })
-        .await;
-    }
-
     pub(crate) async fn get(&self, url: &str) -> reqwest::Result<String> {
         self.http.get(url).send().await?.error_for_status()?.text().await
     }
@@ -203,8 +178,9 @@ impl Deployment {
         let url = format!("http://{}/reservations", self.inventory_address());
         // Reserves nothing, so that the stock lasts for any number of orders.
         let request = self.http.post(url).json(&json!({ "sku": sku, "quantity": 0 }));
-        txn.send(request).await?.error_for_status()?;
+        // This branch is open during the call, and must not be blamed for a slow one.
         let mut tx = txn.begin(&self.checkout.database).await?;
+        txn.send(request).await?.error_for_status()?;
         self.checkout.outbox.publish(&mut tx, invoice(120)).await?;
         tx.end();
         Ok(())
@@ -306,10 +282,4 @@ async fn serve_metrics(registry: Arc<Registry>) -> String {
     let address = listener.local_addr().unwrap().to_string();
     tokio::spawn(axum::serve(listener, Router::new().route("/metrics", get(metrics))).into_future());
     address
-}
-
-/// Replaces the tags of an HTML page with spaces, and collapses its whitespace.
-fn without_tags(page: &str) -> String {
-    let texts = page.split('<').filter_map(|part| Some(part.split_once('>')?.1));
-    Vec::from_iter(texts.flat_map(str::split_whitespace)).join(" ")
 }

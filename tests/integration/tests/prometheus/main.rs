@@ -50,9 +50,11 @@ async fn explain_a_slow_branch(shop: &Deployment) {
     shop.alter_inventory("DROP TRIGGER slow").await;
 
     let cause = "Branch in inventory took";
-    shop.wait_for_page("/transactions?filter=slow&search=order%3Do-17", &[&gtid, cause])
+    shop.console
+        .wait_for_page("/transactions?filter=slow&search=order%3Do-17", &[&gtid, cause])
         .await;
-    shop.wait_for_page(&format!("/transactions/{gtid}"), &[cause])
+    shop.console
+        .wait_for_page(&format!("/transactions/{gtid}"), &[cause])
         .await;
 }
 
@@ -69,7 +71,8 @@ async fn explain_a_failing_message(shop: &Deployment) {
         "The outbox of the database checkout has dead letters for billing."
     );
     let cause = "cents_are_positive";
-    shop.wait_for_page("/outboxes", &["Dead letters of", "checkout", &id, cause])
+    shop.console
+        .wait_for_page("/outboxes", &["Dead letters of", "checkout", &id, cause])
         .await;
 }
 
@@ -90,8 +93,9 @@ async fn explain_a_stopped_service(shop: &mut Deployment) {
         committed.gtid().to_string(),
         "No service is connected to the database inventory",
     );
-    shop.wait_for_page("/", &[cause]).await;
-    shop.wait_for_page("/transactions?filter=in-doubt", &[&gtid, cause])
+    shop.console.wait_for_page("/", &[cause]).await;
+    shop.console
+        .wait_for_page("/transactions?filter=in-doubt", &[&gtid, cause])
         .await;
     explain_calls_to_the_stopped_service(shop).await;
 
@@ -113,7 +117,8 @@ async fn explain_calls_to_the_stopped_service(shop: &Deployment) {
     })
     .await;
     let call = format!("{}/reservations", shop.inventory_address());
-    shop.wait_for_page("/transactions?filter=aborted&search=order%3Do-18", &[&call])
+    shop.console
+        .wait_for_page("/transactions?filter=aborted&search=order%3Do-18", &[&call])
         .await;
 }
 

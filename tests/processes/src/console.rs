@@ -1,0 +1,46 @@
+//! Runs `synod console`, and reads its pages without a browser.
+
+use crate::cluster::Cluster;
+use crate::eventually;
+use crate::metrics::get;
+use crate::process::ChildProcess;
+
+/// A console on a free port. Dropping it kills the process.
+pub struct ConsoleProcess {
+    address: String,
+    _process: ChildProcess,
+}
+
+impl ConsoleProcess {
+    /// Starts a console with additional flags, and with the named certificate or without TLS.
+    pub async fn start(cluster: &Cluster, certificate: Option<&str>, flags: &[&str]) -> Self {
+        let mut command = cluster.cli_command(certificate, &["console", "--port", "0"]);
+        command.args(flags);
+        let mut process = ChildProcess::start("console", command, cluster.directory());
+        Self {
+            address: process.line("console http://").await,
+            _process: process,
+        }
+    }
+
+    /// Waits until a page shows all of the phrases, and returns its text.
+    pub async fn wait_for_page(&self, path: &str, phrases: &[&str]) -> String {
+        let mut previous = String::new();
+        eventually(&format!("{phrases:?} on the page {path}"), async || {
+            let (_, page) = get(&self.address, path).await.filter(|(code, _)| *code == 200)?;
+            let text = without_tags(&page);
+            if text != previous {
+                println!("{path}: {text}");
+                previous.clone_from(&text);
+            }
+            phrases.iter().all(|phrase| text.contains(phrase)).then_some(text)
+        })
+        .await
+    }
+}
+
+/// Replaces the tags of an HTML page with spaces, and collapses its whitespace.
+fn without_tags(page: &str) -> String {
+    let texts = page.split('<').filter_map(|part| Some(part.split_once('>')?.1));
+    Vec::from_iter(texts.flat_map(str::split_whitespace)).join(" ")
+}
