@@ -57,6 +57,13 @@ fn branch_that_is_open_during_slow_work_is_not_blamed_for_it() {
     timeline.insert(call("/parallel", 6, 70), branches(&[("ledger", 1, 60)]));
     assert_eq!(bottlenecks(&timeline), ["stock"]);
 
+    for (second_start_us, expected) in [(2, "orders"), (50, "/pay")] {
+        let mut timeline = branches(&[("orders", 0, 100)]);
+        timeline.insert(call("/reserve", 1, 40), Timeline::default());
+        timeline.insert(call("/pay", second_start_us, 45), Timeline::default());
+        assert_eq!(bottlenecks(&timeline), [expected]);
+    }
+
     let timeline = branches(&[("orders", 0, 100), ("wallets", 2, 97), ("later", 90, 80)]);
     assert_eq!(bottlenecks(&timeline), ["orders", "wallets"]);
 }

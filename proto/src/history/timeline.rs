@@ -89,10 +89,16 @@ impl TimelineSpan {
         matches!(self.kind, SpanKind::Branch | SpanKind::SharedBranch)
     }
 
-    fn covers_half_of(&self, other: &Self) -> bool {
+    /// `others` must be in order of start.
+    fn is_half_covered_by<'a>(&self, others: impl IntoIterator<Item = &'a Self>) -> bool {
         let end_us = |span: &Self| span.start_us.saturating_add(span.duration_us);
-        let start_us = self.start_us.max(other.start_us);
-        end_us(self).min(end_us(other)).saturating_sub(start_us) >= other.duration_us / 2
+        let (mut covered_us, mut position_us) = (0, self.start_us);
+        for other in others {
+            let start_us = position_us.max(other.start_us);
+            position_us = position_us.max(end_us(self).min(end_us(other)));
+            covered_us += position_us.saturating_sub(start_us);
+        }
+        covered_us >= self.duration_us / 2
     }
 
     fn size_bytes(&self) -> usize {
@@ -162,7 +168,7 @@ impl Timeline {
         self.size_bytes() <= MAX_TIMELINE_BYTES && self.spans.iter().all(fits)
     }
 
-    /// Returns the likeliest bottleneck: the longest span that is not half covered by a span that it waited for.
+    /// Returns the likeliest bottleneck: the longest span that is not half covered by spans that it waited for.
     ///
     /// A branch lasts as long as its local transaction is open, even while the service waits for another database. So
     /// a branch is followed by the service's other branches that were open for at least half of that time.
@@ -172,28 +178,33 @@ impl Timeline {
         let Some(index) = candidates.max_by_key(|index| self.spans[*index].duration_us) else {
             return Vec::new();
         };
-        let others = self.during_branch(index).filter(|one| one.is_branch());
-        [&self.spans[index]].into_iter().chain(others).collect()
+        let span = &self.spans[index];
+        let others = self
+            .siblings(index)
+            .filter(|one| span.is_branch() && one.is_branch() && span.is_half_covered_by([*one]));
+        [span].into_iter().chain(others).collect()
     }
 
-    /// Returns whether half of a call was spent in one nested span, or half of a branch in one call.
+    /// Returns whether half of a branch was spent in calls, or half of a call in one nested span.
     fn is_explained(&self, index: usize) -> bool {
         let span = &self.spans[index];
+        if span.is_branch() {
+            return span.is_half_covered_by(self.siblings(index).filter(|one| one.kind == SpanKind::Call));
+        }
         let following = self.spans[index + 1..].iter();
         let mut nested = following.take_while(|one| one.depth > span.depth);
-        nested.any(|one| one.covers_half_of(span))
-            || self.during_branch(index).any(|one| one.kind == SpanKind::Call)
+        nested.any(|one| span.is_half_covered_by([one]))
     }
 
-    /// If the span is a branch, returns the other spans of the same service that cover at least half of it.
-    fn during_branch(&self, index: usize) -> impl Iterator<Item = &TimelineSpan> {
-        let span = &self.spans[index];
-        let is_in_same_call = |one: &&TimelineSpan| one.depth >= span.depth;
-        let earlier = self.spans[..index].iter().rev().take_while(is_in_same_call);
-        let later = self.spans[index + 1..].iter().take_while(is_in_same_call);
-        earlier
-            .chain(later)
-            .filter(|one| span.is_branch() && one.depth == span.depth && one.covers_half_of(span))
+    /// Returns the other spans of the same handler, or of the initiator, in order of start.
+    fn siblings(&self, index: usize) -> impl Iterator<Item = &TimelineSpan> {
+        let depth = self.spans[index].depth;
+        let parent = self.spans[..index].iter().rposition(|one| one.depth < depth);
+        let earlier = &self.spans[parent.map_or(0, |parent| parent + 1)..index];
+        let later = self.spans[index + 1..]
+            .iter()
+            .take_while(move |one| one.depth >= depth);
+        earlier.iter().chain(later).filter(move |one| one.depth == depth)
     }
 
     fn size_bytes(&self) -> usize {
