@@ -6,10 +6,11 @@ use http::{HeaderMap, Method};
 use reqwest::{RequestBuilder, Response, ResponseBuilderExt as _};
 use synod_proto::ids::CallId;
 use synod_proto::limits::MAX_TEXT_BYTES;
+use synod_proto::text::redact_urls;
 use tokio::time::{Instant, timeout_at};
 
 use crate::call::{OutgoingCall, VOTES_HEADER};
-use crate::error::text::{error_message, redact_urls};
+use crate::error::text::error_message;
 use crate::transaction::{Error, Retryable as _, TransactionHandle, is_retryable_http_status};
 
 const TIMED_OUT: &str = "no response before the transaction's deadline";

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use core::fmt;
 
 use crate::ids::UnixMillis;
-use crate::text::truncate_text;
+use crate::text::{redact_urls, truncate_text};
 
 /// Starts the [`Delivery::source`] of every message from an outbox.
 pub const SOURCE_PREFIX: &str = "urn:synod:";
@@ -78,13 +78,13 @@ pub enum SendErrorKind {
 }
 
 impl SendError {
-    /// Creates an error for the first message of a run.
+    /// Creates an error for the first message of a run. URLs in the reason lose their credentials and queries.
     #[must_use]
     pub fn new(kind: SendErrorKind, reason: impl fmt::Display) -> Self {
         Self {
             delivered_count: 0,
             kind,
-            reason: truncate_text(reason.to_string()),
+            reason: truncate_text(redact_urls(&reason.to_string())),
         }
     }
 

@@ -2,6 +2,7 @@
 //! limited wherever they are stored, sent or logged.
 
 use crate::limits::MAX_TEXT_BYTES;
+use alloc::format;
 use alloc::string::String;
 use serde::{Deserialize, Serialize};
 
@@ -48,6 +49,24 @@ pub fn truncate_to(mut text: String, max_bytes: usize) -> String {
         text.push_str(TRUNCATION_SUFFIX);
     }
     text
+}
+
+/// Removes the credentials and query of each URL in a message that leaves the process. It works on
+/// the message because reqwest's errors print their URL, whichever type or service wraps them.
+#[must_use]
+pub fn redact_urls(message: &str) -> String {
+    let redact = |word: &str| {
+        let Some((scheme, rest)) = word.split_once("://") else {
+            return word.into();
+        };
+        let url = rest.trim_end().trim_end_matches([')', '"', ',', ':', ';']);
+        let punctuation = &rest[url.len()..];
+        let url = url.split(['?', '#']).next().unwrap_or_default();
+        let authority = url.split('/').next().unwrap_or_default();
+        let host_start = authority.rfind('@').map_or(0, |at| at + 1);
+        format!("{scheme}://{}{punctuation}", &url[host_start..])
+    };
+    message.split_inclusive(char::is_whitespace).map(redact).collect()
 }
 
 #[cfg(test)]

@@ -6,10 +6,9 @@ use std::time::Duration;
 use http::{HeaderMap, Method, StatusCode};
 use synod_participant_core::transaction::CallVotes;
 use synod_proto::ids::CallId;
-use synod_proto::text::truncate_text;
+use synod_proto::text::{redact_urls, truncate_text};
 
 use super::headers::{CONTEXT_HEADER, InvalidHeader, ResponseVotes, encode_context, read_votes};
-use crate::error::text::redact_urls;
 use crate::trace::{self, PendingSpan, spans};
 use crate::transaction::{Error, PendingCall, TransactionHandle, is_retryable_http_status};
 

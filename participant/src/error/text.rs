@@ -35,23 +35,6 @@ fn with_causes(mut text: String, error: &(dyn Error + 'static)) -> String {
     text
 }
 
-/// Removes the credentials and query of each URL in a message that leaves the process. It works on
-/// the message because reqwest's errors print their URL, whichever type or service wraps them.
-pub(crate) fn redact_urls(message: &str) -> String {
-    let redact = |word: &str| {
-        let Some((scheme, rest)) = word.split_once("://") else {
-            return word.to_owned();
-        };
-        let url = rest.trim_end().trim_end_matches([')', '"', ',', ':', ';']);
-        let punctuation = &rest[url.len()..];
-        let url = url.split(['?', '#']).next().unwrap_or_default();
-        let authority = url.split('/').next().unwrap_or_default();
-        let host_start = authority.rfind('@').map_or(0, |at| at + 1);
-        format!("{scheme}://{}{punctuation}", &url[host_start..])
-    };
-    message.split_inclusive(char::is_whitespace).map(redact).collect()
-}
-
 /// Writes an error and its source chain in human-readable form. Used for `Debug`, because that is how an
 /// error returned from `main` is printed.
 pub(crate) fn write_error_chain(error: &(dyn Error + 'static), f: &mut fmt::Formatter<'_>) -> fmt::Result {

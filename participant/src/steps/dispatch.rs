@@ -13,7 +13,7 @@ use synod_proto::limits::MAX_MESSAGE_BODY_BYTES;
 use tracing::Span;
 
 use super::{Phase, Step, StepContext, StepId};
-use crate::error::text::{error_message, redact_urls};
+use crate::error::text::error_message;
 use crate::error::{BoxError, caused_by};
 use crate::outbox::{Delivery, Message, SendError, Sink, sink_fn};
 use crate::trace::{self, PendingSpan, spans};
@@ -166,5 +166,5 @@ fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, SendError> {
 /// Only the step can tell a final rejection from an outage, a rate limit or a proxy's error page.
 fn classify(error: &BoxError) -> SendError {
     let explicit = caused_by::<SendError>(&**error).cloned();
-    explicit.unwrap_or_else(|| SendError::unavailable(redact_urls(&error_message(&**error))))
+    explicit.unwrap_or_else(|| SendError::unavailable(error_message(&**error)))
 }

@@ -8,13 +8,12 @@ use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use futures::FutureExt as _;
 use synod_proto::ids::{BranchId, Gtid};
 use synod_proto::session::Outcome;
-use synod_proto::text::truncate_text;
+use synod_proto::text::{redact_urls, truncate_text};
 use tracing::field::display;
 use tracing::span::Id;
 use tracing::{Instrument as _, Span};
 
 use super::{TraceContext, spans};
-use crate::error::text::redact_urls;
 
 /// Limits [`PrepareSpans`], which does not learn of a branch that is left to another process.
 const MAX_PREPARE_SPANS: usize = 4096;

@@ -7,9 +7,8 @@ use synod_proto::history::{
     EncodedReport, Label, MAX_LABELS, SpanKind, Timeline, TimelineSpan, TransactionReport,
 };
 use synod_proto::ids::{CallId, Gtid, ResourceId};
+use synod_proto::text::redact_urls;
 use tokio::time::Instant;
-
-use crate::error::text::redact_urls;
 
 /// The error of a span that has not finished when the timeline is sent.
 const UNFINISHED: &str = "still running when the work ended";

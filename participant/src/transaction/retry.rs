@@ -4,12 +4,12 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use synod_proto::text::redact_urls;
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
 use super::report::EarlierAttempts;
 use super::{Committed, Error, Retryable, Transaction, TransactionOptions};
-use crate::error::text::redact_urls;
 use crate::random::random_u64;
 use crate::session::Participant;
 use crate::trace::RetrySpan;

@@ -19,12 +19,13 @@ use synod_proto::command::{Proposal, RequiredLock};
 use synod_proto::history::{SpanKind, Timeline};
 use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid, ResourceId, UnixMillis};
 use synod_proto::session::{AbortCause, AbortKind, Decision, Rejection};
+use synod_proto::text::redact_urls;
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::report::{EarlierAttempts, ReportRecorder};
 use super::{Error, Retryable as _};
-use crate::error::text::{error_message, redact_urls};
+use crate::error::text::error_message;
 use crate::random::random_u64;
 use crate::resource::{BranchContext, PrepareResult, ResourceError};
 use crate::session::{Participant, WorkGuard};

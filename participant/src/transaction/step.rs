@@ -9,10 +9,10 @@ use synod_participant_core::scope::StepStart;
 use synod_participant_core::step::StepId;
 use synod_participant_core::transaction::CallRejection;
 use synod_proto::ids::{ExecutionId, ResourceId};
+use synod_proto::text::redact_urls;
 
 use super::scope::IdleBranch;
 use super::{Error, Resource, Retryable, Scope};
-use crate::error::text::redact_urls;
 use crate::random::random_u64;
 use crate::resource::{BranchContext, ResourceManager};
 use crate::session::WorkGuard;
