@@ -102,7 +102,7 @@ fn database(argument: &str, schema: Option<&str>) -> Result<OutboxSource, CliErr
     flags
         .text
         .extend(schema.map(|schema| format!(" --schema {}", shell_word(schema))));
-    let location = LocationArgs::new(argument.to_owned(), schema.map(str::to_owned));
+    let location = LocationArgs::new(url, schema.map(str::to_owned));
     location.check()?;
     let shared = Arc::new((location, OnceCell::new()));
     Ok(OutboxSource::database(name, flags, move || {
