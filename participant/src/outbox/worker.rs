@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::{BoxFuture, Fuse, FutureExt as _};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use synod_participant_core::relay::{self, Operation, QueuedMessage, RelayOptions, RunId, Settlement};
-use synod_proto::text::truncate_text;
+use synod_proto::text::{redact_urls, truncate_text};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
@@ -146,7 +146,7 @@ impl QueueWorker {
             Operation::CheckSink => {
                 let checked = timeout(self.timeout, self.sink.ready(&self.queue.topic)).await;
                 let checked = checked.map_err(|_| self.timeout_message())?;
-                checked.map_err(|error| error_message(&*error))?;
+                checked.map_err(|error| redact_urls(&error_message(&*error)))?;
                 Ok(Completion::SinkReady)
             }
             Operation::Read(request) => {

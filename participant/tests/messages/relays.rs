@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use synod::UnixMillis;
 use synod::inbox::Inbox;
-use synod::outbox::store::{OutboxStore, Queue, ReadRequest, RowId, Settlement};
+use synod::outbox::store::{Failure, OutboxStore, Queue, ReadRequest, RowId, Settlement};
 use synod::outbox::{DeadLetterPolicy, Sink, sink_fn};
 use synod::stores::redb::{RedbOptions, RedbResource};
 use tokio::sync::{Barrier, Semaphore};
@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use super::support::{
     Counts, Receiver, RecordingSink, SECOND, Sender, TOPIC, append, consumer, effects, eventually, list,
-    memory, message, now, numbers, options,
+    memory, message, now, numbers, options, requeue,
 };
 use crate::redb_support::in_memory;
 
@@ -90,6 +90,40 @@ async fn h7_redelivery_after_a_relay_kill_is_deduplicated() {
         (&*effects(&billing, "a"), call_count.load(Ordering::SeqCst)),
         ("1 2", 2)
     );
+}
+
+/// Two relays run at once for a moment after a restore, so each may report the same message.
+#[tokio::test(start_paused = true)]
+async fn late_failure_does_not_undo_a_forced_requeue() {
+    let orders = Sender::open(&memory(), &[consumer("billing", RecordingSink::accepting())]).await;
+    orders.publish("a", "1").await;
+    let (tables, queue) = (orders.store.outbox_tables(), billing_queue());
+    let request = ReadRequest {
+        max_count: 1,
+        policy: DeadLetterPolicy::HoldKey,
+        excluded_keys: Vec::new(),
+        excluded_rows: Vec::new(),
+    };
+    let row = tables.read(&queue, &request).await.unwrap()[0].row_id();
+    let fail = async |was_forced| {
+        let failure = Failure {
+            attempt_count: 1,
+            failed_count: 1,
+            reason: "rejected".into(),
+            retry_after: None,
+            was_forced,
+        };
+        let settlement = Settlement {
+            failed: vec![(row.clone(), failure)],
+            ..Settlement::default()
+        };
+        tables.settle(&queue, &settlement).await.unwrap();
+        Counts::of(&orders.admin).await
+    };
+    assert_eq!(fail(false).await, Some(Counts::dead(1)));
+    assert_eq!(requeue(&orders.admin, true).await, 1);
+    assert_eq!(fail(false).await, Some(Counts::pending(1)));
+    assert_eq!(fail(true).await, Some(Counts::dead(1)));
 }
 
 /// H10: both relays have the first message in flight at the same time.

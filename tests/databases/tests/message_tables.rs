@@ -210,11 +210,23 @@ impl<S: InboxStore> Fixture<S> {
         );
         let state = MessageState::Dead;
         assert_eq!(self.change(AdminChange::Delete { rows, state }).await, 1);
+        // A second relay reports its attempt from before the requeue.
+        self.settle(&queue, &[], &[(&all[3].row_id(), None)]).await;
         let mut forced = all[3].clone();
         forced.delivery.is_forced = true;
         assert_eq!(self.read(&queue, HoldKey).await, [forced]);
         self.store.commit(&in_doubt.branch, 0).await.unwrap();
         assert_eq!(bodies(&self.read(&queue, HoldKey).await), "a2 c1");
+        let failure = Failure {
+            was_forced: true,
+            ..failure(None)
+        };
+        let settlement = Settlement {
+            failed: vec![(all[3].row_id(), failure)],
+            ..Settlement::default()
+        };
+        tables.settle(&queue, &settlement).await.unwrap();
+        assert_eq!(bodies(&self.read(&queue, HoldKey).await), "c1");
 
         let newest = tables.audit_log(None, 2).await.unwrap();
         assert_eq!(
@@ -471,6 +483,7 @@ fn failure(retry_after: Option<Duration>) -> Failure {
         failed_count: 2,
         reason: "it's \0 broken?".into(),
         retry_after,
+        was_forced: false,
     }
 }
 

@@ -97,6 +97,8 @@ pub struct Failure {
     pub reason: String,
     /// Delay before the next attempt, by the database's clock. `None` makes the message a dead letter.
     pub retry_after: Option<Duration>,
+    /// The attempt's [`Delivery::is_forced`]. If the row's differs, an operator has requeued it since the attempt began.
+    pub was_forced: bool,
 }
 
 /// Results to be written to the queue. Writing them again is harmless.
@@ -104,7 +106,8 @@ pub struct Failure {
 pub struct Settlement {
     /// Rows to delete.
     pub delivered: Vec<RowId>,
-    /// At most one entry per row. An entry for a missing row or a dead letter is ignored.
+    /// At most one entry per row. An entry for a missing row or a dead letter is ignored, and so is one whose
+    /// [`was_forced`](Failure::was_forced) differs from the row's: a late result must not undo a forced requeue.
     pub failed: Vec<(RowId, Failure)>,
 }
 

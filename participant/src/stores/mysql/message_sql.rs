@@ -141,15 +141,16 @@ impl MessageSql for MySqlMessageSql {
         let updates = failed.iter().map(|(row, failure)| {
             statement!(
                 "UPDATE synod_outbox SET attempt_count = ?, failed_count = ?, retry_at = ?, is_dead = ?, reason = ? \
-                 WHERE sequence = ? AND id = ? AND ?",
+                 WHERE sequence = ? AND id = ? AND is_forced = ? AND ?",
                 failure.attempt_count,
                 failure.failed_count,
                 self.after(duration_value(failure.retry_after).into()),
                 u32::from(failure.retry_after.is_none()),
                 &*failure.reason,
                 row.sequence.0,
-                &*row.id,
-                condition.clone()
+&*row.id,
+u32::from(failure.was_forced),
+condition.clone()
             )
         });
         variables.then(statement!(

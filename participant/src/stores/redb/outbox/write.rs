@@ -69,6 +69,7 @@ pub(crate) fn settle(
     for (id, failure) in settlement.failed {
         if let Some(mut row) = tables.find(&id)?.filter(is_in_queue)
             && row.message_state() == MessageState::Pending
+            && row.is_forced == failure.was_forced
         {
             record_failure(&mut row, failure, now);
             tables.update(id.sequence, &row)?;
