@@ -4,7 +4,7 @@
 
 use super::{CheckKind, require};
 use crate::host::{Host, HostOutput};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use synod_coordinator_core::effects::OutgoingResponse;
 use synod_coordinator_core::paxos::members::Membership;
 use synod_coordinator_core::paxos::{Ballot, PeerMessage};
@@ -31,6 +31,8 @@ pub struct ReadChecker {
     rounds: BTreeMap<Ballot, HeartbeatRounds>,
     /// The ballot in which each replica was last leader.
     led: BTreeMap<ReplicaId, Ballot>,
+    /// Each replica's successive sets of voters, with the logical time of the last turn that may have used each.
+    voters: BTreeMap<ReplicaId, Vec<(BTreeSet<ReplicaId>, u64)>>,
 }
 
 impl ReadChecker {
@@ -53,6 +55,7 @@ impl ReadChecker {
     pub fn after_turn(&mut self, host: &Host, output: &HostOutput) -> CheckKind {
         self.count += 1;
         let id = host.id();
+        self.record_voters(host);
         for envelope in &output.envelopes {
             match &envelope.message {
                 PeerMessage::Heartbeat { ballot, sequence, .. } => self.on_round(id, *ballot, *sequence),
@@ -68,6 +71,22 @@ impl ReadChecker {
             .responses
             .iter()
             .try_for_each(|sent| self.on_response(host, sent))
+    }
+
+    fn record_voters(&mut self, host: &Host) {
+        let initial = &host.config.initial_members;
+        let members = host
+            .replica()
+            .map(|one| one.machine().members().or_initial_members(initial));
+        let members = members.unwrap_or_else(|| Membership::new(initial.clone()));
+        let history = self.voters.entry(host.id()).or_default();
+        if let Some((voters, used_at)) = history.last_mut() {
+            *used_at = self.count;
+            if voters == members.voters() {
+                return;
+            }
+        }
+        history.push((members.voters().clone(), self.count));
     }
 
     fn on_round(&mut self, id: ReplicaId, ballot: Ballot, sequence: u64) {
@@ -98,28 +117,28 @@ impl ReadChecker {
             return Ok(());
         };
         let id = host.id();
-        // Use the voters that this replica knows. Even if it lags, the others cannot have decided anything
-        // without one of them.
-        let members = host.replica().map(|one| {
-            one.machine()
-                .members()
-                .or_initial_members(&host.config.initial_members)
-        });
-        let members = members.unwrap_or_else(|| Membership::new(host.config.initial_members.clone()));
-        let voters = members.voters();
         let rounds = self.led.get(&id).and_then(|ballot| self.rounds.get(ballot));
-        let responded_count = rounds.map_or(0, |rounds| {
-            let since = rounds
-                .begun
-                .iter()
-                .find(|(_, begun_at)| **begun_at > request_time);
-            let acks = rounds.acknowledged.iter().filter(|(one, _)| voters.contains(one));
-            since.map_or(0, |(first, _)| acks.filter(|(_, one)| *one >= first).count())
-        });
-        require(responded_count + 1 > voters.len() / 2, || {
+        let responded_count = |voters: &BTreeSet<ReplicaId>| {
+            rounds.map_or(0, |rounds| {
+                let since = rounds
+                    .begun
+                    .iter()
+                    .find(|(_, begun_at)| **begun_at > request_time);
+                let acks = rounds.acknowledged.iter().filter(|(one, _)| voters.contains(one));
+                since.map_or(0, |(first, _)| acks.filter(|(_, one)| *one >= first).count())
+            })
+        };
+        // Use the voters that this replica has known since the request, because it may apply a membership change
+        // between serving a read and sending the response. Even if it lags, the others cannot have decided anything
+        // without one of them.
+        let mut known = self.voters[&id]
+            .iter()
+            .filter(|(_, used_at)| *used_at > request_time);
+        let is_confirmed = known.any(|(voters, _)| responded_count(voters) + 1 > voters.len() / 2);
+        require(is_confirmed, || {
             format!(
-                "replica {id} reported an absence to session {} for request {request}, but only \
-                 {responded_count} peers responded to a round that started after the request: {:?}",
+                "replica {id} reported an absence to session {} for request {request}, but no \
+                 quorum responded to a round that started after the request: {:?}",
                 sent.session, sent.response
             )
         })
