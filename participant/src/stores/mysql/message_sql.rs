@@ -148,9 +148,9 @@ impl MessageSql for MySqlMessageSql {
                 u32::from(failure.retry_after.is_none()),
                 &*failure.reason,
                 row.sequence.0,
-&*row.id,
-u32::from(failure.was_forced),
-condition.clone()
+                &*row.id,
+                u32::from(failure.was_forced),
+                condition.clone()
             )
         });
         variables.then(statement!(
