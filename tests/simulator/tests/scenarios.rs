@@ -82,6 +82,11 @@ fn l6_membership_churn_preserves_agreement() -> CheckKind {
 }
 
 #[test]
+fn l8_snapshot_transfer_completes_without_a_leader() -> CheckKind {
+    run_scenario("snapshot-without-leader")
+}
+
+#[test]
 fn j9_rolling_upgrade() -> CheckKind {
     run_scenario("rolling-upgrade")
 }

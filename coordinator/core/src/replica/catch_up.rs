@@ -66,8 +66,14 @@ impl Replica {
     /// Asks all peers for decided slots while there is no leader. A voter learns the decided prefix from
     /// pre-vote responses, but a learner must ask, since it may have been removed. So must a replica that
     /// cannot read its own admission, since no leader may be electable without it.
-    pub(super) fn poll_for_decided(&self, effects: &mut Effects<Unsynced>) {
-        if self.is_relearning || self.members.learners().contains(&self.config.replica) {
+    ///
+    /// During a snapshot transfer, retries an overdue chunk instead, as a leader's heartbeat would.
+    pub(super) fn poll_for_decided(&mut self, now: Now, effects: &mut Effects<Unsynced>) {
+        if let Some((sender, slot)) = self.checkpoints.awaited_snapshot() {
+            return self.on_peer_decided_prefix(now, sender, slot, effects);
+        }
+        let must_ask = self.is_relearning || self.members.learners().contains(&self.config.replica);
+        if must_ask && !self.checkpoints.is_storing_chunk() {
             let above = self.acceptor.meta().decided_up_to;
             for peer in self.others() {
                 effects.send_early(peer, PeerMessage::CatchUp { above });

@@ -83,6 +83,14 @@ impl CheckpointState {
         matches!(self.download, Some(SnapshotDownload::StoringChunk { .. }))
     }
 
+    /// Returns the sender and the slot of the snapshot whose next chunk is outstanding.
+    pub(super) fn awaited_snapshot(&self) -> Option<(ReplicaId, Slot)> {
+        match self.download? {
+            SnapshotDownload::AwaitingChunk { from, position, .. } => Some((from, position.slot)),
+            SnapshotDownload::StoringChunk { .. } => None,
+        }
+    }
+
     /// Returns the request for the slots above `above` and its recipient: `peer`, or the sender of an
     /// incomplete snapshot.
     pub(super) fn next_request(&mut self, peer: ReplicaId, above: Slot) -> (ReplicaId, PeerMessage) {
@@ -103,6 +111,16 @@ impl CheckpointState {
     /// Abandons the snapshot transfer in progress.
     pub(super) fn cancel_download(&mut self) {
         self.download = None;
+    }
+
+    /// Abandons a snapshot transfer whose slots have all been learned from log entries meanwhile.
+    pub(super) fn cancel_obsolete_download(&mut self, decided_up_to: Slot) {
+        if self
+            .awaited_snapshot()
+            .is_some_and(|(_, slot)| slot <= decided_up_to)
+        {
+            self.cancel_download();
+        }
     }
 
     /// Allows one more request to a disconnected peer that was sending its snapshot, in case only the
@@ -223,10 +241,6 @@ impl Replica {
         // A leader knows every decided slot or has it in flight.
         let is_needed =
             chunk.at.slot > self.acceptor.meta().decided_up_to && !matches!(self.role, PaxosRole::Leader(_));
-        if !is_needed && !self.checkpoints.is_storing_chunk() {
-            // This replica has learned the missing entries meanwhile.
-            self.checkpoints.cancel_download();
-        }
         if !is_needed || self.checkpoints.in_progress.is_some() {
             return self.ignore(IgnoreReason::StaleSlot);
         }
@@ -237,9 +251,13 @@ impl Replica {
                 from: sender,
                 position,
                 ..
-            }) if chunk.at.slot == position.slot => (sender, position) == (from, chunk.at),
-            // A first chunk restarts the transfer: the previous checkpoint or its sender is gone.
-            Some(SnapshotDownload::AwaitingChunk { .. }) | None => is_first,
+            }) => {
+                // The sender restarts the transfer if its checkpoint is gone. Other peers must not, or their
+                // responses could keep it from completing.
+                let is_restart = is_first && chunk.at.slot != position.slot;
+                from == sender && (chunk.at == position || is_restart)
+            }
+            None => is_first,
         };
         if !is_next || chunk.bytes.is_empty() {
             return self.ignore(IgnoreReason::StaleResponse);

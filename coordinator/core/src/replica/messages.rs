@@ -461,7 +461,7 @@ impl Replica {
                 if self.candidacy_blocker().is_none() {
                     self.begin_pre_vote(now, effects);
                 } else {
-                    self.poll_for_decided(effects);
+                    self.poll_for_decided(now, effects);
                     self.role = PaxosRole::Follower { leader: None };
                     self.election
                         .reset_timer(now.monotonic, &self.config.timing, &mut self.random);

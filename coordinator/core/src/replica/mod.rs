@@ -611,6 +611,8 @@ impl Replica {
             );
             effects.write(batch);
         }
+        self.checkpoints
+            .cancel_obsolete_download(self.acceptor.meta().decided_up_to);
         self.make_checkpoint(effects);
     }
 }

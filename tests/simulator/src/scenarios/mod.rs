@@ -9,6 +9,7 @@ mod members;
 mod outcomes;
 mod readmission;
 mod restore;
+mod snapshots;
 mod steps;
 mod store;
 mod upgrade;
@@ -18,7 +19,7 @@ use crate::checkers::CheckKind;
 /// Runs a scenario. Fails if a checker reports a violation or the scenario's rule is broken.
 pub type Scenario = fn() -> CheckKind;
 
-pub const ALL: [(&str, Scenario); 27] = [
+pub const ALL: [(&str, Scenario); 28] = [
     ("last-record-lost", log::last_record_lost),
     ("lost-record-with-lower-value", log::lost_record_with_lower_value),
     ("each-lacks-a-record", log::each_lacks_a_record),
@@ -51,6 +52,7 @@ pub const ALL: [(&str, Scenario); 27] = [
     ),
     ("full-disk-during-proposal", log::full_disk_during_proposal),
     ("membership-churn", members::membership_churn),
+    ("snapshot-without-leader", snapshots::snapshot_without_leader),
     ("rolling-upgrade", upgrade::rolling_upgrade),
     (
         "branch-returns-after-watermark",

@@ -197,6 +197,48 @@ fn l8_lagging_replica_installs_a_snapshot() {
     assert_eq!(bench.replica.machine(), &state(8), "an older snapshot is ignored");
 }
 
+/// Returns a replica that has requested the second chunk of replica 2's checkpoint at slot 7.
+fn downloading(mut bench: ReplicaFixture) -> ReplicaFixture {
+    bench.receive(2, PeerMessage::Chunk(chunk(7, 0)));
+    bench.step(ReplicaInput::ChunkStored(StoreChunkResult::Partial));
+    bench
+}
+
+/// Regression: the responses of other peers restarted a transfer forever.
+#[test]
+fn only_its_sender_restarts_a_snapshot_transfer() {
+    let mut bench = downloading(ReplicaFixture::fresh(3));
+    bench.receive(3, decided(1, 2));
+    for other in [chunk(2, 0), chunk(9, 0)] {
+        assert_eq!(bench.receive(3, PeerMessage::Chunk(other)), StepOutput::default());
+    }
+    let out = bench.receive(2, PeerMessage::Chunk(chunk(9, 0)));
+    assert_eq!(out.checkpoint_tasks, vec![CheckpointTask::Store(chunk(9, 0))]);
+}
+
+/// Regression: only a leader's heartbeat made a learner request a lost chunk again.
+#[test]
+fn learner_without_a_leader_retries_a_chunk_before_it_polls_again() {
+    let mut bench = ReplicaFixture::fresh(3);
+    bench.receive(2, learn(1, vec![super::members::without_replica_1(&[1])]));
+    let mut bench = downloading(bench);
+    let sent = (0..30).flat_map(|_| bench.wait(600_000).early);
+    let requests = sent.filter(|sent| !matches!(sent.message, PeerMessage::Hello { .. }));
+    let mut expected = vec![to(2, PeerMessage::NextChunk(chunk(7, 5).at)); 4];
+    expected.extend([3, 2, 3].map(|peer| to(peer, PeerMessage::CatchUp { above: Slot(1) })));
+    assert_eq!(requests.take(7).collect::<Vec<_>>(), expected);
+}
+
+/// Regression: if its next chunk was lost, a transfer that was no longer needed prevented checkpoints.
+#[test]
+fn snapshot_transfer_ends_when_catch_up_overtakes_it() {
+    let mut bench = downloading(ReplicaFixture::fresh(3));
+    bench.replica.config.limits.min_checkpoint_bytes = 4096;
+    assert_eq!(bench.receive(3, decided(1, 6)).checkpoint_tasks, vec![]);
+    let due = vec![CheckpointTask::Checkpoint(Box::new(state(7)))];
+    assert_eq!(bench.receive(3, decided(7, 7)).checkpoint_tasks, due);
+}
+
 /// A10: a replica that lost its checkpoints knows nothing about the slots that they covered. It reports that
 /// and accepts nothing there.
 #[test]

@@ -23,7 +23,7 @@ fn changed(change: MembershipChange) -> Bytes {
 }
 
 /// Returns an entry that makes replicas 2 and 3 the only voters.
-fn without_replica_1(learners: &[u8]) -> Bytes {
+pub(super) fn without_replica_1(learners: &[u8]) -> Bytes {
     changed(MembershipChange {
         replica: ReplicaId(1),
         incarnation: None,
