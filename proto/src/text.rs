@@ -2,7 +2,6 @@
 //! limited wherever they are stored, sent or logged.
 
 use crate::limits::MAX_TEXT_BYTES;
-use alloc::format;
 use alloc::string::String;
 use serde::{Deserialize, Serialize};
 
@@ -55,23 +54,54 @@ pub fn truncate_to(mut text: String, max_bytes: usize) -> String {
 /// the message because reqwest's errors print their URL, whichever type or service wraps them.
 #[must_use]
 pub fn redact_urls(message: &str) -> String {
-    let redact = |word: &str| {
-        let Some((scheme, rest)) = word.split_once("://") else {
-            return word.into();
-        };
-        let url = rest.trim_end().trim_end_matches([')', '"', ',', ':', ';']);
-        let punctuation = &rest[url.len()..];
-        let url = url.split(['?', '#']).next().unwrap_or_default();
-        let authority = url.split('/').next().unwrap_or_default();
-        let host_start = authority.rfind('@').map_or(0, |at| at + 1);
-        format!("{scheme}://{}{punctuation}", &url[host_start..])
-    };
-    message.split_inclusive(char::is_whitespace).map(redact).collect()
+    let is_url_end = |c: char| c.is_whitespace() || c == '"';
+    let mut redacted = String::new();
+    let mut rest = message;
+    while let Some((before, url)) = rest.split_once("://") {
+        let authority = prefix_before(url, |c| c.is_whitespace() || "/?#".contains(c));
+        let url = &url[authority.rfind('@').map_or(0, |at| at + 1)..];
+        let path = prefix_before(url, |c| is_url_end(c) || "?#".contains(c));
+        // The next URL may follow without a space, as in a list of brokers.
+        let path = path.split("://").next().unwrap_or_default();
+        redacted.extend([before, "://", path]);
+        rest = &url[path.len()..];
+        if rest.starts_with(['?', '#']) {
+            let query = prefix_before(rest, is_url_end).trim_end_matches([')', ',', ':', ';']);
+            rest = &rest[query.len()..];
+        }
+    }
+    redacted + rest
+}
+
+fn prefix_before(text: &str, is_end: impl Fn(char) -> bool) -> &str {
+    text.split(is_end).next().unwrap_or_default()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_url_is_redacted_and_the_text_around_it_is_kept() {
+        for (message, expected) in [
+            ("why? ask ada@bank", "why? ask ada@bank"),
+            (
+                "url (http://ada:pw@bank/pay?key=1): 503",
+                "url (http://bank/pay): 503",
+            ),
+            (
+                "amqp://a/,amqp://ada:pw@b,amqp://ada:pw@c",
+                "amqp://a/,amqp://b,amqp://c",
+            ),
+            ("http://a/?next=http://b/key failed", "http://a/ failed"),
+            (
+                r#"{"type":"http://a/x","url":"http://ada:pw@b/?id=1","error":"declined"}"#,
+                r#"{"type":"http://a/x","url":"http://b/","error":"declined"}"#,
+            ),
+        ] {
+            assert_eq!(redact_urls(message), expected);
+        }
+    }
 
     #[test]
     fn truncation_respects_char_boundaries_and_adds_a_suffix() {
