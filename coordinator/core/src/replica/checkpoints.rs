@@ -37,6 +37,9 @@ pub(super) struct CheckpointState {
     /// Error of the last checkpoint attempt.
     pub(super) failure: Option<String>,
     download: Option<SnapshotDownload>,
+    /// Sender of the last transfer, if that failed. Its next offer is declined, so that another peer gets a
+    /// turn. The one after that is accepted, since no other peer may have a checkpoint.
+    failed_sender: Option<ReplicaId>,
     /// Forces a checkpoint, because one on disk is corrupt or a peer needs one in place of an unreadable
     /// record.
     pub(super) is_wanted: bool,
@@ -99,10 +102,12 @@ impl CheckpointState {
             position,
             timeout_count,
         }) = &mut self.download
-            && *timeout_count < MAX_CHUNK_ATTEMPTS
         {
-            *timeout_count += 1;
-            return (*from, PeerMessage::NextChunk(*position));
+            if *timeout_count < MAX_CHUNK_ATTEMPTS {
+                *timeout_count += 1;
+                return (*from, PeerMessage::NextChunk(*position));
+            }
+            self.failed_sender = Some(*from);
         }
         self.download = None;
         (peer, PeerMessage::CatchUp { above })
@@ -123,7 +128,7 @@ impl CheckpointState {
         }
     }
 
-    /// Allows one more request to a disconnected peer that was sending its snapshot, in case only the
+    /// Allows at most one more request to a disconnected peer that was sending its snapshot, in case only the
     /// connection failed.
     pub(super) fn on_peer_gone(&mut self, peer: ReplicaId) {
         if let Some(SnapshotDownload::AwaitingChunk {
@@ -131,7 +136,7 @@ impl CheckpointState {
         }) = &mut self.download
             && *from == peer
         {
-            *timeout_count = MAX_CHUNK_ATTEMPTS - 1;
+            *timeout_count = (*timeout_count).max(MAX_CHUNK_ATTEMPTS - 1);
         }
     }
 }
@@ -257,7 +262,7 @@ impl Replica {
                 let is_restart = is_first && chunk.at.slot != position.slot;
                 from == sender && (chunk.at == position || is_restart)
             }
-            None => is_first,
+            None => is_first && self.checkpoints.failed_sender.take() != Some(from),
         };
         if !is_next || chunk.bytes.is_empty() {
             return self.ignore(IgnoreReason::StaleResponse);
@@ -301,7 +306,12 @@ impl Replica {
                 });
             }
             // The snapshot is unusable. Another peer's may be intact.
-            (StoreChunkResult::Failed, _) => self.learner.on_unusable_response(),
+            (StoreChunkResult::Failed, download) => {
+                if let Some(SnapshotDownload::StoringChunk { from, .. }) = download {
+                    self.checkpoints.failed_sender = Some(from);
+                }
+                self.learner.on_unusable_response();
+            }
             // The chunk belongs to a transfer that was abandoned.
             (StoreChunkResult::Partial, _) => {}
         }

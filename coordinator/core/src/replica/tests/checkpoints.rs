@@ -229,6 +229,37 @@ fn learner_without_a_leader_retries_a_chunk_before_it_polls_again() {
     assert_eq!(requests.take(7).collect::<Vec<_>>(), expected);
 }
 
+/// Returns whether the first chunk of this peer's checkpoint starts a transfer.
+fn accepts_offer(bench: &mut ReplicaFixture, from: u8) -> bool {
+    let out = bench.receive(from, PeerMessage::Chunk(chunk(7, 0)));
+    out.checkpoint_tasks == [CheckpointTask::Store(chunk(7, 0))]
+}
+
+/// The peer that responds first would otherwise be chosen again and again.
+#[test]
+fn sender_of_an_unusable_snapshot_is_declined_once() {
+    for next_sender in [2, 3] {
+        let mut bench = downloading(ReplicaFixture::fresh(3));
+        bench.receive(2, PeerMessage::Chunk(chunk(7, 5)));
+        bench.step(ReplicaInput::ChunkStored(StoreChunkResult::Failed));
+        assert!(!accepts_offer(&mut bench, 2));
+        assert!(accepts_offer(&mut bench, next_sender));
+    }
+}
+
+/// Regression: every disconnect allowed another retry.
+#[test]
+fn sender_that_keeps_disconnecting_is_abandoned() {
+    let mut bench = downloading(ReplicaFixture::fresh(3));
+    for sequence in 1..=2 {
+        bench.replica.checkpoints.on_peer_gone(ReplicaId(2));
+        bench.wait(450_000);
+        bench.receive(3, heartbeat(ballot(1, 3), 7, sequence));
+    }
+    assert!(!accepts_offer(&mut bench, 2));
+    assert!(accepts_offer(&mut bench, 3));
+}
+
 /// Regression: if its next chunk was lost, a transfer that was no longer needed prevented checkpoints.
 #[test]
 fn snapshot_transfer_ends_when_catch_up_overtakes_it() {
