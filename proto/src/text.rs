@@ -60,9 +60,9 @@ pub fn redact_urls(message: &str) -> String {
     while let Some((before, url)) = rest.split_once("://") {
         let authority = prefix_before(url, |c| c.is_whitespace() || "/?#".contains(c));
         let url = &url[authority.rfind('@').map_or(0, |at| at + 1)..];
-        let path = prefix_before(url, |c| is_url_end(c) || "?#".contains(c));
         // The next URL may follow without a space, as in a list of brokers.
-        let path = path.split("://").next().unwrap_or_default();
+        let before_next = url.split("://").next().unwrap_or_default();
+        let path = prefix_before(before_next, |c| is_url_end(c) || "?#".contains(c));
         redacted.extend([before, "://", path]);
         rest = &url[path.len()..];
         if rest.starts_with(['?', '#']) {
