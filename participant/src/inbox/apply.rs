@@ -101,6 +101,15 @@ pub async fn apply<S: InboxStore, Fut: Future<Output = Result<(), SendError>>>(
     for &index in &indexes {
         admit(deliveries[index], found.horizon).map_err(|error| failed(Some(index), error))?;
     }
+    if indexes.len() > 1 {
+        let shared = S::share(&mut tx).await;
+        if !shared.map_err(|error| failed(None, database_unavailable(&error)))? {
+            return Err(failed(
+                None,
+                SendError::rejected("the handlers cannot share a transaction"),
+            ));
+        }
+    }
     let (mut previous, mut handled_spans) = (None, Vec::new());
     for index in indexes {
         if previous.is_some() {
@@ -158,7 +167,7 @@ fn is_transient(error: &(dyn Error + 'static)) -> bool {
         return false;
     }
     match crate::error::caused_by::<ResourceError>(error) {
-        // `RolledBack` means that the handler ignored an earlier error.
+        // `RolledBack` means that the handler ignored an earlier error, or abandoned a query.
         None | Some(ResourceError::RolledBack { .. }) => false,
         Some(ResourceError::Closed) => true,
         Some(error) => error.retry_advice() != RetryAdvice::Permanent,

@@ -43,9 +43,14 @@
 //!   a [`SendError`].
 //!
 //! # Writing handlers
-//! Up to 256 messages of a topic share a transaction while the handler is fast. If one fails, or they take over 1 s
-//! together, the handlers run again in smaller transactions. Row locks and `SET LOCAL` last until the shared commit. Up
-//! to 16 transactions per topic run concurrently.
+//! Up to 256 messages of a topic (PostgreSQL: 64) share a transaction while the handler is fast. If one fails, or they
+//! take over 1 s together, the handlers run again in smaller transactions. Up to 16 transactions per topic run
+//! concurrently.
+//!
+//! A handler cannot undo another's work, and inherits no role, setting or savepoint. In a PostgreSQL database that has a
+//! deferrable constraint or trigger, no transaction is shared. Handlers that share one still have its locks, its id, its
+//! snapshot and PostgreSQL's `now()` in common; if that matters, use [`InboxBuilder::transaction_per_message`]. Each
+//! store lists the SQL that a handler must not use.
 //!
 //! A handler that blocks its thread cannot be cancelled, and holds its transaction's locks. Use
 //! `tokio::task::spawn_blocking`.
@@ -135,6 +140,7 @@ impl Inbox {
             name: name.into(),
             handlers: BTreeMap::new(),
             handler_timeout: DEFAULT_HANDLER_TIMEOUT,
+            max_batch_len: S::MAX_BATCH_LEN,
             retention: Retention {
                 timed: DEFAULT_RETENTION,
                 untimed: None,
@@ -187,6 +193,7 @@ pub struct InboxBuilder<S: InboxStore> {
     name: String,
     handlers: BTreeMap<String, Handler<S>>,
     handler_timeout: Duration,
+    max_batch_len: usize,
     retention: Retention,
     retries: RelayOptions,
 }
@@ -216,6 +223,13 @@ impl<S: InboxStore> InboxBuilder<S> {
     /// MySQL and MariaDB, its transaction is terminated a few seconds later even if the process is paused.
     pub fn handler_timeout(mut self, timeout: Duration) -> Self {
         self.handler_timeout = timeout.min(MAX_DURATION);
+        self
+    }
+
+    /// Gives each message a transaction of its own, which costs one commit per message. Use it for handlers that
+    /// depend on [what a shared transaction has in common](self#writing-handlers).
+    pub fn transaction_per_message(mut self) -> Self {
+        self.max_batch_len = 1;
         self
     }
 
@@ -268,6 +282,7 @@ impl<S: InboxStore> InboxBuilder<S> {
                 inbox: self.name.clone(),
                 handler,
                 handler_timeout: self.handler_timeout,
+                max_batch_len: self.max_batch_len,
             };
             (topic, worker.spawn())
         });

@@ -23,6 +23,9 @@ pub trait InboxStore: OutboxStore {
     /// A local transaction outside any global one. Rolls back when dropped.
     type Local: DerefMut<Target = Connection<Self>> + Send + 'static;
 
+    /// Maximum number of deliveries in one transaction.
+    const MAX_BATCH_LEN: usize = synod_participant_core::inbox::MAX_BATCH_LEN;
+
     /// Begins a local transaction. After `timeout`, the database or another process may roll it back.
     ///
     /// # Errors
@@ -45,13 +48,24 @@ pub trait InboxStore: OutboxStore {
         timeout: Duration,
     ) -> impl Future<Output = Result<(Self::Local, DedupState), ResourceError>> + Send;
 
+    /// Called before the first of several handlers. Returns whether they can share the transaction, and each still behaves
+    /// as in one of its own (T23). If not, each delivery gets its own.
+    ///
+    /// # Errors
+    /// The database is unavailable.
+    fn share(tx: &mut Self::Local) -> impl Future<Output = Result<bool, ResourceError>> + Send {
+        let _ = tx;
+        async { Ok(true) }
+    }
+
     /// Called between two handlers of one transaction. Handlers run for exactly the new deliveries, in order.
     ///
     /// If a handler has ended the transaction, each earlier delivery must have taken effect together with its row or
-    /// not at all, and no later one may count as applied. Nothing is needed here if handlers cannot commit.
+    /// not at all, and no later one may count as applied. No role, setting or savepoint may pass to the next
+    /// handler.
     ///
     /// # Errors
-    /// The local transaction has ended.
+    /// The handler has ended the transaction, or has undone earlier work.
     fn between_deliveries(tx: &mut Self::Local) -> impl Future<Output = Result<(), ResourceError>> + Send {
         let _ = tx;
         async { Ok(()) }

@@ -30,6 +30,7 @@ pub(super) struct TopicWorker<S: InboxStore> {
     pub(super) inbox: String,
     pub(super) handler: Handler<S>,
     pub(super) handler_timeout: Duration,
+    pub(super) max_batch_len: usize,
 }
 
 impl<S: InboxStore> TopicWorker<S> {
@@ -42,7 +43,7 @@ impl<S: InboxStore> TopicWorker<S> {
 
     async fn run(self: Arc<Self>, mut runs: mpsc::UnboundedReceiver<(Reply, Vec<Delivery>)>) {
         let clock = Clock::start();
-        let mut scheduler = Scheduler::<Reply>::default();
+        let mut scheduler = Scheduler::<Reply>::new(self.max_batch_len);
         let mut batches = FuturesUnordered::new();
         loop {
             while let Ok((reply, run)) = runs.try_recv() {

@@ -46,6 +46,15 @@ pub enum BranchState {
     Unknown,
 }
 
+/// The work that [continues](ResourceManager::continue_branch) a branch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Continuation {
+    /// Another guard of the same handler or initiator.
+    SameCall,
+    /// Another call of a shared branch. It must not inherit a role, a setting or a deferred check.
+    OtherCall,
+}
+
 /// The adapter through which a database takes part in two-phase commit. One value represents one database and
 /// is shared by all tasks of the process.
 ///
@@ -136,14 +145,20 @@ pub trait ResourceManager: Send + Sync + 'static {
         context: &BranchContext,
     ) -> impl Future<Output = Result<Self::Transaction, ResourceError>> + Send;
 
-    /// Checks that a branch that was begun with the handle `begun_with` provides what this handle's options
-    /// promise, such as an isolation level. The default accepts every branch.
+    /// Readies a branch that was begun with the handle `begun_with` for another guard. It must provide what this
+    /// handle's options promise, such as an isolation level. If work can roll back a part of the transaction, the store
+    /// MUST fail a branch in which one guard has undone the work of another (T23). The default does nothing.
     ///
     /// # Errors
     /// An error rolls the branch back.
-    fn check_continuation(&self, begun_with: &Self) -> Result<(), ResourceError> {
-        let _ = begun_with;
-        Ok(())
+    fn continue_branch(
+        &self,
+        begun_with: &Self,
+        tx: &mut Self::Transaction,
+        continuation: Continuation,
+    ) -> impl Future<Output = Result<(), ResourceError>> + Send {
+        let _ = (begun_with, tx, continuation);
+        async { Ok(()) }
     }
 
     /// Prepares the branch (phase 1): makes it durable and guarantees that it can commit.

@@ -13,7 +13,9 @@ use tracing::Instrument as _;
 use super::scope::{IdleBranch, NOT_ENDED, PendingBranch};
 use super::shared_branch::{self, SharedBranchLoan};
 use super::{Error, Resource, Scope};
-use crate::resource::{BranchContext, Connection, PrepareResult, ResourceError, ResourceManager};
+use crate::resource::{
+    BranchContext, Connection, Continuation, PrepareResult, ResourceError, ResourceManager,
+};
 use crate::session::WorkGuard;
 use crate::trace::{PendingSpan, spans};
 
@@ -67,7 +69,11 @@ impl<R: ResourceManager> BranchTransaction<R> {
                     .instrument(span.span().clone())
                     .await
             }
-            BranchStart::Continue(_) => continue_local(resource, idle),
+            BranchStart::Continue(_) => {
+                continue_local(resource, idle)
+                    .instrument(span.span().clone())
+                    .await
+            }
             BranchStart::Shared(call) => shared_branch::borrow(scope, resource, call)
                 .instrument(span.span().clone())
                 .await
@@ -125,13 +131,16 @@ async fn begin_local<R: ResourceManager>(
     Ok((tx, TransactionOwner::Scope(branch)))
 }
 
-fn continue_local<R: ResourceManager>(
+async fn continue_local<R: ResourceManager>(
     resource: &Resource<R>,
     idle: Option<Box<dyn IdleBranch>>,
 ) -> Result<(R::Transaction, TransactionOwner<R>), Error> {
     let idle = idle.and_then(|idle| (idle as Box<dyn Any>).downcast::<IdleTransaction<R>>().ok());
-    let IdleTransaction { tx, branch } = *idle.ok_or_else(Error::attached_twice)?;
-    resource.manager().check_continuation(branch.resource.manager())?;
+    let IdleTransaction { mut tx, branch } = *idle.ok_or_else(Error::attached_twice)?;
+    let (manager, begun_with) = (resource.manager(), branch.resource.manager());
+    manager
+        .continue_branch(begun_with, &mut tx, Continuation::SameCall)
+        .await?;
     Ok((tx, TransactionOwner::Scope(branch)))
 }
 

@@ -36,7 +36,7 @@ impl TransactionHandle {
 
     /// Begins this service's branch on `database`, or continues it if this incoming call, or the initiator's
     /// own work, has already begun one there. Call [`end`](BranchTransaction::end) on the result when the
-    /// work has succeeded.
+    /// work has succeeded. In an SQL database, continuing takes a round trip, which checks the earlier guard's work.
     ///
     /// The branch occupies a connection until it is prepared. Separate calls have separate branches, which
     /// do not see each other's writes and wait for each other's locks; see [`begin_shared`](Self::begin_shared).
@@ -69,6 +69,9 @@ impl TransactionHandle {
     /// the whole branch, and cannot be [discarded](Self::discard) from it. So do a duplicate call, a caller
     /// that disconnects, and [10 s](crate::ParticipantBuilder::shared_branch_idle_timeout) without a call or
     /// a commit. If the process restarts before the commit, the transaction aborts.
+    ///
+    /// A call inherits no role, setting or deferred check from another: in an SQL database they end when another call
+    /// begins its guard.
     ///
     /// The commit takes one more round trip, during which the locks are held. Behind a load balancer, route
     /// all calls of a transaction to the same process: two processes would run two branches, which wait for

@@ -5,7 +5,7 @@
 //! `synod_participant_core::shared_branch`, decides which calls the branch admits and how it votes.
 
 use std::any::Any;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use synod_participant_core::shared_branch::{CallAdmission, SharedBranchCall, SharedBranchRejection};
 use synod_participant_core::transaction::SharedBranchCalls;
@@ -18,7 +18,7 @@ use super::scope::{ALREADY_DECIDED, Expiry, NOT_ENDED, PendingBranch};
 use super::{Error, Resource, Scope};
 use crate::error::text::error_message;
 use crate::random::random_u64;
-use crate::resource::{BranchContext, ResourceError, ResourceManager};
+use crate::resource::{BranchContext, Continuation, ResourceError, ResourceManager};
 use crate::session::{BranchTaskHandle, Participant, SharedBranchRegistry, WorkGuard, branch_of};
 use crate::trace::spans;
 
@@ -176,13 +176,20 @@ struct BranchTask<R: ResourceManager> {
 impl<R: ResourceManager> BranchTask<R> {
     async fn run(self, mut commands: mpsc::UnboundedReceiver<BranchCommand<R>>) {
         let (branch, registry) = (self.context.branch, self.registry());
-        let mut held = None;
+        let (mut held, mut last_scope) = (None, Weak::new());
         while let Some(command) = self.unless_rolled_back(commands.recv()).await {
             match (command, held.take()) {
-                (Some(BranchCommand::Lend(request)), tx) => match self.lend(tx, request).await {
-                    Some(tx) => held = Some(tx),
-                    None => return,
-                },
+                (Some(BranchCommand::Lend(request)), tx) => {
+                    let previous = std::mem::replace(&mut last_scope, Arc::downgrade(&request.scope));
+                    let continuation = match previous.ptr_eq(&last_scope) {
+                        true => Continuation::SameCall,
+                        false => Continuation::OtherCall,
+                    };
+                    match self.lend(tx, continuation, request).await {
+                        Some(tx) => held = Some(tx),
+                        None => return,
+                    }
+                }
                 (Some(BranchCommand::Prepare), Some(tx)) => {
                     let prepared = self.resource.prepare(&self.context, tx).await;
                     return registry.prepared(branch, prepared.map_err(|error| error.to_string()));
@@ -196,7 +203,12 @@ impl<R: ResourceManager> BranchTask<R> {
 
     /// Lends the local transaction to one call, and begins it for the first. Returns it if the branch
     /// continues.
-    async fn lend(&self, held: Option<R::Transaction>, request: LoanRequest<R>) -> Option<R::Transaction> {
+    async fn lend(
+        &self,
+        held: Option<R::Transaction>,
+        continuation: Continuation,
+        request: LoanRequest<R>,
+    ) -> Option<R::Transaction> {
         let (branch, registry) = (self.context.branch, self.registry());
         let LoanRequest {
             scope,
@@ -205,10 +217,11 @@ impl<R: ResourceManager> BranchTask<R> {
             returned,
         } = request;
         let begun = match held {
-            Some(tx) => resource
-                .manager()
-                .check_continuation(self.resource.manager())
-                .map(|()| tx),
+            Some(mut tx) => {
+                let (manager, begun_with) = (resource.manager(), self.resource.manager());
+                let continuing = manager.continue_branch(begun_with, &mut tx, continuation);
+                self.unless_rolled_back(continuing).await?.map(|()| tx)
+            }
             None => {
                 let beginning = self.resource.manager().begin(&self.context);
                 self.unless_rolled_back(beginning).await?

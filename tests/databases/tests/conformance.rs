@@ -60,7 +60,7 @@ impl Harness for PostgresHarness {
         Claims {
             items_are_independent: true,
             repeatable_reads: false,
-            plain_reads_vote_read_only: true,
+            plain_reads_vote_read_only: false,
             remembers_outcomes: false,
             instances: InstanceSupport::Many,
         }

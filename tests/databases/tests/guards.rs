@@ -194,6 +194,40 @@ async fn second_begin_continues_the_branch() {
     shop.check_next_sale(&mut 6).await;
 }
 
+/// Drops the commit of a nested transaction after it was sent. sqlx then also rolls back to the savepoint of that name.
+async fn drop_nested_commit(connection: &mut Connection) {
+    while poll_at_most(1, connection.begin().await.unwrap().commit())
+        .await
+        .is_some()
+    {}
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn t23_guard_cannot_undo_the_work_of_an_earlier_one() {
+    let mut shop = AttachedShop::new(1).await;
+    for (is_shared, is_named) in [(false, false), (false, true), (true, false), (true, true)] {
+        let txn = shop.begin(LONG_TIMEOUT);
+        let begin = async || match is_shared {
+            true => txn.begin_shared(&shop.database).await.unwrap(),
+            false => txn.begin(&shop.database).await.unwrap(),
+        };
+        let mut tx = begin().await;
+        // A nested transaction that is rolled back leaves its savepoint.
+        tx.begin().await.unwrap().rollback().await.unwrap();
+        run(&mut tx, &format!("SAVEPOINT named; {SELL}")).await.unwrap();
+        tx.end();
+        let mut tx = begin().await;
+        match is_named {
+            true => run(&mut tx, "ROLLBACK TO named").await.unwrap(),
+            false => drop_nested_commit(&mut tx).await,
+        }
+        tx.end();
+        let error = txn.commit().await.expect_err("the sale is undone");
+        assert!(error.to_string().contains("savepoint"), "{error}");
+    }
+    shop.check_next_sale(&mut 0).await;
+}
+
 /// D11: the work is dropped after one poll, after two, and so on, until it completes.
 #[tokio::test(flavor = "multi_thread")]
 async fn d11_work_dropped_at_any_await_point_votes_to_abort() {

@@ -8,6 +8,7 @@ mod barrier;
 mod chaos;
 mod conformance;
 mod database_cli;
+mod differential;
 mod disconnects;
 mod gateway;
 mod message_cli;

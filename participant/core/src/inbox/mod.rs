@@ -79,6 +79,8 @@ pub struct Scheduler<T> {
     queued_count: usize,
     queued_bytes: usize,
     max_batch_len: usize,
+    /// The bound on `max_batch_len`, which adapts.
+    batch_len_limit: usize,
     serial_until: Timestamp,
 }
 
@@ -131,6 +133,14 @@ pub struct BatchError {
 
 impl<T> Default for Scheduler<T> {
     fn default() -> Self {
+        Self::new(MAX_BATCH_LEN)
+    }
+}
+
+impl<T> Scheduler<T> {
+    /// Creates a scheduler whose batches have at most this many messages, and at most [`MAX_BATCH_LEN`].
+    #[must_use]
+    pub fn new(batch_len_limit: usize) -> Self {
         Self {
             waiting: VecDeque::new(),
             running: BTreeMap::new(),
@@ -139,12 +149,11 @@ impl<T> Default for Scheduler<T> {
             queued_count: 0,
             queued_bytes: 0,
             max_batch_len: 1,
+            batch_len_limit: batch_len_limit.clamp(1, MAX_BATCH_LEN),
             serial_until: Timestamp::default(),
         }
     }
-}
 
-impl<T> Scheduler<T> {
     /// Queues consecutive messages of one key. [`poll_result`](Self::poll_result) returns `handle` exactly once.
     pub fn submit(&mut self, handle: T, run: Vec<Delivery>) {
         if run.is_empty() {
@@ -252,7 +261,7 @@ impl<T> Scheduler<T> {
         let Err(BatchError { index, error }) = result else {
             self.max_batch_len = fitting_len(len)
                 .min(2 * self.max_batch_len)
-                .clamp(1, MAX_BATCH_LEN);
+                .clamp(1, self.batch_len_limit);
             return batch
                 .parts
                 .into_iter()

@@ -8,15 +8,15 @@ use sqlx::MySqlConnection;
 use synod_proto::ids::{FencingToken, MessageId, UnixMillis};
 
 use super::message_sql::{MySqlMessageSql, Variables};
-use super::{MySqlResource, MySqlTransaction, error_number, termination};
+use super::{MySqlResource, MySqlTransaction, termination};
 use crate::inbox::Delivery;
 use crate::inbox::store::{DedupState, InboxStore, Retention};
 use crate::outbox::store::{OutboxStore, OutboxTables, Side, lock_name, source_of};
 use crate::outbox::{Message, PublishError};
 use crate::resource::{FencingStore, ResourceError};
 use crate::stores::sql::{
-    Dialect, MESSAGE_COLUMNS, SqlConnection as _, SqlOutboxTables, SqlValue, Statement, dedup_time_sql,
-    horizon_sql, in_lock_order, is_on_side, prune, published_values, run_verified, statement, time_value,
+    Dialect, MESSAGE_COLUMNS, SAVEPOINT, SqlConnection as _, SqlOutboxTables, SqlValue, Statement,
+    dedup_time_sql, horizon_sql, in_lock_order, is_on_side, prune, published_values, statement, time_value,
     with_timeout,
 };
 
@@ -33,35 +33,8 @@ pub(super) static DIALECT: Dialect = Dialect {
     messages: &MySqlMessageSql,
 };
 
-/// If this savepoint is gone, a deadlock or a handler has ended the local transaction. `TRUNCATE` and similar
-/// statements commit before they do anything.
-///
-/// In an XA transaction the server would reject these statements. But a crash during a one-phase commit can
-/// leave an XA transaction prepared, and its locks would be held forever.
-const SAVEPOINT: &str = "SAVEPOINT deliveries";
-
-/// "SAVEPOINT deliveries does not exist".
-const NO_SAVEPOINT: u16 = 1305;
-
-/// Ends a local transaction outside a branch.
-pub(super) const ROLLBACK: &str = "ROLLBACK; SET autocommit = 1";
-
-/// Marks the message whose handler has just returned as applied, and then runs `then`. Fails if the local transaction
-/// has ended.
-async fn record_applied(tx: &mut MySqlTransaction, then: &str) -> Result<(), sqlx::Error> {
-    let applied = tx.applied.pop_front().unwrap_or_default();
-    let text = format!("RELEASE {SAVEPOINT}; {applied} {then};");
-    with_timeout(run_verified(tx.pooled(), &text)).await
-}
-
-fn not_applied(error: sqlx::Error) -> ResourceError {
-    if error_number(&error) != Some(NO_SAVEPOINT) {
-        return error.into();
-    }
-    let text = "the local transaction ended before its handler returned, through `COMMIT`, `ROLLBACK`, a statement that \
-                commits (`TRUNCATE`, `CREATE`, `ALTER`, `LOCK TABLES`), or a deadlock that the handler ignored";
-    ResourceError::Invalid(text.to_owned())
-}
+/// What a role needs to publish and to fence.
+const GRANTS: &str = "GRANT SELECT, INSERT, UPDATE, DELETE ON <schema>.* TO <role>";
 
 impl FencingStore for MySqlResource {
     async fn record_token(
@@ -71,7 +44,8 @@ impl FencingStore for MySqlResource {
         token: FencingToken,
     ) -> Result<FencingToken, ResourceError> {
         let store = &self.inner.sql_store;
-        let recording = tx.run_script(termination::record_token_sql(&store.tables, name, token));
+        let record = |nonce: u64| vec![statement!(termination::record_token_sql(name, token, nonce))];
+        let recording = store.tables.run_in_work(tx, GRANTS, record);
         let terminate_older = || termination::terminate_older_sql(&store.tables, name, token);
         let highest = store.await_fence(name, recording, terminate_older).await?;
         Ok(FencingToken(highest.value().map_or(0, SqlValue::integer)))
@@ -104,24 +78,24 @@ impl OutboxStore for MySqlResource {
             ));
         }
         // Not `INSERT … SELECT`, which would lock the subscriptions and the table's auto-increment counter.
-        statements.push(statement!(
-            "SELECT consumer FROM synod_outbox_subscription FORCE INDEX (by_topic) WHERE topic = ? AND ? \
-             ORDER BY consumer",
-            &*message.topic,
-            is_on_side(Side::Outbox)
-        ));
-        let consumers = store
-            .tables
-            .run_each(tx, statements)
-            .await
-            .map_err(ResourceError::from)?;
+        let select = |nonce: u64| {
+            statements.push(statement!(
+                "SELECT consumer, ? FROM synod_outbox_subscription FORCE INDEX (by_topic) WHERE topic = ? AND ? \
+                 ORDER BY consumer",
+                nonce,
+                &*message.topic,
+                is_on_side(Side::Outbox)
+            ));
+            statements
+        };
+        let consumers = store.tables.run_in_work(tx, GRANTS, select).await?;
         if consumers.rows.is_empty() {
             return Err(PublishError::NoRoute { topic: message.topic });
         }
         let source = source_of(store.identity().resource);
         let values = published_values(&MySqlMessageSql, &source, &id.to_string(), &message);
         let insert = format!("INSERT INTO synod_outbox ({MESSAGE_COLUMNS}, deliver_at) VALUES (?, ?)");
-        for [consumer] in consumers.into_arrays() {
+        for [consumer, _nonce] in consumers.into_arrays() {
             let insert = statement!(insert, consumer, values.clone());
             let inserted = store.tables.run(tx, &insert.sql, insert.values).await;
             inserted.map_err(ResourceError::from)?;
@@ -181,11 +155,9 @@ impl<'a> DeliveriesSql<'a> {
             )
         };
         let begin = variables.then(statement!(
-            format!(
-                "INSERT INTO synod_inbox (consumer, source, id, message_time, is_timed) VALUES ? \
+            "INSERT INTO synod_inbox (consumer, source, id, message_time, is_timed) VALUES ? \
                  ON DUPLICATE KEY UPDATE message_time = IF(is_applied, message_time, VALUES(message_time)), \
-                 is_timed = IF(is_applied, is_timed, VALUES(is_timed)); ?; SELECT ?; {SAVEPOINT}"
-            ),
+                 is_timed = IF(is_applied, is_timed, VALUES(is_timed)); ?; SELECT ?",
             Statement::join(", ", rows),
             Statement::join(" UNION ALL ", is_row.values().map(select)),
             horizon_sql(&MySqlMessageSql, inbox)
@@ -194,27 +166,24 @@ impl<'a> DeliveriesSql<'a> {
     }
 }
 
-impl MySqlResource {
-    fn begin_local_sql(&self, timeout: Duration) -> String {
-        let left_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-        // A deadlock rolls the transaction back. With autocommit off, the handler's later statements do not commit.
-        format!("{}; SET autocommit = 0", self.reset_settings_sql(left_ms))
-    }
-}
-
 impl InboxStore for MySqlResource {
     type Local = MySqlTransaction;
 
     async fn begin_local_within(&self, timeout: Duration) -> Result<MySqlTransaction, ResourceError> {
-        let text = format!("{}; {SAVEPOINT}", self.begin_local_sql(timeout));
-        let (connection, _) = with_timeout(
-            self.inner
-                .sql_store
-                .connections
-                .begin(self.quota, |_| text.clone()),
-        )
-        .await?;
-        Ok(MySqlTransaction::new(connection, self.inner.clone(), None))
+        let left_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+        // A deadlock rolls the transaction back. With autocommit off, the handler's later statements do not commit.
+        let text = format!(
+            "{}; SET autocommit = 0; {SAVEPOINT}",
+            self.reset_settings_sql(left_ms)
+        );
+        let connections = &self.inner.sql_store.connections;
+        let (connection, _) = with_timeout(connections.begin(self.quota, |_| text.clone())).await?;
+        Ok(MySqlTransaction::new(
+            connection,
+            self.inner.clone(),
+            None,
+            left_ms,
+        ))
     }
 
     async fn begin_deliveries(
@@ -224,13 +193,12 @@ impl InboxStore for MySqlResource {
         timeout: Duration,
     ) -> Result<(MySqlTransaction, DedupState), ResourceError> {
         let store = &self.inner.sql_store;
-        let text = self.begin_local_sql(timeout);
-        let (mut connection, _) = with_timeout(store.connections.begin(self.quota, |_| text.clone())).await?;
+        let mut tx = self.begin_local_within(timeout).await?;
         let DeliveriesSql { begin, is_row } = DeliveriesSql::new(inbox, deliveries);
-        let mut found = match with_timeout(store.tables.run_each(&mut connection, begin)).await {
+        let mut found = match with_timeout(store.tables.run_each(tx.pooled(), begin)).await {
             Ok(found) => found,
             Err(error) => {
-                connection.discard(&error);
+                tx.into_connection().discard(&error);
                 return Err(error.into());
             }
         };
@@ -240,7 +208,6 @@ impl InboxStore for MySqlResource {
             .iter()
             .map(|[source, id]| (source.text(), id.text()))
             .collect();
-        let mut tx = MySqlTransaction::new(connection, self.inner.clone(), None);
         let mut state = DedupState {
             is_new: Vec::new(),
             horizon: UnixMillis(horizon.first().map_or(0, SqlValue::integer)),
@@ -265,7 +232,7 @@ impl InboxStore for MySqlResource {
     }
 
     async fn between_deliveries(tx: &mut MySqlTransaction) -> Result<(), ResourceError> {
-        record_applied(tx, SAVEPOINT).await.map_err(not_applied)
+        tx.begin_next_work(true).await
     }
 
     async fn commit_local(mut tx: MySqlTransaction) -> Result<(), ResourceError> {
@@ -273,7 +240,9 @@ impl InboxStore for MySqlResource {
             "COMMIT; SET autocommit = 1; {}",
             termination::withdraw_sql(tx.store.flavor)
         );
-        let committed = record_applied(&mut tx, &commit).await;
-        tx.into_connection().finish(committed).map_err(not_applied)
+        tx.end_work().await?;
+        let mut connection = tx.into_connection();
+        let committed = with_timeout(connection.run_script(commit)).await;
+        Ok(connection.finish(committed).map(drop)?)
     }
 }

@@ -132,17 +132,22 @@
 //! Without a running service, `synod database recover URL` finishes the branches; run it before each schema
 //! migration.
 //!
-//! # Limitations
-//! - The server rejects `COMMIT` and statements that commit implicitly (`TRUNCATE`, `CREATE`, `ALTER`) in a
-//!   branch. It does not reject them in a message handler: the preceding writes are committed, and the
-//!   delivery counts as failed.
+//! # The application's SQL
+//! These rules hold for branches, and for the handlers of an inbox or a barrier.
+//! - The server rejects `COMMIT`, `ROLLBACK` and statements that commit implicitly (`TRUNCATE`, `CREATE`, `ALTER`) in a
+//!   branch, which continues as if they had not been sent. It does not reject them in a handler: what they commit
+//!   persists, and the delivery or request counts as failed.
 //! - **Ignored errors.** A statement that fails with a lock wait timeout (1205) or a duplicate key (1062) has
 //!   no effect, but the rest of the branch still commits. Return the error, or use a nested `begin`. If the
 //!   server has `innodb_rollback_on_timeout = 1`, a branch that ignored error 1205 is rejected.
-//! - If you cancel a query, for example with a timeout, drop the guard too. sqlx's MySQL driver may misread
-//!   the responses to later queries on that connection. The prepare detects this and votes to abort.
-//! - `SET SESSION` and temporary tables persist on the connection after the branch ends. MySQL rejects temporary
-//!   tables in a branch.
+//! - If you cancel a query or a nested `begin`, for example with a timeout, fail the work too. sqlx's MySQL driver may
+//!   misread the responses to later queries on that connection. The library detects this, and rejects the work. It also
+//!   rejects work that rolls back to a savepoint of an earlier guard or handler.
+//! - The role, the default database, the constraint checks, the timeouts, `sql_mode`, `time_zone`, the character set and
+//!   other common variables are restored after each handler or call. User variables and temporary tables persist on the
+//!   connection, as in any pool. MySQL rejects temporary tables in a branch.
+//!
+//! # Limitations
 //! - If two calls of one transaction lock the same row, the second waits until its lock timeout. Use a
 //!   [shared branch](crate::TransactionHandle::begin_shared).
 //! - A branch occupies a connection until it is prepared, even while it waits for other databases or
@@ -189,8 +194,8 @@ use sqlx::{MySqlConnection, MySqlPool};
 use synod_proto::ids::{BranchId, ClusterId, Gtid};
 
 use crate::resource::{
-    BranchContext, BranchState, FinishResult, InDoubtBranch, PrepareResult, ResourceError, ResourceIdentity,
-    ResourceManager, Watermark,
+    BranchContext, BranchState, Continuation, FinishResult, InDoubtBranch, PrepareResult, ResourceError,
+    ResourceIdentity, ResourceManager, Watermark,
 };
 use crate::spawn_on_drop::spawn_on_drop;
 use crate::stores::Rebind;
@@ -344,6 +349,7 @@ impl ResourceManager for MySqlResource {
             connection,
             self.inner.clone(),
             Some((context.clone(), name)),
+            left_ms,
         ))
     }
 
@@ -421,8 +427,19 @@ impl ResourceManager for MySqlResource {
         self.inner.name.clone()
     }
 
-    fn check_continuation(&self, begun_with: &Self) -> Result<(), ResourceError> {
-        self.isolation.check_continuation(begun_with.isolation)
+    async fn continue_branch(
+        &self,
+        begun_with: &Self,
+        tx: &mut MySqlTransaction,
+        continuation: Continuation,
+    ) -> Result<(), ResourceError> {
+        self.isolation.check_continuation(begun_with.isolation)?;
+        let (context, _) = tx.branch.clone().expect("the transaction is a branch");
+        sql::before_deadline(
+            &context,
+            tx.begin_next_work(continuation == Continuation::OtherCall),
+        )
+        .await
     }
 
     async fn forget(&self, watermark: &Watermark) -> Result<u64, ResourceError> {

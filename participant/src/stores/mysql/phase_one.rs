@@ -1,7 +1,5 @@
 //! Beginning and preparing branches.
 
-use std::time::Duration;
-
 use sqlx::MySqlConnection;
 
 use super::phase_two::PreparedBranch;
@@ -15,13 +13,9 @@ impl MySqlResource {
     /// Returns the SQL that resets the connection settings Synod relies on, which earlier work may have
     /// changed, and publishes the deadline.
     pub(super) fn reset_settings_sql(&self, left_ms: u64) -> String {
-        let lock_timeout = self.inner.lock_timeout.min(left_ms.div_ceil(1000));
-        // On MySQL, assigning `DEFAULT` would turn both checks off.
         format!(
-            "USE {}; {}; SET SESSION innodb_lock_wait_timeout = {lock_timeout}, lock_wait_timeout = {lock_timeout}, \
-             foreign_key_checks = @@GLOBAL.foreign_key_checks, unique_checks = @@GLOBAL.unique_checks; \
-             SET SESSION TRANSACTION ISOLATION LEVEL {}",
-            self.inner.schema,
+            "{}; {}; SET SESSION TRANSACTION ISOLATION LEVEL {}, READ WRITE",
+            self.inner.settings_sql(left_ms),
             termination::publish_deadline_sql(self.inner.flavor, left_ms),
             self.isolation.sql()
         )
@@ -52,18 +46,25 @@ impl MySqlResource {
 }
 
 impl MySqlInner {
+    /// Returns the SQL that sets the default database, the lock timeouts and the constraint checks.
+    pub(super) fn settings_sql(&self, left_ms: u64) -> String {
+        let lock_timeout = self.lock_timeout.min(left_ms.div_ceil(1000));
+        // On MySQL, assigning `DEFAULT` would turn both checks off.
+        format!(
+            "USE {}; SET SESSION innodb_lock_wait_timeout = {lock_timeout}, lock_wait_timeout = {lock_timeout}, \
+             foreign_key_checks = @@GLOBAL.foreign_key_checks, unique_checks = @@GLOBAL.unique_checks",
+            self.schema
+        )
+    }
+
     pub(super) async fn prepare(
         &self,
         context: &BranchContext,
         mut tx: MySqlTransaction,
     ) -> Result<PrepareResult, ResourceError> {
         let branch = context.branch;
-        let left = Duration::from_millis(self.sql_store.admit(context)?);
-        // A statement whose future was dropped may still be running, or may have left the connection out of
-        // sync. The check takes its own round trip, because the server would run a prepare that was sent with
-        // it even if the check failed.
-        let verified = tokio::time::timeout(left, sql::run_verified(tx.pooled(), "")).await;
-        verified.map_err(|_| ResourceError::DeadlineExceeded)??;
+        self.sql_store.admit(context)?;
+        sql::before_deadline(context, tx.end_work()).await?;
         match self.branches().get_mut(&branch) {
             Some(stage @ XaBranchPhase::Working) => *stage = XaBranchPhase::Preparing,
             _ => return Err(ResourceError::Aborted { branch }),
@@ -102,7 +103,7 @@ impl MySqlInner {
                 Ok(PrepareResult::Durable { proof: 0 })
             }
             Ok(result) => {
-                tokio::spawn(connection.roll_back(format!("XA ROLLBACK {xid}; {AUTOCOMMIT}")));
+                tokio::spawn(connection.roll_back(format!("XA ROLLBACK {xid}; {AUTOCOMMIT};")));
                 let warning = result.rows.first().and_then(|row| row.get(2));
                 Err(ResourceError::Invalid(format!(
                     "the branch was rolled back because the server raised a warning: {}",

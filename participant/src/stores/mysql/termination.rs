@@ -11,6 +11,7 @@ use synod_proto::ids::FencingToken;
 
 use super::flavor::Flavor;
 use super::messages::DIALECT;
+use super::transaction::restore_sql;
 use super::{MySqlInner, process_list};
 use crate::random::random_u64;
 use crate::stores::sql::{QueryResult, SqlConnection as _, SqlValue, SystemTables, termination_delay_ms};
@@ -18,11 +19,12 @@ use crate::stores::sql::{QueryResult, SqlConnection as _, SqlValue, SystemTables
 /// Takes the lock that identifies this connection.
 const HOLD_ID: &str = "GET_LOCK(CONCAT('synod.connection.', @synod.id), 0)";
 
-/// Returns the SQL that assigns an id to a new connection and returns it. The low 32 bits are the server's
-/// connection id. The high bits are random, because a restarted server reuses its ids.
+/// Returns the SQL that assigns an id to a new connection, and returns it with the [`restore_sql`]. The low 32 bits are
+/// the server's connection id. The high bits are random, because a restarted server reuses its ids.
 pub(super) fn connection_id_sql() -> String {
     format!(
-        "SET @synod.id = CRC32(UUID()) >> 1 << 32 | CONNECTION_ID(); DO {HOLD_ID}; SELECT CAST(@synod.id AS SIGNED)"
+        "SET @synod.id = CRC32(UUID()) >> 1 << 32 | CONNECTION_ID(); DO {HOLD_ID}; SELECT CAST(@synod.id AS SIGNED), {}",
+        restore_sql()
     )
 }
 
@@ -105,23 +107,23 @@ pub(super) async fn terminate_overdue(inner: Arc<MySqlInner>) -> Result<QueryRes
     Ok(terminated)
 }
 
-/// Returns the SQL that records a fencing token and returns the highest one.
+/// Returns the SQL that records a fencing token, and returns the highest one and the nonce.
 ///
 /// The row always changes, because a prepared branch loses the locks of unchanged rows when the server restarts.
 /// It names a lock of the writer's connection. That lock alone proves nothing, because it outlives a transaction
 /// that the application ends itself.
-pub(super) fn record_token_sql(tables: &SystemTables, name: &str, token: FencingToken) -> String {
-    tables.sql(&format!(
+pub(super) fn record_token_sql(name: &str, token: FencingToken, nonce: u64) -> String {
+    format!(
         "SET @synod.fence = COALESCE(@synod.fence, 'synod.fence.{:x}'); \
          DO IF(IS_FREE_LOCK(@synod.fence), GET_LOCK(@synod.fence, 0), 0); \
          INSERT INTO synod_fence (name, token, write_count, writer, writer_token) VALUES ({name}, {token}, 1, @synod.fence, {token}) \
          ON DUPLICATE KEY UPDATE token = greatest(token, {token}), write_count = write_count + 1, \
          writer = @synod.fence, writer_token = {token}; \
-         SELECT token FROM synod_fence WHERE name = {name} FOR UPDATE",
+         SELECT token, {nonce} FROM synod_fence WHERE name = {name} FOR UPDATE",
         random_u64(),
         name = literal(name.as_bytes()),
         token = literal(token.0),
-    ))
+    )
 }
 
 /// Returns the SQL that kills the row's writer if its token is older and its write is uncommitted. A prepared

@@ -1,4 +1,4 @@
-//! The transaction handle passed to user code.
+//! The transaction handle passed to user code, and the guards around that code (T23).
 
 use std::collections::VecDeque;
 use std::ops::{Deref, DerefMut};
@@ -6,9 +6,45 @@ use std::sync::Arc;
 
 use sqlx::MySqlConnection;
 
-use super::{AUTOCOMMIT, MySqlInner, messages, termination, xid};
-use crate::resource::BranchContext;
-use crate::stores::sql::{BranchName, PooledConnection};
+use super::{AUTOCOMMIT, MySqlInner, termination, xid};
+use crate::resource::{BranchContext, ResourceError};
+use crate::stores::sql::{BranchName, PooledConnection, RELEASE_SAVEPOINT, SAVEPOINT, work_error};
+
+/// The session variables that change what a statement does, by the type of their value. The server has no statement that
+/// resets them all.
+const TEXT_VARIABLES: [&str; 7] = [
+    "sql_mode",
+    "time_zone",
+    "character_set_client",
+    "character_set_results",
+    "collation_connection",
+    "lc_time_names",
+    "completion_type",
+];
+const NUMBER_VARIABLES: [&str; 7] = [
+    "sql_safe_updates",
+    "sql_select_limit",
+    "sql_auto_is_null",
+    "auto_increment_increment",
+    "auto_increment_offset",
+    "div_precision_increment",
+    "group_concat_max_len",
+];
+
+/// Returns an expression for a new connection's [`restore_sql`](PooledConnection::restore_sql), which restores its role
+/// and its variables. MariaDB executes the comments that start with `M!`, and MySQL the others.
+pub(super) fn restore_sql() -> String {
+    let texts = TEXT_VARIABLES.map(|name| format!("', {name} = ', QUOTE(@@{name}), "));
+    let numbers = NUMBER_VARIABLES.map(|name| format!("', {name} = ', @@{name}, "));
+    format!(
+        "CONCAT('SET timestamp = DEFAULT', {}{} \
+         /*M! ', check_constraint_checks = ', @@check_constraint_checks, ', max_statement_time = ', @@max_statement_time, \
+         '; SET ROLE ', COALESCE(CONCAT('`', REPLACE(CURRENT_ROLE(), '`', '``'), '`'), 'NONE'), */ \
+         /*!80400 ', max_execution_time = ', @@max_execution_time, '; SET ROLE ', CURRENT_ROLE(), */ ';')",
+        texts.concat(),
+        numbers.concat()
+    )
+}
 
 /// A local MySQL or MariaDB transaction. Dereferences to the sqlx connection, and rolls back when dropped.
 pub struct MySqlTransaction {
@@ -19,6 +55,12 @@ pub struct MySqlTransaction {
     /// For each new inbox message or barrier request, the statement that records it as applied. Runs after its handler
     /// returns.
     pub(super) applied: VecDeque<String>,
+    /// The time that the transaction was given when it began.
+    left_ms: u64,
+    /// Whether the current work began with a [`SAVEPOINT`]. Outside a branch it always does, because the server does not
+    /// reject statements that commit. In an XA transaction it would, but a crash during a one-phase commit can leave
+    /// that prepared, and its locks would be held forever.
+    has_savepoint: bool,
 }
 
 impl std::fmt::Debug for MySqlTransaction {
@@ -34,13 +76,48 @@ impl MySqlTransaction {
         connection: PooledConnection<MySqlConnection>,
         store: Arc<MySqlInner>,
         branch: Option<(BranchContext, BranchName)>,
+        left_ms: u64,
     ) -> Self {
         Self {
+            left_ms,
+            has_savepoint: branch.is_none(),
             connection: Some(connection),
             store,
             branch,
             applied: VecDeque::new(),
         }
+    }
+
+    /// Checks the work so far, and protects it from the next guard or handler. A handler also gets the role and the
+    /// settings that the transaction began with.
+    pub(super) async fn begin_next_work(&mut self, is_other_handler: bool) -> Result<(), ResourceError> {
+        let script = match is_other_handler {
+            true => format!(
+                "{} {}; {SAVEPOINT}",
+                self.end_work_sql(),
+                self.store.settings_sql(self.left_ms)
+            ),
+            false => format!("{} {SAVEPOINT}", self.release_sql()),
+        };
+        self.has_savepoint = true;
+        self.pooled().run_after_work(&script).await.map_err(work_error)
+    }
+
+    /// Checks the last work. The check takes its own round trip, because the server would run a prepare or a commit that
+    /// was sent with it even if its response could not be verified.
+    pub(super) async fn end_work(&mut self) -> Result<(), ResourceError> {
+        let script = self.end_work_sql();
+        self.pooled().run_after_work(&script).await.map_err(work_error)
+    }
+
+    /// Returns the SQL that fails if the transaction has ended, and otherwise records the handler as applied.
+    fn end_work_sql(&mut self) -> String {
+        let (release, applied) = (self.release_sql(), self.applied.pop_front().unwrap_or_default());
+        format!("{release} {} {applied}", self.pooled().restore_sql)
+    }
+
+    fn release_sql(&self) -> &'static str {
+        if self.has_savepoint { RELEASE_SAVEPOINT } else { "" }
     }
 
     /// Returns the connection for the library's own statements, which are probed.
@@ -84,13 +161,14 @@ impl Drop for MySqlTransaction {
                 // `XA END` fails after a deadlock. The connection is then closed, which rolls back too.
                 format!("XA END {0}; XA ROLLBACK {0}; {AUTOCOMMIT}", xid(name))
             }
-            None => messages::ROLLBACK.to_owned(),
+            None => format!("ROLLBACK; {AUTOCOMMIT}"),
         };
-        let text = format!("{rollback}; {}", termination::withdraw_sql(self.store.flavor));
         // Without a runtime, the connection is closed and the server rolls back.
         if let Some(connection) = self.connection.take()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
+            let withdraw = termination::withdraw_sql(self.store.flavor);
+            let text = format!("{} {rollback}; {withdraw};", connection.restore_sql);
             runtime.spawn(connection.roll_back(text));
         }
     }

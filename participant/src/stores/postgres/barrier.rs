@@ -8,12 +8,11 @@ use std::time::Duration;
 use synod_participant_core::step::StepId;
 use synod_proto::ids::UnixMillis;
 
-use super::messages::map_ended_transaction;
 use super::{PostgresResource, PostgresTransaction};
 use crate::inbox::store::InboxStore as _;
 use crate::resource::ResourceError;
 use crate::steps::barrier_store::{BarrierRow, BarrierStore};
-use crate::stores::sql::{barrier_row, prune_barrier, state_name, with_timeout};
+use crate::stores::sql::{barrier_row, prune_barrier, state_name, with_timeout, work_error};
 
 const LOCK: &str = "INSERT INTO synod_barrier AS known (barrier, id, state, output) VALUES (?, ?, '', '') \
                     ON CONFLICT (barrier, id) DO UPDATE SET state = known.state RETURNING state, output";
@@ -57,12 +56,14 @@ impl BarrierStore for PostgresResource {
             state_name(row.state).into(),
             row.output[..].into(),
         ];
+        let end_work = format!("{} {}", tx.end_work_sql(), tx.pooled().restore_sql);
+        tx.pooled().run_after_work(&end_work).await.map_err(work_error)?;
         let written = with_timeout(self.inner.sql_store.tables.run(tx.pooled(), WRITE, values)).await;
         if let Err(error) = written {
             tx.into_connection().discard(&error);
-            return Err(map_ended_transaction(error));
+            return Err(work_error(error));
         }
-        Self::commit_local(tx).await
+        tx.commit().await
     }
 
     async fn prune_steps(&self, barrier: &str, retention: Duration) -> Result<u64, ResourceError> {

@@ -8,7 +8,7 @@ use sqlx::PgConnection;
 use synod_proto::ids::{FencingToken, MessageId, UnixMillis};
 
 use super::message_sql::{PostgresMessageSql, unnest};
-use super::{Isolation, PostgresResource, PostgresTransaction, RESET_ROLE, termination};
+use super::{Isolation, PostgresResource, PostgresTransaction, termination};
 use crate::inbox::Delivery;
 use crate::inbox::store::{DedupState, InboxStore, Retention};
 use crate::outbox::store::{OutboxStore, OutboxTables, Side, lock_name, source_of};
@@ -17,7 +17,7 @@ use crate::resource::{FencingStore, ResourceError};
 use crate::stores::sql::{
     Dialect, MESSAGE_COLUMNS, PooledConnection, SqlConnection as _, SqlOutboxTables, SqlValue,
     dedup_time_sql, horizon_sql, in_lock_order, is_on_side, prune, published_values, statement, time_value,
-    with_timeout,
+    with_timeout, work_error,
 };
 
 pub(super) static DIALECT: Dialect = Dialect {
@@ -37,33 +37,11 @@ pub(super) static DIALECT: Dialect = Dialect {
     messages: &PostgresMessageSql,
 };
 
-/// Makes the connection read-only outside the transaction that follows, so that if a handler rolls it back, further
-/// writes fail. Returns whether the server itself is read-only.
-const GUARD: &str = "SHOW default_transaction_read_only; SET default_transaction_read_only = on";
+const FENCE_GRANTS: &str =
+    "GRANT USAGE ON SCHEMA <schema> TO <role>; GRANT SELECT, INSERT, UPDATE ON synod_fence TO <role>";
 
-/// Reverts the [`GUARD`].
-pub(super) const UNGUARD: &str = "RESET default_transaction_read_only";
-
-/// Declares a cursor whose query fails. `COMMIT` runs that query, so until the cursor is closed, a handler cannot commit
-/// the deduplication rows of messages that have not been applied yet.
-const KEEP_OPEN: &str = "DECLARE synod_open CURSOR WITH HOLD FOR SELECT (current_setting('server_version_num') \
-                         || ' synod: a handler may not end its local transaction, use a nested `begin`')::bigint";
-
-/// The SQLSTATE for a cursor that does not exist.
-const NO_CURSOR: &str = "34000";
-
-/// The SQLSTATE for a write that the [`GUARD`] prevented.
-const READ_ONLY: &str = "25006";
-
-pub(super) fn map_ended_transaction(error: sqlx::Error) -> ResourceError {
-    let code = error.as_database_error().and_then(|error| error.code());
-    match code.as_deref() {
-        Some(NO_CURSOR | READ_ONLY) => ResourceError::Invalid(
-            "the handler ended its local transaction with COMMIT or ROLLBACK; use a nested `begin`".into(),
-        ),
-        _ => error.into(),
-    }
-}
+const PUBLISH_GRANTS: &str = "GRANT USAGE ON SCHEMA <schema> TO <role>; GRANT INSERT ON synod_outbox TO <role>; \
+     GRANT SELECT ON synod_outbox_subscription TO <role>; GRANT USAGE ON synod_outbox_sequence_seq TO <role>";
 
 impl FencingStore for PostgresResource {
     async fn record_token(
@@ -73,8 +51,15 @@ impl FencingStore for PostgresResource {
         token: FencingToken,
     ) -> Result<FencingToken, ResourceError> {
         let store = &self.inner.sql_store;
-        let values = vec![name.as_bytes().into(), token.0.into()];
-        let recording = store.tables.run(tx, termination::RECORD_TOKEN, values);
+        let record = |nonce: u64| {
+            vec![statement!(
+                termination::RECORD_TOKEN,
+                name.as_bytes(),
+                token.0,
+                nonce
+            )]
+        };
+        let recording = store.tables.run_in_work(tx, FENCE_GRANTS, record);
         let terminate_older = || termination::terminate_older_sql(name, token);
         let highest = store.await_fence(name, recording, terminate_older).await?;
         Ok(FencingToken(highest.value().map_or(0, SqlValue::integer)))
@@ -124,8 +109,14 @@ impl OutboxStore for PostgresResource {
                 )
             }
         };
-        let published = store.tables.run(tx, &publish.sql, publish.values).await;
-        match published.map_err(ResourceError::from)?.rows_affected {
+        let publish = |nonce: u64| vec![statement!("? RETURNING ?::bigint", publish, nonce)];
+        match store
+            .tables
+            .run_in_work(tx, PUBLISH_GRANTS, publish)
+            .await?
+            .rows
+            .len()
+        {
             0 => Err(PublishError::NoRoute { topic: message.topic }),
             _ => Ok(()),
         }
@@ -133,23 +124,6 @@ impl OutboxStore for PostgresResource {
 }
 
 impl PostgresResource {
-    /// Begins a local transaction that the application's code can neither commit nor continue after a rollback.
-    async fn begin_guarded(
-        &self,
-        timeout: Duration,
-    ) -> Result<PooledConnection<PgConnection>, ResourceError> {
-        let left_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-        let (reset, begin) = (self.inner.reset_sql, self.begin_sql("READ WRITE", left_ms));
-        let text = format!("BEGIN; {reset}; {GUARD}; COMMIT; {begin}; {KEEP_OPEN}");
-        let connections = &self.inner.sql_store.connections;
-        let (connection, is_read_only) =
-            with_timeout(connections.begin(self.quota, |_| text.clone())).await?;
-        if is_read_only.value().map(SqlValue::text) == Some("on") {
-            return Err(ResourceError::Unavailable("the server is read-only".into()));
-        }
-        Ok(connection)
-    }
-
     /// Inserts the missing deduplication rows, and then reads the horizon.
     async fn deduplicate(
         &self,
@@ -215,9 +189,12 @@ impl PostgresResource {
 impl InboxStore for PostgresResource {
     type Local = PostgresTransaction;
 
+    /// Each handler is a subtransaction. With more than 64 in one transaction, all queries on the server slow down.
+    const MAX_BATCH_LEN: usize = 64;
+
     async fn begin_local_within(&self, timeout: Duration) -> Result<PostgresTransaction, ResourceError> {
-        let connection = self.begin_guarded(timeout).await?;
-        Ok(PostgresTransaction::new(connection, self.inner.clone(), None))
+        let left_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+        with_timeout(self.begin_guarded(|| left_ms)).await
     }
 
     async fn begin_deliveries(
@@ -226,15 +203,12 @@ impl InboxStore for PostgresResource {
         deliveries: &[&Delivery],
         timeout: Duration,
     ) -> Result<(PostgresTransaction, DedupState), ResourceError> {
-        let mut connection = self.begin_guarded(timeout).await?;
-        match with_timeout(self.deduplicate(&mut connection, inbox, deliveries)).await {
-            Ok(found) => Ok((
-                PostgresTransaction::new(connection, self.inner.clone(), None),
-                found,
-            )),
+        let mut tx = self.begin_local_within(timeout).await?;
+        match with_timeout(self.deduplicate(tx.pooled(), inbox, deliveries)).await {
+            Ok(found) => Ok((tx, found)),
             // Close the connection, because a handler may have deallocated its prepared statements.
             Err(error) => {
-                connection.discard(&error);
+                tx.into_connection().discard(&error);
                 Err(error.into())
             }
         }
@@ -244,14 +218,24 @@ impl InboxStore for PostgresResource {
         prune(&*self.inner.sql_store, inbox, retention).await
     }
 
-    async fn commit_local(tx: PostgresTransaction) -> Result<(), ResourceError> {
-        // After a failed statement `CLOSE` fails, while `COMMIT` would roll back and report success.
-        let commit = format!("CLOSE synod_open; COMMIT; {UNGUARD}; {RESET_ROLE}");
-        let mut connection = tx.into_connection();
-        let committed = with_timeout(connection.run_script(commit)).await;
-        connection
-            .finish(committed)
-            .map(drop)
-            .map_err(map_ended_transaction)
+    /// A deferred check cannot run at the end of its handler without changing when those of the next one run.
+    async fn share(tx: &mut PostgresTransaction) -> Result<bool, ResourceError> {
+        let find = "SELECT EXISTS (SELECT FROM pg_trigger WHERE tgdeferrable)";
+        let found = with_timeout(tx.pooled().run(find.to_owned(), Vec::new())).await?;
+        let may_share = found.integers().eq([0]);
+        if may_share {
+            tx.begin_next_work(None).await?;
+        }
+        Ok(may_share)
+    }
+
+    async fn between_deliveries(tx: &mut PostgresTransaction) -> Result<(), ResourceError> {
+        tx.begin_next_work(Some("DISCARD TEMP;")).await
+    }
+
+    async fn commit_local(mut tx: PostgresTransaction) -> Result<(), ResourceError> {
+        let end_work = tx.end_work_sql();
+        tx.pooled().run_after_work(&end_work).await.map_err(work_error)?;
+        tx.commit().await
     }
 }

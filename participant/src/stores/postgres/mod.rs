@@ -27,7 +27,7 @@
 //! reject a server that cannot provide the guarantees, and report what to change. Tested with 15, 18 and 19.
 //!
 //! The `synod_*` tables are created on first start, which requires the privilege to create tables in the
-//! schema. After that, these privileges are sufficient:
+//! schema. After that, these privileges are sufficient, with the default one to use PL/pgSQL:
 //! ```sql
 //! GRANT USAGE ON SCHEMA public TO shop;
 //! GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO shop;
@@ -121,25 +121,40 @@
 //! Synod leaves the prepared transactions of other transaction managers alone, and warns about those that are
 //! older than a minute.
 //!
+//! # The application's SQL
+//! These rules hold for branches, and for the handlers of an inbox or a barrier. Work that breaks one of the following is
+//! rejected, and leaves nothing:
+//! - Do not issue `COMMIT`, `ROLLBACK` or `CLOSE ALL`. Use a nested `begin`.
+//! - Do not continue after a statement fails outside a nested `begin`, or after a nested `begin` itself fails or is
+//!   dropped.
+//! - Do not continue after dropping a `COPY`, for example with a timeout. sqlx misreads all later responses.
+//! - Use a savepoint only in the guard or handler that defined it.
+//! - Do not make the transaction read-only. Its snapshot is taken when it begins, so set its level with
+//!   [`isolation`](PostgresResource::isolation), not with `SET TRANSACTION`.
+//! - In a branch, use no temporary tables, `LISTEN`, `NOTIFY`, cursors `WITH HOLD` or postgres_fdw tables. PostgreSQL
+//!   cannot prepare them, and every branch is prepared, even if it only reads.
+//!
+//! These cannot be checked:
+//! - **Do not continue after dropping the future of a nested `commit`**, for example with a timeout. As in a plain
+//!   transaction, sqlx then rolls back to an earlier nested transaction of the same guard or handler, if one was rolled
+//!   back, and silently undoes the writes since.
+//! - Do not get around the checks, as with `ROLLBACK AND CHAIN` followed by `COMMIT`. What that commits persists.
+//! - Use `pg_advisory_xact_lock` instead of `pg_advisory_lock`, which would remain held by the connection.
+//! - Above `READ COMMITTED`, `LOCK TABLE` comes after the snapshot. Rely on `SERIALIZABLE` instead.
+//!
+//! A role and settings last until the handler returns or the initiator commits, and deferred constraints and triggers
+//! run under them. In a shared branch, that happens as soon as another call begins its guard. If the role has changed, or
+//! at such a change of calls, the writes of a deferred trigger are checked statement by statement. `publish` and `fence`
+//! run under the current role, and their errors name the grants that it lacks.
+//!
 //! # Limitations
-//! - A branch cannot use temporary tables, `LISTEN`, `NOTIFY`, cursors `WITH HOLD` or foreign tables.
-//!   PostgreSQL cannot prepare such a transaction, and the error gives the reason.
-//! - A branch must not issue `COMMIT` or `ROLLBACK`. It is rejected if it does, but what it committed
-//!   persists. Use a nested `begin`.
-//! - Do not use `DEALLOCATE ALL`, or `SET` without `LOCAL` for settings that should end with the branch. Use
-//!   `pg_advisory_xact_lock` instead of `pg_advisory_lock`, which would remain held by the connection.
-//! - Do not continue after a statement fails outside a nested `begin`. The branch can no longer commit, and
-//!   every further `begin` fails. After 30 such failures sqlx ends the branch's local transaction, and
-//!   subsequent writes commit immediately.
+//! - `DEALLOCATE ALL` makes the transaction fail with a retryable error.
 //! - If two calls of one transaction lock the same row, the second waits until its lock timeout. Use a
 //!   [shared branch](crate::TransactionHandle::begin_shared).
 //! - A branch occupies a connection until it is prepared, even while it waits for other databases or
 //!   services. See [Connection limits](crate::recipes#connection-limits).
 //! - Failover to a lagging standby loses the most recently prepared branches. Use synchronous replication
 //!   (`synchronous_standby_names`). A lost branch of a committed transaction is reported as a heuristic hazard.
-//!
-//! A branch that wrote nothing and locked no rows votes read-only. This releases its advisory locks
-//! (`pg_advisory_xact_lock`) and its `LOCK TABLE` locks weaker than `ACCESS EXCLUSIVE`.
 //!
 //! # Rebinding and copying a database
 //! A database is bound to the first coordinator it is attached to. To move it to another one, stop all
@@ -168,13 +183,12 @@ use sqlx::{PgConnection, PgPool};
 use synod_proto::ids::{BranchId, ClusterId, Gtid};
 
 use crate::resource::{
-    BranchContext, BranchState, FinishResult, InDoubtBranch, PrepareResult, ResourceError, ResourceIdentity,
-    ResourceManager, Watermark,
+    BranchContext, BranchState, Continuation, FinishResult, InDoubtBranch, PrepareResult, ResourceError,
+    ResourceIdentity, ResourceManager, Watermark,
 };
 use crate::spawn_on_drop::spawn_on_drop;
 use crate::stores::Rebind;
 use crate::stores::sql::{self, SqlStore};
-use phase_one::{RESET_ROLE, SET_BRANCH_OPEN, rollback_sql};
 
 pub use crate::stores::sql::Isolation;
 pub use options::PostgresOptions;
@@ -200,8 +214,6 @@ impl std::fmt::Debug for PostgresResource {
 struct PostgresInner {
     options: PostgresOptions,
     pool: PgPool,
-    /// Resets the settings that earlier work may have left on a connection.
-    reset_sql: &'static str,
     name: String,
     deadline_settings: termination::DeadlineSettings,
     lock_timeout_ms: u64,
@@ -280,15 +292,6 @@ impl PostgresResource {
         self.isolation = isolation;
         self
     }
-
-    fn begin_sql(&self, mode: &str, left_ms: u64) -> String {
-        let isolation = self.isolation.sql();
-        let lock_timeout_ms = left_ms.min(self.inner.lock_timeout_ms);
-        let deadline = self.inner.deadline_settings.sql(left_ms);
-        format!(
-            "BEGIN ISOLATION LEVEL {isolation} {mode}; SET LOCAL lock_timeout = {lock_timeout_ms}; {deadline}"
-        )
-    }
 }
 
 impl ResourceManager for PostgresResource {
@@ -296,26 +299,18 @@ impl ResourceManager for PostgresResource {
 
     async fn begin(&self, context: &BranchContext) -> Result<PostgresTransaction, ResourceError> {
         let left_ms = self.inner.sql_store.admit(context)?;
-        // An earlier branch's settings persist on the connection, even if it was rolled back after being
-        // prepared.
-        let beginning = self.inner.sql_store.connections.begin(self.quota, |_| {
-            let begin = self.begin_sql("", sql::remaining_ms(context));
-            format!("{}; {begin}; {SET_BRANCH_OPEN}", self.inner.reset_sql)
-        });
+        let beginning = self.begin_guarded(|| sql::remaining_ms(context));
         let begun = tokio::time::timeout(Duration::from_millis(left_ms), beginning).await;
         let Ok(begun) = begun else {
             self.inner.sql_store.connections.close_idle();
             return Err(ResourceError::DeadlineExceeded);
         };
-        let (connection, _) = begun?;
+        let mut tx = begun?;
         self.inner
             .branches()
             .insert(context.branch, PgBranchPhase::Working);
-        Ok(PostgresTransaction::new(
-            connection,
-            self.inner.clone(),
-            Some(context.clone()),
-        ))
+        tx.context = Some(context.clone());
+        Ok(tx)
     }
 
     async fn prepare(
@@ -380,8 +375,16 @@ impl ResourceManager for PostgresResource {
         self.inner.name.clone()
     }
 
-    fn check_continuation(&self, begun_with: &Self) -> Result<(), ResourceError> {
-        self.isolation.check_continuation(begun_with.isolation)
+    async fn continue_branch(
+        &self,
+        begun_with: &Self,
+        tx: &mut PostgresTransaction,
+        continuation: Continuation,
+    ) -> Result<(), ResourceError> {
+        self.isolation.check_continuation(begun_with.isolation)?;
+        let context = tx.context.clone().expect("the transaction is a branch");
+        let cleanup = (continuation == Continuation::OtherCall).then_some(transaction::DEFER_AGAIN);
+        sql::before_deadline(&context, tx.begin_next_work(cleanup)).await
     }
 
     async fn forget(&self, watermark: &Watermark) -> Result<u64, ResourceError> {

@@ -7,9 +7,7 @@ use futures::future::BoxFuture;
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{PgConnection, PgPool};
 
-use super::{
-    Isolation, PostgresInner, PostgresResource, message_sql, messages, phase_one, preflight, termination,
-};
+use super::{Isolation, PostgresInner, PostgresResource, message_sql, messages, preflight, termination};
 use crate::resource::ResourceError;
 use crate::stores::sql::{self, ConnectionPool, SqlConnection as _, SqlStore};
 
@@ -22,7 +20,7 @@ pub struct PostgresOptions {
     pub(super) schema: Option<String>,
     pub(super) max_connections: u32,
     acquire_timeout: Duration,
-    after_connect: sql::AfterConnect<PgConnection>,
+    pub(super) after_connect: sql::AfterConnect<PgConnection>,
     lock_timeout: Duration,
 }
 
@@ -75,7 +73,8 @@ impl PostgresOptions {
     /// Sets a callback that runs on each new connection for branches and system tables, and on those of the pool
     /// that [`open`](Self::open) creates. If it fails, the connection is closed and the error is returned.
     ///
-    /// With a callback, session settings are no longer reset before each branch, so branches must use `SET LOCAL`.
+    /// With a callback, session settings are no longer reset after each transaction, so use `SET LOCAL`. It runs again
+    /// between two handlers that share a transaction, in an inbox or a shared branch, to restore its settings.
     /// The callback must not change the role, because every branch ends by restoring the login role.
     /// ```
     /// use synod::stores::postgres::PostgresOptions;
@@ -149,15 +148,12 @@ impl PostgresOptions {
             other_connections: termination::other_connections,
             kill: termination::kill_sql,
         };
-        // Run the checks first: the query from `vote_sql` cannot be prepared on an old server or behind a
-        // pooler.
         let probing = ConnectionPool::new(connector(), session_sql_with(""), 1, self.acquire_timeout);
         let (tables, identity) = preflight::open(&probing, &self).await?;
         let deadline_settings = termination::DeadlineSettings::read(&mut *probing.acquire().await?).await?;
-        let session_sql = session_sql_with(&phase_one::vote_sql());
         let connections = ConnectionPool::new(
             connector(),
-            session_sql,
+            session_sql_with(""),
             self.max_connections as usize,
             self.acquire_timeout,
         );
@@ -170,11 +166,6 @@ impl PostgresOptions {
         Ok(PostgresResource {
             inner: Arc::new(PostgresInner {
                 pool: pool.clone(),
-                // `RESET ALL` would undo the callback's settings.
-                reset_sql: match self.after_connect.is_set() {
-                    true => "RESET synchronous_commit",
-                    false => "RESET ALL",
-                },
                 name,
                 deadline_settings,
                 lock_timeout_ms,

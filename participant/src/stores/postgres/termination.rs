@@ -10,6 +10,7 @@ use synod_proto::ids::FencingToken;
 
 use super::PostgresInner;
 use super::messages::DIALECT;
+use super::transaction::RESTORE_SQL;
 use crate::stores::sql::{QueryFuture, QueryResult, SqlConnection as _, termination_delay_ms};
 
 /// A connection's id, computed from its row in `pg_stat_activity`. The low 32 bits are the process id. The high
@@ -17,9 +18,9 @@ use crate::stores::sql::{QueryFuture, QueryResult, SqlConnection as _, terminati
 const CONNECTION_ID: &str =
     "((extract(epoch FROM backend_start) * 1000000)::bigint % 2147483648 << 32 | pid)";
 
-/// Returns the query for the id of the current connection.
+/// Returns the query for the id of the current connection, and for its [`RESTORE_SQL`].
 pub(super) fn connection_id_sql() -> String {
-    format!("SELECT {CONNECTION_ID} FROM pg_stat_activity WHERE pid = pg_backend_pid()")
+    format!("SELECT {CONNECTION_ID}, {RESTORE_SQL} FROM pg_stat_activity WHERE pid = pg_backend_pid()")
 }
 
 /// Returns the statement that terminates the connection with the given id, if it still exists.
@@ -97,7 +98,7 @@ impl DeadlineSettings {
     }
 
     /// Returns the SQL that sets the server's timeouts and publishes the deadline until the transaction ends or
-    /// is prepared. It contains no query, which would take the transaction's snapshot.
+    /// is prepared.
     pub(super) fn sql(&self, left_ms: u64) -> String {
         let delay_ms = termination_delay_ms(left_ms);
         let name = format!("synod:{delay_ms}ms {}", self.application_name);
@@ -126,13 +127,13 @@ pub(super) async fn terminate_overdue(inner: Arc<PostgresInner>) -> Result<Query
 }
 
 /// Records a fencing token, and publishes it first in two advisory locks, which hold 32 bits each. Parameters:
-/// the lock's name and the token.
+/// the lock's name, the token and a nonce.
 pub(super) const RECORD_TOKEN: &str = "WITH published AS MATERIALIZED (SELECT name, token, \
      pg_try_advisory_xact_lock_shared(hashtext(encode(name, 'hex')), (token >> 32)::int), \
      pg_try_advisory_xact_lock_shared(~ hashtext(encode(name, 'hex')), token::bit(32)::int) \
      FROM (VALUES (?::bytea, ?::bigint)) AS given (name, token)) \
      INSERT INTO synod_fence AS known (name, token) SELECT name, token FROM published \
-     ON CONFLICT (name) DO UPDATE SET token = greatest(known.token, excluded.token) RETURNING token";
+     ON CONFLICT (name) DO UPDATE SET token = greatest(known.token, excluded.token) RETURNING token, ?::bigint";
 
 /// Returns the statement that terminates each transaction with an older token that blocks one with `token`. The
 /// locks of a prepared branch have no process id.

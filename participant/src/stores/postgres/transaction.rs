@@ -1,20 +1,54 @@
-//! The PostgreSQL transaction handle passed to user code.
+//! The PostgreSQL transaction handle passed to user code, and the guards around that code (T23).
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use sqlx::PgConnection;
 
-use super::messages::UNGUARD;
-use super::{PostgresInner, rollback_sql};
-use crate::resource::BranchContext;
-use crate::stores::sql::PooledConnection;
+use super::{PostgresInner, PostgresResource};
+use crate::resource::{BranchContext, ResourceError};
+use crate::stores::sql::{
+    PooledConnection, RELEASE_SAVEPOINT, SAVEPOINT, SqlConnection as _, SqlValue, with_timeout, work_error,
+};
+
+/// Makes the connection read-only outside the transaction that follows, so that if the work rolls it back, further
+/// writes fail. Returns whether the server itself is read-only.
+const FORBID_OTHER_WRITES: &str =
+    "BEGIN; SHOW default_transaction_read_only; SET default_transaction_read_only = on; COMMIT;";
+
+/// Declares a cursor whose query fails. `COMMIT` runs that query, so the work cannot commit while the cursor is open.
+const FORBID_COMMIT: &str = "DECLARE synod_open CURSOR WITH HOLD FOR SELECT (current_setting('server_version_num') \
+                             || ' synod: the work may not end its local transaction, use a nested `begin`')::bigint;";
+
+/// Restores the login role, which `RESET ALL` does not do.
+const RESET_ROLE: &str = "RESET SESSION AUTHORIZATION; RESET ROLE;";
+
+/// The work may have turned off the wait for the disk or for a standby.
+pub(super) const RESET_DURABILITY: &str = "RESET synchronous_commit;";
+
+/// An expression for a new connection's [`restore_sql`](PooledConnection::restore_sql). That restores the login role,
+/// which may write the library's tables and must own a prepared branch, but first fires the deferred triggers under the
+/// work's role. If the role is unchanged they are left to the commit, where a trigger's own writes stay deferred too.
+pub(super) const RESTORE_SQL: &str = "format('DO %L; RESET SESSION AUTHORIZATION; RESET ROLE;', \
+     format('BEGIN IF current_user <> %L THEN SET CONSTRAINTS ALL IMMEDIATE; END IF; END', current_user))";
+
+/// Undoes `SET CONSTRAINTS ALL IMMEDIATE`, for which there is no statement. A name stands for all constraints of a
+/// schema that have it, and each of them must be deferrable.
+pub(super) const DEFER_AGAIN: &str = "DO $$ BEGIN EXECUTE coalesce((SELECT 'SET CONSTRAINTS ' \
+     || string_agg(DISTINCT format('%s.%I', connamespace::regnamespace, conname), ', ') || ' DEFERRED' \
+     FROM pg_constraint AS own WHERE condeferred AND has_schema_privilege(connamespace, 'USAGE') \
+     AND NOT EXISTS (SELECT FROM pg_constraint WHERE conname = own.conname AND connamespace = own.connamespace \
+     AND NOT condeferrable)), ''); END $$;";
 
 /// A local PostgreSQL transaction. Dereferences to the sqlx connection, and rolls back when dropped.
 pub struct PostgresTransaction {
     connection: Option<PooledConnection<PgConnection>>,
     pub(super) store: Arc<PostgresInner>,
     pub(super) context: Option<BranchContext>,
+    /// The time that the transaction was given when it began.
+    left_ms: u64,
+    /// Whether the current work began with a [`SAVEPOINT`]. Work that has its transaction to itself needs none.
+    has_savepoint: bool,
 }
 
 impl std::fmt::Debug for PostgresTransaction {
@@ -25,17 +59,98 @@ impl std::fmt::Debug for PostgresTransaction {
     }
 }
 
-impl PostgresTransaction {
-    pub(super) fn new(
-        connection: PooledConnection<PgConnection>,
-        store: Arc<PostgresInner>,
-        context: Option<BranchContext>,
-    ) -> Self {
-        Self {
-            connection: Some(connection),
-            store,
-            context,
+impl PostgresResource {
+    /// Begins a local transaction that the application's code can neither commit nor continue after a rollback.
+    /// `left_ms` is called after the wait for a connection.
+    pub(super) async fn begin_guarded(
+        &self,
+        left_ms: impl Fn() -> u64,
+    ) -> Result<PostgresTransaction, ResourceError> {
+        let inner = &self.inner;
+        let text = |_| {
+            let (isolation, timeouts) = (self.isolation.sql(), inner.timeouts_sql(left_ms()));
+            format!(
+                "{FORBID_OTHER_WRITES} BEGIN ISOLATION LEVEL {isolation} READ WRITE; {timeouts} {FORBID_COMMIT}"
+            )
+        };
+        let (connection, is_read_only) = inner.sql_store.connections.begin(self.quota, text).await?;
+        if is_read_only.value().map(SqlValue::text) == Some("on") {
+            return Err(ResourceError::Unavailable("the server is read-only".into()));
         }
+        Ok(PostgresTransaction {
+            connection: Some(connection),
+            store: inner.clone(),
+            context: None,
+            left_ms: left_ms(),
+            has_savepoint: false,
+        })
+    }
+}
+
+impl PostgresInner {
+    fn timeouts_sql(&self, left_ms: u64) -> String {
+        let (lock_timeout_ms, deadline) = (
+            left_ms.min(self.lock_timeout_ms),
+            self.deadline_settings.sql(left_ms),
+        );
+        format!("SET LOCAL lock_timeout = {lock_timeout_ms}; {deadline};")
+    }
+
+    /// Returns the SQL that resets the settings after a transaction. A `SET` outlives even a branch that is rolled back
+    /// after its vote.
+    pub(super) fn reset_sql(&self) -> &'static str {
+        // `RESET ALL` would undo the callback's settings.
+        match self.options.after_connect.is_set() {
+            true => "RESET default_transaction_read_only; RESET synchronous_commit;",
+            false => "RESET ALL;",
+        }
+    }
+
+    /// A rollback alone would not undo what the work set after its own `ROLLBACK`.
+    pub(super) fn rollback_sql(&self) -> String {
+        format!("ROLLBACK; {RESET_ROLE} {}", self.reset_sql())
+    }
+}
+
+impl PostgresTransaction {
+    /// Checks the work so far, and protects it from the next guard or handler. With `cleanup`, that work is another
+    /// handler's: the deferred checks run now, the role and the settings are reset, and then `cleanup` runs.
+    pub(super) async fn begin_next_work(&mut self, cleanup: Option<&str>) -> Result<(), ResourceError> {
+        let (store, timeouts) = (self.store.clone(), self.store.timeouts_sql(self.left_ms));
+        let reset = cleanup.map_or_else(String::new, |cleanup| {
+            format!("SET CONSTRAINTS ALL IMMEDIATE; {RESET_ROLE} RESET ALL; {timeouts} {cleanup}")
+        });
+        let script = format!("{} {reset} {SAVEPOINT}", self.release_sql());
+        self.has_savepoint = true;
+        let connection = self.pooled();
+        connection.run_after_work(&script).await.map_err(work_error)?;
+        if cleanup.is_some() && store.options.after_connect.is_set() {
+            with_timeout(store.options.after_connect.run(connection)).await?;
+            connection.run_after_work(&timeouts).await.map_err(work_error)?;
+        }
+        Ok(())
+    }
+
+    fn release_sql(&self) -> &'static str {
+        if self.has_savepoint { RELEASE_SAVEPOINT } else { "" }
+    }
+
+    /// Returns the SQL that checks the last work, and permits the commit. It fails if a statement has failed or the
+    /// transaction has ended, in which cases `COMMIT` and `PREPARE TRANSACTION` would report success.
+    pub(super) fn end_work_sql(&self) -> String {
+        format!("{} CLOSE synod_open;", self.release_sql())
+    }
+
+    /// Commits, after [`end_work_sql`](Self::end_work_sql) has succeeded in a round trip of its own. The server would run
+    /// a commit that was sent with it even if its response could not be verified.
+    pub(super) async fn commit(self) -> Result<(), ResourceError> {
+        let commit = format!(
+            "{RESET_DURABILITY} COMMIT; {RESET_ROLE} {}",
+            self.store.reset_sql()
+        );
+        let mut connection = self.into_connection();
+        let committed = with_timeout(connection.run_script(commit)).await;
+        Ok(connection.finish(committed).map(drop)?)
     }
 
     /// Returns the connection for the library's own statements, which are probed.
@@ -80,11 +195,7 @@ impl Drop for PostgresTransaction {
         if let Some(connection) = self.connection.take()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
-            let text = match &self.context {
-                Some(_) => rollback_sql(),
-                None => format!("{}; {UNGUARD}", rollback_sql()),
-            };
-            runtime.spawn(connection.roll_back(text));
+            runtime.spawn(connection.roll_back(self.store.rollback_sql()));
         }
     }
 }

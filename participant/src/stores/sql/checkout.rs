@@ -29,6 +29,7 @@ pub(super) struct IdleConnection<C> {
     pub(super) since: Instant,
     pub(super) check_at: Instant,
     pub(super) has_marker_statement: bool,
+    pub(super) restore_sql: String,
 }
 
 /// What a connection is acquired for.
@@ -172,7 +173,7 @@ where
     async fn open(self: &Arc<Self>, purpose: Purpose) -> Result<PooledConnection<C>, sqlx::Error> {
         let connected = within_connect_timeout(CONNECT_TIMEOUT, Box::pin(self.connect())).await;
         let now = Instant::now();
-        let (connection, id) = connected.inspect_err(|error| {
+        let (connection, id, restore_sql) = connected.inspect_err(|error| {
             self.state().refusal = is_connection_limit(error).then(|| Refusal {
                 message: error.to_string(),
                 retry_at: now + REFUSAL_BACKOFF,
@@ -184,6 +185,7 @@ where
             since: now,
             check_at: now,
             has_marker_statement: false,
+            restore_sql,
         };
         self.state().refusal = None;
         let mut connection = self.lend(&mut self.state(), new, purpose);

@@ -1,12 +1,8 @@
 //! A database-independent connection interface for statements on Synod's system tables.
 
-use std::panic::AssertUnwindSafe;
-
+use futures::TryStreamExt as _;
 use futures::future::BoxFuture;
-use futures::{FutureExt as _, TryStreamExt as _};
 use sqlx::{AssertSqlSafe, Column as _, Either, Executor as _, Row, TypeInfo as _};
-
-use crate::random::random_u64;
 
 /// A bind parameter or column value. There is no null: queries replace it with `coalesce`. A boolean column is read
 /// as 0 or 1.
@@ -131,27 +127,6 @@ pub(crate) trait SqlConnection: Send {
 
     /// Runs a multi-statement script in one round trip.
     fn run_script(&mut self, sql: String) -> BoxFuture<'_, Result<QueryResult, sqlx::Error>>;
-}
-
-/// Runs a script on a connection that user code has had, and checks that the response belongs to that script.
-/// The script returns no rows, and is empty or ends with a semicolon.
-///
-/// After a query's future is dropped, the MySQL driver of sqlx 0.9.1 may parse the rest of its response, even
-/// the contents of a row, as the response to the next statement. It then fails, hangs, panics or reports a
-/// false success. Only the real response can contain the nonce.
-pub(in crate::stores) async fn run_verified(
-    connection: &mut impl SqlConnection,
-    script: &str,
-) -> Result<(), sqlx::Error> {
-    let nonce = random_u64() >> 1;
-    let running = connection.run_script(format!("{script} SELECT {nonce}"));
-    match AssertUnwindSafe(running).catch_unwind().await {
-        Ok(Ok(result)) if result.rows == [[SqlValue::from(nonce)]] => Ok(()),
-        Ok(Err(error)) => Err(error),
-        Ok(Ok(_)) | Err(_) => Err(sqlx::Error::Protocol(
-            "the connection is out of sync, because a query was dropped before it finished".to_owned(),
-        )),
-    }
 }
 
 /// Implements [`SqlConnection`] for a sqlx connection type. A macro, because the two types share no suitable

@@ -23,7 +23,7 @@ impl<C: Connection + 'static> AfterConnect<C> {
         self.0.is_some()
     }
 
-    pub(super) fn run<'c>(&self, connection: &'c mut C) -> BoxFuture<'c, Result<(), sqlx::Error>> {
+    pub(in crate::stores) fn run<'c>(&self, connection: &'c mut C) -> BoxFuture<'c, Result<(), sqlx::Error>> {
         match &self.0 {
             Some(hook) => hook(connection),
             None => Box::pin(std::future::ready(Ok(()))),

@@ -21,13 +21,13 @@ mod statement;
 mod steps;
 mod tables;
 mod termination;
+mod work;
 
 pub(super) use barrier::{barrier_row, prune_barrier, state_name};
 pub(super) use branch_name::BranchName;
 #[cfg(feature = "mysql")]
 pub(super) use commit_marker::insert_marker_sql;
 pub(super) use commit_marker::{committed, forget, has_commit_marker};
-pub(super) use connection::run_verified;
 pub(crate) use connection::{QueryResult, SqlConnection, SqlValue};
 pub(super) use connector::{AfterConnect, Connector};
 pub(super) use database::{Dialect, MESSAGING_CONNECTIONS, SqlStore, SystemDatabase};
@@ -49,6 +49,7 @@ pub(super) use steps::{insert_intent, list_intents, take_intent};
 pub(crate) use tables::SystemTables;
 pub(super) use tables::{ddl, record_restore_count};
 pub(super) use termination::termination_delay_ms;
+pub(super) use work::{RELEASE_SAVEPOINT, SAVEPOINT, work_error};
 
 use std::str::FromStr;
 
@@ -101,6 +102,16 @@ pub(super) fn now() -> UnixMillis {
 /// after waiting for a connection, since the server counts from the statement.
 pub(super) fn remaining_ms(context: &crate::resource::BranchContext) -> u64 {
     context.deadline.0.saturating_sub(now().0).max(1)
+}
+
+/// Fails work on a branch at its deadline. A statement whose future the application dropped may still be running.
+pub(super) async fn before_deadline(
+    context: &crate::resource::BranchContext,
+    work: impl Future<Output = Result<(), ResourceError>>,
+) -> Result<(), ResourceError> {
+    let left = std::time::Duration::from_millis(remaining_ms(context));
+    let result = tokio::time::timeout(left, work).await;
+    result.unwrap_or(Err(ResourceError::DeadlineExceeded))
 }
 
 /// Parses connect options from a URL with one of the given schemes. sqlx itself accepts any scheme.

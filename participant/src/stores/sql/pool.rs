@@ -15,7 +15,8 @@ use tokio::time::Instant;
 use super::checkout::{IdleConnection, PoolState, Purpose};
 use super::probe::ProbeState;
 use super::server_check::ServerCheck;
-use super::{Connector, QueryResult, ServerAccess, SqlConnection, SqlValue, run_verified};
+use super::work::run_verified;
+use super::{Connector, QueryResult, ServerAccess, SqlConnection, SqlValue};
 use crate::resource::ResourceError;
 
 /// Number of connections reserved for phase 2. Active branches may hold all the others while waiting for a
@@ -46,9 +47,8 @@ const ROLLBACK_GRACE: Duration = Duration::from_millis(100);
 /// Transaction depth that sqlx is made to assume on an idle connection, so that a `begin` in user code
 /// creates a savepoint.
 ///
-/// If such a `begin` fails or its future is dropped, sqlx 0.9.1 rolls back one level too many. It therefore
-/// takes this many failures to roll back the whole branch, after which further statements would commit
-/// immediately. Each level costs a round trip when the connection is opened.
+/// If such a `begin` fails or its future is dropped, sqlx 0.9.1 rolls back one level too many, and the work is
+/// rejected. It takes this many failures for sqlx to end the transaction. Each level costs a round trip when the connection is opened.
 const BASE_TRANSACTION_DEPTH: usize = 32;
 
 fn depth<C: Connection>(connection: &C) -> usize {
@@ -60,7 +60,8 @@ pub(in crate::stores) type QueryFuture<'a, T> = BoxFuture<'a, Result<T, sqlx::Er
 /// Database-specific SQL for managing connections.
 pub(in crate::stores) struct SessionSql<C> {
     /// Initializes a new connection and returns its id, which is not reused after a server restart or failover.
-    /// The low 32 bits are the server's own id for the connection.
+    /// The low 32 bits are the server's own id for the connection. The second column is its
+    /// [`restore_sql`](PooledConnection::restore_sql).
     pub(in crate::stores) init: String,
     /// Returns whether each connection with one of the given ids is running a statement.
     pub(in crate::stores) are_running: for<'a> fn(&'a mut C, &'a [u64]) -> QueryFuture<'a, Vec<bool>>,
@@ -241,13 +242,14 @@ where
             access: ServerAccess::ReadWrite,
             check_at: idle.check_at,
             has_marker_statement: idle.has_marker_statement,
+            restore_sql: idle.restore_sql,
             purpose: Some(purpose),
             connections: self.clone(),
             permit: None,
         }
     }
 
-    pub(super) async fn connect(&self) -> Result<(C, u64), sqlx::Error> {
+    pub(super) async fn connect(&self) -> Result<(C, u64, String), sqlx::Error> {
         let mut connection = within_connect_timeout(LOGIN_TIMEOUT, self.connector.log_in()).await?;
         self.connector.after_connect.run(&mut connection).await?;
         // Our transactions are begun and ended with raw SQL, which sqlx does not track; see `BASE_TRANSACTION_DEPTH`.
@@ -255,8 +257,9 @@ where
             std::mem::forget(connection.begin().await?);
         }
         connection.run_script("ROLLBACK".to_owned()).await?;
-        let id = connection.run_script(self.session_sql.init.clone()).await?;
-        Ok((connection, id.value().map_or(0, SqlValue::integer)))
+        let session = connection.run_script(self.session_sql.init.clone()).await?;
+        let [id, restore_sql] = session.into_arrays().next().ok_or(sqlx::Error::RowNotFound)?;
+        Ok((connection, id.integer(), restore_sql.into_text()))
     }
 
     fn on_silence(self: &Arc<Self>, id: u64) {
@@ -303,6 +306,9 @@ pub(in crate::stores) struct PooledConnection<C: Connection> {
     check_at: Instant,
     /// Whether the store has prepared its statement for commit markers on this connection.
     pub(in crate::stores) has_marker_statement: bool,
+    /// Ends with a semicolon, and restores what the library's statements need of the session as it was opened, such as
+    /// the role. It runs in a transaction, after the application's work.
+    pub(in crate::stores) restore_sql: String,
     /// `None` once the connection is pinned or returned.
     purpose: Option<Purpose>,
     connections: Arc<ConnectionPool<C>>,
@@ -375,31 +381,35 @@ where
         )
     }
 
+    /// Returns whether sqlx has ended exactly the nested transactions that it began.
+    pub(super) fn is_at_base_depth(&self) -> bool {
+        depth(&**self) == BASE_TRANSACTION_DEPTH
+    }
+
     /// Returns the connection to the pool. It must have no open transaction or statement in progress.
     pub(in crate::stores) fn recycle(mut self) {
+        if !self.is_at_base_depth() || self.is_silent || self.access == ServerAccess::ReadOnly {
+            return;
+        }
         let connection = self
             .connection
             .take()
             .expect("the connection is present until recycled");
-        if depth(&connection) != BASE_TRANSACTION_DEPTH
-            || self.is_silent
-            || self.access == ServerAccess::ReadOnly
-        {
-            return;
-        }
+        let restore_sql = std::mem::take(&mut self.restore_sql);
         self.release(Some(IdleConnection {
             connection,
             id: self.id,
             since: Instant::now(),
             check_at: self.check_at,
             has_marker_statement: self.has_marker_statement,
+            restore_sql,
         }));
     }
 
-    /// Rolls back with the given SQL. Kills the connection if that times out, because a cancelled caller's
+    /// Rolls back with the given script, which ends with a semicolon. Kills the connection if that times out, because a cancelled caller's
     /// statement is then still running.
     pub(in crate::stores) async fn roll_back(mut self, text: String) {
-        match tokio::time::timeout(ROLLBACK_GRACE, run_verified(&mut *self, &format!("{text};"))).await {
+        match tokio::time::timeout(ROLLBACK_GRACE, run_verified(&mut *self, &text)).await {
             Ok(Ok(())) => self.recycle(),
             Ok(Err(error)) => self.discard(&error),
             Err(_) => self.connections.clone().kill_connection(self.id).await,

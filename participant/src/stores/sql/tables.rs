@@ -25,6 +25,10 @@ impl SystemTables {
         }
     }
 
+    pub(super) fn quoted_schema(&self) -> &str {
+        self.prefix.trim_end_matches(".synod_")
+    }
+
     pub(crate) fn sql(&self, statement: &str) -> String {
         statement.replace("synod_", &self.prefix)
     }

@@ -5,22 +5,25 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures::future::join_all;
 use sqlx::Connection as _;
 use synod::BoxError;
-use synod::inbox::Inbox;
 use synod::inbox::store::{InboxStore as _, Retention};
+use synod::inbox::{Delivery, Inbox};
 use synod::locks::FencingToken;
-use synod::outbox::{Admin, AdminError, Message, MessageFilter, MessageState, Outbox, SendError, sink_fn};
+use synod::outbox::{
+    Admin, AdminError, Message, MessageFilter, MessageState, Outbox, SendError, Sink as _, sink_fn,
+};
 use synod::resource::ResourceManager as _;
 use tokio::time::sleep;
 
-use super::fixture::{Database, Instance, append, connect, insert, orders_and_billing, run};
+use super::fixture::{Database, Instance, append, connect, insert, orders_and_billing, run, texts};
 use super::{EXCEED_STATEMENT_TIMEOUT, RAISE_DEADLOCK, SERVER, Store};
-use crate::branch;
 use crate::messages::{
     BILLING, TOPIC, Task, billing_at, consumer, coordinator, eventually_eq, serve, wait_for_counts,
     wait_until_empty,
 };
+use crate::{branch, poll_at_most};
 
 fn in_state(state: MessageState) -> MessageFilter {
     MessageFilter {
@@ -216,6 +219,39 @@ async fn h1_a_handler_that_ends_its_transaction_harms_no_other_message() {
     }
 }
 
+/// A nested transaction that is rolled back leaves its savepoint, and sqlx gives the next one the same name.
+#[tokio::test]
+async fn t23_a_dropped_nested_commit_undoes_no_other_message() {
+    let billing = Database::new().await;
+    let inbox = Inbox::builder(&billing.store, BILLING).handle(TOPIC, async |delivery, mut tx| {
+        if delivery.id.ends_with('9') && delivery.attempt == 1 {
+            while poll_at_most(1, tx.begin().await?.commit()).await.is_some() {}
+        } else {
+            tx.begin().await?.rollback().await?;
+        }
+        append(&delivery, &mut tx).await
+    });
+    let inbox = inbox.open().await.unwrap();
+    let send = async |attempt| {
+        let runs =
+            numbered_deliveries(100).map(|delivery| inbox.send(vec![Delivery { attempt, ..delivery }]));
+        join_all(runs).await.into_iter().filter(Result::is_ok).count()
+    };
+    assert_eq!(send(1).await, 90);
+    assert_eq!(billing.count("effects").await, 90);
+    assert_eq!(send(2).await, 100);
+    assert_eq!(billing.count("effects").await, 100);
+}
+
+fn numbered_deliveries(count: usize) -> impl Iterator<Item = Delivery> {
+    (0..count).map(|number| Delivery {
+        id: number.to_string(),
+        topic: TOPIC.to_owned(),
+        attempt: 1,
+        ..Delivery::default()
+    })
+}
+
 /// Two services share a database, and one of them is in a rolling upgrade that adds a topic. Each queue is relayed by a
 /// process that names it, and no process removes another's subscriptions.
 #[tokio::test]
@@ -386,5 +422,39 @@ async fn h1_many_writers_while_the_relay_is_killed_again_and_again() {
             orders.list("sent", &key).await,
             "{key}"
         );
+    }
+}
+
+#[tokio::test]
+async fn t23_an_option_gives_each_message_its_own_transaction() {
+    for is_shared in [true, false] {
+        let billing = Database::new().await;
+        let (url, uncommitted_count) = (billing.url.clone(), Arc::new(AtomicU64::new(0)));
+        let (observer, counter) = (
+            Arc::new(tokio::sync::Mutex::new(connect(&url).await)),
+            uncommitted_count.clone(),
+        );
+        let mut inbox = Inbox::builder(&billing.store, BILLING).handle(TOPIC, move |delivery, mut tx| {
+            let (observer, counter) = (observer.clone(), counter.clone());
+            async move {
+                let committed = texts(&mut *observer.lock().await, "SELECT body FROM effects").await;
+                counter.fetch_add(
+                    u64::from(committed.len().to_string() != delivery.id),
+                    Ordering::Relaxed,
+                );
+                append(&delivery, &mut tx).await
+            }
+        });
+        if !is_shared {
+            inbox = inbox.transaction_per_message();
+        }
+        inbox
+            .open()
+            .await
+            .unwrap()
+            .send(numbered_deliveries(200).collect())
+            .await
+            .unwrap();
+        assert_eq!(uncommitted_count.load(Ordering::Relaxed) > 0, is_shared);
     }
 }

@@ -3,13 +3,17 @@
 use std::time::{Duration, Instant};
 
 use synod::Retryable as _;
-use synod::resource::{FinishResult, PrepareResult, ResourceError, ResourceManager as _, RetryAdvice};
-use synod::stores::postgres::Isolation;
+use synod::locks::FencingToken;
+use synod::outbox::{Consumer, Message, Outbox, PublishError, sink_fn};
+use synod::resource::{
+    FencingStore as _, FinishResult, PrepareResult, ResourceError, ResourceManager as _, RetryAdvice,
+};
+use synod::stores::postgres::{Isolation, PostgresResource};
 
 use synod_conformance::PrivateServer;
 
 use super::{PostgresShop, SELL, SERVER, connect, run, text};
-use crate::{branch, retry_until_ok, savepoints};
+use crate::{branch, poll_at_most, retry_until_ok, savepoints};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nested_transaction_is_savepoint() {
@@ -23,7 +27,7 @@ async fn nested_transaction_is_savepoint() {
 /// D1: in each of these cases `PREPARE TRANSACTION` itself would report success.
 #[tokio::test(flavor = "multi_thread")]
 async fn d1_failed_or_ended_transaction_is_not_prepared() {
-    let shop = PostgresShop::new(&SERVER).await;
+    let mut shop = PostgresShop::new(&SERVER).await;
     let (context, mut tx) = shop.begin().await;
     run(&mut tx, "INSERT INTO items VALUES ('bolt', 1)")
         .await
@@ -40,15 +44,26 @@ async fn d1_failed_or_ended_transaction_is_not_prepared() {
     for end in [
         "COMMIT",
         "ROLLBACK",
-        "COMMIT; BEGIN; INSERT INTO items VALUES ('nut', 1)",
-        "ROLLBACK AND CHAIN; INSERT INTO items VALUES ('nut', 1)",
+        "COMMIT AND CHAIN",
+        "ROLLBACK; BEGIN",
+        "ROLLBACK AND CHAIN",
         "PREPARE TRANSACTION 'by hand'",
     ] {
-        let (_, vote) = shop.branch(&format!("{SELL}; {end}")).await;
-        let rejection = vote.expect_err(end).to_string();
-        assert!(
-            rejection.contains("ended its local transaction with COMMIT or ROLLBACK"),
-            "{end}: {rejection}"
+        // The work ignores all errors.
+        let (context, mut tx) = shop.begin().await;
+        for statement in [SELL, end, "INSERT INTO items VALUES ('nut', 1)"] {
+            run(&mut tx, statement).await.ok();
+        }
+        let rejection = shop.store.prepare(&context, tx).await.expect_err(end).to_string();
+        let reason = match end {
+            "ROLLBACK; BEGIN" => "transaction is aborted",
+            _ => "ended its local transaction with COMMIT or ROLLBACK",
+        };
+        assert!(rejection.contains(reason), "{end}: {rejection}");
+        assert_eq!(
+            text(&mut shop.admin, "SELECT sum(count) FROM items").await,
+            "3",
+            "{end}"
         );
     }
     assert_eq!(shop.store.in_doubt().await.unwrap(), []);
@@ -136,6 +151,7 @@ async fn d5_unpreparable_transaction_reports_reason() {
             "WITH HOLD",
         ),
         ("SELECT count(*) FROM others", "postgres_fdw"),
+        ("SET TRANSACTION READ ONLY", "read-only"),
     ] {
         let (_, vote) = shop.branch(&format!("{SELL}; {work}")).await;
         let rejection = vote.expect_err(work);
@@ -148,24 +164,156 @@ async fn d5_unpreparable_transaction_reports_reason() {
     assert_eq!(shop.count_of("bolt").await, "2");
 }
 
+/// T15: a write to a foreign partition gives the local transaction no id, so it looks like one that only read.
 #[tokio::test(flavor = "multi_thread")]
-async fn branch_without_writes_or_locks_is_read_only() {
+async fn t15_branch_that_wrote_only_a_foreign_partition_votes_to_abort() {
+    let (mut shop, mut remote) = (PostgresShop::new(&SERVER).await, PostgresShop::new(&SERVER).await);
+    let (address, database) = remote.url.rsplit_once('@').unwrap().1.split_once('/').unwrap();
+    let (host, port) = address.split_once(':').unwrap();
+    let partition = format!(
+        "CREATE EXTENSION postgres_fdw; \
+         CREATE SERVER other FOREIGN DATA WRAPPER postgres_fdw OPTIONS (host '{host}', port '{port}', dbname '{database}'); \
+         CREATE USER MAPPING FOR postgres SERVER other; \
+         CREATE TABLE stock (name TEXT, count BIGINT) PARTITION BY LIST (name); \
+         CREATE FOREIGN TABLE nuts PARTITION OF stock FOR VALUES IN ('nut') SERVER other OPTIONS (table_name 'items')"
+    );
+    run(&mut shop.admin, &partition).await.unwrap();
+    let (_, vote) = shop.branch("INSERT INTO stock VALUES ('nut', 1)").await;
+    let rejection = vote.expect_err("the branch cannot be prepared");
+    assert!(rejection.to_string().contains("postgres_fdw"), "{rejection}");
+    assert_eq!(remote.count_of("nut").await, "");
+}
+
+/// Returns the SQL that runs a PL/pgSQL statement at the commit, for each updated item.
+fn deferred_trigger(statement: &str) -> String {
+    format!(
+        "CREATE FUNCTION at_commit() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN {statement}; RETURN NULL; END $$; \
+         CREATE CONSTRAINT TRIGGER at_commit AFTER UPDATE ON items INITIALLY DEFERRED FOR EACH ROW \
+         EXECUTE FUNCTION at_commit()"
+    )
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn t15_text_of_an_error_does_not_decide_the_vote() {
     let mut shop = PostgresShop::new(&SERVER).await;
+    let trigger = deferred_trigger("RAISE EXCEPTION 'rejected: %', NEW.name");
+    run(&mut shop.admin, &trigger).await.unwrap();
+    for name in ["synod: read only", "synod: ended"] {
+        let (_, vote) = shop.branch(&format!("UPDATE items SET name = '{name}'")).await;
+        let rejection = vote.expect_err(name).to_string();
+        assert!(rejection.contains(&format!("rejected: {name}")), "{rejection}");
+    }
+}
+
+/// As under row-level security, the login role sees no rows, and therefore no negative count.
+#[tokio::test(flavor = "multi_thread")]
+async fn t23_deferred_trigger_runs_under_the_role_of_the_work() {
+    let mut shop = PostgresShop::new(&SERVER).await;
+    let trigger =
+        deferred_trigger("IF EXISTS (SELECT FROM own WHERE count < 0) THEN RAISE 'oversold'; END IF");
+    let view = "CREATE VIEW own AS SELECT * FROM items WHERE current_user = 'pg_monitor'; GRANT ALL ON items, own TO PUBLIC";
+    run(&mut shop.admin, &format!("{view}; {trigger}")).await.unwrap();
+    let (_, vote) = shop
+        .branch("SET LOCAL ROLE pg_monitor; UPDATE items SET count = -1")
+        .await;
+    assert!(vote.unwrap_err().to_string().contains("oversold"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn t23_deferred_trigger_may_violate_a_deferred_constraint_for_a_while() {
+    let mut shop = PostgresShop::new(&SERVER).await;
+    let trigger = deferred_trigger("INSERT INTO sales VALUES ('nut'); INSERT INTO items VALUES ('nut', 0)");
+    let sales = "CREATE TABLE sales (name TEXT REFERENCES items INITIALLY DEFERRED)";
+    run(&mut shop.admin, &format!("{sales}; {trigger}"))
+        .await
+        .unwrap();
+    shop.prepared(SELL).await;
+}
+
+/// sqlx does not keep track of the response to a `COPY`, and takes it for that of the next statement.
+#[tokio::test(flavor = "multi_thread")]
+async fn t23_response_to_an_abandoned_copy_is_not_taken_for_a_vote() {
+    let mut shop = PostgresShop::new(&SERVER).await;
+    run(&mut shop.admin, super::dialect::DEFERRED_UNIQUE_COUNT)
+        .await
+        .unwrap();
+    let outbox = outbox(&shop).await;
+    for last_call in ["prepare", "publish", "fence"] {
+        // Caches the statements, so that each takes one round trip.
+        let (context, mut tx) = shop.begin().await;
+        outbox
+            .publish(&mut tx, Message::new("sales", "", ""))
+            .await
+            .unwrap();
+        shop.store
+            .record_token(&mut tx, "lock", FencingToken(1))
+            .await
+            .unwrap();
+        run(&mut tx, "INSERT INTO items VALUES ('nut', 3)").await.unwrap();
+        let copy = tx.copy_out_raw("COPY (SELECT pg_sleep(0.3)) TO STDOUT");
+        assert!(poll_at_most(1, copy).await.is_none());
+        while run(&mut tx, "SELECT").await.is_err() {}
+        let is_ok = match last_call {
+            "prepare" => shop.store.prepare(&context, tx).await.is_ok(),
+            "publish" => !matches!(
+                outbox.publish(&mut tx, Message::new("sales", "", "")).await,
+                Err(PublishError::Resource(_))
+            ),
+            _ => shop
+                .store
+                .record_token(&mut tx, "lock", FencingToken(1))
+                .await
+                .is_ok(),
+        };
+        assert!(!is_ok, "{last_call}");
+    }
+}
+
+async fn outbox(shop: &PostgresShop) -> Outbox<PostgresResource> {
+    let consumer = Consumer::new("billing", sink_fn(async |_| Ok(()))).topic("sales");
+    Outbox::builder(&shop.store)
+        .consumer(consumer)
+        .open()
+        .await
+        .unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn publish_and_fence_under_another_role_name_the_grants_that_they_need() {
+    let mut shop = PostgresShop::new(&SERVER).await;
+    let outbox = outbox(&shop).await;
+    for is_publish in [true, false] {
+        let call = async |shop: &PostgresShop| -> Result<(), synod::BoxError> {
+            let (_, mut tx) = shop.begin().await;
+            run(&mut tx, "SET LOCAL ROLE pg_monitor").await?;
+            match is_publish {
+                true => drop(outbox.publish(&mut tx, Message::new("sales", "key", "")).await?),
+                false => drop(shop.store.record_token(&mut tx, "lock", FencingToken(1)).await?),
+            }
+            Ok(())
+        };
+        let error = call(&shop).await.unwrap_err().to_string();
+        let grants = &error[error.find("GRANT").expect(&error)..];
+        run(&mut shop.admin, &grants.replace("<role>", "pg_monitor"))
+            .await
+            .unwrap();
+        call(&shop).await.unwrap();
+    }
+}
+
+/// T15, C16: no branch votes read-only, so each keeps its locks until the outcome.
+#[tokio::test(flavor = "multi_thread")]
+async fn t15_every_branch_is_prepared_and_keeps_its_locks() {
+    let shop = PostgresShop::new(&SERVER).await;
     for work in [
         "SELECT * FROM items",
-        "SET TRANSACTION READ ONLY; SELECT * FROM items",
         "SET ROLE pg_monitor",
-        "UPDATE items SET count = 0 WHERE name = 'nut'",
-        "INSERT INTO items VALUES ('bolt', 9) ON CONFLICT DO NOTHING",
+        "SELECT pg_advisory_xact_lock(1)",
     ] {
-        let (_, vote) = shop.branch(work).await;
-        assert!(matches!(vote, Ok(PrepareResult::ReadOnly)), "{work}: {vote:?}");
+        shop.prepared(work).await;
     }
-    // Even a marker that is rolled back would extend the table.
-    assert_eq!(
-        text(&mut shop.admin, "pg_relation_size('synod_branch')").await,
-        "0"
-    );
+    let (_, mut tx) = shop.begin().await;
+    assert_eq!(text(&mut tx, "pg_try_advisory_xact_lock(1)").await, "false");
     for lock in ["UPDATE", "NO KEY UPDATE", "SHARE", "KEY SHARE"] {
         let (branch, _) = shop.prepared(&format!("SELECT * FROM items FOR {lock}")).await;
         if lock != "KEY SHARE" {

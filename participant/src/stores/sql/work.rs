@@ -1,0 +1,128 @@
+//! The library's statements on a connection that the application's code has used (T23). Nothing about such a connection
+//! is inferred from the absence of an error.
+//!
+//! After a query's future is dropped, sqlx 0.9.1 may take the rest of its response, even the contents of a row, for the
+//! response to the next statement: on PostgreSQL after `COPY`, and on MySQL after any query. It then fails, hangs, panics
+//! or reports a false success. Each statement therefore returns a nonce, which only its own response can contain.
+
+use std::panic::AssertUnwindSafe;
+
+use futures::FutureExt as _;
+use sqlx::Connection;
+
+use super::{PooledConnection, QueryResult, SqlConnection, SqlValue, Statement, SystemTables, with_timeout};
+use crate::random::random_u64;
+use crate::resource::ResourceError;
+
+/// Precedes a handler or guard that shares its transaction with earlier work. Rolling back to an older savepoint
+/// destroys this one, and so does the end of the transaction. Releasing it therefore proves that neither happened, and
+/// removes the savepoints that the work has left.
+pub(in crate::stores) const SAVEPOINT: &str = "SAVEPOINT synod$work;";
+
+/// See [`SAVEPOINT`].
+pub(in crate::stores) const RELEASE_SAVEPOINT: &str = "RELEASE SAVEPOINT synod$work;";
+
+fn new_nonce() -> u64 {
+    random_u64() >> 1
+}
+
+/// Awaits a statement whose last row, if it has any, must end with the nonce.
+async fn verify(
+    nonce: u64,
+    running: impl Future<Output = Result<QueryResult, sqlx::Error>>,
+) -> Result<QueryResult, sqlx::Error> {
+    let is_own = |row: &Vec<SqlValue>| row.last() == Some(&nonce.into());
+    match AssertUnwindSafe(running).catch_unwind().await {
+        Ok(Ok(result)) if result.rows.last().is_none_or(is_own) => Ok(result),
+        Ok(Err(error @ (sqlx::Error::Database(_) | sqlx::Error::Io(_)))) => Err(error),
+        _ => Err(out_of_sync()),
+    }
+}
+
+fn out_of_sync() -> sqlx::Error {
+    let text = "the connection is out of sync, because a query was dropped before it finished";
+    sqlx::Error::Protocol(text.to_owned())
+}
+
+/// Runs a script that is empty or ends with a semicolon, and checks that the response belongs to it. After an error,
+/// the script may have run nevertheless.
+pub(super) async fn run_verified(
+    connection: &mut impl SqlConnection,
+    script: &str,
+) -> Result<(), sqlx::Error> {
+    let nonce = new_nonce();
+    let result = verify(nonce, connection.run_script(format!("{script} SELECT {nonce}"))).await?;
+    result.rows.last().map(drop).ok_or_else(out_of_sync)
+}
+
+impl<C: Connection + SqlConnection + 'static> PooledConnection<C>
+where
+    C::Options: Sync,
+{
+    /// Like [`run_verified`], after work that is to be kept. Convert the error with [`work_error`].
+    pub(in crate::stores) async fn run_after_work(&mut self, script: &str) -> Result<(), sqlx::Error> {
+        if !self.is_at_base_depth() {
+            let text =
+                "a nested `begin` failed or its future was dropped, after which sqlx rolls back too much";
+            return Err(sqlx::Error::Protocol(text.to_owned()));
+        }
+        with_timeout(run_verified(self, script)).await
+    }
+}
+
+/// Explains why the library's statement failed after the application's work. The transaction must be rolled back.
+pub(in crate::stores) fn work_error(error: sqlx::Error) -> ResourceError {
+    let text = match (&error, error_code(&error).as_deref()) {
+        // Timing decides whether this happens again.
+        (sqlx::Error::Protocol(cause), _) => return ResourceError::RolledBack { cause: cause.clone() },
+        // PostgreSQL: no such cursor, and no transaction.
+        (_, Some("34000" | "25P01")) => {
+            "the work ended its local transaction with COMMIT or ROLLBACK, or ran CLOSE ALL; use a nested `begin`"
+        }
+        // No such savepoint.
+        (_, Some("3B001" | "1305")) => {
+            "the work used a savepoint that is not its own, as sqlx does when a nested `commit` is dropped, or it ended \
+             its local transaction; on MySQL, a statement such as `TRUNCATE` or an ignored deadlock ends it too"
+        }
+        (_, Some("25006")) => {
+            "the work made its transaction read-only, so Synod cannot record it; remove `SET TRANSACTION READ ONLY`"
+        }
+        _ => return error.into(),
+    };
+    ResourceError::Invalid(text.to_owned())
+}
+
+/// Returns PostgreSQL's SQLSTATE, or MySQL's error number.
+fn error_code(error: &sqlx::Error) -> Option<String> {
+    let error = error.as_database_error()?;
+    #[cfg(feature = "mysql")]
+    if let Some(error) = error.try_downcast_ref::<sqlx::mysql::MySqlDatabaseError>() {
+        return Some(error.number().to_string());
+    }
+    error.code().map(Into::into)
+}
+
+impl SystemTables {
+    /// Runs statements in the middle of the application's work, and under its role. Each row of the last one ends with
+    /// the nonce that `statements` is given. `grants` is the SQL that lets `<role>` run them.
+    pub(in crate::stores) async fn run_in_work(
+        &self,
+        connection: &mut impl SqlConnection,
+        grants: &str,
+        statements: impl FnOnce(u64) -> Vec<Statement>,
+    ) -> Result<QueryResult, ResourceError> {
+        let nonce = new_nonce();
+        match verify(nonce, self.run_each(connection, statements(nonce))).await {
+            Ok(result) if result.rows.is_empty() => {
+                Ok(run_verified(connection, "").await.map(|()| result)?)
+            }
+            Err(error) if matches!(error_code(&error).as_deref(), Some("42501" | "1142")) => {
+                Err(ResourceError::Invalid(format!(
+                    "{error}; the transaction's current role needs these privileges: {}",
+                    self.sql(grants).replace("<schema>", self.quoted_schema())
+                )))
+            }
+            result => Ok(result?),
+        }
+    }
+}

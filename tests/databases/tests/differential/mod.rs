@@ -1,0 +1,183 @@
+//! A differential test of the boundary between the application's SQL and the library. Each generated program runs in a
+//! plain sqlx transaction, and as a branch, a call of a shared branch, an inbox handler and a barrier's handler.
+//!
+//! - If Synod reports success, the data equals that of the plain transaction, whatever ran beside the program.
+//! - A reported failure leaves nothing, except what a MySQL handler committed itself. An unknown result is atomic.
+//! - A program that succeeds in a plain transaction must succeed, unless it has a forbidden construct: its own
+//!   `COMMIT` or `ROLLBACK`, a dropped future, a failed nested `begin`, or a savepoint that spans guards.
+//!
+//! `SYNOD_TEST_SEED=N` runs only the programs of the seed that a failure names.
+
+mod mysql;
+mod postgres;
+
+/// The number of programs per seed. They share the inbox's transactions, and in pairs a shared branch.
+const GROUP_LEN: usize = 8;
+
+/// The statements of one server. In them, `{run}` stands for the run of the program, and `{n}` for a new row number.
+struct Statements {
+    writes: &'static [&'static str],
+    /// Statements that fail, either at once or at the commit.
+    failures: &'static [&'static str],
+    /// Roles, settings and constraint modes.
+    settings: &'static [&'static str],
+    /// Whether a program may ignore that its own `COMMIT` or `ROLLBACK` was rejected. MySQL continues the transaction
+    /// as if the statement had not been sent.
+    may_ignore_rejected_end: bool,
+}
+
+#[derive(Clone, Debug)]
+struct Program {
+    steps: Vec<Step>,
+    /// The step before which a branch ends its guard and begins another.
+    second_guard_at: usize,
+    /// How often the abandoned future is polled before it is dropped, if the program has one.
+    poll_count: Option<usize>,
+}
+
+#[derive(Clone, Debug)]
+struct Step {
+    action: Action,
+    /// The program continues after an error. It always does after it has abandoned a future.
+    ignores_error: bool,
+    /// The future of the statement, or of the end of the nested transaction, is dropped early, as by a timeout.
+    is_abandoned: bool,
+}
+
+#[derive(Clone, Debug)]
+enum Action {
+    Statement(String),
+    /// Uses the extended protocol, and is not in the driver's cache.
+    Prepared(String),
+    /// `COPY` with this row number, or on MySQL a query with a large result.
+    Copy(u32),
+    Savepoint(String),
+    /// `COMMIT` or `ROLLBACK`.
+    End(&'static str),
+    /// A nested `begin`. If `is_begin_abandoned`, its future is dropped early.
+    Nested {
+        is_begin_abandoned: bool,
+        steps: Vec<Step>,
+        end: NestedEnd,
+    },
+}
+
+#[derive(Clone, Copy, Debug)]
+enum NestedEnd {
+    Commit,
+    Rollback,
+    Drop,
+}
+
+struct Generator<'a> {
+    random: fastrand::Rng,
+    statements: &'a Statements,
+    row_count: u32,
+    may_abandon: bool,
+    has_settings: bool,
+}
+
+impl Program {
+    fn generate(random: &mut fastrand::Rng, statements: &Statements, has_settings: bool) -> Self {
+        let may_abandon = random.u8(..3) == 0;
+        let mut generator = Generator {
+            random: random.fork(),
+            statements,
+            row_count: 0,
+            may_abandon,
+            has_settings,
+        };
+        let steps = generator.steps(0);
+        Self {
+            second_guard_at: random.usize(..2 * steps.len()),
+            poll_count: (may_abandon && !generator.may_abandon).then(|| [1, 1, 1, 2, 3][random.usize(..5)]),
+            steps,
+        }
+    }
+
+    fn has(&self, is_wanted: impl Fn(&Action) -> bool + Copy) -> bool {
+        fn any(steps: &[Step], is_wanted: impl Fn(&Action) -> bool + Copy) -> bool {
+            steps.iter().any(|step| match &step.action {
+                Action::Nested { steps, .. } => any(steps, is_wanted),
+                action => is_wanted(action),
+            })
+        }
+        any(&self.steps, is_wanted)
+    }
+
+    fn has_forbidden_construct(&self) -> bool {
+        self.poll_count.is_some() || self.has(|action| matches!(action, Action::End(_)))
+    }
+}
+
+impl Generator<'_> {
+    fn steps(&mut self, depth: u32) -> Vec<Step> {
+        let (mut steps, mut savepoints) = (Vec::new(), Vec::new());
+        for _ in 0..self.random.u32(1..=6 / (depth + 1)) {
+            let action = match self.random.u8(..100) {
+                0..22 => Action::Statement(self.pick(self.statements.writes)),
+                22..28 => Action::Prepared(self.pick(&self.statements.writes[..1])),
+                28..34 => Action::Statement(self.pick(self.statements.failures)),
+                34..50 if self.has_settings => Action::Statement(self.pick(self.statements.settings)),
+                50..57 => Action::Copy(self.new_row()),
+                57..69 => Action::Savepoint(self.savepoint(&mut savepoints)),
+                69..72 if depth == 0 => Action::End(["COMMIT", "ROLLBACK"][self.random.usize(..2)]),
+                _ if depth == 2 => Action::Statement(self.pick(self.statements.writes)),
+                _ => Action::Nested {
+                    is_begin_abandoned: self.abandons(12),
+                    steps: self.steps(depth + 1),
+                    end: [
+                        NestedEnd::Commit,
+                        NestedEnd::Commit,
+                        NestedEnd::Rollback,
+                        NestedEnd::Drop,
+                    ][self.random.usize(..4)],
+                },
+            };
+            let (ignores_error, is_abandoned) = match action {
+                Action::End(_) => (
+                    self.statements.may_ignore_rejected_end && self.random.bool(),
+                    false,
+                ),
+                Action::Nested {
+                    end: NestedEnd::Drop, ..
+                } => (true, false),
+                Action::Nested { .. } | Action::Copy(_) => (self.random.u8(..4) > 0, self.abandons(2)),
+                _ => (self.random.bool(), self.abandons(12)),
+            };
+            steps.push(Step {
+                action,
+                ignores_error,
+                is_abandoned,
+            });
+        }
+        steps
+    }
+
+    fn new_row(&mut self) -> u32 {
+        self.row_count += 1;
+        self.row_count
+    }
+
+    fn pick(&mut self, statements: &[&str]) -> String {
+        statements[self.random.usize(..statements.len())].replace("{n}", &self.new_row().to_string())
+    }
+
+    /// Most statements name a savepoint that this block has defined. The others can reach one of earlier work.
+    fn savepoint(&mut self, defined: &mut Vec<&str>) -> String {
+        let name = ["a", "b"][self.random.usize(..2)];
+        if !defined.contains(&name) && self.random.u8(..5) > 0 {
+            defined.push(name);
+            return format!("SAVEPOINT {name}");
+        }
+        let command = ["ROLLBACK TO", "ROLLBACK TO", "RELEASE"][self.random.usize(..3)];
+        format!("{command} SAVEPOINT {name}")
+    }
+
+    /// A program abandons at most one future, which keeps the number of its possible results small.
+    fn abandons(&mut self, one_in: u8) -> bool {
+        let abandons = self.may_abandon && self.random.u8(..one_in) == 0;
+        self.may_abandon &= !abandons;
+        abandons
+    }
+}

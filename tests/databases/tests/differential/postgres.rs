@@ -1,0 +1,83 @@
+//! The programs' SQL on PostgreSQL.
+
+#[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
+#[path = "runs.rs"]
+mod runs;
+
+use futures::TryStreamExt as _;
+use sqlx::PgConnection as Connection;
+use synod::stores::postgres::PostgresResource as Store;
+use synod_conformance::PrivateServer;
+
+use super::Statements;
+
+const PARAMETER: &str = "$1::int";
+
+const HANDLER_CAN_COMMIT: bool = false;
+
+const STATEMENTS: Statements = Statements {
+    writes: &[
+        "INSERT INTO entries (run, n) VALUES ({run}, {n})",
+        "UPDATE entries SET note = note || ' {n}' WHERE run = {run}",
+        "INSERT INTO entries (run, n, memo) VALUES ({run}, {n}, 'post')",
+        "INSERT INTO entries (run, n, parent) VALUES ({run}, {n}, 500 + {n}); \
+         INSERT INTO entries (run, n) VALUES ({run}, 500 + {n})",
+        "INSERT INTO entries (run, n, code) VALUES ({run}, {n}, 1)",
+        "SELECT write_and_recover({run}, {n})",
+    ],
+    failures: &[
+        "INSERT INTO entries (run, n) VALUES ({run}, {n}), ({run}, {n})",
+        "INSERT INTO entries (run, n, code) VALUES ({run}, {n}, 2), ({run}, 500 + {n}, 2)",
+        "INSERT INTO entries (run, n, code) VALUES ({run}, {n}, 3), ({run}, 500 + {n}, 3)",
+        "INSERT INTO entries (run, n, memo) VALUES ({run}, {n}, 'synod: read only')",
+        "CALL write_and_commit({run}, {n})",
+    ],
+    settings: &[
+        "SET LOCAL ROLE pg_monitor",
+        "SET ROLE pg_read_all_stats",
+        "SET LOCAL app.tenant = '{n}'",
+        "SET app.tenant = '{n}'",
+        "SELECT set_config('TimeZone', 'Asia/Tokyo', true)",
+        "RESET ALL",
+        "SET CONSTRAINTS ALL IMMEDIATE",
+        "SET CONSTRAINTS ALL DEFERRED",
+    ],
+    may_ignore_rejected_end: true,
+};
+
+fn start_server() -> std::io::Result<PrivateServer> {
+    PrivateServer::postgres()
+}
+
+/// Each row records the role and the settings under which it was written. An inbox shares transactions only in a
+/// database without deferrable constraints, so every other database has none.
+fn schema(variant: u64) -> String {
+    let deferred = ["DEFERRABLE INITIALLY DEFERRED", ""][usize::from(variant % 2 == 1)];
+    format!(
+        "CREATE TABLE entries (run BIGINT, n INT, parent INT, code INT, memo TEXT, note TEXT DEFAULT current_user || ' ' \
+           || coalesce(current_setting('app.tenant', true), '') || ' ' || current_setting('TimeZone'), \
+           PRIMARY KEY (run, n), UNIQUE (run, code) {deferred}, FOREIGN KEY (run, parent) REFERENCES entries {deferred}); \
+         GRANT ALL ON entries TO PUBLIC; \
+         CREATE FUNCTION post() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN \
+           IF NEW.memo <> 'post' THEN RAISE EXCEPTION 'cannot post %', NEW.memo; END IF; \
+           INSERT INTO entries (run, n) VALUES (NEW.run, 1000 + NEW.n); RETURN NULL; END $$; \
+         CREATE CONSTRAINT TRIGGER post AFTER INSERT ON entries {deferred} FOR EACH ROW WHEN (NEW.memo IS NOT NULL) \
+           EXECUTE FUNCTION post(); \
+         CREATE FUNCTION write_and_recover(BIGINT, INT) RETURNS void LANGUAGE plpgsql AS $$ BEGIN \
+           INSERT INTO entries (run, n) VALUES ($1, $2); \
+           BEGIN INSERT INTO entries (run, n) VALUES ($1, 500 + $2), ($1, $2); \
+           EXCEPTION WHEN unique_violation THEN END; END $$; \
+         CREATE PROCEDURE write_and_commit(BIGINT, INT) LANGUAGE plpgsql AS $$ BEGIN \
+           INSERT INTO entries (run, n) VALUES ($1, $2); COMMIT; END $$"
+    )
+}
+
+async fn copy(connection: &mut Connection, run: u64, n: u32) -> sqlx::Result<()> {
+    if n % 2 == 1 {
+        let rows = connection.copy_out_raw("COPY (SELECT generate_series(1, 3)) TO STDOUT");
+        return rows.await?.try_for_each(async |_| Ok(())).await;
+    }
+    let mut copy = connection.copy_in_raw("COPY entries (run, n) FROM STDIN").await?;
+    copy.send(format!("{run}\t{n}\n").into_bytes()).await?;
+    copy.finish().await.map(drop)
+}
