@@ -340,6 +340,12 @@ async fn operator_forgets_lost_database() {
         "--reason",
         "its disk is scrap",
     ];
+    // The branch is prepared, not a hazard.
+    let (code, response) = fixture
+        .cluster
+        .cli(&[&forget[..], &["--hazards", "--yes"]].concat())
+        .await;
+    assert_eq!((code, &response["count"]), (Some(0), &json!(0)));
     let (code, response) = fixture.cluster.cli(&forget).await;
     assert_eq!(
         (code, &response["count"], &response["forgotten"]),

@@ -150,6 +150,8 @@ async fn check_hazard(cluster: &Cluster, gtid: Gtid) {
             r#"synod_database_hazards{database="there"}"#,
             r#"synod_database_hazards{database="here"}"#,
         ];
+        let forget = ["txn", "forget", "there", "--hazards", "--reason", "only counted"];
+        (cluster.cli(&forget).await.1["count"] == 1).then_some(())?;
         (series.map(|series| scrape.value(series)) == [1.0, 1.0, 0.0].map(Some)).then_some(())
     })
     .await;

@@ -1,16 +1,24 @@
 //! Bank workload tests: transfers through the real participant library and the real redb resource manager in
 //! a simulated cluster.
 
+use crate::transactions::status;
 use std::collections::BTreeMap;
 use synod_coordinator_core::replica::Limits;
-use synod_proto::ids::ReplicaId;
+use synod_proto::ids::{ReplicaId, ResourceId};
+use synod_proto::session::{Decision, DeliveryStatus, OperatorAction, SessionRequest, TransactionStatus};
+use synod_proto::text::AuditInfo;
 use synod_simulator::actors::ActorId;
-use synod_simulator::actors::service::ServiceFault;
+use synod_simulator::actors::service::{
+    ServiceFault, ServiceSetup, SharedBankHistory, SimService, StoreProfile,
+};
+use synod_simulator::checkers::CheckKind;
 use synod_simulator::faults::Fault;
-use synod_simulator::run::{RunSpec, simulate_with};
+use synod_simulator::run::{RunSpec, resource, simulate_with};
+use synod_simulator::script::{TestSession, branch, commit, gtid, named, settled};
 use synod_simulator::trace::TraceDetail;
 use synod_simulator::workloads::WorkloadSizes;
 use synod_simulator::workloads::bank::BankWorkload;
+use synod_simulator::world::{World, WorldSetup};
 
 /// Runs only the bank workload for 20 s per seed, and returns its coverage counters.
 fn run_seeds(seed_count: u64, adapt: impl Fn(&mut RunSpec)) -> BTreeMap<&'static str, u64> {
@@ -43,6 +51,28 @@ fn inject_every(spec: &mut RunSpec, pause_us: u64, fault: impl Fn(u64, ActorId) 
             (number * pause_us, fault(number, service))
         })
         .collect();
+}
+
+/// Adds a service that runs this many transfers within its own database, about one per second.
+pub(crate) fn add_service(world: &mut World, database: ResourceId, transfer_count: u64) -> SharedBankHistory {
+    let history = SharedBankHistory::default();
+    let profile = StoreProfile {
+        quick_repair: true,
+        hide_ppm: 0,
+        max_disk_us: 300,
+    };
+    world.add_actor(SimService::new(ServiceSetup {
+        replicas: world.replicas(),
+        store: Some((database, profile)),
+        transactions: (transfer_count, 2_000_000),
+        banks: vec![(ActorId(world.actor_count()), database)],
+        seed: 1,
+        history: history.clone(),
+        crash_point: None,
+        messages: None,
+        steps: None,
+    }));
+    history
 }
 
 /// T4, T5: without faults most transfers commit, and each has all of its requested effects.
@@ -87,6 +117,60 @@ fn manually_rolled_back_branch_is_a_hazard() {
         });
     });
     assert!(counts.contains_key("notice: heuristic hazard"), "{counts:?}");
+}
+
+/// T8: another service commits more branches than the victim tracks, none of which exists. The checkers verify
+/// that none is acknowledged.
+#[test]
+fn t8_made_up_branches_are_retried_slowly_until_an_operator_settles_them() -> CheckKind {
+    let (mut world, _) = settled(WorldSetup::scripted(1, 3), 0)?;
+    let history = add_service(&mut world, resource(0), 20);
+    let count = |what| history.borrow().counts.get(what).copied().unwrap_or(0);
+    let attempts_within = |world: &mut World, length_us| {
+        let before = count("branch unknown to its database");
+        let result = world.run_for(length_us);
+        result.map(|()| count("branch unknown to its database") - before)
+    };
+    world.run_for(1_000_000)?;
+    let mut client = TestSession::at_leader(&mut world);
+    let branches: Vec<_> = (0..64).map(|number| named(number, resource(0))).collect();
+    let gtids: Vec<_> = (0..18).map(|number| gtid(&world, number, 0)).collect();
+    let made_up = || {
+        gtids
+            .iter()
+            .flat_map(|gtid| branches.iter().map(|one| branch(*gtid, one)))
+    };
+    // Without this, the checkers would take the hazards for spurious.
+    made_up().for_each(|id| world.databases.note_manual_rollback(id));
+    for gtid in &gtids {
+        let proposal = commit(&world, *gtid, branches.clone());
+        assert_eq!(client.decision(&mut world, &proposal)?, Decision::Committed);
+    }
+
+    world.run_for(90_000_000)?;
+    assert!(world.databases.committed_count() > 0);
+    assert_eq!(world.databases.prepared().count(), 0);
+    let attempt_count = attempts_within(&mut world, 30_000_000)?;
+    assert!(attempt_count < 150, "{attempt_count} attempts in 30 s");
+
+    for gtid in &gtids {
+        let TransactionStatus::Committed { branches, .. } = status(&mut world, &mut client, *gtid) else {
+            panic!("{gtid} is not committed")
+        };
+        let mut deliveries = branches.iter().map(|one| &one.delivery);
+        assert!(deliveries.all(|one| matches!(one, DeliveryStatus::Hazard(_))));
+    }
+    for id in made_up() {
+        world.databases.note_settled(id);
+        client.call(&mut world, |request| SessionRequest::Intervene {
+            request,
+            action: OperatorAction::Settle(id),
+            audit_info: AuditInfo::new("ada", "made up"),
+        })?;
+    }
+    world.run_for(20_000_000)?;
+    assert_eq!(attempts_within(&mut world, 60_000_000)?, 0);
+    Ok(())
 }
 
 /// Each replica is paused in turn, so the leader is among them.

@@ -1,4 +1,5 @@
-//! `synod txn forget`: settles all deliveries to a permanently lost database.
+//! `synod txn forget`: settles all deliveries to a permanently lost database, or only a database's
+//! heuristic hazards.
 
 use super::in_doubt::collect;
 use super::{BranchArg, decide};
@@ -10,7 +11,7 @@ use serde_json::json;
 use std::collections::BTreeSet;
 use synod_coordinator::stderr;
 use synod_proto::ids::{CallId, ExecutionId, Gtid};
-use synod_proto::session::{Decision, InDoubtState};
+use synod_proto::session::{Decision, DeliveryStatus, InDoubtState};
 use synod_proto::v1;
 use synod_proto::v1::resolve_request::Action;
 
@@ -20,6 +21,7 @@ const CONCURRENCY: usize = 64;
 /// Returns the committed branches that a database has not acknowledged.
 async fn unacknowledged(
     database: &str,
+    only_hazards: bool,
     endpoints: &Endpoints,
 ) -> Result<Vec<(Gtid, CallId, ExecutionId)>, CliError> {
     let (listed, _) = collect(None, usize::MAX, endpoints).await?;
@@ -31,7 +33,9 @@ async fn unacknowledged(
         for branch in branches {
             let id = branch.resource.id.to_string();
             if id == database || branch.resource.name.to_string() == database {
-                unacknowledged.extend(branch.id.map(|(call, execution)| (one.gtid, call, execution)));
+                if !only_hazards || matches!(branch.delivery, DeliveryStatus::Hazard(_)) {
+                    unacknowledged.extend(branch.id.map(|(call, execution)| (one.gtid, call, execution)));
+                }
                 ids.insert(id);
             }
         }
@@ -46,11 +50,16 @@ async fn unacknowledged(
     Ok(unacknowledged)
 }
 
-/// Settles every delivery to the database, with one log entry each. Without `is_confirmed`, only counts them.
-pub(super) fn run(database: &str, is_confirmed: bool, operator: &OperatorArgs) -> Result<ExitKind, CliError> {
+/// Settles the deliveries to the database, with one log entry each. Without `is_confirmed`, only counts them.
+pub(super) fn run(
+    database: &str,
+    only_hazards: bool,
+    is_confirmed: bool,
+    operator: &OperatorArgs,
+) -> Result<ExitKind, CliError> {
     operator.author()?;
     let count = client::block_on(async {
-        let unacknowledged = unacknowledged(database, &operator.client.endpoints).await?;
+        let unacknowledged = unacknowledged(database, only_hazards, &operator.client.endpoints).await?;
         let count = unacknowledged.len();
         let settled = stream::iter(unacknowledged).map(|(gtid, call, execution)| async move {
             let settle = Action::Settle(v1::SettleBranch {
@@ -72,6 +81,7 @@ pub(super) fn run(database: &str, is_confirmed: bool, operator: &OperatorArgs) -
     let found = json!({ "database": database, "count": count, "forgotten": is_confirmed });
     let text = match is_confirmed {
         true => format!("{database}: {count} deliveries settled\n"),
+        false if only_hazards => format!("{database}: {count} deliveries are hazards; --yes settles them\n"),
         false => format!(
             "{database}: {count} commits are waiting for this database; --yes settles them, and it is \
              never notified of them\n"

@@ -83,6 +83,10 @@ pub(super) enum TxnSubcommand {
     Forget {
         /// The database's name or id, as shown by `synod txn list --in-doubt`.
         database: String,
+        /// Settle only the deliveries that the database has reported as heuristic hazards, such as branches that
+        /// another service made up. The database may stay in use.
+        #[arg(long)]
+        hazards: bool,
         /// Settle the deliveries. Without this flag, they are only counted and the command exits with 1.
         #[arg(long)]
         yes: bool,
@@ -192,9 +196,10 @@ pub(super) fn run(subcommand: TxnSubcommand) -> Result<ExitKind, CliError> {
         }
         TxnSubcommand::Forget {
             database,
+            hazards,
             yes,
             operator,
-        } => forget::run(&database, yes, &operator),
+        } => forget::run(&database, hazards, yes, &operator),
         TxnSubcommand::Resolve {
             gtid,
             abort: _,

@@ -85,6 +85,9 @@ pub struct Session {
     awaiting_applied: BTreeMap<Gtid, Vec<RequestId>>,
     resources: BTreeMap<ResourceId, ResourceState>,
     branches: BTreeMap<BranchId, TrackedBranch>,
+    /// The subset of `branches` that is known only from a delivery: the database has neither the branch nor its
+    /// commit marker. Any service can make up such branches, so there is a separate limit.
+    missing: BTreeSet<BranchId>,
     /// Transactions known to be decided. This is only an optimization; the set is bounded and evicts the
     /// oldest first.
     decided: BTreeSet<Gtid>,
@@ -122,6 +125,7 @@ impl Session {
             awaiting_applied: BTreeMap::new(),
             resources: BTreeMap::new(),
             branches: BTreeMap::new(),
+            missing: BTreeSet::new(),
             decided: BTreeSet::new(),
             is_closing: false,
         }

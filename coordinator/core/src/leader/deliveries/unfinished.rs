@@ -16,6 +16,10 @@ const MIN_RETRY_US: u64 = 1_000_000;
 /// Maximum backoff, in microseconds. See [`MIN_RETRY_US`].
 const MAX_RETRY_US: u64 = 30_000_000;
 
+/// Backoff of a database's heuristic hazards, per hazard, in microseconds. Any service can commit branches that do
+/// not exist, so their number must not determine the load on the database.
+const RETRY_PER_HAZARD_US: u64 = 500_000;
+
 const _: () = assert!(MIN_RETRY_US < MAX_RETRY_US);
 
 /// Retries due within the same 2^16 us share a bucket, which is processed when the last is due. By then
@@ -93,8 +97,7 @@ impl RetrySchedule {
 
     /// Returns the retry time of a delivery sent now. Branches of one transaction share it where possible, so
     /// that one check suffices.
-    fn retry_time(&mut self, unfinished: &CommitDelivery, attempts: u32, now: Timestamp) -> Timestamp {
-        let ceiling = (MIN_RETRY_US << attempts.min(5)).min(MAX_RETRY_US);
+    fn retry_time(&mut self, unfinished: &CommitDelivery, ceiling: u64, now: Timestamp) -> Timestamp {
         let (earliest, latest) = (now.plus(ceiling / 2), now.plus(ceiling));
         unfinished
             .check_at
@@ -113,7 +116,11 @@ impl RetrySchedule {
         effects: &mut Effects<Unsynced>,
     ) {
         let attempts = unfinished.targets[index].attempts.saturating_add(1);
-        let at = self.retry_time(unfinished, attempts, now);
+        let mut ceiling = (MIN_RETRY_US << attempts.min(5)).min(MAX_RETRY_US);
+        if window.hazards.contains_key(&branch) {
+            ceiling = ceiling.max(RETRY_PER_HAZARD_US * window.hazards.len() as u64);
+        }
+        let at = self.retry_time(unfinished, ceiling, now);
         self.schedule_check(branch.gtid, unfinished, at);
         let target = &mut unfinished.targets[index];
         let session = window

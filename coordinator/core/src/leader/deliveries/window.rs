@@ -10,7 +10,7 @@ use synod_proto::ids::{BranchId, InstanceId, SessionId, UnixMillis};
 /// Maximum number of unacknowledged deliveries in flight per database.
 const WINDOW_BRANCHES: usize = 1024;
 
-/// Number of stuck branches resent immediately to a new session. The others are resent when due, within 30 s.
+/// Number of stuck branches resent immediately to a new session. The others are resent when due.
 const STUCK_RESEND_COUNT: usize = 4096;
 
 /// Maximum number of deliveries for one database that a new session receives at once.

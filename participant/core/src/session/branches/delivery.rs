@@ -6,10 +6,18 @@ use crate::session::{CallerReply, Session, SessionEffect, SessionIgnoreReason, S
 use crate::store;
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::time::Duration;
 use synod_proto::ids::{BranchId, Gtid, RequestId, ResourceId};
 use synod_proto::session::{Outcome, SessionRequest};
 use synod_proto::text::truncate_text;
 use synod_proto::time::{Now, Timestamp};
+
+/// Maximum number of tracked branches that are known only from a delivery and missing from their database.
+const MAX_MISSING_BRANCHES: usize = 1024;
+
+/// Time without a redelivery after which such a branch is dropped. The session is not notified when an operator
+/// settles it.
+const MISSING_RETENTION: Duration = Duration::from_secs(600);
 
 /// Evidence that the resource manager committed a branch. An acknowledgement can be built only from this
 /// type.
@@ -41,7 +49,8 @@ impl Session {
         if !self.resources.contains_key(&resource) {
             return effects.push(SessionEffect::Ignored(SessionIgnoreReason::UnknownResource));
         }
-        if !self.branches.contains_key(&branch) && self.branches.len() >= self.config.max_branches {
+        let is_full = self.branches.len() >= self.config.max_branches.div_ceil(2);
+        if is_full && !self.branches.contains_key(&branch) {
             return effects.push(SessionEffect::Ignored(SessionIgnoreReason::TooManyBranches));
         }
         self.apply_outcome(now, branch, Some((resource, proof)), outcome, effects);
@@ -84,13 +93,17 @@ impl Session {
         outcome: Outcome,
         effects: &mut Vec<SessionEffect>,
     ) {
-        let (resource, proof, prepared_at, inquiry_count) = match self.branches.get(&branch) {
+        let (resource, proof, prepared_at, inquiry_count) = match self.branches.get_mut(&branch) {
             Some(TrackedBranch::Decided(decided)) if decided.outcome != outcome => {
                 return effects.push(SessionEffect::Notice(SessionNotice::Contradiction {
                     branch,
                     resource: decided.resource,
                     first: decided.outcome,
                 }));
+            }
+            Some(TrackedBranch::Decided(decided)) if decided.awaits_redelivery() => {
+                self.timers.cancel(SessionTimer::Branch(branch));
+                return effects.push(decided.finish(branch));
             }
             // Duplicate delivery. Only one attempt runs at a time, and failed attempts follow their own retry
             // schedule.
@@ -117,14 +130,15 @@ impl Session {
                 None => return effects.push(SessionEffect::Ignored(SessionIgnoreReason::UnknownBranch)),
             },
         };
-        let decided = KnownOutcome {
+        let mut decided = KnownOutcome {
             resource,
             outcome,
             proof,
             prepared_at,
             inquiry_count,
-            is_in_flight: true,
+            is_in_flight: false,
             attempt_count: 0,
+            has_existed: self.branches.contains_key(&branch),
             unknown: None,
             hazard: None,
             awaited_by: None,
@@ -186,7 +200,8 @@ impl Session {
 
     /// Handles a branch that must commit but is unknown to its database. This never leads to an
     /// acknowledgement or a rollback: the commit is retried. Once `hazard_timeout` has elapsed and two
-    /// listings omit the branch, a hazard is also reported.
+    /// listings omit the branch, a hazard is reported. From then on the leader paces the retries, and they end
+    /// when an operator settles the delivery.
     fn on_unknown(&mut self, now: Now, branch: BranchId, detail: String, effects: &mut Vec<SessionEffect>) {
         let timeout = self.config.hazard_timeout;
         let Some(TrackedBranch::Decided(decided)) = self.branches.get_mut(&branch) else {
@@ -195,9 +210,12 @@ impl Session {
         let unknown = decided.unknown.get_or_insert(SuspectedHazard {
             since: now.monotonic,
             absent_count: 0,
+            is_reported: false,
         });
         let is_proven = unknown.absent_count >= MIN_ABSENT_LISTINGS
             && now.monotonic.duration_since(unknown.since) >= timeout;
+        unknown.is_reported = is_proven;
+        let has_existed = decided.has_existed;
         if is_proven {
             let (resource, text) = (decided.resource, truncate_text(detail));
             let is_new = decided.hazard.as_ref() != Some(&text);
@@ -219,7 +237,26 @@ impl Session {
                 effects,
             );
         }
-        self.schedule_finish(now, branch);
+        if !has_existed {
+            let delay = if is_proven { MISSING_RETENTION } else { timeout };
+            self.track_missing(branch, now.monotonic.plus_duration(delay), effects);
+        } else if !is_proven {
+            self.schedule_finish(now, branch);
+        }
+    }
+
+    /// Keeps a missing branch until its next attempt or, if it was reported, its expiry. If there are too many, one
+    /// is dropped, preferably a reported one. That is safe: the leader redelivers it, and a listing adopts it.
+    fn track_missing(&mut self, branch: BranchId, until: Timestamp, effects: &mut Vec<SessionEffect>) {
+        self.timers.set(SessionTimer::Branch(branch), until);
+        self.missing.insert(branch);
+        if self.missing.len() > MAX_MISSING_BRANCHES {
+            let reported = self.missing.iter().find(|one| match &self.branches[*one] {
+                TrackedBranch::Decided(decided) => decided.awaits_redelivery(),
+                TrackedBranch::Working | TrackedBranch::InDoubt(_) => false,
+            });
+            self.forget(reported.copied().unwrap_or(branch), effects);
+        }
     }
 
     fn schedule_finish(&mut self, now: Now, branch: BranchId) -> Timestamp {
@@ -293,6 +330,7 @@ impl Session {
 
     pub(super) fn forget(&mut self, branch: BranchId, effects: &mut Vec<SessionEffect>) {
         self.branches.remove(&branch);
+        self.missing.remove(&branch);
         self.timers.cancel(SessionTimer::Branch(branch));
         self.complete_if_applied(branch.gtid, effects);
     }

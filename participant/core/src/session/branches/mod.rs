@@ -90,6 +90,8 @@ pub(super) struct KnownOutcome {
     inquiry_count: u32,
     is_in_flight: bool,
     attempt_count: u32,
+    /// Whether the branch ran in this process or was listed, as opposed to only being named in a delivery.
+    has_existed: bool,
     unknown: Option<SuspectedHazard>,
     hazard: Option<String>,
     /// The request to complete when the transaction's last branch is applied, if all its branches are local.
@@ -102,6 +104,8 @@ pub(super) struct KnownOutcome {
 struct SuspectedHazard {
     since: Timestamp,
     absent_count: u32,
+    /// Whether the last attempt ended in a hazard report. The next one then waits for a redelivery.
+    is_reported: bool,
 }
 
 /// For model checking; see [`Session::hash_state`].
@@ -134,7 +138,16 @@ impl Hash for KnownOutcome {
 }
 
 impl KnownOutcome {
-    fn finish(&self, branch: BranchId) -> SessionEffect {
+    fn awaits_redelivery(&self) -> bool {
+        self.unknown.as_ref().is_some_and(|unknown| unknown.is_reported)
+    }
+
+    /// Starts an attempt to apply the outcome.
+    fn finish(&mut self, branch: BranchId) -> SessionEffect {
+        self.is_in_flight = true;
+        if let Some(unknown) = &mut self.unknown {
+            unknown.is_reported = false;
+        }
         SessionEffect::Finish {
             branch,
             resource: self.resource,
@@ -339,7 +352,12 @@ impl Session {
             }
             Some(TrackedBranch::Decided(decided)) => {
                 // The branch exists in the database after all.
+                let is_slowed = self.missing.remove(&branch) || decided.awaits_redelivery();
                 decided.unknown = None;
+                decided.has_existed = true;
+                if is_slowed {
+                    self.timers.set(SessionTimer::Branch(branch), now.monotonic);
+                }
                 return;
             }
             // The branch is prepared and `SessionInput::Prepared` has yet to arrive.
@@ -476,8 +494,10 @@ impl Session {
     pub(super) fn on_branch_timer(&mut self, now: Now, branch: BranchId, effects: &mut Vec<SessionEffect>) {
         match self.branches.get_mut(&branch) {
             Some(TrackedBranch::InDoubt(_)) => self.inquire(now, branch, effects),
+            Some(TrackedBranch::Decided(decided)) if decided.awaits_redelivery() => {
+                self.forget(branch, effects);
+            }
             Some(TrackedBranch::Decided(decided)) if !decided.is_in_flight => {
-                decided.is_in_flight = true;
                 effects.push(decided.finish(branch));
             }
             Some(TrackedBranch::Working | TrackedBranch::Decided(_)) | None => {}

@@ -282,6 +282,7 @@ fn await_applied_times_out_without_proof_of_commit() {
             ),
             "{effects:?}"
         );
+        session.step(at(10_003), SessionInput::Tick);
         assert_eq!(
             session.step(at(10_003), committed(1, store::FinishResult::Applied)),
             vec![acknowledge(1)]
@@ -381,7 +382,8 @@ fn failed_finish_is_retried_without_blocking_others() {
 }
 
 /// T8, C5, C11: "unknown" for a branch that must commit never leads to an acknowledgement or a rollback. It
-/// becomes a hazard only after the timeout and two listings without the branch, and is retried even then.
+/// becomes a hazard only after the timeout and two listings without the branch, and is retried even then,
+/// whenever it is redelivered.
 #[test]
 fn c5_c11_unknown_is_a_hazard_only_when_it_is_certain() {
     let mut session = serving();
@@ -435,12 +437,80 @@ fn c5_c11_unknown_is_a_hazard_only_when_it_is_certain() {
 
     // If the row reappears because the database was restored to a later point, the commit is applied
     // normally.
-    let again = effects_until(&mut session, 60_000);
-    assert_eq!(again[0], finish(1, Outcome::Committed));
+    assert_eq!(effects_until(&mut session, 60_000), vec![]);
+    let again = session.step(at(60_000), deliver(1, 1, Outcome::Committed));
+    assert_eq!(again, vec![finish(1, Outcome::Committed)]);
     assert_eq!(
         session.step(at(60_001), committed(1, store::FinishResult::Applied)),
         vec![acknowledge(1)]
     );
+}
+
+/// T8: however many branches another service makes up, few are tracked, and real ones are adopted.
+#[test]
+fn t8_made_up_branches_leave_room_for_listed_ones() {
+    let mut session = serving();
+    for call in 0..70_000 {
+        let branch = gtid(9).branch(CallId(call), ExecutionId(0));
+        let outcome = Outcome::Committed;
+        session.step(at(1), received(1, deliver_to(RESOURCE, branch, outcome, 0)));
+        // The database has not responded about the later ones yet.
+        if call < 2_000 {
+            let finished = Ok(store::FinishResult::Unknown("no row".to_string()));
+            session.step(
+                at(1),
+                SessionInput::Finished {
+                    branch,
+                    outcome,
+                    finished,
+                },
+            );
+            assert!(session.queue_sizes().branch_count <= 1_024);
+        }
+    }
+    session.step(at(2), list(vec![listed(1)]));
+    assert_eq!(
+        session.step(at(3), inquiry_response(1, InquiryResult::Committed)),
+        vec![finish(1, Outcome::Committed)]
+    );
+}
+
+/// Returns a session that has reported branch 1 as a hazard within its first 20 s.
+fn with_hazard(has_prepared: bool) -> Session {
+    let mut session = serving();
+    if has_prepared {
+        session.step(at(1), prepared(1));
+    }
+    session.step(at(1), deliver(1, 1, Outcome::Committed));
+    session.step(at(2), unknown());
+    assert_eq!(
+        effects_until(&mut session, 19_000),
+        vec![finish(1, Outcome::Committed)]
+    );
+    assert_eq!(session.step(at(19_000), unknown()).len(), 2);
+    session
+}
+
+/// T8: a branch that reappears holds locks, so it does not wait for the slow redelivery.
+#[test]
+fn t8_hazard_is_committed_as_soon_as_it_is_listed() {
+    for has_prepared in [false, true] {
+        let mut session = with_hazard(has_prepared);
+        assert_eq!(
+            session.step(at(19_001), list(vec![listed(1)])),
+            vec![finish(1, Outcome::Committed)]
+        );
+    }
+}
+
+/// T8: once an operator has settled a delivery, the leader stops repeating it.
+#[test]
+fn t8_hazard_is_not_retried_without_a_redelivery() {
+    for has_prepared in [false, true] {
+        let mut session = with_hazard(has_prepared);
+        assert_eq!(effects_until(&mut session, 700_000), vec![]);
+        assert_eq!(session.queue_sizes().branch_count, usize::from(has_prepared));
+    }
 }
 
 /// T8: "unknown" is not a hazard while the database lists the branch. Some databases report it while the
@@ -459,12 +529,13 @@ fn unknown_is_not_a_hazard_while_the_branch_is_listed() {
             monotonic: next,
             wall: UnixMillis(0),
         };
-        for effect in session.step(now, SessionInput::Tick) {
-            seen.extend(match effect {
-                SessionEffect::List { .. } => session.step(now, list(vec![listed(1)])),
-                SessionEffect::Finish { .. } => session.step(now, unknown()),
-                other => vec![other],
-            });
+        let mut effects = session.step(now, SessionInput::Tick);
+        while let Some(effect) = effects.pop() {
+            match effect {
+                SessionEffect::List { .. } => effects.extend(session.step(now, list(vec![listed(1)]))),
+                SessionEffect::Finish { .. } => effects.extend(session.step(now, unknown())),
+                other => seen.push(other),
+            }
         }
     }
     assert_eq!(seen, vec![]);
