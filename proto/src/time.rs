@@ -51,6 +51,41 @@ pub struct Now {
     pub wall: UnixMillis,
 }
 
+/// Time without a sign of slowness after which a [`TimeoutScale`] halves, in microseconds.
+const SCALE_DECAY_US: u64 = 60_000_000;
+
+/// A factor for timeouts that are too short for a slow machine, between 1 and `MAX_FACTOR`, which must be a power
+/// of two. It doubles with every expiry but the first, and halves every minute.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct TimeoutScale<const MAX_FACTOR: u32> {
+    /// Twice the factor, or less than 2 after it has decayed completely.
+    weight: u32,
+    since: Timestamp,
+}
+
+impl<const MAX_FACTOR: u32> TimeoutScale<MAX_FACTOR> {
+    #[must_use]
+    pub fn factor(self, now: Timestamp) -> u32 {
+        (self.weight_at(now) / 2).max(1)
+    }
+
+    /// Records that a timeout has expired.
+    pub fn grow(&mut self, now: Timestamp) {
+        self.weight = (2 * self.weight_at(now).max(1)).min(2 * MAX_FACTOR);
+        self.since = now;
+    }
+
+    /// Postpones the decay, because a shorter timeout would have expired.
+    pub fn hold(&mut self, now: Timestamp) {
+        self.weight = self.weight_at(now);
+        self.since = now;
+    }
+
+    fn weight_at(self, now: Timestamp) -> u32 {
+        self.weight >> (now.since(self.since) / SCALE_DECAY_US).min(31)
+    }
+}
+
 /// A timer queue with at most one timer per key, ordered by expiry.
 #[derive(Clone, Debug, Hash)]
 pub struct Timers<K> {

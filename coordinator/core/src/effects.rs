@@ -237,6 +237,10 @@ pub enum Notice {
     SnapshotInstalled {
         slot: Slot,
     },
+    /// The election timeouts have grown after repeated elections, or have decayed (L11).
+    ElectionTimeoutChanged {
+        min_ms: u64,
+    },
     /// This machine's clock jumped ahead while the process was running, and is not trusted yet.
     ClockJumped {
         ahead_ms: u64,

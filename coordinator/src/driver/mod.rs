@@ -508,6 +508,10 @@ impl Driver {
             Notice::SlotRepaired { slot } => {
                 tracing::warn!(%replica, %slot, "repaired an unreadable log record; the disk may be failing");
             }
+            Notice::ElectionTimeoutChanged { min_ms } => tracing::info!(
+                min_ms,
+                "changed the election timeout, which grows after repeated elections and then decays"
+            ),
             Notice::ClockJumped { ahead_ms } => tracing::warn!(
                 %replica,
                 ahead_ms,

@@ -22,8 +22,10 @@ const MIN_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// Time within which a running peer with a lower id dials this replica.
 const INBOUND_WAIT: Duration = Duration::from_secs(2);
-/// Timeout for connecting and completing the handshake.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for the TCP connection, which the kernel accepts promptly even on a slow machine.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for connecting and completing the handshakes: as long as the peer waits for them.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, thiserror::Error)]
 enum DialError {
@@ -33,8 +35,8 @@ enum DialError {
     RejectedByPeer(String),
     #[error(transparent)]
     Rejected(#[from] HandshakeError),
-    #[error("no response within {} ms", CONNECT_TIMEOUT.as_millis())]
-    Timeout,
+    #[error("no response within {} ms", .0.as_millis())]
+    Timeout(Duration),
 }
 
 impl PeerTransport {
@@ -57,7 +59,10 @@ impl PeerTransport {
                 }
             }
             let connecting = timeout(CONNECT_TIMEOUT, self.connect(&connector, peer, &address));
-            match connecting.await.unwrap_or(Err(DialError::Timeout)) {
+            match connecting
+                .await
+                .unwrap_or(Err(DialError::Timeout(CONNECT_TIMEOUT)))
+            {
                 Ok(connection) => {
                     last_logged.clear();
                     let since = Instant::now();
@@ -104,7 +109,8 @@ impl PeerTransport {
     ) -> Result<PeerConnection, DialError> {
         let mut version = self.identity.newest_version;
         loop {
-            let io = connector.open(address).await?;
+            let opened = timeout(OPEN_TIMEOUT, connector.open(address)).await;
+            let io = opened.map_err(|_| DialError::Timeout(OPEN_TIMEOUT))??;
             let connection = self.security.connect(io, address).await?;
             match self.initiate_handshake(connection, peer, version).await {
                 Err(DialError::RejectedByPeer(_)) if version > ProtocolVersion::OLDEST => {

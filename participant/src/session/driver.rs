@@ -451,6 +451,7 @@ impl SessionDriver {
             self.connector.clone(),
             connection,
             address,
+            self.shared.core().timeout_factor(self.shared.clocks.now()),
             request_receiver,
             self.events.clone(),
         ));

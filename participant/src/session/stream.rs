@@ -54,14 +54,15 @@ const _: () = assert!(
         < MAX_MESSAGE_BYTES
 );
 
-/// Builds the endpoint of a replica.
+/// Builds the endpoint of a replica, with the timeouts multiplied by `timeout_factor`.
 ///
 /// # Errors
 /// Returns a message describing why the address is invalid.
-fn replica(connector: &Connector, address: &str) -> Result<Endpoint, String> {
+fn replica(connector: &Connector, address: &str, timeout_factor: u32) -> Result<Endpoint, String> {
     Ok(endpoint(connector, address)?
+        .connect_timeout(CONNECT_TIMEOUT * timeout_factor)
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
-        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT * timeout_factor)
         .keep_alive_while_idle(true))
 }
 
@@ -86,10 +87,19 @@ pub(super) async fn run(
     connector: Connector,
     connection: ConnectionId,
     address: String,
+    timeout_factor: u32,
     requests: mpsc::UnboundedReceiver<SessionRequest>,
     inputs: mpsc::Sender<Vec<SessionInput>>,
 ) {
-    let result = run_stream(&connector, connection, &address, requests, &inputs).await;
+    let result = run_stream(
+        &connector,
+        connection,
+        &address,
+        timeout_factor,
+        requests,
+        &inputs,
+    )
+    .await;
     let error = result
         .err()
         .unwrap_or_else(|| "the replica closed the stream".into());
@@ -105,10 +115,13 @@ async fn run_stream(
     connector: &Connector,
     connection: ConnectionId,
     address: &str,
+    timeout_factor: u32,
     requests: mpsc::UnboundedReceiver<SessionRequest>,
     inputs: &mpsc::Sender<Vec<SessionInput>>,
 ) -> Result<(), BoxError> {
-    let channel = connector.connect(&replica(connector, address)?).await?;
+    let channel = connector
+        .connect(&replica(connector, address, timeout_factor)?)
+        .await?;
     if inputs
         .send(vec![SessionInput::Opened { connection }])
         .await

@@ -14,5 +14,6 @@ mod reordering;
 mod scenarios;
 mod scripted;
 mod sim_cli;
+mod slow_machines;
 mod steps;
 mod transactions;

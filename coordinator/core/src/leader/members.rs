@@ -144,7 +144,7 @@ impl LeaderState {
 
     /// Returns this leader and the replicas that responded recently.
     fn reachable(&self, cx: &LeaderContext<'_>) -> BTreeSet<ReplicaId> {
-        let timeout_us = cx.config.timing.max_election_timeout_us;
+        let timeout_us = cx.timing.max_election_timeout_us;
         let reachable = self.paxos.responsive_within(cx.now.monotonic, timeout_us);
         reachable.copied().chain([self.paxos.ballot.replica]).collect()
     }

@@ -54,6 +54,7 @@ use crate::config::Config;
 use crate::effects::{Effects, Unsynced};
 use crate::entry;
 use crate::ignored::IgnoreReason;
+use crate::paxos::election::Timing;
 use crate::paxos::members::Membership;
 use crate::paxos::proposer::{Leader, LogBarrier};
 use crate::paxos::{PeerMessage, Slot};
@@ -108,6 +109,8 @@ pub struct LeaderQueueLengths {
 pub(crate) struct LeaderContext<'a> {
     pub(crate) now: Now,
     pub(crate) config: &'a Config,
+    /// The timing in effect, whose election timeouts may exceed the configured ones.
+    pub(crate) timing: Timing,
     pub(crate) machine: &'a StateMachine,
     pub(crate) members: &'a Membership,
     pub(crate) clock: &'a SteadyClock,
@@ -277,7 +280,7 @@ impl LeaderState {
     /// Runs the leader's periodic work. Returns `false` if a quorum is unreachable and the leader must step
     /// down.
     pub(crate) fn on_heartbeat(&mut self, cx: &mut LeaderContext<'_>) -> bool {
-        let (now, timing, machine) = (cx.now.monotonic, cx.config.timing, cx.machine);
+        let (now, timing, machine) = (cx.now.monotonic, cx.timing, cx.machine);
         if !self
             .paxos
             .has_quorum(now, timing.max_election_timeout_us, cx.members)
@@ -328,7 +331,7 @@ impl LeaderState {
     }
 
     fn heartbeat(&self, cx: &LeaderContext<'_>) -> PeerMessage {
-        let timeout_us = cx.config.timing.min_election_timeout_us;
+        let timeout_us = cx.timing.min_election_timeout_us;
         let members = cx.members;
         let has_quorum = self.paxos.has_quorum(cx.now.monotonic, timeout_us, members);
         self.paxos.heartbeat(cx.decided_up_to, has_quorum)

@@ -5,12 +5,21 @@
 //! changes no state, so a partitioned replica does not raise ballots. The candidate's log need not be up to
 //! date: the winner fetches missing decided slots before it proposes. The cluster thus makes progress even if
 //! only a lagging replica can reach a quorum (Omni-Paxos, section 3).
+//!
+//! On a slow machine, fixed timeouts would depose one live leader after the other. They therefore grow with every
+//! round of ballots that no lost connection explains, and decay when the leader is punctual again (L11).
 
 use super::members::Membership;
 use crate::random::Random;
 use crate::time::Timestamp;
 use alloc::collections::BTreeSet;
+use core::hash::{Hash, Hasher};
 use synod_proto::ids::ReplicaId;
+use synod_proto::time::TimeoutScale;
+
+/// Limit on the growth of the election timeouts. By default they then are 2 to 4 s, so that a failover still ends
+/// before participants reject new work.
+const MAX_TIMEOUT_FACTOR: u32 = 8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
@@ -35,8 +44,15 @@ impl Default for Timing {
 }
 
 /// A replica's election state.
-#[derive(Clone, Debug, Hash)]
+#[derive(Clone, Debug)]
 pub(crate) struct ElectionState {
+    /// The configured timing, with the election timeouts scaled.
+    pub(crate) timing: Timing,
+    scale: TimeoutScale<MAX_TIMEOUT_FACTOR>,
+    /// Highest round that `scale` accounts for.
+    scaled_round: u64,
+    /// Whether the start of this process or the loss of a peer explains the next round.
+    is_round_expected: bool,
     /// When to start an election, unless a leader makes contact first.
     pub(crate) deadline: Timestamp,
     /// Time of the last message from a leader that has a quorum.
@@ -48,9 +64,26 @@ pub(crate) struct ElectionState {
     pub(crate) max_round: u64,
 }
 
+/// For the model checker, in which any timer may fire at any time: excludes the lengths of the timeouts.
+impl Hash for ElectionState {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        (
+            self.leader_contact_at,
+            self.attempt,
+            &self.granted,
+            self.max_round,
+        )
+            .hash(state);
+    }
+}
+
 impl ElectionState {
-    pub(crate) fn new(random: &mut Random, max_round: u64) -> Self {
+    pub(crate) fn new(timing: Timing, random: &mut Random, max_round: u64) -> Self {
         Self {
+            timing,
+            scale: TimeoutScale::default(),
+            scaled_round: max_round,
+            is_round_expected: true,
             deadline: Timestamp(u64::MAX),
             leader_contact_at: None,
             attempt: random.next_u64() >> 1,
@@ -59,30 +92,66 @@ impl ElectionState {
         }
     }
 
+    /// Adapts the timeouts to the rounds seen so far. Returns whether they have changed.
+    pub(crate) fn scale_timeouts(&mut self, now: Timestamp, configured: &Timing) -> bool {
+        if self.max_round > self.scaled_round {
+            self.scaled_round = self.max_round;
+            if !core::mem::take(&mut self.is_round_expected) {
+                self.scale.grow(now);
+            }
+        }
+        let factor = u64::from(self.scale.factor(now));
+        let scaled = Timing {
+            min_election_timeout_us: configured.min_election_timeout_us * factor,
+            max_election_timeout_us: configured.max_election_timeout_us * factor,
+            ..*configured
+        };
+        core::mem::replace(&mut self.timing, scaled) != scaled
+    }
+
+    /// Excuses the next round: a crashed leader says nothing about the timeouts.
+    pub(crate) fn on_peer_gone(&mut self) {
+        self.is_round_expected = true;
+    }
+
+    /// Postpones the decay if half the timeouts would have ended the current leadership. `has_contact` returns
+    /// whether the leader and its followers have heard from each other within a timeout.
+    pub(crate) fn hold_timeouts(&mut self, now: Timestamp, has_contact: impl FnOnce(u64) -> bool) {
+        if !has_contact(self.timing.min_election_timeout_us / 2) {
+            self.scale.hold(now);
+        }
+    }
+
     /// Restarts the timer with a new random timeout. Also called at startup, so that downtime does not count.
-    pub(crate) fn reset_timer(&mut self, now: Timestamp, timing: &Timing, random: &mut Random) {
+    pub(crate) fn reset_timer(&mut self, now: Timestamp, random: &mut Random) {
         self.granted.clear();
-        self.deadline =
-            now.plus(random.between(timing.min_election_timeout_us, timing.max_election_timeout_us));
+        self.deadline = now.plus(random.between(
+            self.timing.min_election_timeout_us,
+            self.timing.max_election_timeout_us,
+        ));
     }
 
     /// Schedules an early election after the leader stepped down, with jitter so that replicas do not
     /// collide.
-    pub(crate) fn expedite_election(&mut self, now: Timestamp, timing: &Timing, random: &mut Random) {
+    pub(crate) fn expedite_election(&mut self, now: Timestamp, random: &mut Random) {
         self.leader_contact_at = None;
-        let soon = now.plus(random.between(0, timing.heartbeat_us));
+        let soon = now.plus(random.between(0, self.timing.heartbeat_us));
         self.deadline = self.deadline.min(soon);
     }
 
-    pub(crate) fn on_leader_contact(&mut self, now: Timestamp, timing: &Timing, random: &mut Random) {
-        self.leader_contact_at = Some(now);
-        self.reset_timer(now, timing, random);
+    pub(crate) fn on_leader_contact(&mut self, now: Timestamp, is_same_leader: bool, random: &mut Random) {
+        if let Some(at) = self.leader_contact_at.replace(now)
+            && is_same_leader
+        {
+            self.hold_timeouts(now, |timeout_us| now.since(at) < timeout_us);
+        }
+        self.reset_timer(now, random);
     }
 
     /// Returns whether to grant a pre-vote.
-    pub(crate) fn would_promise(&self, now: Timestamp, timing: &Timing) -> bool {
+    pub(crate) fn would_promise(&self, now: Timestamp) -> bool {
         self.leader_contact_at
-            .is_none_or(|at| now.since(at) >= timing.min_election_timeout_us)
+            .is_none_or(|at| now.since(at) >= self.timing.min_election_timeout_us)
     }
 
     pub(crate) fn observe_round(&mut self, round: u64) {
@@ -90,14 +159,8 @@ impl ElectionState {
     }
 
     /// Starts a pre-vote, granted by this replica itself, and returns its number.
-    pub(crate) fn begin_attempt(
-        &mut self,
-        own: ReplicaId,
-        now: Timestamp,
-        timing: &Timing,
-        random: &mut Random,
-    ) -> u64 {
-        self.reset_timer(now, timing, random);
+    pub(crate) fn begin_attempt(&mut self, own: ReplicaId, now: Timestamp, random: &mut Random) -> u64 {
+        self.reset_timer(now, random);
         self.attempt += 1;
         self.granted = BTreeSet::from([own]);
         self.attempt

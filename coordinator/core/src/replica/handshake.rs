@@ -150,6 +150,7 @@ impl Replica {
         if !self.peers.has_connection(peer) {
             self.admission.on_peer_gone(peer);
             self.checkpoints.on_peer_gone(peer);
+            self.election.on_peer_gone();
             // This peer may have been the only one blocking this process. The others have responded and are
             // not asked again.
             self.admit_if_known(effects);

@@ -171,9 +171,7 @@ impl Replica {
 
     pub(super) fn begin_pre_vote(&mut self, now: Now, effects: &mut Effects<Unsynced>) {
         let own = self.config.replica;
-        let attempt = self
-            .election
-            .begin_attempt(own, now.monotonic, &self.config.timing, &mut self.random);
+        let attempt = self.election.begin_attempt(own, now.monotonic, &mut self.random);
         self.role = PaxosRole::Follower { leader: None };
         if self.election.has_quorum(&self.members) {
             return self.begin_phase_one(now, effects);
@@ -192,14 +190,14 @@ impl Replica {
         if is_of_members && !self.may_participate() {
             return;
         }
-        let timing = self.config.timing;
+        let timing = self.election.timing;
         let granted = match &self.role {
             PaxosRole::Leader(leadership) => {
                 !leadership
                     .paxos
                     .has_quorum(now.monotonic, timing.min_election_timeout_us, &self.members)
             }
-            _ => self.election.would_promise(now.monotonic, &timing),
+            _ => self.election.would_promise(now.monotonic),
         };
         let round = self.election.max_round.max(self.acceptor.promised().round);
         let decided_up_to = self.acceptor.meta().decided_up_to;
@@ -244,7 +242,7 @@ impl Replica {
             start: self.acceptor.meta().start,
         };
         let above = self.acceptor.meta().decided_up_to;
-        let deadline = now.monotonic.plus(self.config.timing.max_election_timeout_us);
+        let deadline = now.monotonic.plus(self.election.timing.max_election_timeout_us);
         self.role = PaxosRole::Candidate(Candidate::new(ballot, deadline, self.members.changed_at()));
         // Wait until the start counter is synced. It may just have been raised, and a later process that did
         // not find it on disk would reuse this ballot.
@@ -278,8 +276,7 @@ impl Replica {
                 );
             }
             // Give the candidate time to win before starting an election here.
-            self.election
-                .reset_timer(now.monotonic, &self.config.timing, &mut self.random);
+            self.election.reset_timer(now.monotonic, &mut self.random);
         }
         effects.send_gated(from, response);
     }
@@ -394,8 +391,7 @@ impl Replica {
         if !has_quorum {
             if matches!(self.role, PaxosRole::Follower { leader: Some(known) } if known == ballot) {
                 self.role = PaxosRole::Follower { leader: None };
-                self.election
-                    .expedite_election(now.monotonic, &self.config.timing, &mut self.random);
+                self.election.expedite_election(now.monotonic, &mut self.random);
             }
             // Still respond to a leader without a quorum, so that it can regain one.
         } else {
@@ -431,9 +427,10 @@ impl Replica {
         if self.own_ballot().is_some() {
             return;
         }
+        let is_known = matches!(self.role, PaxosRole::Follower { leader: Some(known) } if known == ballot);
         self.election
-            .on_leader_contact(now.monotonic, &self.config.timing, &mut self.random);
-        if !matches!(self.role, PaxosRole::Follower { leader: Some(known) } if known == ballot) {
+            .on_leader_contact(now.monotonic, is_known, &mut self.random);
+        if !is_known {
             self.role = PaxosRole::Follower { leader: Some(ballot) };
             self.stats.on_leader(ballot);
             effects.notice(Notice::Following(ballot.replica));
@@ -463,8 +460,7 @@ impl Replica {
                 } else {
                     self.poll_for_decided(now, effects);
                     self.role = PaxosRole::Follower { leader: None };
-                    self.election
-                        .reset_timer(now.monotonic, &self.config.timing, &mut self.random);
+                    self.election.reset_timer(now.monotonic, &mut self.random);
                 }
             }
             PaxosRole::Candidate(candidate) if now.monotonic >= candidate.deadline => {

@@ -224,7 +224,7 @@ impl Replica {
     pub fn new(config: Config, recovered: RecoveredState, process: ProcessNonce, seed: u64) -> Self {
         config.check();
         let mut random = Random::new(seed);
-        let election = ElectionState::new(&mut random, recovered.meta.promised.round);
+        let election = ElectionState::new(config.timing, &mut random, recovered.meta.promised.round);
         let known_from_disk_up_to = recovered.meta.decided_up_to;
         let mut acceptor = Acceptor::new(recovered);
         acceptor.set_decided_at_start(Slot::ZERO);
@@ -302,8 +302,7 @@ impl Replica {
         self.acceptor.begin_start();
         self.begin_admission();
         self.record_initial_digest();
-        self.election
-            .reset_timer(now.monotonic, &self.config.timing, &mut self.random);
+        self.election.reset_timer(now.monotonic, &mut self.random);
         let is_pending = matches!(self.admission, AdmissionState::Pending { .. });
         if is_pending && self.members.is_quorum([&self.config.replica]) {
             self.admit(&mut effects);
@@ -361,6 +360,10 @@ impl Replica {
         if let Some(ahead_ms) = self.clock.take_jump_report() {
             effects.notice(Notice::ClockJumped { ahead_ms });
         }
+        if self.election.scale_timeouts(now.monotonic, &self.config.timing) {
+            let min_ms = self.election.timing.min_election_timeout_us / 1_000;
+            effects.notice(Notice::ElectionTimeoutChanged { min_ms });
+        }
         self.apply_deferred(now, &mut effects);
         for input in inputs {
             self.on_input(now, input, &mut effects);
@@ -404,8 +407,7 @@ impl Replica {
             ReplicaInput::WriteFailed { text, kind } => self.on_write_failed(now, text, kind, effects),
             ReplicaInput::WritesResumed => {
                 self.storage = StorageState::Writable;
-                self.election
-                    .reset_timer(now.monotonic, &self.config.timing, &mut self.random);
+                self.election.reset_timer(now.monotonic, &mut self.random);
             }
             ReplicaInput::Drain => {
                 self.is_draining = true;
@@ -473,6 +475,7 @@ impl Replica {
         let cx = LeaderContext {
             now,
             config: &self.config,
+            timing: self.election.timing,
             machine: &self.machine,
             members: &self.members,
             clock: &self.clock,

@@ -273,6 +273,13 @@ impl Replica {
     // ---- maintaining leadership ----
 
     pub(super) fn on_heartbeat_time(&mut self, now: Now, effects: &mut Effects<Unsynced>) {
+        if let PaxosRole::Leader(leadership) = &self.role {
+            self.election.hold_timeouts(now.monotonic, |timeout_us| {
+                leadership
+                    .paxos
+                    .has_quorum(now.monotonic, timeout_us, &self.members)
+            });
+        }
         if let Some((leadership, mut cx)) = self.leading(now, effects)
             && !leadership.on_heartbeat(&mut cx)
         {
@@ -325,8 +332,7 @@ impl Replica {
         }
         self.reject_transfer(reason, effects);
         if let Some(now) = now {
-            self.election
-                .reset_timer(now.monotonic, &self.config.timing, &mut self.random);
+            self.election.reset_timer(now.monotonic, &mut self.random);
         }
     }
 }

@@ -18,7 +18,7 @@ use core::time::Duration;
 use synod_proto::database::Database;
 use synod_proto::ids::{ClusterId, RequestId, ResourceId};
 use synod_proto::session::{Rejection, SessionRequest};
-use synod_proto::time::{Now, Timestamp};
+use synod_proto::time::{Now, TimeoutScale, Timestamp};
 
 /// Maximum number of leader hints followed without backoff. A fresh hint is almost always right, but replicas
 /// that have missed an election can cause a redirect loop.
@@ -27,6 +27,10 @@ const MAX_REDIRECTS: u32 = 3;
 /// Maximum backoff after a denial. Every attempt costs the replica a TLS handshake, and certificates and roles
 /// take about this long to reload.
 const MAX_DENIED_BACKOFF: Duration = Duration::from_secs(1);
+
+/// Limit on the growth of the timeouts (L11). A silent connection must still be detected within the 10 s for which
+/// rows may stay locked after an outage.
+const MAX_TIMEOUT_FACTOR: u32 = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ConnectionState {
@@ -63,6 +67,9 @@ pub(super) struct SessionConnection {
     /// The address and reason of the last denial, until that replica responds differently. It stays in the
     /// status, where another replica's redirect or outage would otherwise hide it.
     denial: Option<(String, String)>,
+    /// Start of the latest attempt to connect.
+    attempted_at: Timestamp,
+    pub(super) timeout_scale: TimeoutScale<MAX_TIMEOUT_FACTOR>,
 }
 
 /// For model checking; see [`Session::hash_state`].
@@ -76,7 +83,7 @@ impl Hash for SessionConnection {
 }
 
 impl SessionConnection {
-    pub(super) const fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self {
             state: ConnectionState::Waiting,
             id: ConnectionId(0),
@@ -91,6 +98,8 @@ impl SessionConnection {
             hop_count: 0,
             attempt_count: 0,
             denial: None,
+            attempted_at: Timestamp(0),
+            timeout_scale: TimeoutScale::default(),
         }
     }
 
@@ -138,12 +147,25 @@ impl SessionConnection {
 }
 
 impl Session {
+    /// Returns the factor by which timeouts have grown because replicas were slow. The driver applies it to the
+    /// transport's timeouts of a new stream.
+    #[must_use]
+    pub fn timeout_factor(&self, now: Now) -> u32 {
+        self.connection.timeout_scale.factor(now.monotonic)
+    }
+
     pub(super) fn on_connection_timer(&mut self, now: Now, effects: &mut Vec<SessionEffect>) {
         match self.connection.state {
             ConnectionState::Waiting => {
                 // The hop limit resets after a backoff.
                 self.connection.hop_count = 0;
                 self.connect(now, effects);
+            }
+            // The timer keeps its initial interval, so that an outage is noticed in time.
+            ConnectionState::Opening | ConnectionState::Attaching { .. }
+                if self.attempt_duration(now) < self.config.attach_timeout * self.timeout_factor(now) =>
+            {
+                self.set_attach_timer(now);
             }
             ConnectionState::Opening | ConnectionState::Attaching { .. } => {
                 self.close_connection(
@@ -456,6 +478,9 @@ impl Session {
                 .known_addresses()
                 .position(|address| *address == self.connection.address);
             self.connection.next_address = position.map_or(self.connection.next_address, |index| index + 1);
+        } else if self.attempt_duration(now) >= self.config.attach_timeout * self.timeout_factor(now) / 2 {
+            // The transport's timeouts end an attempt from half the attach timeout on.
+            self.connection.timeout_scale.grow(now.monotonic);
         }
         self.connection.state = ConnectionState::Waiting;
         self.connection.attachments.clear();
@@ -513,14 +538,21 @@ impl Session {
         self.connection.id = self.connection.next_id();
         self.connection.state = ConnectionState::Opening;
         self.connection.address.clone_from(&address);
-        self.timers.set(
-            SessionTimer::Connection,
-            now.monotonic.plus_duration(self.config.attach_timeout),
-        );
+        self.connection.attempted_at = now.monotonic;
+        self.set_attach_timer(now);
         effects.push(SessionEffect::Connect {
             connection: self.connection.id,
             address,
         });
+    }
+
+    fn set_attach_timer(&mut self, now: Now) {
+        let at = now.monotonic.plus_duration(self.config.attach_timeout);
+        self.timers.set(SessionTimer::Connection, at);
+    }
+
+    fn attempt_duration(&self, now: Now) -> Duration {
+        now.monotonic.duration_since(self.connection.attempted_at)
     }
 
     pub(super) fn known_addresses(&self) -> impl Iterator<Item = &String> {

@@ -149,7 +149,9 @@ impl Session {
         self.monitor.probe = Some(Probe {
             connection,
             address: address.clone(),
-            deadline: now.monotonic.plus_duration(PROBE_TIMEOUT),
+            deadline: now
+                .monotonic
+                .plus_duration(PROBE_TIMEOUT * self.timeout_factor(now)),
             is_redirected,
         });
         effects.push(SessionEffect::Probe {

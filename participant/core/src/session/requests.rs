@@ -319,6 +319,7 @@ impl Session {
         request: RequestId,
         effects: &mut Vec<SessionEffect>,
     ) {
+        let silence_timeout = self.config.response_timeout * self.timeout_factor(now);
         let Some(pending) = self.requests.get_mut(&request) else {
             return;
         };
@@ -335,7 +336,6 @@ impl Session {
         if pending.retry_at.is_some_and(|retry_at| now.monotonic >= retry_at) {
             return self.send_request(now, request, effects);
         }
-        let silence_timeout = self.config.response_timeout;
         let last_activity = self.connection.last_received().max(pending.sent_at);
         let silent_at = last_activity.plus_duration(silence_timeout);
         let waits_here = self
@@ -344,6 +344,7 @@ impl Session {
             .is_some_and(|serving| pending.outstanding.contains(&serving));
         if waits_here && pending.expects_prompt_response() && now.monotonic >= silent_at {
             self.timers.set(SessionTimer::Request(request), pending.deadline);
+            self.connection.timeout_scale.grow(now.monotonic);
             return self.close_connection(now, String::from("the replica stopped responding"), effects);
         }
         let next = if waits_here && pending.expects_prompt_response() {

@@ -454,7 +454,7 @@ pub struct SessionConfig {
     pub connect_backoff: Duration,
     /// Maximum reconnect backoff. It stays below the failover time of about half a second.
     pub max_connect_backoff: Duration,
-    /// Timeout for opening and attaching a stream.
+    /// Timeout for opening and attaching a stream. Like the response timeout, it grows if it expires repeatedly.
     pub attach_timeout: Duration,
     /// Time after which a silent stream is closed while a response is expected.
     pub response_timeout: Duration,
@@ -464,6 +464,8 @@ pub struct SessionConfig {
     /// Time without a leader after which new work is rejected. It covers several rounds of an election.
     pub outage_grace: Duration,
     pub max_pending_requests: usize,
+    /// Maximum number of tracked branches. Deliveries can fill only half of it, so that a listed branch is
+    /// adopted whatever other services commit.
     pub max_branches: usize,
     /// Delay between a prepare and the first inquiry. Most outcomes are delivered much sooner.
     pub inquire_backoff: Duration,

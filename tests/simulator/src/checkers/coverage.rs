@@ -369,6 +369,7 @@ fn name_of_notice(notice: &Notice) -> &'static str {
         Notice::CheckpointCorrupt => "corrupt checkpoint",
         Notice::ReceivingSnapshot { .. } => "snapshot download started",
         Notice::SnapshotInstalled { .. } => "snapshot installed",
+        Notice::ElectionTimeoutChanged { .. } => "election timeout changed",
         Notice::ClockJumped { .. } => "clock jumped",
         Notice::ClocksUnconfirmed { .. } => "clocks unconfirmed",
         Notice::Hazard { .. } => "hazard",

@@ -492,6 +492,24 @@ fn attach_timeout_closes_the_connection() {
     );
 }
 
+#[test]
+fn l11_attach_timeout_grows_up_to_a_cap_and_decays() {
+    let mut session = session();
+    let (mut connection, mut connected_at, mut timeouts_s) = (0, 0, Vec::new());
+    for (at_ms, effect) in run_until(&mut session, 30_000) {
+        match effect {
+            SessionEffect::Connect { connection: id, .. } => (connection, connected_at) = (id.0, at_ms),
+            SessionEffect::Disconnect { .. } => timeouts_s.push((at_ms - connected_at) / 1_000),
+            SessionEffect::Notice(SessionNotice::Outage(_)) => assert!(at_ms < 7_000, "{at_ms}"),
+            _ => {}
+        }
+    }
+    assert_eq!(timeouts_s, [2, 2, 4, 8, 8]);
+    open_and_attach(&mut session, at(30_000), connection);
+    let factors = [30_000, 90_000, 150_000].map(|ms| session.timeout_factor(at(ms)));
+    assert_eq!(factors, [4, 2, 1]);
+}
+
 pub(super) fn aborted() -> Decision {
     Decision::Aborted(AbortCause::new(AbortKind::Requested, "no"))
 }
