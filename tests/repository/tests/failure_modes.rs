@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 
 /// The letter of each group of failure modes, and the number of ids in it.
 const FAILURE_MODES: [(char, usize); 10] = [
-    ('A', 20),
-    ('B', 22),
+    ('A', 21),
+    ('B', 24),
     ('C', 17),
     ('D', 11),
     ('E', 9),
@@ -22,7 +22,7 @@ const FAILURE_MODES: [(char, usize); 10] = [
 ];
 
 /// The letter of each group of protocol rules, and the number of ids in it.
-const RULES: [(char, usize); 2] = [('T', 23), ('L', 10)];
+const RULES: [(char, usize); 2] = [('T', 23), ('L', 11)];
 
 /// The directories that are searched for tests.
 const SOURCE_DIRECTORIES: [&str; 5] = ["coordinator", "examples", "participant", "proto", "tests"];

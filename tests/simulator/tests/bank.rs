@@ -122,7 +122,7 @@ fn manually_rolled_back_branch_is_a_hazard() {
 /// T8: another service commits more branches than the victim tracks, none of which exists. The checkers verify
 /// that none is acknowledged.
 #[test]
-fn t8_made_up_branches_are_retried_slowly_until_an_operator_settles_them() -> CheckKind {
+fn b24_t8_made_up_branches_are_retried_slowly_until_an_operator_settles_them() -> CheckKind {
     let (mut world, _) = settled(WorldSetup::scripted(1, 3), 0)?;
     let history = add_service(&mut world, resource(0), 20);
     let count = |what| history.borrow().counts.get(what).copied().unwrap_or(0);

@@ -48,7 +48,7 @@ fn stall(world: &mut World, length_us: u64, pause_us: u64, is_shared: bool) -> R
 }
 
 #[test]
-fn l11_elections_stop_on_slow_machines_and_the_timeouts_decay_afterwards() -> CheckKind {
+fn a21_l11_elections_stop_on_slow_machines_and_the_timeouts_decay_afterwards() -> CheckKind {
     for (seed, pause_us, is_shared) in [(1, 700_000, false), (2, 700_000, true), (3, 1_500_000, false)] {
         let (mut world, _) = settled(WorldSetup::scripted(seed, 3), 1)?;
         assert_ne!(stall(&mut world, MINUTE_US, pause_us, is_shared)?, 0);
