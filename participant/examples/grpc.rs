@@ -50,5 +50,7 @@ async fn main() -> Result<(), BoxError> {
     let reserved = txn.client(&channel, InventoryClient::new).reserve(request).await?;
     let committed = txn.commit().await?;
     println!("{} bolts are left after transaction {}", reserved.get_ref().left, committed.gtid());
+    initiator.shutdown().await;
+    participant.shutdown().await;
     Ok(())
 }

@@ -28,6 +28,7 @@
 //! use synod::stores::redb::RedbResource;
 //! use synod::tls::{Roles, Tls};
 //! use synod::{BoxError, Participant};
+//! use tokio::signal::unix::{SignalKind, signal};
 //!
 //! # async fn run() -> Result<(), BoxError> {
 //! let store = RedbResource::open("orders.redb")?;
@@ -46,6 +47,7 @@
 //!     .open()
 //!     .await?;
 //!
+//! let mut sigterm = signal(SignalKind::terminate())?;
 //! let listener = tokio::net::TcpListener::bind("0.0.0.0:9001").await?;
 //! tonic::transport::Server::builder()
 //!     // Detects a caller whose machine has failed.
@@ -56,11 +58,10 @@
 //!     // For `synod outbox` and `synod inbox`.
 //!     .add_service(store.admin_server(AdminAccess::Operators(Roles::load("roles.toml")?)))
 //!     // .add_service(OrdersServer::new(OrdersService { orders, outbox }))
-//!     .serve_with_incoming_shutdown(tls.incoming(listener), async {
-//!         let _ = tokio::signal::ctrl_c().await;
-//!     })
+//!     .serve_with_incoming_shutdown(tls.incoming(listener), async move { _ = sigterm.recv().await })
 //!     .await?;
 //! relay.abort();
+//! // Waits for the outcomes of the branches that have voted.
 //! participant.shutdown().await;
 //! # drop(orders);
 //! # Ok(())

@@ -94,6 +94,22 @@ async fn a_service_starts_before_its_coordinator() -> Result<(), BoxError> {
     Ok(())
 }
 
+/// A new database is bound and attached only after the session has found a leader.
+#[tokio::test]
+async fn service_is_ready_only_when_its_databases_are_attached() {
+    let coordinator = TestCoordinator::start().await;
+    let lazy = Participant::builder().coordinators([coordinator.address()]);
+    let service = support::TestService::with(lazy.connect_lazy().unwrap(), MemoryStore::default()).await;
+    // Unlike a sleep, this observes every state.
+    let ready = async {
+        while !service.participant.is_ready() {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(DELIVERY_TIMEOUT, ready).await.unwrap();
+    service.add(&service.participant.begin(), "bolt", 1).await;
+}
+
 /// Until the service has reached the coordinator, transactional calls fail with a retryable error. Other
 /// calls are served.
 #[tokio::test]

@@ -12,7 +12,7 @@ use synod::{BoxError, Participant, Resource, RetryOptions, Retryable as _, Trans
 
 async fn connect(coordinator: &TestCoordinator) -> Participant {
     let builder = Participant::builder().coordinators([coordinator.address()]);
-    builder.connect().await.unwrap()
+    builder.shutdown_timeout(Duration::ZERO).connect().await.unwrap()
 }
 
 async fn open(participant: &Participant, path: &Path) -> Resource<RedbResource> {

@@ -27,6 +27,7 @@ mod rejections;
 mod retry;
 mod server_support;
 mod shared_branches;
+mod shutdown;
 mod spans;
 mod steps;
 mod support;

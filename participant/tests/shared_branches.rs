@@ -52,7 +52,7 @@ impl StockService {
     ) -> Self {
         let addresses = cluster.peers.values().map(|address| format!("http://{address}"));
         let builder = Participant::builder().coordinators(addresses);
-        let participant = builder.connect().await.unwrap();
+        let participant = builder.shutdown_timeout(Duration::ZERO).connect().await.unwrap();
         let store = open(RedbOptions::default().lock_timeout(Duration::from_secs(2))).unwrap();
         let stock = participant.attach(store).await.unwrap();
         Self {

@@ -52,7 +52,10 @@ impl Collector for ParticipantMetrics {
             &mut encoder,
             "synod_participant_connected",
             "1 if the participant has a leader, or lost it less than 5 s ago.",
-            [(NO_LABELS, ConstGauge::new(u64::from(self.0.is_ready())))],
+            [(
+                NO_LABELS,
+                ConstGauge::new(u64::from(self.0.session().is_connected())),
+            )],
         )?;
         encode_family(
             &mut encoder,

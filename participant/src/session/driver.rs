@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use synod_participant_core::session::{
     CallerReply, CallerRequest, ConnectionId, RequestTicket, Session, SessionConfig, SessionEffect,
-    SessionInput, SessionNotice,
+    SessionInput, SessionNotice, UnfinishedBranch,
 };
 use synod_proto::database::Database;
 use synod_proto::environment::{Clocks, Connector};
@@ -35,7 +35,7 @@ const MAX_INPUTS_PER_ITERATION: usize = 256;
 /// Number of coordinator messages queued for the driver before backpressure applies to the transport.
 const MAX_QUEUED_EVENTS: usize = 64;
 
-/// Time that a shutdown waits for in-progress commits and rollbacks, so that a hung store cannot block it.
+/// Time that a closing session waits for in-progress commits and rollbacks, so that a hung store cannot block it.
 const FINISH_GRACE: Duration = Duration::from_secs(5);
 
 /// Delay before retrying to bind a new database.
@@ -70,6 +70,7 @@ pub(super) enum SessionCommand {
         branch: BranchId,
     },
     Shutdown {
+        timeout: Duration,
         done: oneshot::Sender<()>,
     },
 }
@@ -108,6 +109,13 @@ impl SharedSessionState {
         Ok(())
     }
 
+    /// Returns whether the coordinator has accepted every registered database. The core alone cannot tell, because it
+    /// learns of a new database only once that is bound.
+    pub(super) fn are_all_attached(&self) -> bool {
+        let resources = unpoisoned(self.resources.lock());
+        resources.keys().all(|&id| self.core().is_attached(id))
+    }
+
     /// Returns a database's id and display name.
     fn database(&self, id: ResourceId) -> Database {
         let name = self.resource(id).map(|store| store.database_name());
@@ -130,6 +138,7 @@ type SessionChannels = (
 pub(super) fn spawn(config: SessionConfig, options: SessionOptions) -> SessionChannels {
     let SessionOptions {
         outcome_timeout: _,
+        shutdown_timeout: _,
         clock,
         connector,
         shared_branch_idle_timeout,
@@ -174,6 +183,7 @@ pub(super) fn spawn(config: SessionConfig, options: SessionOptions) -> SessionCh
         attaching: BTreeMap::new(),
         finishing_count: 0,
         shutdown: None,
+        awaiting_exit: Vec::new(),
     };
     tokio::spawn(async move {
         if let Err(panic) = crate::panic::catch(driver.run()).await {
@@ -193,9 +203,12 @@ struct ActiveStream {
     task: JoinHandle<()>,
 }
 
-struct ShutdownState {
-    until: Instant,
-    done: Vec<oneshot::Sender<()>>,
+#[derive(Clone, Copy)]
+enum ShutdownPhase {
+    /// Only new work is rejected.
+    Draining { until: Instant },
+    /// Commands are no longer read.
+    Closing { until: Instant },
 }
 
 struct SessionDriver {
@@ -219,7 +232,9 @@ struct SessionDriver {
     /// Callers waiting for a database to be attached.
     attaching: BTreeMap<ResourceId, Vec<oneshot::Sender<Result<(), Rejection>>>>,
     finishing_count: usize,
-    shutdown: Option<ShutdownState>,
+    shutdown: Option<ShutdownPhase>,
+    /// Callers waiting for the shutdown.
+    awaiting_exit: Vec<oneshot::Sender<()>>,
 }
 
 impl SessionDriver {
@@ -236,11 +251,12 @@ impl SessionDriver {
             if timer.is_elapsed() || wake_at < timer.deadline() {
                 timer.as_mut().reset(wake_at);
             }
+            let is_closing = matches!(self.shutdown, Some(ShutdownPhase::Closing { .. }));
             tokio::select! {
-                count = self.commands.recv_many(&mut commands, MAX_INPUTS_PER_ITERATION), if self.shutdown.is_none() => {
+                count = self.commands.recv_many(&mut commands, MAX_INPUTS_PER_ITERATION), if !is_closing => {
                     if count == 0 {
                         // The last handle was dropped.
-                        self.begin_shutdown(Vec::new(), &mut inputs);
+                        self.close(&mut inputs);
                     }
                 }
                 _count = self.event_receiver.recv_many(&mut events, MAX_INPUTS_PER_ITERATION) => {}
@@ -256,6 +272,12 @@ impl SessionDriver {
                 self.take_command(command, &mut inputs);
             }
             self.step(&mut inputs);
+            if let Some(ShutdownPhase::Draining { until }) = self.shutdown
+                && (Instant::now() >= until || self.shared.core().is_drained())
+            {
+                self.close(&mut inputs);
+                self.step(&mut inputs);
+            }
             if let Some(stream) = &mut self.stream {
                 stream.requests.flush_if_due();
             }
@@ -264,9 +286,8 @@ impl SessionDriver {
     }
 
     fn should_exit(&self) -> bool {
-        self.shutdown
-            .as_ref()
-            .is_some_and(|shutdown| self.finishing_count == 0 || Instant::now() >= shutdown.until)
+        matches!(self.shutdown, Some(ShutdownPhase::Closing { until })
+            if self.finishing_count == 0 || Instant::now() >= until)
     }
 
     fn wake_at(&self) -> Instant {
@@ -276,7 +297,9 @@ impl SessionDriver {
             |next| self.shared.clocks.instant(next),
         );
         let flush_at = self.stream.as_ref().and_then(|stream| stream.requests.flush_at());
-        let exit_at = self.shutdown.as_ref().map(|shutdown| shutdown.until);
+        let exit_at = self
+            .shutdown
+            .map(|(ShutdownPhase::Draining { until } | ShutdownPhase::Closing { until })| until);
         flush_at.into_iter().chain(exit_at).fold(next, Instant::min)
     }
 
@@ -327,18 +350,18 @@ impl SessionDriver {
                 self.working.remove(&branch);
                 inputs.push(SessionInput::Ended { branch });
             }
-            SessionCommand::Shutdown { done } => match &mut self.shutdown {
-                Some(shutdown) => shutdown.done.push(done),
-                None => self.begin_shutdown(vec![done], inputs),
-            },
+            SessionCommand::Shutdown { timeout, done } => {
+                let until = Instant::now() + timeout;
+                self.shutdown.get_or_insert(ShutdownPhase::Draining { until });
+                self.awaiting_exit.push(done);
+                inputs.push(SessionInput::Drain);
+            }
         }
     }
 
-    fn begin_shutdown(&mut self, done: Vec<oneshot::Sender<()>>, inputs: &mut Vec<SessionInput>) {
-        self.shutdown = Some(ShutdownState {
-            until: Instant::now() + FINISH_GRACE,
-            done,
-        });
+    fn close(&mut self, inputs: &mut Vec<SessionInput>) {
+        let until = Instant::now() + FINISH_GRACE;
+        self.shutdown = Some(ShutdownPhase::Closing { until });
         inputs.push(SessionInput::Close);
     }
 
@@ -602,8 +625,18 @@ impl SessionDriver {
         });
     }
 
-    /// Flushes the queued requests and closes the stream.
+    /// Logs the branches that remain, flushes the queued requests and closes the stream.
     async fn end(&mut self) {
+        let unfinished = self.shared.core().unfinished(self.shared.clocks.now().wall);
+        for UnfinishedBranch { branch, resource, .. } in unfinished {
+            let database = self.shared.database(resource);
+            tracing::warn!(%branch, %database, "shutting down with a prepared branch; its rows stay locked until \
+                 another instance or `synod database recover` finishes it");
+        }
+        for branch in self.working.keys() {
+            tracing::warn!(%branch, "shutting down with a branch that has not voted; if it is already preparing, its \
+                 rows stay locked until another instance or `synod database recover` finishes it");
+        }
         if let Some(probe) = self.probe.take() {
             probe.task.abort();
         }
@@ -625,12 +658,7 @@ impl SessionDriver {
                 task.abort();
             }
         }
-        for done in self
-            .shutdown
-            .take()
-            .into_iter()
-            .flat_map(|shutdown| shutdown.done)
-        {
+        for done in self.awaiting_exit.drain(..) {
             let _caller_is_gone = done.send(());
         }
     }

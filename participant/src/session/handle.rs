@@ -36,6 +36,8 @@ const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct SessionOptions {
     /// Time that a proposal waits for a response before its outcome is in doubt.
     pub(crate) outcome_timeout: Duration,
+    /// Time that a shutdown waits for branches and proposals.
+    pub(crate) shutdown_timeout: Duration,
     pub(crate) clock: WallClock,
     pub(crate) connector: Connector,
     /// Time that a shared branch waits for the next call or the commit.
@@ -51,6 +53,7 @@ pub(crate) struct SessionHandle {
     /// Cluster id reported by the first leader that accepted this session.
     connected: watch::Receiver<Option<ClusterId>>,
     outcome_timeout: Duration,
+    shutdown_timeout: Duration,
 }
 
 impl SessionHandle {
@@ -72,13 +75,14 @@ impl SessionHandle {
                 return invalid(format!("invalid replica address `{address}`: {reason}"));
             }
         }
-        let outcome_timeout = options.outcome_timeout;
+        let (outcome_timeout, shutdown_timeout) = (options.outcome_timeout, options.shutdown_timeout);
         let (commands, shared, connected) = driver::spawn(config, options);
         Ok(Self {
             commands,
             shared,
             connected,
             outcome_timeout,
+            shutdown_timeout,
         })
     }
 
@@ -159,8 +163,20 @@ impl SessionHandle {
         self.shared.core().last_status().to_owned()
     }
 
-    pub(crate) fn is_ready(&self) -> bool {
+    pub(crate) fn is_connected(&self) -> bool {
         self.shared.core().is_ready() && !self.commands.is_closed()
+    }
+
+    pub(crate) fn is_ready(&self) -> bool {
+        self.is_connected() && self.shared.are_all_attached()
+    }
+
+    pub(crate) fn is_shutting_down(&self) -> bool {
+        self.shared.core().is_shutting_down()
+    }
+
+    pub(crate) fn is_closing(&self) -> bool {
+        self.shared.core().is_closing()
     }
 
     /// Returns the current coordinator outage, during which new work must be rejected.
@@ -322,11 +338,12 @@ impl SessionHandle {
             .collect()
     }
 
-    /// Closes the session: stops accepting requests, waits a few seconds at most for in-progress commits and
-    /// rollbacks, and flushes acknowledgements. Prepared branches remain in their databases.
+    /// Drains the session up to the shutdown timeout. Then closes it: stops accepting requests, waits a few seconds at
+    /// most for in-progress commits and rollbacks, and flushes acknowledgements.
     pub(crate) async fn shutdown(&self) {
         let (done, is_done) = oneshot::channel();
-        self.send(SessionCommand::Shutdown { done });
+        let timeout = self.shutdown_timeout;
+        self.send(SessionCommand::Shutdown { timeout, done });
         let _closed = is_done.await;
     }
 

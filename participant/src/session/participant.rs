@@ -23,6 +23,10 @@ const CONNECT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 /// failover time, so that a leader failure causes a delay rather than an error.
 const OUTCOME_TIMEOUT_DEFAULT: Duration = Duration::from_secs(15);
 
+/// Default time that a shutdown waits for outcomes. Covers a failover or a lost initiator, and leaves most of Kubernetes'
+/// grace period of 30 s to the application.
+const SHUTDOWN_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
+
 /// A process's connection to the coordinator. Begins global transactions and takes part in those begun by
 /// other processes.
 ///
@@ -84,6 +88,14 @@ impl ParticipantBuilder {
     #[must_use]
     pub fn outcome_timeout(mut self, timeout: Duration) -> Self {
         self.session.outcome_timeout = timeout;
+        self
+    }
+
+    /// Sets how long [`shutdown`](Participant::shutdown) waits for this process's branches. Defaults to 10 s; the
+    /// maximum is an hour. A branch may have to wait until its transaction's deadline.
+    #[must_use]
+    pub fn shutdown_timeout(mut self, timeout: Duration) -> Self {
+        self.session.shutdown_timeout = timeout.min(Duration::from_secs(3600));
         self
     }
 
@@ -189,6 +201,7 @@ impl Participant {
             connect_timeout: CONNECT_TIMEOUT_DEFAULT,
             session: SessionOptions {
                 outcome_timeout: OUTCOME_TIMEOUT_DEFAULT,
+                shutdown_timeout: SHUTDOWN_TIMEOUT_DEFAULT,
                 clock: WallClock::system(),
                 connector: Connector::tcp(),
                 shared_branch_idle_timeout: SharedBranchLimits::default().idle_timeout,
@@ -227,8 +240,9 @@ impl Participant {
     }
 
     /// Returns whether this process can take part in global transactions, as far as the coordinator is
-    /// concerned. It is `false` until a leader is first reached, during an outage, and after
-    /// [`shutdown`](Self::shutdown). A leader change does not affect it, and databases are not checked.
+    /// concerned. It is `false` until a leader is first reached, while the coordinator has not accepted every
+    /// [attached](Self::attach) database, during an outage, and once a [`shutdown`](Self::shutdown) has begun. A
+    /// leader change does not affect it, and neither does the health of a database.
     ///
     /// An outage begins after about 5 s without a leader, and is logged as a warning. Until it ends, new
     /// transactions, branches and calls fail with [`Error::Unavailable`](crate::Error::Unavailable) before
@@ -262,9 +276,17 @@ impl Participant {
         self.session.in_doubt()
     }
 
-    /// Notifies the coordinator of dropped transactions and closes the session. Call this before the process
-    /// exits, even after an error. Prepared branches remain in their databases for the next process to
-    /// recover.
+    /// Finishes this process's part in running transactions, and closes the session. Call this before the process
+    /// exits, also on SIGTERM and after an error.
+    ///
+    /// New branches and calls fail with [`Error::Unavailable`](crate::Error::Unavailable), which is retryable. The
+    /// shutdown waits [up to 10 s](ParticipantBuilder::shutdown_timeout) until the branches that have begun here
+    /// are committed or rolled back, and the coordinator has responded to this process's commits and aborts. A
+    /// database that hangs can add another 5 s.
+    ///
+    /// A branch that has voted is never rolled back without its outcome. Each one that remains is logged as a
+    /// warning and listed by [`in_doubt`](Self::in_doubt). It keeps its locks until another instance, the next
+    /// process or `synod database recover` finishes it. A branch that has not begun to prepare can no longer do so.
     pub async fn shutdown(&self) {
         self.session.shutdown().await;
     }

@@ -105,6 +105,10 @@ impl<R: ResourceManager> Resource<R> {
         context: &BranchContext,
         tx: R::Transaction,
     ) -> Result<PrepareResult, ResourceError> {
+        if self.participant.session().is_closing() {
+            let cause = "this process has shut down its session".to_owned();
+            return Err(ResourceError::RolledBack { cause });
+        }
         let span = spans::prepare(context.branch.gtid, &self.display_name());
         let prepared = PendingSpan::new(span.clone())
             .run(self.manager.prepare(context, tx))

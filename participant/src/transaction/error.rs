@@ -75,7 +75,7 @@ pub enum Error {
     /// own the database. A retry would fail in the same way.
     Invalid(String),
     /// The coordinator has not been reached yet, has been [lost](crate::Participant::is_ready), or did not
-    /// accept the commit request.
+    /// accept the commit request; or this process is [shutting down](crate::Participant::shutdown).
     Unavailable(BoxError),
     /// The coordinator or this process is at capacity. Back off before retrying.
     Overloaded(String),

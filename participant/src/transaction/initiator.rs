@@ -71,8 +71,13 @@ impl TransactionOptions {
 }
 
 impl Participant {
-    /// Fails during a coordinator outage, when new work would only hold locks.
+    /// Fails during a coordinator outage or a shutdown, when new work would only hold locks.
     pub(crate) fn check_available(&self) -> Result<(), Error> {
+        if self.session().is_shutting_down() {
+            return Err(Error::Unavailable(
+                "this process is shutting down its session".into(),
+            ));
+        }
         let outage = self.session().outage();
         outage.map_or(Ok(()), |outage| Err(Error::Unavailable(outage.into())))
     }

@@ -44,7 +44,7 @@ impl TwoInstances {
         for _ in 0..2 {
             let builder = Participant::builder().coordinators([coordinator.address()]);
             let builder = builder.shared_branch_idle_timeout(LONG_TIMEOUT);
-            let participant = builder.connect().await.unwrap();
+            let participant = builder.shutdown_timeout(Duration::ZERO).connect().await.unwrap();
             let store = Options::default().lock_timeout(LONG_TIMEOUT).open(&url).await;
             let database = participant.attach(store.unwrap()).await.unwrap();
             instances.push((participant, database));

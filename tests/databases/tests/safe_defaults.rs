@@ -139,7 +139,8 @@ async fn restore_recovers_a_commit_from_postgres_with_default_options() -> Resul
     ];
     let mut cluster = Cluster::start("restored", directory.path()).await;
     let attach = async |cluster: &Cluster, url: &str| {
-        let participant = cluster.participant().await;
+        let builder = synod::Participant::builder().coordinators(REPLICAS.map(|id| cluster.address(id)));
+        let participant = builder.shutdown_timeout(Duration::ZERO).connect().await.unwrap();
         let store = PostgresResource::open(url).await.unwrap();
         run!(store.pool(), "CREATE TABLE IF NOT EXISTS effects (n INT)");
         let database = participant.attach(store).await.unwrap();

@@ -71,6 +71,7 @@ async fn finish(
     let connecting = endpoints
         .participant(None)?
         .for_recovery()
+        .shutdown_timeout(Duration::ZERO)
         .connect_timeout(endpoints.timeout_or(left).min(left));
     let connected = tokio::select! {
         connected = connecting.connect() => connected,

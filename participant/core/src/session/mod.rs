@@ -17,6 +17,7 @@
 //! | `probe.rs` | detection of a silent leader, and the search for its successor |
 //! | `outage.rs` | rejection of new work while there is no leader |
 //! | `requests.rs` | requests and their responses |
+//! | `shutdown.rs` | what a shutdown waits for |
 //! | `branches/mod.rs` | in-doubt branches: listings, inquiries |
 //! | `branches/delivery.rs` | deliveries, resource manager results, acknowledgements |
 //!
@@ -28,6 +29,7 @@ mod connection;
 mod outage;
 mod probe;
 mod requests;
+mod shutdown;
 mod types;
 
 pub use outage::CoordinatorOutage;
@@ -46,6 +48,7 @@ use core::hash::{Hash, Hasher};
 use outage::Availability;
 use probe::LeaderMonitor;
 use requests::PendingRequest;
+use shutdown::Lifecycle;
 use synod_proto::ids::{BranchId, ClusterId, Gtid, InstanceId, RequestId, ResourceId, UnixMillis};
 use synod_proto::random::Random;
 use synod_proto::session::{Rejection, SessionRequest, SessionResponse};
@@ -91,7 +94,7 @@ pub struct Session {
     /// Transactions known to be decided. This is only an optimization; the set is bounded and evicts the
     /// oldest first.
     decided: BTreeSet<Gtid>,
-    is_closing: bool,
+    lifecycle: Lifecycle,
 }
 
 impl Session {
@@ -127,7 +130,7 @@ impl Session {
             branches: BTreeMap::new(),
             missing: BTreeSet::new(),
             decided: BTreeSet::new(),
-            is_closing: false,
+            lifecycle: Lifecycle::Running,
         }
     }
 
@@ -205,6 +208,7 @@ impl Session {
                 self.send(SessionRequest::Proved { resource, query_id }, &mut effects);
             }
             SessionInput::AddressesUpdated(addresses) => self.on_addresses_updated(addresses),
+            SessionInput::Drain => self.on_drain(now, &mut effects),
             SessionInput::Close => self.on_close(&mut effects),
             SessionInput::Tick => {}
         }
@@ -349,7 +353,7 @@ impl Session {
         )
             .hash(state);
         (self.instance, self.request_count, &self.requests, &self.tickets).hash(state);
-        (&self.resources, &self.branches, &self.decided, self.is_closing).hash(state);
+        (&self.resources, &self.branches, &self.decided, self.lifecycle).hash(state);
     }
 
     /// Returns the id of this run of the process.

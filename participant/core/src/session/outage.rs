@@ -55,8 +55,8 @@ impl Session {
 
     /// Returns whether the session has a leader, or lost it within the grace period.
     #[must_use]
-    pub const fn is_ready(&self) -> bool {
-        !self.is_closing
+    pub fn is_ready(&self) -> bool {
+        !self.is_shutting_down()
             && matches!(
                 self.availability,
                 Availability::Attached | Availability::Reconnecting { .. }

@@ -2,7 +2,7 @@
 //! reported to the caller depends on whether the request may have been received.
 
 use super::{
-    CallerReply, CallerRequest, ConnectionId, RequestError, RequestTicket, Session, SessionEffect,
+    CallerReply, CallerRequest, ConnectionId, Lifecycle, RequestError, RequestTicket, Session, SessionEffect,
     SessionIgnoreReason, SessionTimer,
 };
 use alloc::format;
@@ -48,6 +48,13 @@ impl Hash for PendingRequest {
 }
 
 impl PendingRequest {
+    pub(super) fn is_decision(&self) -> bool {
+        matches!(
+            self.body,
+            CallerRequest::Decide { .. } | CallerRequest::PrepareAndDecide { .. }
+        )
+    }
+
     /// Returns whether the request may change state, and so continues without its caller. All others can be
     /// cancelled.
     fn is_proposal(&self) -> bool {
@@ -176,7 +183,7 @@ impl Session {
                 reply: CallerReply::Failed(RequestError::Overloaded { limit }),
             });
         }
-        if self.is_closing {
+        if self.is_closing() {
             let last_status = String::from("the session is shutting down");
             let reply = CallerReply::Failed(RequestError::NotSent { last_status });
             return effects.push(SessionEffect::Reply { ticket, reply });
@@ -364,7 +371,7 @@ impl Session {
     }
 
     pub(super) fn on_close(&mut self, effects: &mut Vec<SessionEffect>) {
-        self.is_closing = true;
+        self.lifecycle = Lifecycle::Closing;
         for (request, pending) in core::mem::take(&mut self.requests) {
             self.timers.cancel(SessionTimer::Request(request));
             if let Some(ticket) = pending.ticket {

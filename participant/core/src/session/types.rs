@@ -234,7 +234,10 @@ pub enum SessionInput {
     },
     /// The coordinator reported its replicas' addresses, each as `host:port`.
     AddressesUpdated(Vec<String>),
-    /// The process is shutting down. All pending requests fail immediately; branches continue to be resolved.
+    /// The process has begun to shut down. Requests and branches continue; see
+    /// [`Session::is_drained`](super::Session::is_drained).
+    Drain,
+    /// The process is about to exit. All pending requests fail immediately; branches continue to be resolved.
     Close,
     /// `next_timeout` was reached.
     Tick,

@@ -41,6 +41,7 @@ fn config(addresses: &[&str]) -> SessionConfig {
 fn options(outcome_timeout: Duration) -> SessionOptions {
     SessionOptions {
         outcome_timeout,
+        shutdown_timeout: Duration::ZERO,
         clock: WallClock::system(),
         connector: Connector::tcp(),
         shared_branch_idle_timeout: TIMEOUT,
@@ -501,7 +502,7 @@ async fn binding_is_not_retried_after_a_concurrent_foreign_bind() {
     assert_eq!(session.attached_cluster_id(RESOURCE), None);
 }
 
-/// B20, J2: a shutdown waits only for in-progress commits and their acknowledgements.
+/// B20, J2: after its timeout, a shutdown waits only for in-progress commits and their acknowledgements.
 #[tokio::test]
 async fn j2_shutdown_completes_in_flight_commits() {
     let mut fake = FakeReplica::start().await;

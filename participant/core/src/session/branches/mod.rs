@@ -158,6 +158,16 @@ impl KnownOutcome {
 }
 
 impl TrackedBranch {
+    /// Returns whether a shutdown waits for the branch. It does not for another process's undecided branch, or for one
+    /// that its database does not know, which holds no locks.
+    pub(super) fn delays_shutdown(&self) -> bool {
+        match self {
+            Self::Working => true,
+            Self::InDoubt(known) => known.is_own,
+            Self::Decided(decided) => decided.unknown.is_none(),
+        }
+    }
+
     pub(super) fn unfinished(&self, branch: BranchId, wall: UnixMillis) -> Option<UnfinishedBranch> {
         let (resource, prepared_at, inquiry_count, decided) = match self {
             Self::Working => return None,

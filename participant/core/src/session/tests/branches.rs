@@ -968,3 +968,39 @@ fn lost_outcomes_are_proven_by_committed_branches() {
         vec![acknowledge(2), SessionEffect::Send(done)]
     );
 }
+
+#[test]
+fn t8_shutdown_waits_until_its_own_branches_are_finished() {
+    let mut session = serving();
+    session.step(at(1), SessionInput::Started { branch: branch(1) });
+    session.step(at(1), SessionInput::Drain);
+    assert!(!session.is_ready() && !session.is_closing());
+    let failed = finished(1, Outcome::Committed, Err("the database is down".to_string()));
+    for input in [prepared(1), deliver(1, 1, Outcome::Committed), failed] {
+        assert!(!session.is_drained(), "before {input:?}");
+        session.step(at(2), input);
+    }
+    assert!(effects_until(&mut session, 1_000).contains(&finish(1, Outcome::Committed)));
+    assert!(!session.is_drained());
+    session.step(at(1_000), committed(1, store::FinishResult::Applied));
+    assert!(session.is_drained());
+}
+
+#[test]
+fn b20_shutdown_does_not_wait_for_foreign_or_missing_branches() {
+    let mut session = serving();
+    let foreign = InDoubtBranch {
+        context: context(2),
+        prepared_at: None,
+        proof: PROOF,
+    };
+    let (resource, branches) = (RESOURCE, Some(vec![foreign]));
+    session.step(at(1), SessionInput::Listed { resource, branches });
+    session.step(at(1), deliver(1, 1, Outcome::Committed));
+    session.step(at(1), unknown());
+    session.step(at(2), SessionInput::Drain);
+    assert_eq!(
+        (session.is_drained(), session.queue_sizes().branch_count),
+        (true, 2)
+    );
+}

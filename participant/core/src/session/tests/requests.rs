@@ -288,6 +288,20 @@ fn mismatched_response_is_ignored() {
     );
 }
 
+#[test]
+fn shutdown_waits_for_a_proposal_until_an_outage() {
+    let mut session = serving();
+    session.step(at(1), SessionInput::Drain);
+    submit(&mut session, at(1), 7, decide(1));
+    lose(&mut session, at(2), 1);
+    assert!(!session.is_drained());
+    run_until(&mut session, 8_000);
+    assert_eq!(
+        (session.is_drained(), session.queue_sizes().request_count),
+        (true, 1)
+    );
+}
+
 /// T7: at shutdown, every caller receives an accurate result.
 #[test]
 fn close_completes_every_pending_request() {

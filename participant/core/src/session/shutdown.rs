@@ -1,0 +1,43 @@
+//! The first phase of a shutdown. A prepared branch keeps its locks until a process finishes it, and this process may be
+//! the last one of its service. So the driver rejects new work, and closes the session once it is drained or a time
+//! limit has passed. Draining decides no outcome (T8).
+
+use super::{PendingRequest, Session, SessionEffect, TrackedBranch};
+use alloc::vec::Vec;
+use synod_proto::time::Now;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) enum Lifecycle {
+    Running,
+    Draining,
+    Closing,
+}
+
+impl Session {
+    /// Returns whether a shutdown has begun. The driver must then reject new branches and calls.
+    #[must_use]
+    pub fn is_shutting_down(&self) -> bool {
+        self.lifecycle != Lifecycle::Running
+    }
+
+    /// Returns whether the session is closing. It would not finish a branch that prepares now.
+    #[must_use]
+    pub fn is_closing(&self) -> bool {
+        self.lifecycle == Lifecycle::Closing
+    }
+
+    /// Returns whether a shutdown has nothing left to wait for. Commit and abort requests release locks in other
+    /// services, but cannot be sent during an outage.
+    #[must_use]
+    pub fn is_drained(&self) -> bool {
+        let is_deciding = self.requests.values().any(PendingRequest::is_decision);
+        (!is_deciding || self.outage().is_some())
+            && !self.branches.values().any(TrackedBranch::delays_shutdown)
+    }
+
+    pub(super) fn on_drain(&mut self, now: Now, effects: &mut Vec<SessionEffect>) {
+        self.lifecycle = self.lifecycle.max(Lifecycle::Draining);
+        // An abort may have been missed, and the next inquiry may be seconds away.
+        self.send_inquiries(now, effects);
+    }
+}
