@@ -96,9 +96,8 @@ async fn place(State(app): State<Arc<App>>, Json(new): Json<NewOrder>) -> Result
     if !(1..=64).contains(&new.id.len()) || new.quantity < 1 {
         return Err(Rejection(StatusCode::BAD_REQUEST, "invalid id or quantity").into());
     }
-    // Every attempt authorizes the card again, so allow few, and leave time for the previous one's void.
-    let options = RetryOptions::default().max_attempts(3).backoff(Duration::from_secs(1), Duration::from_secs(2));
-    let options = options.transaction(TransactionOptions::default().deadline(DEADLINE));
+    // Every attempt authorizes the card again, so by default there are at most three, 1 s or more apart.
+    let options = RetryOptions::default().transaction(TransactionOptions::default().deadline(DEADLINE));
     let placing = synod::retry(&app.participant, options, async |txn| try_place(&app, &txn, &new).await);
     let ((status, order), committed) = placing.await?;
     tracing::info!(%status, gtid = %committed.gtid(), "placed an order");
@@ -160,7 +159,7 @@ struct Payment {
 }
 
 /// Stored until the capture or void, where operators can read it. So `card` is a token, never a card number.
-#[derive(Serialize, Deserialize)]
+#[derive(PartialEq, Serialize, Deserialize)]
 struct Charge {
     reference: String,
     card: String,

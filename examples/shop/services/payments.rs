@@ -9,7 +9,7 @@
 use axum::extract::{Path, State};
 use axum::response::{IntoResponse, Response};
 use axum::{Json, Router, http::StatusCode, routing::get, routing::post};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use sqlx::{PgConnection, PgPool};
 use synod::steps::{Barrier, BarrierError, StepId};
 use synod::stores::postgres::PostgresResource;
@@ -40,7 +40,7 @@ struct NewPayment {
     charge: Charge,
 }
 
-#[derive(Deserialize)]
+#[derive(PartialEq, Serialize, Deserialize)]
 struct Charge {
     /// The merchant's order id. An order that was retried has several payments.
     reference: String,
@@ -74,13 +74,14 @@ pub(crate) async fn main() -> Result<(), BoxError> {
 }
 
 async fn authorize(State(app): State<App>, Json(payment): Json<NewPayment>) -> Result<(), AppError> {
-    let NewPayment { id, charge: Charge { reference, card, cents } } = payment;
-    let authorizing = app.barrier.on_try(id, async |mut tx| {
+    let NewPayment { id, charge } = payment;
+    let authorizing = app.barrier.on_try(id, &charge, async |mut tx| {
+        let Charge { reference, card, cents } = &charge;
         if card.ends_with("declined") {
             return Err(AppError::Declined);
         }
         let sql = "INSERT INTO ledger (payment_id, reference, operation, cents) VALUES ($1, $2, 'authorize', $3)";
-        sqlx::query(sql).bind(id.to_string()).bind(&reference).bind(cents).execute(&mut *tx).await?;
+        sqlx::query(sql).bind(id.to_string()).bind(reference).bind(cents).execute(&mut *tx).await?;
         tracing::info!(%id, reference, cents, "authorizing a payment");
         Ok(())
     });
@@ -88,11 +89,11 @@ async fn authorize(State(app): State<App>, Json(payment): Json<NewPayment>) -> R
 }
 
 async fn capture(State(app): State<App>, Json(Payment { id }): Json<Payment>) -> Result<(), AppError> {
-    app.barrier.on_confirm(id, async |mut tx| settle(&mut tx, id, "capture").await).await
+    app.barrier.on_confirm(id, &(), async |mut tx| settle(&mut tx, id, "capture").await).await
 }
 
 async fn void(State(app): State<App>, Json(Payment { id }): Json<Payment>) -> Result<(), AppError> {
-    app.barrier.on_cancel(id, async |mut tx| settle(&mut tx, id, "void").await).await
+    app.barrier.on_cancel(id, &(), async |mut tx| settle(&mut tx, id, "void").await).await
 }
 
 /// Captures or voids the authorized amount. The barrier guarantees that the authorization is the payment's only entry.
@@ -121,10 +122,10 @@ enum AppError {
 
 impl IntoResponse for AppError {
     fn into_response(self) -> Response {
-        use BarrierError::{Cancelled, Confirmed, Expired, NotTried};
+        use BarrierError::{Cancelled, Confirmed, Expired, Mismatch, NotTried};
         let status = match &self {
             Self::Declined => StatusCode::PAYMENT_REQUIRED,
-            Self::Barrier(Cancelled | Confirmed | NotTried | Expired) => StatusCode::CONFLICT,
+            Self::Barrier(Cancelled | Confirmed | NotTried | Mismatch | Expired) => StatusCode::CONFLICT,
             Self::Barrier(error) if error.is_retryable() => StatusCode::SERVICE_UNAVAILABLE,
             Self::Database(error) if error.is_retryable() => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::INTERNAL_SERVER_ERROR,

@@ -194,6 +194,7 @@ impl AcceptedCall {
                 ResponseVotes {
                     votes,
                     is_retryable,
+                    has_run_step: scope.has_run_step(),
                     timeline,
                 },
             );

@@ -104,7 +104,7 @@ impl OutgoingCall {
     /// Returns the time left until the transaction's deadline. Use it as the request's timeout.
     #[must_use]
     pub fn remaining(&self) -> Duration {
-        self.pending.remaining()
+        self.pending.scope().remaining()
     }
 
     /// Hands in the response, once all of it has arrived. It must be the response to the original request,
@@ -146,11 +146,14 @@ impl OutgoingCall {
         self.record_failure(message, is_retryable, response.map(|response| response.votes))
     }
 
-    /// Reads the votes, and keeps the callee's timeline.
+    /// Reads the votes, and keeps the callee's timeline and whether it ran a step.
     fn read_response(&mut self, headers: &HeaderMap) -> Result<Option<ResponseVotes>, InvalidHeader> {
         let mut response = read_votes(headers, self.pending.context())?;
         if let Some(response) = &mut response {
             self.pending.timeline = std::mem::take(&mut response.timeline);
+            if response.has_run_step {
+                self.pending.scope().record_step();
+            }
         }
         Ok(response)
     }

@@ -6,12 +6,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use synod_participant_core::step::barrier::{Action, Rejection, admit};
+use synod_participant_core::step::barrier::{Action, Rejection, StepState, admit};
 use synod_participant_core::step::{Phase, StepId};
 use synod_proto::ids::UnixMillis;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::barrier_store::{BarrierRow, BarrierStore};
+use super::json;
 use crate::error::text::impl_debug_as_display;
 use crate::inbox::{
     DEFAULT_HANDLER_TIMEOUT, DEFAULT_RETENTION, HandlerTransaction, KEPT_TRANSACTION, MAX_DURATION,
@@ -34,7 +35,7 @@ const MAX_LOCK_ATTEMPTS: u32 = 8;
 /// use synod::{BoxError, stores::redb::RedbResource};
 ///
 /// async fn reserve(barrier: &Barrier<RedbResource>, id: StepId, seats: u64) -> Result<u64, BoxError> {
-///     barrier.on_try(id, async |mut tx| {
+///     barrier.on_try(id, &seats, async |mut tx| {
 ///         let free = tx.get_u64_for_update("seats", "free").await?.unwrap_or(100);
 ///         let left = free.checked_sub(seats).ok_or("sold out")?;
 ///         tx.put_u64("seats", "free", left).await?;
@@ -43,7 +44,7 @@ const MAX_LOCK_ATTEMPTS: u32 = 8;
 /// }
 ///
 /// async fn release(barrier: &Barrier<RedbResource>, id: StepId, seats: u64) -> Result<(), BoxError> {
-///     barrier.on_cancel(id, async |mut tx| {
+///     barrier.on_cancel(id, &seats, async |mut tx| {
 ///         let free = tx.get_u64_for_update("seats", "free").await?.unwrap_or(100);
 ///         Ok(tx.put_u64("seats", "free", free + seats).await?)
 ///     }).await
@@ -57,6 +58,8 @@ const MAX_LOCK_ATTEMPTS: u32 = 8;
 /// let barrier = Barrier::builder(&store, "seats").open().await?;
 /// assert_eq!(reserve(&barrier, id, 2).await?, 98);
 /// assert_eq!(reserve(&barrier, id, 2).await?, 98); // A duplicate.
+/// let other = reserve(&barrier, id, 3).await.unwrap_err();
+/// assert!(matches!(other.downcast_ref(), Some(BarrierError::Mismatch)));
 /// release(&barrier, id, 2).await?;
 /// let late = reserve(&barrier, id, 2).await.unwrap_err();
 /// assert!(matches!(late.downcast_ref(), Some(BarrierError::Cancelled)));
@@ -72,6 +75,9 @@ const MAX_LOCK_ATTEMPTS: u32 = 8;
 /// | confirmed | returns the first result | succeeds | [`Confirmed`](BarrierError::Confirmed) |
 /// | cancelled | [`Cancelled`](BarrierError::Cancelled) | `Cancelled` | succeeds |
 ///
+/// - **Only a duplicate gets the first result.** Each request has an `input`: everything besides the id that its handler
+///   takes from the request, or `&()`. Its digest is stored, and a repeated phase with another input fails with
+///   [`Mismatch`](BarrierError::Mismatch). An input must decode from JSON to an equal value.
 /// - **Atomic.** A handler's writes and the step's new state commit in one local transaction. If the handler fails or
 ///   panics, or the future is dropped before the commit, both are rolled back, and a later request runs it again.
 /// - **One request per step at a time**, across processes and at every isolation level. Others wait up to the store's
@@ -84,7 +90,11 @@ const MAX_LOCK_ATTEMPTS: u32 = 8;
 ///   not run.
 /// - A handler must not end its transaction; the request then fails. PostgreSQL rolls its writes back. MySQL and MariaDB
 ///   keep what it has committed, also implicitly with a statement such as `TRUNCATE`, and the step's state is unchanged.
-/// - Requests are identified by their step id alone. Authenticate the caller.
+/// - Inputs are compared by their JSON. The order of a map does not matter, but that of a sequence does: with a `HashSet`,
+///   a duplicate can fail with `Mismatch`. Use a `BTreeSet`.
+/// - The input of a confirm or cancel is not compared with the try's. Unless the caller is trusted to send the same
+///   amount, read it from what the try has written.
+/// - The barrier does not authenticate the caller.
 #[derive(Clone)]
 pub struct Barrier<S: BarrierStore> {
     store: S,
@@ -165,17 +175,19 @@ impl<S: BarrierStore> Barrier<S> {
         }
     }
 
-    /// Handles a try. The handler's result is stored as JSON, and is returned to duplicates. Its error is not stored.
+    /// Handles a try. The handler's result is stored as JSON, and is returned to duplicates. If it does not decode to an
+    /// equal value, the try is rolled back and fails. The handler's error is not stored.
     ///
     /// # Errors
     /// The handler's error, or a [`BarrierError`]: `Cancelled` if the cancel came first.
     pub async fn on_try<T, E, Fut>(
         &self,
         id: StepId,
+        input: &(impl Serialize + DeserializeOwned + PartialEq),
         handler: impl FnOnce(HandlerTransaction<S>) -> Fut,
     ) -> Result<T, E>
     where
-        T: Serialize + DeserializeOwned,
+        T: Serialize + DeserializeOwned + PartialEq,
         E: From<BarrierError>,
         Fut: Future<Output = Result<T, E>>,
     {
@@ -184,13 +196,15 @@ impl<S: BarrierStore> Barrier<S> {
                 "cannot store or load the result of step {id} as JSON: {error}"
             ))
         };
-        let (tx, action, stored) = self.begin(id, Phase::Try).await?;
-        let Action::Run(state) = action else {
-            return Ok(serde_json::from_slice(&stored).map_err(invalid)?);
+        let (tx, action, mut row) = self.begin(id, Phase::Try, digest(id, input)?).await?;
+        let Action::Run(_) = action else {
+            return Ok(serde_json::from_slice(&row.output).map_err(invalid)?);
         };
         let (value, tx) = run(tx, handler).await?;
-        let output = serde_json::to_vec(&value).map_err(invalid)?.into();
-        self.commit(tx, id, BarrierRow { state, output }).await?;
+        row.output = json::encode(&value, |decoded: T| decoded == value)
+            .map_err(invalid)?
+            .into();
+        self.commit(tx, id, row).await?;
         Ok(value)
     }
 
@@ -201,13 +215,14 @@ impl<S: BarrierStore> Barrier<S> {
     pub async fn on_confirm<E, Fut>(
         &self,
         id: StepId,
+        input: &(impl Serialize + DeserializeOwned + PartialEq),
         handler: impl FnOnce(HandlerTransaction<S>) -> Fut,
     ) -> Result<(), E>
     where
         E: From<BarrierError>,
         Fut: Future<Output = Result<(), E>>,
     {
-        self.finish(id, Phase::Confirm, handler).await
+        self.finish(id, Phase::Confirm, input, handler).await
     }
 
     /// Handles a cancel. The handler runs only if the try has taken effect.
@@ -217,40 +232,60 @@ impl<S: BarrierStore> Barrier<S> {
     pub async fn on_cancel<E, Fut>(
         &self,
         id: StepId,
+        input: &(impl Serialize + DeserializeOwned + PartialEq),
         handler: impl FnOnce(HandlerTransaction<S>) -> Fut,
     ) -> Result<(), E>
     where
         E: From<BarrierError>,
         Fut: Future<Output = Result<(), E>>,
     {
-        self.finish(id, Phase::Cancel, handler).await
+        self.finish(id, Phase::Cancel, input, handler).await
     }
 
     async fn finish<E: From<BarrierError>, Fut: Future<Output = Result<(), E>>>(
         &self,
         id: StepId,
         phase: Phase,
+        input: &(impl Serialize + DeserializeOwned + PartialEq),
         handler: impl FnOnce(HandlerTransaction<S>) -> Fut,
     ) -> Result<(), E> {
-        let (tx, action, output) = self.begin(id, phase).await?;
-        let (state, ((), tx)) = match action {
-            Action::Run(state) => (state, run(tx, handler).await?),
-            Action::Record(state) => (state, ((), tx)),
+        let (tx, action, row) = self.begin(id, phase, digest(id, input)?).await?;
+        let ((), tx) = match action {
+            Action::Run(_) => run(tx, handler).await?,
+            Action::Record(_) => ((), tx),
             Action::Repeat => return Ok(()),
         };
-        Ok(self.commit(tx, id, BarrierRow { state, output }).await?)
+        Ok(self.commit(tx, id, row).await?)
     }
 
-    /// Locks the step, and returns what to do and the stored result of the try.
-    async fn begin(&self, id: StepId, phase: Phase) -> Result<(S::Local, Action, Bytes), BarrierError> {
+    /// Locks the step, and returns what to do and the row that records it.
+    async fn begin(
+        &self,
+        id: StepId,
+        phase: Phase,
+        digest: Bytes,
+    ) -> Result<(S::Local, Action, BarrierRow), BarrierError> {
         let (tx, row, horizon) = self.lock(id).await?;
-        let (state, output) = row.map(|row| (row.state, row.output)).unzip();
-        let action = admit(id, phase, state, horizon).map_err(BarrierError::of);
+        let state = row.as_ref().map(|row| row.state);
+        let mut row = row.unwrap_or_else(|| BarrierRow {
+            state: StepState::Tried,
+            output: Bytes::new(),
+            try_digest: Bytes::new(),
+            end_digest: Bytes::new(),
+        });
+        let stored = match phase {
+            Phase::Try => &mut row.try_digest,
+            Phase::Confirm | Phase::Cancel => &mut row.end_digest,
+        };
+        let action = admit(id, phase, state, *stored == digest, horizon).map_err(BarrierError::of);
+        if let Ok(Action::Run(state) | Action::Record(state)) = action {
+            (*stored, row.state) = (digest, state);
+        }
         // A late try is normal, but a confirm or cancel must never fail (G3).
         if let (Err(error), Phase::Confirm | Phase::Cancel) = (&action, phase) {
             tracing::error!(name = &*self.name, step = %id, ?phase, %error, "cannot finish a step");
         }
-        Ok((tx, action?, output.unwrap_or_default()))
+        Ok((tx, action?, row))
     }
 
     async fn lock(&self, id: StepId) -> Result<(S::Local, Option<BarrierRow>, UnixMillis), ResourceError> {
@@ -271,6 +306,15 @@ impl<S: BarrierStore> Barrier<S> {
     async fn commit(&self, tx: S::Local, id: StepId, row: BarrierRow) -> Result<(), BarrierError> {
         Ok(self.store.commit_step(tx, &self.name, id, row).await?)
     }
+}
+
+fn digest(
+    id: StepId,
+    input: &(impl Serialize + DeserializeOwned + PartialEq),
+) -> Result<Bytes, BarrierError> {
+    json::digest(id, input).map_err(|error| {
+        BarrierError::Invalid(format!("cannot encode the input of step {id} as JSON: {error}"))
+    })
 }
 
 async fn run<S: BarrierStore, T, E: From<BarrierError>, Fut: Future<Output = Result<T, E>>>(
@@ -300,12 +344,17 @@ pub enum BarrierError {
     /// A confirm arrived without a successful try. The caller has a bug, or this database has lost data.
     #[error("the step cannot be confirmed, because no try has succeeded under this id")]
     NotTried,
+    /// The same phase of the step has already succeeded with another input. The caller has reused a step id.
+    #[error(
+        "the step has already received this request with another input; use a new step id for a new request"
+    )]
+    Mismatch,
     /// The step is older than the [retention](BarrierBuilder::retention), so what became of it is unknown.
     #[error(
         "the step is older than the barrier's retention, so its state is unknown; check its effect, and complete or undo it manually"
     )]
     Expired,
-    /// The configuration or the handler is invalid.
+    /// The configuration, the input or the handler is invalid.
     #[error("{0}")]
     Invalid(String),
     /// The database returned an error. The request may have taken effect, and is safe to repeat.
@@ -320,6 +369,7 @@ impl BarrierError {
             Rejection::NotTried => Self::NotTried,
             Rejection::Confirmed => Self::Confirmed,
             Rejection::Cancelled => Self::Cancelled,
+            Rejection::Mismatch => Self::Mismatch,
             Rejection::Expired => Self::Expired,
         }
     }

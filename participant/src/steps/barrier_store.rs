@@ -65,6 +65,10 @@ pub struct BarrierRow {
     pub state: StepState,
     /// The result of the try, as JSON. Empty if there was no try.
     pub output: Bytes,
+    /// The digest of the try's input. Empty if there was no try.
+    pub try_digest: Bytes,
+    /// The digest of the confirm's or cancel's input. Empty if there was neither.
+    pub end_digest: Bytes,
 }
 
 /// Returns the text that sorts after the ids of exactly those steps that began before `time`. Ids start with their time,

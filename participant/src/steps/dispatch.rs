@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use synod_proto::limits::MAX_MESSAGE_BODY_BYTES;
 use tracing::Span;
 
-use super::{Phase, Step, StepContext, StepId};
+use super::{Phase, Step, StepContext, StepId, json};
 use crate::error::text::error_message;
 use crate::error::{BoxError, caused_by};
 use crate::outbox::{Delivery, Message, SendError, Sink, sink_fn};
@@ -64,11 +64,14 @@ pub(super) fn encode_confirm<T: Step>(
     input: &T::Input,
     output: &T::Output,
 ) -> Result<Bytes, Error> {
-    encode::<T, ConfirmArguments<T::Input, T::Output>>(id, Phase::Confirm, input, Some(output))
+    let is_restored =
+        |decoded: ConfirmArguments<T::Input, T::Output>| decoded.input == *input && decoded.output == *output;
+    encode::<T, _>(id, Phase::Confirm, input, Some(output), is_restored)
 }
 
 pub(super) fn encode_cancel<T: Step>(id: StepId, input: &T::Input) -> Result<Bytes, Error> {
-    encode::<T, CancelArguments<T::Input>>(id, Phase::Cancel, input, None)
+    let is_restored = |decoded: CancelArguments<T::Input>| decoded.input == *input;
+    encode::<T, _>(id, Phase::Cancel, input, None, is_restored)
 }
 
 fn encode<T: Step, Arguments: DeserializeOwned>(
@@ -76,6 +79,7 @@ fn encode<T: Step, Arguments: DeserializeOwned>(
     phase: Phase,
     input: &T::Input,
     output: Option<&T::Output>,
+    is_restored: impl FnOnce(Arguments) -> bool,
 ) -> Result<Bytes, Error> {
     let step = T::NAME;
     let invalid = |cause: &dyn std::fmt::Display| {
@@ -85,23 +89,21 @@ fn encode<T: Step, Arguments: DeserializeOwned>(
     };
     let mut headers = BTreeMap::new();
     trace::headers::write_to_message(&Span::current(), &mut headers);
-    let body = serde_json::to_vec(&Body {
+    let body = Body {
         step,
         id,
         phase,
         input,
         output,
         headers,
-    })
-    .map_err(|error| invalid(&error))?;
+    };
+    let body = json::encode(&body, is_restored).map_err(|error| invalid(&error))?;
     if body.len() > MAX_MESSAGE_BODY_BYTES {
         return Err(invalid(&format_args!(
             "{} bytes, but the limit is {MAX_MESSAGE_BODY_BYTES}",
             body.len()
         )));
     }
-    // Some values, such as NaN, can be written but not read. At delivery it would be too late to abort.
-    serde_json::from_slice::<Arguments>(&body).map_err(|error| invalid(&error))?;
     Ok(body.into())
 }
 

@@ -86,8 +86,8 @@
 //!   for it. Prefer a reservation, which others can tell from a final change, to a compensation.
 //! - **The next attempt of [`retry`](crate::retry) does not wait for the previous one's cancel.** A cancel must therefore
 //!   undo only the try with its own id, never "the reservation of this order". And a try can be rejected because the
-//!   previous attempt still holds the last seat or the card's limit; use few attempts and a
-//!   [backoff](crate::RetryOptions::backoff) of about a second.
+//!   previous attempt still holds the last seat or the card's limit. So after a step, `retry` makes at most 3 attempts
+//!   by default, at least 1 s apart.
 //! - A try must end by the transaction's deadline, at most 5 minutes. This is not a workflow engine.
 //! - The guarantees depend on the database that holds the intents. A failover to a lagging replica, or a restore from a
 //!   backup, can lose a step, so that neither confirm nor cancel runs. It can also bring back an intent without its
@@ -106,6 +106,7 @@ mod dispatch;
     allow(unreachable_pub, reason = "`simulation` exports it")
 )]
 mod intents;
+mod json;
 #[doc(hidden)]
 pub mod store;
 
@@ -155,11 +156,13 @@ pub trait Step: Send + Sync + 'static {
     const NAME: &str;
 
     /// The argument of all three phases. It is stored as JSON, which operators can read and a later version of the
-    /// service must be able to decode. With the output it is limited to 512 KiB.
-    type Input: Serialize + DeserializeOwned + Send + Sync;
+    /// service must be able to decode. With the output it is limited to 512 KiB. A value that does not decode to an equal
+    /// one, such as NaN, `Some(None)` or one with a skipped field, fails the step before its try.
+    type Input: Serialize + DeserializeOwned + PartialEq + Send + Sync;
 
-    /// The result of the try, such as the id of an authorization. It is stored for the confirm.
-    type Output: Serialize + DeserializeOwned + Send;
+    /// The result of the try, such as the id of an authorization. It is stored for the confirm. A value that does not
+    /// decode to an equal one fails the step, which is cancelled.
+    type Output: Serialize + DeserializeOwned + PartialEq + Send;
 
     /// The error of the try, usually the application's error type.
     type Error: Retryable + From<Error> + Send;
@@ -316,8 +319,8 @@ impl<S: StepStore> Steps<S> {
     /// each other and with branches.
     ///
     /// # Errors
-    /// Returns the try's error, or an [`Error`] if the step is not registered, its intent cannot be stored, or the
-    /// transaction has ended. After any error, or if this future is dropped, the transaction cannot commit, and a try
+    /// Returns the try's error, or an [`Error`] if the step is not registered, its input or output cannot be stored, or
+    /// the transaction has ended. After any error, or if this future is dropped, the transaction cannot commit, and a try
     /// that may have started is cancelled.
     pub async fn run<T: Step>(
         &self,
@@ -383,13 +386,18 @@ impl<S: StepStore> Steps<S> {
         let inserting = database
             .manager()
             .insert_intent(topic, Intent { id, deadline }, cancel);
-        let inserted = timeout(pending.remaining(), inserting).await.map_err(expired)?;
+        let inserted = timeout(pending.scope().remaining(), inserting)
+            .await
+            .map_err(expired)?;
         inserted.map_err(Error::from)?;
 
         // After the deadline, another process may already have cancelled the step.
         let context = pending.admit(database)?;
+        pending.scope().record_step();
         let trying = step.on_try(StepContext::new(id, Phase::Try), input);
-        let output = timeout(pending.remaining(), trying).await.map_err(expired)??;
+        let output = timeout(pending.scope().remaining(), trying)
+            .await
+            .map_err(expired)??;
 
         let confirm = dispatch::encode_confirm::<T>(id, input, &output)?;
         let new_branch = |work| StepBranch {

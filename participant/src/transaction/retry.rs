@@ -18,13 +18,21 @@ use crate::trace::RetrySpan;
 /// normally free when it returns.
 const MIN_ABORT_WAIT: Duration = Duration::from_secs(1);
 
+const DEFAULT_MAX_ATTEMPTS: u32 = 20;
+const DEFAULT_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+
+/// The defaults once an attempt has run a step. Each attempt repeats the try, such as the authorization of a card, and
+/// the previous one's cancel needs time.
+const MAX_ATTEMPTS_AFTER_STEP: u32 = 3;
+const MIN_DELAY_AFTER_STEP: Duration = Duration::from_secs(1);
+
 /// Retry limits and backoff for [`retry`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RetryOptions {
-    max_attempts: u32,
+    max_attempts: Option<u32>,
     timeout: Duration,
-    initial_backoff: Duration,
-    max_backoff: Duration,
+    /// The initial and the maximum backoff.
+    backoff: Option<(Duration, Duration)>,
     resolve_timeout: Duration,
     transaction: TransactionOptions,
 }
@@ -32,10 +40,9 @@ pub struct RetryOptions {
 impl Default for RetryOptions {
     fn default() -> Self {
         Self {
-            max_attempts: 20,
+            max_attempts: None,
             timeout: Duration::from_secs(60),
-            initial_backoff: Duration::from_millis(20),
-            max_backoff: Duration::from_secs(1),
+            backoff: None,
             resolve_timeout: Duration::from_secs(30),
             transaction: TransactionOptions::default(),
         }
@@ -44,10 +51,11 @@ impl Default for RetryOptions {
 
 impl RetryOptions {
     /// Sets the maximum number of attempts, including the first. Defaults to 20, for which the backoff totals
-    /// about 7 s: long enough for a called service to restart.
+    /// about 7 s: long enough for a called service to restart. Once an attempt has run a [step](crate::steps), the
+    /// default is 3.
     #[must_use]
     pub fn max_attempts(mut self, count: u32) -> Self {
-        self.max_attempts = count;
+        self.max_attempts = Some(count);
         self
     }
 
@@ -64,11 +72,11 @@ impl RetryOptions {
     }
 
     /// Sets the initial and the maximum backoff. Defaults to 20 ms and 1 s. Each delay is random, up to a
-    /// bound that starts at the initial backoff and doubles with each attempt.
+    /// bound that starts at the initial backoff and doubles with each attempt. Unless this is set, each delay is
+    /// 1 s longer once an attempt has run a [step](crate::steps).
     #[must_use]
     pub fn backoff(mut self, initial_backoff: Duration, max_backoff: Duration) -> Self {
-        self.initial_backoff = initial_backoff;
-        self.max_backoff = max_backoff;
+        self.backoff = Some((initial_backoff, max_backoff));
         self
     }
 
@@ -119,6 +127,10 @@ impl RetryOptions {
 /// that conflicting transactions do not collide again. They end after
 /// [`max_attempts`](RetryOptions::max_attempts) or the [`timeout`](RetryOptions::timeout).
 ///
+/// Every attempt runs its [steps](crate::steps) again. So once one has run a step, here or in a called service,
+/// the default is at most 3 attempts, at least 1 s apart. A called service reports its steps in its response, so
+/// they go unnoticed if that is lost.
+///
 /// If the response to a commit is lost, the outcome is [resolved](crate::InDoubt::resolve) for up to
 /// [`resolve_timeout`](RetryOptions::resolve_timeout). The work runs again only if the transaction is known
 /// to have aborted, whatever the error type reports.
@@ -138,6 +150,7 @@ where
     E: From<Error> + Retryable,
 {
     let mut attempt_count = 1;
+    let mut has_run_step = false;
     let mut earlier = EarlierAttempts::default();
     let began_at = Instant::now();
     let remaining = || options.timeout.saturating_sub(began_at.elapsed());
@@ -178,10 +191,11 @@ where
             txn.scope().span(),
             &fmt::from_fn(|f| f.write_str(&error.abort_reason())),
         );
-        let delay = backoff_delay(options, attempt_count);
-        if !is_retryable || attempt_count >= options.max_attempts || delay >= remaining() {
+        has_run_step |= txn.scope().has_run_step();
+        let delay = next_delay(options, attempt_count, has_run_step);
+        let Some(delay) = delay.filter(|&delay| is_retryable && delay < remaining()) else {
             return Err(error);
-        }
+        };
         tokio::time::sleep(delay).await;
         if remaining().is_zero() {
             return Err(error);
@@ -201,11 +215,20 @@ async fn commit_and_resolve(txn: &Transaction, resolve_timeout: Duration) -> Res
     resolved.unwrap_or(Err(Error::InDoubt(in_doubt)))
 }
 
-fn backoff_delay(options: RetryOptions, attempt_count: u32) -> Duration {
-    let bound = options
-        .initial_backoff
+/// Returns the delay before the next attempt, or `None` if this was the last.
+fn next_delay(options: RetryOptions, attempt_count: u32, has_run_step: bool) -> Option<Duration> {
+    let (max_attempts, min_delay) = match has_run_step {
+        true => (MAX_ATTEMPTS_AFTER_STEP, MIN_DELAY_AFTER_STEP),
+        false => (DEFAULT_MAX_ATTEMPTS, Duration::ZERO),
+    };
+    let (min_delay, (initial_backoff, max_backoff)) = match options.backoff {
+        Some(backoff) => (Duration::ZERO, backoff),
+        None => (min_delay, DEFAULT_BACKOFF),
+    };
+    let bound = initial_backoff
         .saturating_mul(1 << (attempt_count - 1).min(16))
-        .min(options.max_backoff);
+        .min(max_backoff);
     let micros = u64::try_from(bound.as_micros()).unwrap_or(u64::MAX).max(1);
-    Duration::from_micros(random_u64() % micros)
+    let delay = min_delay + Duration::from_micros(random_u64() % micros);
+    (attempt_count < options.max_attempts.unwrap_or(max_attempts)).then_some(delay)
 }

@@ -65,6 +65,8 @@ pub(super) struct ScopeState {
     /// The task that expires the scope. It runs from the first branch until the scope closes.
     watchdog: Option<AbortHandle>,
     expiry: Option<Expiry>,
+    /// Whether the try of a step has started, in this scope or under one of its calls.
+    has_run_step: bool,
     pub(super) recorder: ReportRecorder,
 }
 
@@ -119,6 +121,7 @@ impl Scope {
                 shared: Vec::new(),
                 watchdog: None,
                 expiry: None,
+                has_run_step: false,
                 recorder: ReportRecorder::new(),
             }),
             decided: CancellationToken::new(),
@@ -389,6 +392,14 @@ impl Scope {
         self.state().retryable_failure().is_some()
     }
 
+    pub(crate) fn record_step(&self) {
+        self.state().has_run_step = true;
+    }
+
+    pub(crate) fn has_run_step(&self) -> bool {
+        self.state().has_run_step
+    }
+
     // ---- server side ----
 
     /// Closes the scope of a call that failed, and rolls back its unprepared work.
@@ -626,8 +637,8 @@ impl PendingCall {
         &self.context
     }
 
-    pub(crate) fn remaining(&self) -> Duration {
-        self.scope.remaining()
+    pub(crate) fn scope(&self) -> &Scope {
+        &self.scope
     }
 
     /// Records a complete, successful response.

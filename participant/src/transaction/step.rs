@@ -3,7 +3,6 @@
 
 use std::any::Any;
 use std::sync::Arc;
-use std::time::Duration;
 
 use synod_participant_core::scope::StepStart;
 use synod_participant_core::step::StepId;
@@ -54,14 +53,14 @@ impl PendingTry {
         self.start.id
     }
 
-    pub(crate) fn remaining(&self) -> Duration {
-        self.scope.remaining()
+    pub(crate) fn scope(&self) -> &Scope {
+        &self.scope
     }
 
     /// Checks that the transaction still accepts work, and returns the context of the step's branch.
     pub(crate) fn admit<R: ResourceManager>(&self, database: &Resource<R>) -> Result<BranchContext, Error> {
         let branch = self.start.id.branch;
-        if self.remaining().is_zero() {
+        if self.scope.remaining().is_zero() {
             return Err(Error::DeadlineExceeded { gtid: branch.gtid });
         }
         if self.scope.is_closed() {

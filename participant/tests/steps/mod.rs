@@ -4,7 +4,9 @@
 mod delivery;
 mod outcomes;
 mod provider;
+mod retries;
 mod tries;
+mod values;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -46,7 +48,8 @@ impl Orders {
         let skew = skew_ms.clone();
         let clock = WallClock::new(move || system.now().plus(skew.load(Ordering::SeqCst)));
         let builder = Participant::builder().coordinators([coordinator.address()]);
-        let participant = builder.clock(clock).connect().await.unwrap();
+        let builder = builder.clock(clock).shutdown_timeout(Duration::ZERO);
+        let participant = builder.connect().await.unwrap();
         let store = on_disk(&disk, RedbOptions::default()).unwrap();
         let database = participant.attach(store).await.unwrap();
         Self {

@@ -1523,6 +1523,10 @@ pub struct CallVotes {
     /// cannot decode.
     #[prost(bytes = "bytes", tag = "11")]
     pub timeline: ::prost::bytes::Bytes,
+    /// Whether the try of a step has started in this execution or in a nested call, even a failed or discarded one.
+    /// The initiator then retries less often, because every attempt repeats the try.
+    #[prost(bool, tag = "12")]
+    pub ran_step: bool,
 }
 /// Where the time of a transaction or a call went.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -38,12 +38,15 @@ pub enum Rejection {
     NotTried,
     Confirmed,
     Cancelled,
+    /// The phase has already succeeded with another input.
+    Mismatch,
     /// The step's row may have been pruned.
     Expired,
 }
 
 /// Decides on a request. `state` is that of the step's row, which the driver must keep locked until it has carried out
-/// the action. The rows of steps from before `horizon` may have been pruned.
+/// the action. `is_same_input` says whether the row has this request's input for this phase. The rows of steps from before
+/// `horizon` may have been pruned.
 ///
 /// # Errors
 /// The request must have no effect.
@@ -51,6 +54,7 @@ pub fn admit(
     id: StepId,
     phase: Phase,
     state: Option<StepState>,
+    is_same_input: bool,
     horizon: UnixMillis,
 ) -> Result<Action, Rejection> {
     use StepState::{Cancelled, Confirmed, Tried};
@@ -64,7 +68,9 @@ pub fn admit(
         (Some(Tried), Phase::Cancel) => Ok(Action::Run(Cancelled)),
         (Some(Tried | Confirmed), Phase::Try)
         | (Some(Confirmed), Phase::Confirm)
-        | (Some(Cancelled), Phase::Cancel) => Ok(Action::Repeat),
+        | (Some(Cancelled), Phase::Cancel) => {
+            is_same_input.then_some(Action::Repeat).ok_or(Rejection::Mismatch)
+        }
         (Some(Confirmed), Phase::Cancel) => Err(Rejection::Confirmed),
         (Some(Cancelled), Phase::Try | Phase::Confirm) => Err(Rejection::Cancelled),
     }
@@ -102,7 +108,12 @@ mod tests {
                     Cancel if has(Confirm) => Some(Rejection::Confirmed),
                     _ => None,
                 };
-                let result = admit(id, phase, state, horizon);
+                let result = admit(id, phase, state, true, horizon);
+                let for_other_input = match result {
+                    Ok(Action::Repeat) => Err(Rejection::Mismatch),
+                    result => result,
+                };
+                assert_eq!(admit(id, phase, state, false, horizon), for_other_input);
                 assert_eq!(result.err(), rejection, "sequence {sequence}");
                 let Ok(action) = result else { continue };
                 assert_eq!(action == Action::Repeat, has(phase), "sequence {sequence}");

@@ -49,6 +49,7 @@ pub(super) struct ResponseVotes {
     pub(super) votes: CallVotes,
     /// Whether the failure, if any, is known to be a conflict or an outage.
     pub(super) is_retryable: bool,
+    pub(super) has_run_step: bool,
     pub(super) timeline: Timeline,
 }
 
@@ -96,6 +97,7 @@ pub(super) fn encode_votes(context: &CallContext, response: ResponseVotes) -> He
     let ResponseVotes {
         mut votes,
         is_retryable,
+        has_run_step,
         mut timeline,
     } = response;
     if let Some(cause) = &mut votes.failure {
@@ -125,6 +127,7 @@ pub(super) fn encode_votes(context: &CallContext, response: ResponseVotes) -> He
         failure: votes.failure.map(Into::into),
         retryable: is_retryable,
         timeline: Bytes::new(),
+        ran_step: has_run_step,
     };
     timeline.shrink_to(MAX_VOTES_WITH_TIMELINE_BYTES.saturating_sub(wire.encoded_len()));
     wire.timeline = v1::Timeline::from(timeline).encode_to_vec().into();
@@ -174,6 +177,7 @@ pub(super) fn read_votes(
         Ok(ResponseVotes {
             votes,
             is_retryable: wire.retryable,
+            has_run_step: wire.ran_step,
             timeline: timeline.unwrap_or_default(),
         })
     })

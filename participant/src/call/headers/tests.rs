@@ -157,6 +157,7 @@ fn fields_have_their_specified_meaning() {
         Ok(Some(ResponseVotes {
             votes,
             is_retryable,
+            has_run_step: false,
             timeline: Timeline::default()
         }))
     );
@@ -207,6 +208,7 @@ fn votes_size_is_bounded() {
             ResponseVotes {
                 votes,
                 is_retryable,
+                has_run_step: true,
                 timeline: Timeline::default(),
             },
         );
@@ -246,6 +248,7 @@ fn timeline_is_shortened_to_fit_and_ignored_if_malformed() {
     let response = ResponseVotes {
         votes: votes.clone(),
         is_retryable: false,
+        has_run_step: false,
         timeline: Timeline {
             spans: vec![span; 20],
             omitted_count: 0,

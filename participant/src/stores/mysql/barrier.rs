@@ -19,9 +19,11 @@ use crate::stores::sql::{
 /// which two requests cannot both upgrade. The snapshot is taken only afterwards, so the horizon needs no locking read.
 const LOCK: &str = "INSERT INTO synod_barrier (barrier, id, state, output) VALUES (?, ?, '', '') \
                     ON DUPLICATE KEY UPDATE state = state; \
-                    SELECT state, output FROM synod_barrier WHERE barrier = ? AND id = ? FOR UPDATE";
+                    SELECT state, output, try_digest, end_digest FROM synod_barrier \
+                    WHERE barrier = ? AND id = ? FOR UPDATE";
 
-const WRITE: &str = "UPDATE synod_barrier SET state = ?, output = ? WHERE barrier = ? AND id = ?;";
+const WRITE: &str = "UPDATE synod_barrier SET state = ?, output = ?, try_digest = ?, end_digest = ? \
+                     WHERE barrier = ? AND id = ?;";
 
 impl BarrierStore for MySqlResource {
     async fn lock_step(
@@ -57,7 +59,15 @@ impl BarrierStore for MySqlResource {
         row: BarrierRow,
     ) -> Result<(), ResourceError> {
         let (state, id) = (state_name(row.state), id.to_string());
-        let values = [state.as_bytes(), &row.output, barrier.as_bytes(), id.as_bytes()].map(SqlValue::from);
+        let values = [
+            state.as_bytes(),
+            &row.output,
+            &row.try_digest,
+            &row.end_digest,
+            barrier.as_bytes(),
+            id.as_bytes(),
+        ]
+        .map(SqlValue::from);
         let write = DIALECT.fill(&self.inner.sql_store.tables.sql(WRITE), &values);
         tx.applied.push_back(write);
         Self::commit_local(tx).await

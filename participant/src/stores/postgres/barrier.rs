@@ -15,10 +15,13 @@ use crate::steps::barrier_store::{BarrierRow, BarrierStore};
 use crate::stores::sql::{barrier_row, prune_barrier, state_name, with_timeout, work_error};
 
 const LOCK: &str = "INSERT INTO synod_barrier AS known (barrier, id, state, output) VALUES (?, ?, '', '') \
-                    ON CONFLICT (barrier, id) DO UPDATE SET state = known.state RETURNING state, output";
+                    ON CONFLICT (barrier, id) DO UPDATE SET state = known.state \
+                    RETURNING state, output, try_digest, end_digest";
 
-const WRITE: &str = "INSERT INTO synod_barrier (barrier, id, state, output) VALUES (?, ?, ?, ?) \
-                     ON CONFLICT (barrier, id) DO UPDATE SET state = excluded.state, output = excluded.output";
+const WRITE: &str = "INSERT INTO synod_barrier (barrier, id, state, output, try_digest, end_digest) \
+                     VALUES (?, ?, ?, ?, ?, ?) \
+                     ON CONFLICT (barrier, id) DO UPDATE SET state = excluded.state, output = excluded.output, \
+                     try_digest = excluded.try_digest, end_digest = excluded.end_digest";
 
 impl BarrierStore for PostgresResource {
     async fn lock_step(
@@ -55,6 +58,8 @@ impl BarrierStore for PostgresResource {
             id.to_string().as_str().into(),
             state_name(row.state).into(),
             row.output[..].into(),
+            row.try_digest[..].into(),
+            row.end_digest[..].into(),
         ];
         let end_work = format!("{} {}", tx.end_work_sql(), tx.pooled().restore_sql);
         tx.pooled().run_after_work(&end_work).await.map_err(work_error)?;

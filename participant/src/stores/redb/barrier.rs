@@ -105,14 +105,18 @@ mod tests {
     /// J9: increment `FORMAT` when these bytes change.
     #[test]
     fn row_encoding_is_stable() {
-        let output = || Bytes::from_static(b"7");
         let rows = [Tried, Confirmed, Cancelled].map(|state| {
             codec::encode(&BarrierRow {
                 state,
-                output: output(),
+                output: "7".into(),
+                try_digest: "t".into(),
+                end_digest: "e".into(),
             })
         });
-        assert_eq!(rows.concat(), b"\0\x017\x01\x017\x02\x017");
+        assert_eq!(
+            rows.concat(),
+            b"\0\x017\x01t\x01e\x01\x017\x01t\x01e\x02\x017\x01t\x01e"
+        );
         assert_eq!(row_key("n", "i"), b"\x01ni");
     }
 }

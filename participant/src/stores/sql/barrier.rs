@@ -19,10 +19,10 @@ pub(in crate::stores) fn state_name(state: StepState) -> &'static str {
     }
 }
 
-/// Decodes the state and output of a locked row. Returns `None` if the row only holds the lock.
+/// Decodes a locked row. Returns `None` if the row only holds the lock.
 pub(in crate::stores) fn barrier_row(found: QueryResult) -> Result<Option<BarrierRow>, ResourceError> {
     let invalid = || ResourceError::Invalid("the step's row in synod_barrier is invalid".into());
-    let [name, output] = found.into_arrays().next().ok_or_else(invalid)?;
+    let [name, output, try_digest, end_digest] = found.into_arrays().next().ok_or_else(invalid)?;
     if name.text().is_empty() {
         return Ok(None);
     }
@@ -32,6 +32,8 @@ pub(in crate::stores) fn barrier_row(found: QueryResult) -> Result<Option<Barrie
             .find(|&state| state_name(state) == name.text())
             .ok_or_else(invalid)?,
         output: output.into_bytes().into(),
+        try_digest: try_digest.into_bytes().into(),
+        end_digest: end_digest.into_bytes().into(),
     }))
 }
 

@@ -7,13 +7,15 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::join_all;
-use synod::steps::Barrier;
+use synod::BoxError;
+use synod::inbox::HandlerTransaction;
 use synod::steps::Phase::{Cancel, Confirm, Try};
+use synod::steps::{Barrier, BarrierError};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use super::Response::{Cancelled, Confirmed, Done, Expired, Failed, NotTried, Receipt};
-use super::{BLOCKED, PATIENCE, PHASES, Provider, new_step, open, send, send_then, step_at};
+use super::{BLOCKED, PATIENCE, PHASES, Provider, effect, new_step, open, send, send_then, step_at};
 
 /// Three requests reach every state, and send every phase in it.
 pub(super) async fn g1_g2_g3_requests_in_any_order_take_effect_once<S: Provider>(
@@ -43,6 +45,60 @@ pub(super) async fn g1_g2_g3_requests_in_any_order_take_effect_once<S: Provider>
             PHASES.map(|phase| u64::from(receipt.is_some() && (phase == Try || Some(phase) == end)));
         assert_eq!(stores[0].effects(id).await, effects, "{phases:?}");
     }
+}
+
+pub(super) async fn g2_repeated_phase_with_another_input_is_rejected<S: Provider>(
+    stores: &[S; 2],
+    name: &str,
+) {
+    let (here, there) = (open(&stores[0], name).await, open(&stores[1], name).await);
+    for (end, effects) in [(Confirm, [1, 1, 0]), (Cancel, [1, 0, 1])] {
+        let id = new_step();
+        let is_accepted = async |barrier: &Barrier<S>, phase, cents: u64| {
+            let handler = async |mut tx: HandlerTransaction<S>| S::record(&mut tx, effect(id, phase)).await;
+            let result = match phase {
+                Try => Box::pin(barrier.on_try(id, &cents, handler)).await,
+                Confirm => Box::pin(barrier.on_confirm(id, &cents, handler)).await,
+                Cancel => Box::pin(barrier.on_cancel(id, &cents, handler)).await,
+            };
+            let Err(error) = result else { return true };
+            assert!(
+                matches!(error.downcast_ref(), Some(BarrierError::Mismatch)),
+                "{error}"
+            );
+            false
+        };
+        for (phase, first, other) in [(Try, 5, 4), (end, 4, 5)] {
+            assert!(is_accepted(&here, phase, first).await);
+            assert!(!is_accepted(&there, phase, other).await);
+            assert!(is_accepted(&there, phase, first).await);
+        }
+        if end == Confirm {
+            assert!(!is_accepted(&here, Try, 4).await && is_accepted(&here, Try, 5).await);
+        }
+        assert_eq!(stores[0].effects(id).await, effects);
+    }
+}
+
+pub(super) async fn g2_result_is_repeated_exactly_or_fails_the_try<S: Provider>(stores: &[S; 2], name: &str) {
+    let (barrier, id) = (open(&stores[0], name).await, new_step());
+    let try_returning = async |result: Option<f64>| {
+        let handler = async |mut tx: HandlerTransaction<S>| {
+            S::record(&mut tx, effect(id, Try)).await?;
+            Ok::<_, BoxError>(result)
+        };
+        Box::pin(barrier.on_try(id, &(), handler)).await
+    };
+    let error = try_returning(Some(f64::NAN)).await.unwrap_err();
+    assert!(
+        matches!(error.downcast_ref(), Some(BarrierError::Invalid(_))),
+        "{error}"
+    );
+    let amount = Some(11.899_999_999_999_999);
+    for result in [amount, None] {
+        assert_eq!(try_returning(result).await.unwrap(), amount);
+    }
+    assert_eq!(stores[0].effects(id).await, [1, 0, 0]);
 }
 
 pub(super) async fn g1_c6_concurrent_requests_take_effect_once<S: Provider>(stores: &[S; 2], name: &str) {

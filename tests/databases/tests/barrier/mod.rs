@@ -94,12 +94,14 @@ async fn send_then<S: Provider, Fut: Future<Output = Result<(), BoxError>>>(
     let result = match phase {
         Phase::Try => {
             let handler = async |tx| handler(tx).await.map(|()| COUNT.fetch_add(1, Ordering::Relaxed));
-            Box::pin(barrier.on_try(id, handler)).await.map(Response::Receipt)
+            Box::pin(barrier.on_try(id, &(), handler))
+                .await
+                .map(Response::Receipt)
         }
-        Phase::Confirm => Box::pin(barrier.on_confirm(id, handler))
+        Phase::Confirm => Box::pin(barrier.on_confirm(id, &(), handler))
             .await
             .map(|()| Response::Done),
-        Phase::Cancel => Box::pin(barrier.on_cancel(id, handler))
+        Phase::Cancel => Box::pin(barrier.on_cancel(id, &(), handler))
             .await
             .map(|()| Response::Done),
     };
@@ -135,6 +137,8 @@ macro_rules! tests {
         tests!(
             checks: g1_c6_concurrent_requests_take_effect_once,
             c4_request_that_does_not_finish_has_no_effect,
+            g2_repeated_phase_with_another_input_is_rejected,
+            g2_result_is_repeated_exactly_or_fails_the_try,
             t13_pruned_steps_are_rejected,
         );
     };

@@ -117,6 +117,9 @@ CREATE TABLE IF NOT EXISTS synod_barrier (
     state VARBINARY(9) NOT NULL,
     -- The result of the try, as JSON.
     output LONGBLOB NOT NULL,
+    -- SHA-256 of the try's input, and of the confirm's or cancel's. Empty until that request has succeeded.
+    try_digest VARBINARY(32) NOT NULL DEFAULT '',
+    end_digest VARBINARY(32) NOT NULL DEFAULT '',
     PRIMARY KEY (barrier, id)
 ) ENGINE = InnoDB;
 

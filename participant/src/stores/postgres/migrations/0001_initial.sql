@@ -105,6 +105,9 @@ CREATE TABLE synod_barrier (
     state TEXT NOT NULL,
     -- The result of the try, as JSON.
     output BYTEA NOT NULL,
+    -- SHA-256 of the try's input, and of the confirm's or cancel's. Empty until that request has succeeded.
+    try_digest BYTEA NOT NULL DEFAULT '',
+    end_digest BYTEA NOT NULL DEFAULT '',
     PRIMARY KEY (barrier, id)
 );
 
