@@ -148,7 +148,7 @@
 //! run under the current role, and their errors name the grants that it lacks.
 //!
 //! # Limitations
-//! - `DEALLOCATE ALL` makes the transaction fail with a retryable error.
+//! - Do not use `DEALLOCATE ALL`. The connection is closed after the first transaction that fails because of it.
 //! - If two calls of one transaction lock the same row, the second waits until its lock timeout. Use a
 //!   [shared branch](crate::TransactionHandle::begin_shared).
 //! - A branch occupies a connection until it is prepared, even while it waits for other databases or

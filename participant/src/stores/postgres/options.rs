@@ -7,7 +7,9 @@ use futures::future::BoxFuture;
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{PgConnection, PgPool};
 
-use super::{Isolation, PostgresInner, PostgresResource, message_sql, messages, preflight, termination};
+use super::{
+    Isolation, PostgresInner, PostgresResource, message_sql, messages, preflight, termination, transaction,
+};
 use crate::resource::ResourceError;
 use crate::stores::sql::{self, ConnectionPool, SqlConnection as _, SqlStore};
 
@@ -148,12 +150,13 @@ impl PostgresOptions {
             other_connections: termination::other_connections,
             kill: termination::kill_sql,
         };
+        // Run the checks first: a statement cannot be prepared behind a pooler.
         let probing = ConnectionPool::new(connector(), session_sql_with(""), 1, self.acquire_timeout);
         let (tables, identity) = preflight::open(&probing, &self).await?;
         let deadline_settings = termination::DeadlineSettings::read(&mut *probing.acquire().await?).await?;
         let connections = ConnectionPool::new(
             connector(),
-            session_sql_with(""),
+            session_sql_with(transaction::DEFINE_CACHE_CHECK),
             self.max_connections as usize,
             self.acquire_timeout,
         );

@@ -40,6 +40,10 @@ pub(super) const DEFER_AGAIN: &str = "DO $$ BEGIN EXECUTE coalesce((SELECT 'SET 
      AND NOT EXISTS (SELECT FROM pg_constraint WHERE conname = own.conname AND connamespace = own.connamespace \
      AND NOT condeferrable)), ''); END $$;";
 
+/// Defines a statement on a new connection, which each rollback executes. After `DEALLOCATE ALL` that fails, and the
+/// connection is closed. Otherwise the statements in the driver's cache would keep failing.
+pub(super) const DEFINE_CACHE_CHECK: &str = "PREPARE synod_cached AS SELECT WHERE FALSE;";
+
 /// A local PostgreSQL transaction. Dereferences to the sqlx connection, and rolls back when dropped.
 pub struct PostgresTransaction {
     connection: Option<PooledConnection<PgConnection>>,
@@ -108,7 +112,10 @@ impl PostgresInner {
 
     /// A rollback alone would not undo what the work set after its own `ROLLBACK`.
     pub(super) fn rollback_sql(&self) -> String {
-        format!("ROLLBACK; {RESET_ROLE} {}", self.reset_sql())
+        format!(
+            "ROLLBACK; {RESET_ROLE} {} EXECUTE synod_cached;",
+            self.reset_sql()
+        )
     }
 }
 

@@ -472,10 +472,10 @@ impl Subject {
         let id = StepId { branch, number: 1 };
         let handler =
             async |mut tx: synod::inbox::HandlerTransaction<Store>| run.clone().execute_all(&mut tx).await;
-        let result = self.barrier.on_try(id, handler).await;
+        let result = self.barrier.on_try(id, &(), handler).await;
         let duplicate = self
             .barrier
-            .on_try(id, async |_| Err::<(), BoxError>("not recorded".into()));
+            .on_try(id, &(), async |_| Err::<(), BoxError>("not recorded".into()));
         let is_recorded = duplicate.await.is_ok();
         let error = result.as_ref().err().and_then(|error| error.downcast_ref());
         let is_unknown = matches!(error, Some(BarrierError::Resource(ResourceError::Unavailable(_))));

@@ -122,10 +122,20 @@ async fn d4_branch_is_prepared_regardless_of_its_role_and_settings() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn connection_is_closed_after_deallocate_all() {
-    let shop = PostgresShop::new(&SERVER).await;
+    let mut shop = PostgresShop::new(&SERVER).await;
+    // The first branch on a connection defines the library's statement.
+    shop.prepared("SELECT").await;
     let (_, vote) = shop.branch(&format!("{SELL}; DEALLOCATE ALL")).await;
     let advice = vote.expect_err("prepare fails").retry_advice();
     assert_eq!(advice, RetryAdvice::RetryTransaction);
+    // The driver caches the query, and does not notice that the server has dropped it.
+    let (_, mut tx) = shop.begin().await;
+    let victim = text(&mut tx, "pg_backend_pid()").await;
+    run(&mut tx, "DEALLOCATE ALL").await.unwrap();
+    drop(tx);
+    let count = format!("SELECT count(*) FROM pg_stat_activity WHERE pid = {victim}");
+    let is_closed = async || (text(&mut shop.admin, &count).await == "0").then_some(());
+    synod_processes::eventually("the connection is closed", is_closed).await;
     shop.prepared(SELL).await;
 }
 
