@@ -39,7 +39,8 @@
 //!   subscribed to its topic when that transaction began. Redeliveries have the same id, by which an [inbox](crate::inbox)
 //!   applies a message exactly once.
 //! - **Order per topic and key.** First occurrences arrive in commit order; a duplicate may arrive late. A publisher
-//!   locks the key until its transaction ends, so an in-doubt branch blocks the keys that it wrote, and no others.
+//!   locks the key until its transaction ends, so an in-doubt branch blocks the keys that it wrote. On MySQL and
+//!   MariaDB, each of them shares its lock with one in 16,384 of the other keys.
 //! - **No expiry.** A message is deleted only when it is delivered, or by an [operator](Admin). One that is rejected
 //!   repeatedly becomes a dead letter, and so does one that keeps crashing its handler's process. An unavailable sink
 //!   causes no dead letters.

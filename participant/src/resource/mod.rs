@@ -215,6 +215,16 @@ pub trait ResourceManager: Send + Sync + 'static {
         bind: Option<ClusterId>,
     ) -> impl Future<Output = Result<ResourceIdentity, ResourceError>> + Send;
 
+    /// Returns a text that is equal for two handles if and only if they currently lead to the same database, and not
+    /// to a database and its copy, which has the same identity. A participant attaches only one of those. The default
+    /// is the [name](Self::name).
+    ///
+    /// # Errors
+    /// Returns [`ResourceError::Invalid`] if the store can tell that the database is a copy.
+    fn location(&self) -> impl Future<Output = Result<String, ResourceError>> + Send {
+        async { Ok(self.name()) }
+    }
+
     /// Returns the database's display name for the coordinator's listings and error messages, at most 64
     /// bytes. The name is not an identifier and may change across restarts. If it is empty, the id is shown.
     fn name(&self) -> String {

@@ -81,6 +81,8 @@ pub(super) struct SharedSessionState {
     /// Only the driver steps the core; handles inspect it.
     core: Mutex<Session>,
     resources: Mutex<BTreeMap<ResourceId, Arc<dyn ErasedResource>>>,
+    /// Held from comparing a database with an attached one of the same id until it is added.
+    pub(super) adding_resource: tokio::sync::Mutex<()>,
     pub(super) clocks: Arc<Clocks>,
     ticket_count: AtomicU64,
     pub(super) prepare_spans: PrepareSpans,
@@ -123,7 +125,7 @@ impl SharedSessionState {
         Database { id, name }
     }
 
-    fn resource(&self, id: ResourceId) -> Option<Arc<dyn ErasedResource>> {
+    pub(super) fn resource(&self, id: ResourceId) -> Option<Arc<dyn ErasedResource>> {
         unpoisoned(self.resources.lock()).get(&id).cloned()
     }
 }
@@ -153,6 +155,7 @@ pub(super) fn spawn(config: SessionConfig, options: SessionOptions) -> SessionCh
         instance,
         core: Mutex::new(Session::new(config, instance, random_u64())),
         resources: Mutex::default(),
+        adding_resource: tokio::sync::Mutex::default(),
         shared_branches: SharedBranchRegistry::new(
             instance,
             results.clone(),

@@ -7,7 +7,7 @@ use super::resource::ErasedResource;
 use super::shared_branch::SharedBranchRegistry;
 use crate::error::{AttachError, ConnectError};
 use crate::random::fill_random;
-use crate::resource::BranchContext;
+use crate::resource::{BranchContext, ResourceError};
 use crate::trace::PrepareSpans;
 use std::fmt::Display;
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -214,6 +214,7 @@ impl SessionHandle {
     /// the first branch is not rejected.
     pub(crate) async fn attach(&self, store: Arc<dyn ErasedResource>) -> Result<ResourceId, AttachError> {
         let connected = *self.connected.borrow();
+        store.locate().await?;
         let mut identity = store.identity_bound_to(None).await?;
         if identity.cluster_id.is_none() && connected.is_some() {
             identity = store.identity_bound_to(connected).await?;
@@ -234,11 +235,16 @@ impl SessionHandle {
         let restore_count = self.shared.core().restore_count();
         let restore_count = store.raise_restore_count(restore_count).await?;
         let rejected = |text: &dyn Display| Err(AttachError::Rejected(text.to_string()));
+        let adding = self.shared.adding_resource.lock().await;
+        if let Some(attached) = self.shared.resource(id) {
+            check_is_same_database(&*attached, &*store).await?;
+        }
         if self.shared.add_resource(id, store).is_err() {
             return rejected(&format_args!(
                 "more than {MAX_RESOURCES} databases in one process"
             ));
         }
+        drop(adding);
         self.recorder().add_database(&database);
         let (responder, attached) = oneshot::channel();
         self.send(SessionCommand::Attach {
@@ -387,6 +393,27 @@ impl SessionHandle {
             CallerReply::Failed(RequestError::NoResponse { last_status })
         })
     }
+}
+
+/// Checks that `new` may replace `attached`, which has the same resource id (T11).
+async fn check_is_same_database(
+    attached: &dyn ErasedResource,
+    new: &dyn ErasedResource,
+) -> Result<(), ResourceError> {
+    let location = match attached.locate().await {
+        Err(ResourceError::Closed | ResourceError::Failed(_)) => return Ok(()),
+        location => location?,
+    };
+    if location == new.locate().await? {
+        return Ok(());
+    }
+    Err(ResourceError::Invalid(format!(
+        "the database `{}` has the identity of `{}`, which is already attached, so one is a copy of the other; give \
+         the copy its own with `synod database identify DATABASE --as copy --force --author NAME --reason TEXT`, \
+         where DATABASE is its redb file or URL",
+        new.database_name(),
+        attached.database_name()
+    )))
 }
 
 impl std::fmt::Debug for SessionHandle {

@@ -37,6 +37,9 @@ pub(crate) trait ErasedResource: Send + Sync + 'static {
         cluster_id: Option<ClusterId>,
     ) -> BoxFuture<'_, Result<ResourceIdentity, ResourceError>>;
 
+    /// See [`ResourceManager::location`].
+    fn locate(&self) -> BoxFuture<'_, Result<String, ResourceError>>;
+
     /// Returns the database's display name.
     fn database_name(&self) -> DatabaseName;
 }
@@ -78,6 +81,10 @@ impl<R: ResourceManager> ErasedResource for R {
         cluster_id: Option<ClusterId>,
     ) -> BoxFuture<'_, Result<ResourceIdentity, ResourceError>> {
         Box::pin(self.identity(cluster_id))
+    }
+
+    fn locate(&self) -> BoxFuture<'_, Result<String, ResourceError>> {
+        Box::pin(self.location())
     }
 
     fn database_name(&self) -> DatabaseName {

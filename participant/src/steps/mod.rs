@@ -92,7 +92,7 @@
 //! - The guarantees depend on the database that holds the intents. A failover to a lagging replica, or a restore from a
 //!   backup, can lose a step, so that neither confirm nor cancel runs. It can also bring back an intent without its
 //!   branch, so that a step is cancelled despite a commit. Use synchronous replication. A copy of the database cancels
-//!   the intents that it contains, so delete them before it can reach the real provider.
+//!   the intents that it contains, unless `synod database identify` has given it its own identity.
 //! - The steps of one call or initiator add one branch per database to the transaction, which can have 64.
 
 mod barrier;

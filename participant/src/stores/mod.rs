@@ -3,6 +3,7 @@
 //! [`redb`] is embedded and always available. `postgres` and `mysql` require the features `postgres` and `mysql`. Each of
 //! them also stores an [outbox](crate::outbox), an [inbox](crate::inbox) and fencing tokens.
 
+mod copies;
 #[cfg(feature = "mysql")]
 pub mod mysql;
 #[cfg(feature = "postgres")]
@@ -16,6 +17,7 @@ use synod_proto::ids::ClusterId;
 
 use crate::resource::ResourceError;
 
+pub use copies::{Identify, Provenance};
 pub use rebind::Rebind;
 
 /// Checks that the database is bound to the expected cluster id.

@@ -60,7 +60,8 @@ impl Participant {
     /// # Errors
     /// Returns [`AttachError::ForeignClusterId`] if the database belongs to a different coordinator. This
     /// cannot be detected before the process has reached a leader; in that case transactional calls are
-    /// rejected later and the reason is logged. See [`AttachError`] for other errors.
+    /// rejected later and the reason is logged. Returns [`AttachError::Resource`] for a
+    /// [copy](crate::stores::Identify) that still has its original's identity. See [`AttachError`] for other errors.
     pub async fn attach<R: ResourceManager>(&self, manager: R) -> Result<Resource<R>, AttachError> {
         let manager = Arc::new(manager);
         let id = self.session().attach(manager.clone()).await?;

@@ -168,6 +168,36 @@ async fn d12_silent_idle_connections_are_replaced() {
     assert_eq!(database.sold().await, 2);
 }
 
+/// The requests belong to the login, the callback, the setup and the check of the server.
+#[tokio::test(flavor = "multi_thread")]
+async fn d12_connection_that_goes_silent_while_it_is_opened_is_replaced() {
+    let database = Database::new(&SERVER).await;
+    let requests = [&database.name, admin::SET_TENANT, "SAVEPOINT", "synod_resource"];
+    join_all(requests.map(async |request| {
+        let gateway = Gateway::to(&database.url).await;
+        let options =
+            Options::default().after_connect(|connection| Box::pin(run(connection, admin::SET_TENANT)));
+        let store = options.open(&gateway.url).await.unwrap();
+        gateway.silence_at(request);
+        let mut branches = Vec::new();
+        while !gateway.is_triggered() {
+            branches.push(store.begin(&branch(LONG_TIMEOUT)).await.expect(request));
+        }
+    }))
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn d12_startup_fails_if_its_connection_goes_silent() {
+    let database = Database::new(&SERVER).await;
+    let gateway = Gateway::to(&database.url).await;
+    gateway.silence_at("information_schema");
+    let opened = timeout(RECOVERY_TIMEOUT, Store::open(&gateway.url))
+        .await
+        .unwrap();
+    assert_eq!(opened.unwrap_err().retry_advice(), RetryAdvice::RetryCall);
+}
+
 /// The server still holds the branch's row lock for the silent connection, so the library must end that.
 #[tokio::test(flavor = "multi_thread")]
 async fn d12_prepare_and_rollback_on_a_silent_connection_release_the_locks() {

@@ -466,7 +466,7 @@ fn queue(topic: &str) -> Queue {
     }
 }
 
-fn delivery(id: &str, time: Option<u64>) -> Delivery {
+pub(crate) fn delivery(id: &str, time: Option<u64>) -> Delivery {
     Delivery {
         source: "warehouse".into(),
         id: id.into(),

@@ -15,8 +15,8 @@ use location::Location;
 use serde_json::json;
 use std::collections::BTreeMap;
 use synod::resource::{InDoubtBranch, Outcome, ResourceError, ResourceIdentity, ResourceManager};
-use synod::stores::Rebind;
 use synod::stores::redb::RedbFile;
+use synod::stores::{Identify, Provenance, Rebind};
 use synod::{ClusterId, Database, DatabaseName};
 
 #[derive(Debug, clap::Subcommand)]
@@ -30,6 +30,8 @@ pub(super) enum DatabaseSubcommand {
     Recover(recover::RecoverArgs),
     /// Bind a stopped service's database to another coordinator cluster.
     Rebind(RebindArgs),
+    /// Give a copy of a database its own identity, or declare a database that has moved to be the original.
+    Identify(IdentifyArgs),
     /// Assign a database to another service identity, for example after renaming the service.
     ///
     /// The previous owner's instances stop receiving its outcomes immediately. Contacts only the coordinator.
@@ -68,6 +70,21 @@ pub(super) struct RebindArgs {
     audit: AuditInfoArgs,
 }
 
+#[derive(Debug, clap::Args)]
+pub(super) struct IdentifyArgs {
+    #[command(flatten)]
+    location: LocationArgs,
+    /// A copy gets a new identity, and loses the original's prepared branches, undelivered messages and unfinished
+    /// steps. Declare an original only if no other database with its identity will be used again.
+    #[arg(long = "as", value_name = "WHAT", value_parser = ["copy", "original"])]
+    provenance: String,
+    /// Treat the database as a copy although it cannot be told from the original, as after cloning a server.
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    audit: AuditInfoArgs,
+}
+
 /// A database's prepared branches at one moment.
 struct PreparedBranches {
     name: String,
@@ -80,6 +97,7 @@ pub(super) fn run(subcommand: DatabaseSubcommand) -> Result<ExitKind, CliError> 
         DatabaseSubcommand::InDoubt(args) => block_on(in_doubt(&args)),
         DatabaseSubcommand::Recover(args) => block_on(recover::run(&args)),
         DatabaseSubcommand::Rebind(args) => block_on(rebind(&args)),
+        DatabaseSubcommand::Identify(args) => block_on(identify(&args)),
         DatabaseSubcommand::SetOwner(args) => block_on(owner::run(args)),
         DatabaseSubcommand::Schema(args) => schema(&args),
     }
@@ -113,6 +131,28 @@ async fn rebind(args: &RebindArgs) -> Result<ExitKind, CliError> {
         Store::Redb(store) => store.rebind(args.request(&store).await?).await?,
     }
     output::print(&format!("the database is now bound to coordinator {}\n", args.to))?;
+    Ok(ExitKind::Success)
+}
+
+async fn identify(args: &IdentifyArgs) -> Result<ExitKind, CliError> {
+    let (provenance, done) = match &*args.provenance {
+        "copy" => (
+            Provenance::Copy { force: args.force },
+            "the database has a new identity\n",
+        ),
+        _ => (Provenance::Original, "the database keeps its identity\n"),
+    };
+    let request = Identify {
+        provenance,
+        author: args.audit.author(false)?,
+        reason: args.audit.reason.clone(),
+    };
+    match args.location.open().await? {
+        Store::Postgres(store) => store.identify(request).await?,
+        Store::MySql(store) => store.identify(request).await?,
+        Store::Redb(store) => store.identify(request).await?,
+    }
+    output::print(done)?;
     Ok(ExitKind::Success)
 }
 

@@ -380,6 +380,10 @@ impl ErasedResource for FakeStore {
         Box::pin(async move { Ok(known) })
     }
 
+    fn locate(&self) -> BoxFuture<'_, Result<String, ResourceError>> {
+        Box::pin(async { Ok(String::new()) })
+    }
+
     fn identity_bound_to(
         &self,
         cluster_id: Option<ClusterId>,

@@ -7,7 +7,7 @@ use synod_proto::ids::UnixMillis;
 
 use super::message_sql::MySqlMessageSql;
 use super::messages::DIALECT;
-use super::{MySqlResource, MySqlTransaction};
+use super::{MySqlResource, MySqlTransaction, row_locks};
 use crate::inbox::store::InboxStore as _;
 use crate::resource::ResourceError;
 use crate::steps::barrier_store::{BarrierRow, BarrierStore};
@@ -33,11 +33,13 @@ impl BarrierStore for MySqlResource {
         timeout: Duration,
     ) -> Result<(MySqlTransaction, Option<BarrierRow>, UnixMillis), ResourceError> {
         let id = id.to_string();
+        let row = [barrier, &id];
         let (barrier, id) = (barrier.as_bytes(), id.as_bytes());
         let horizon = horizon_sql(&MySqlMessageSql, barrier.into());
         let script = statement!("?; SELECT ?", statement!(LOCK, barrier, id, barrier, id), horizon);
         let script = vec![statement!(DIALECT.fill(&script.sql, &script.values))];
         let mut tx = self.begin_local_within(timeout).await?;
+        row_locks::take_turn(tx.pooled(), [row]).await?;
         match with_timeout(self.inner.sql_store.tables.run_each(tx.pooled(), script)).await {
             Ok(mut found) => {
                 let horizon = found.rows.pop().unwrap_or_default();

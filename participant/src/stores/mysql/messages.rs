@@ -8,7 +8,7 @@ use sqlx::MySqlConnection;
 use synod_proto::ids::{FencingToken, MessageId, UnixMillis};
 
 use super::message_sql::{MySqlMessageSql, Variables};
-use super::{MySqlResource, MySqlTransaction, termination};
+use super::{MySqlResource, MySqlTransaction, row_locks, termination};
 use crate::inbox::Delivery;
 use crate::inbox::store::{DedupState, InboxStore, Retention};
 use crate::outbox::store::{OutboxStore, OutboxTables, Side, lock_name, source_of};
@@ -30,6 +30,9 @@ pub(super) static DIALECT: Dialect = Dialect {
     body_bytes: "body_bytes",
     is_not_dead: "is_dead = FALSE",
     any_failure_state: "is_dead IN (FALSE, TRUE) AND is_retrying IN (FALSE, TRUE)",
+    // A replica may have been seeded from a dump, so it shares only the name with its primary.
+    home: "(SELECT IF(@@lower_case_table_names, LOWER(name), name) FROM (SELECT ? AS name) AS own)",
+    server: "CONCAT_WS(' ', @@hostname, @@port, @@datadir, @@server_id /*!80400 , @@server_uuid */)",
     messages: &MySqlMessageSql,
 };
 
@@ -45,7 +48,11 @@ impl FencingStore for MySqlResource {
     ) -> Result<FencingToken, ResourceError> {
         let store = &self.inner.sql_store;
         let record = |nonce: u64| vec![statement!(termination::record_token_sql(name, token, nonce))];
-        let recording = store.tables.run_in_work(tx, GRANTS, record);
+        let recording = async {
+            // After a failure, the transaction inserts the row itself, which is as safe.
+            let _is_inserted = row_locks::insert_fence(&**store, name).await;
+            store.tables.run_in_work(tx, GRANTS, record).await
+        };
         let terminate_older = || termination::terminate_older_sql(&store.tables, name, token);
         let highest = store.await_fence(name, recording, terminate_older).await?;
         Ok(FencingToken(highest.value().map_or(0, SqlValue::integer)))
@@ -66,22 +73,14 @@ impl OutboxStore for MySqlResource {
         let store = &self.inner.sql_store;
         let mut statements = Vec::new();
         if !message.key.is_empty() {
-            // The row is written and not only locked: a prepared branch loses the locks of rows that it only read when
-            // the server restarts. The deleted row stays locked until the transaction ends.
-            let name = lock_name(&message.topic, &message.key);
-            let lock = "INSERT INTO synod_outbox_key (name, locked_count) VALUES (?, 1) \
-                        ON DUPLICATE KEY UPDATE locked_count = locked_count + 1";
-            statements.push(statement!(lock, &name[..]));
-            statements.push(statement!(
-                "DELETE FROM synod_outbox_key WHERE name = ?",
-                &name[..]
-            ));
+            statements.push(row_locks::lock_key_sql(&lock_name(&message.topic, &message.key)));
         }
-        // Not `INSERT … SELECT`, which would lock the subscriptions and the table's auto-increment counter.
+        // Not `INSERT … SELECT`, which would lock the subscriptions and the table's auto-increment counter. The
+        // limit overrides the connection's `sql_select_limit`.
         let select = |nonce: u64| {
             statements.push(statement!(
                 "SELECT consumer, ? FROM synod_outbox_subscription FORCE INDEX (by_topic) WHERE topic = ? AND ? \
-                 ORDER BY consumer",
+                 ORDER BY consumer LIMIT 18446744073709551615",
                 nonce,
                 &*message.topic,
                 is_on_side(Side::Outbox)
@@ -195,6 +194,8 @@ impl InboxStore for MySqlResource {
         let store = &self.inner.sql_store;
         let mut tx = self.begin_local_within(timeout).await?;
         let DeliveriesSql { begin, is_row } = DeliveriesSql::new(inbox, deliveries);
+        let rows = Vec::from_iter(is_row.keys().map(|&(source, id)| [inbox, source, id]));
+        row_locks::take_turn(tx.pooled(), rows).await?;
         let mut found = match with_timeout(store.tables.run_each(tx.pooled(), begin)).await {
             Ok(found) => found,
             Err(error) => {

@@ -153,6 +153,8 @@
 //! - A branch occupies a connection until it is prepared, even while it waits for other databases or
 //!   services. See [Connection limits](crate::recipes#connection-limits).
 //! - The `synod_*` tables cannot have their own schema, because a schema is a separate database.
+//! - Message keys share 16,384 locks by hash, so a publisher occasionally waits for an unrelated key. Transactions that
+//!   publish many keys can deadlock even if they sort them; the error is retryable.
 //! - Only InnoDB tables are supported, and a database that has others cannot be attached.
 //!   Among tables created later or in another database, only MariaDB's Aria tables are detected: a branch that writes
 //!   to one is rejected, but the write persists. Writes to MyISAM, MEMORY or CSV tables persist even if the
@@ -165,11 +167,11 @@
 //!
 //! # Rebinding and copying a database
 //! A database is bound to the first coordinator it is attached to. To move it to another one, stop all
-//! processes of the service and run `synod database rebind URL`, as the operations guide describes. A copy
-//! that will run alongside the original needs a new resource id before any service opens it: roll back its
-//! prepared branches (list them with `XA RECOVER`, then use `XA ROLLBACK`), and run
-//! `UPDATE synod_resource SET id = '', cluster_id = ''`. Also empty its `synod_outbox` and `synod_step_intent`, or it
-//! will repeat the original's messages and cancel its steps.
+//! processes of the service and run `synod database rebind URL`, as the operations guide describes.
+//!
+//! A copy needs its own identity before it is attached: run `synod database identify URL --as copy`. Attaching
+//! rejects a copy with another name. One with the same name on another server looks like a promoted replica, and is
+//! rejected only by a process that has attached the original.
 
 mod barrier;
 mod flavor;
@@ -180,6 +182,7 @@ mod phase_one;
 mod phase_two;
 mod preflight;
 mod process_list;
+mod row_locks;
 mod server;
 mod steps;
 mod termination;
@@ -198,8 +201,8 @@ use crate::resource::{
     ResourceIdentity, ResourceManager, Watermark,
 };
 use crate::spawn_on_drop::spawn_on_drop;
-use crate::stores::Rebind;
 use crate::stores::sql::{self, BranchName, SqlStore};
+use crate::stores::{Identify, Rebind};
 
 pub use crate::stores::sql::Isolation;
 pub use options::MySqlOptions;
@@ -319,6 +322,15 @@ impl MySqlResource {
         sql::rebind(self, &*self.inner.sql_store, &rebind).await
     }
 
+    /// Gives a copy its own identity, or declares the database to be the original. Open it again afterwards.
+    ///
+    /// # Errors
+    /// Returns [`ResourceError::Invalid`] and modifies nothing if a copy is neither recognized nor forced, or if another
+    /// process is connected to it.
+    pub async fn identify(self, identify: Identify) -> Result<(), ResourceError> {
+        self.inner.sql_store.identify(&self, &identify).await
+    }
+
     /// Sets the isolation level of branches begun through this handle. Defaults to `READ COMMITTED`. To set
     /// it for a single branch, use
     /// `txn.begin(&stock.with(|database| database.isolation(Isolation::Serializable)))`. A later `begin` that continues
@@ -414,6 +426,10 @@ impl ResourceManager for MySqlResource {
     async fn identity(&self, bind: Option<ClusterId>) -> Result<ResourceIdentity, ResourceError> {
         let check_two_phase = preflight::check_two_phase(&self.inner);
         self.inner.sql_store.bind(bind, check_two_phase).await
+    }
+
+    async fn location(&self) -> Result<String, ResourceError> {
+        self.inner.sql_store.location().await
     }
 
     fn enforce_deadlines(&self) {

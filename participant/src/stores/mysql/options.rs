@@ -13,6 +13,11 @@ use super::{Isolation, MySqlInner, MySqlResource, message_sql, messages, process
 use crate::resource::ResourceError;
 use crate::stores::sql::{self, ConnectionPool, SqlStore};
 
+/// Overrides the server's defaults that would leave transactions open, close connections, or truncate or reject the
+/// library's queries.
+const OVERRIDDEN_DEFAULTS: &str = "SET SESSION autocommit = 1, completion_type = 'NO_CHAIN', \
+     sql_select_limit = 18446744073709551615, max_join_size = 18446744073709551615;";
+
 /// Options for opening a [`MySqlResource`].
 #[derive(Clone, Debug)]
 pub struct MySqlOptions {
@@ -63,10 +68,11 @@ impl MySqlOptions {
     }
 
     /// Sets a callback that runs on each new connection for branches and system tables, and on those of the pool
-    /// that [`open`](Self::open) creates. If it fails, the connection is closed and the error is returned.
+    /// that [`open`](Self::open) creates. If it fails, the connection is closed and the error is returned. It should
+    /// take less than 2 s, after which the connection is presumed silent.
     ///
     /// Each branch sets its own default database, isolation level, timeouts and constraint checks. The callback
-    /// must leave `autocommit` on.
+    /// cannot change `autocommit`, `completion_type` or `sql_select_limit` for them.
     #[must_use]
     pub fn after_connect(
         mut self,
@@ -110,7 +116,10 @@ impl MySqlOptions {
         };
         let new_pool = |settings: &str, max_connections: usize| {
             let session_sql = sql::SessionSql {
-                init: format!("{settings} {}", termination::connection_id_sql()),
+                init: format!(
+                    "{OVERRIDDEN_DEFAULTS} {settings} {}",
+                    termination::connection_id_sql()
+                ),
                 are_running: process_list::are_running,
                 other_connections: process_list::other_connections,
                 kill: termination::kill_sql,

@@ -6,11 +6,13 @@ use std::sync::{MutexGuard, PoisonError};
 use sqlx::MySqlConnection;
 use synod_proto::ids::BranchId;
 
+use super::messages::DIALECT;
 use super::termination::kill_sql;
 use super::{AUTOCOMMIT, MySqlInner, XaBranchPhase, error_number, server, xid};
 use crate::resource::{BranchContext, FinishResult, ResourceError};
 use crate::stores::sql::{
-    BranchName, PooledConnection, QueryResult, SqlConnection as _, SqlValue, has_commit_marker, with_timeout,
+    BranchName, PooledConnection, QueryResult, SqlConnection as _, SqlValue, has_commit_marker,
+    select_marker_sql, with_timeout,
 };
 
 /// Maximum number of prepared branches that a process remembers, which is the fastest way to finish them. The others
@@ -44,6 +46,10 @@ const RECOVER_DENIED: u16 = 1401;
 /// Ends a script with error [`TOO_MANY_ROWS`] if the server is read-only.
 const REQUIRE_WRITABLE: &str = "DO IF(@@GLOBAL.read_only, (SELECT 1 UNION SELECT 2), 0)";
 const TOO_MANY_ROWS: u16 = 1242;
+
+/// MariaDB loses track of a branch that is finished while its connection closes, or after that was reset.
+const NOT_APPLIED: &str = "the server does not list the branch, but still holds its changes and locks; if this \
+                           persists, restart the server to recover the branch";
 
 /// Lists the prepared branches of all databases on the server.
 pub(super) async fn xa_recover(
@@ -109,8 +115,12 @@ impl MySqlInner {
             return None;
         }
         let (xid, lock) = (xid(&name), kill_lock(connection.id));
-        let text = format!("XA {command} {xid}; {AUTOCOMMIT}; SELECT IS_FREE_LOCK({lock})");
+        let id = connection.id;
+        let text =
+            format!("XA {command} {xid}; {AUTOCOMMIT}; SELECT IS_FREE_LOCK({lock}), @synod.id <=> {id}");
         Some(match with_timeout(connection.run_script(text)).await {
+            // The session has been reset since the prepare, so the server's OK proves nothing.
+            Ok(result) if result.integers().nth(1) != Some(1) => return None,
             Ok(is_free) => {
                 if is_free.value() == Some(&SqlValue::Integer(1)) {
                     connection.recycle();
@@ -276,11 +286,8 @@ impl MySqlInner {
                 FinishResult::AlreadyApplied
             });
         }
-        let detail = match was_listed {
-            true => {
-                "the server reported a successful commit but did not apply it, because the branch's \
-                 connection was reset; restart the server to recover the branch"
-            }
+        let detail = match self.has_any_marker(branch).await? {
+            true => NOT_APPLIED,
             false => "no such branch is prepared, and it has no commit marker",
         };
         Ok(FinishResult::Unknown(detail.to_owned()))
@@ -301,13 +308,23 @@ impl MySqlInner {
         if let Some(finished) = self.finish_remembered(branch, "ROLLBACK").await {
             return finished.map(|()| FinishResult::Applied);
         }
-        if !self.finish_listed(branch, "ROLLBACK").await?
-            && has_commit_marker(&*self.sql_store, branch).await?
-        {
+        self.finish_listed(branch, "ROLLBACK").await?;
+        // The server may also report success without rolling back. Only the end of the marker is proof.
+        if !self.has_any_marker(branch).await? {
+            return Ok(FinishResult::Applied);
+        }
+        if has_commit_marker(&*self.sql_store, branch).await? {
             return Ok(FinishResult::Unknown(
                 "its commit marker shows that the branch was committed".to_owned(),
             ));
         }
-        Ok(FinishResult::Applied)
+        Err(ResourceError::Unavailable(NOT_APPLIED.into()))
+    }
+
+    /// Returns whether the branch has a commit marker, even an uncommitted one.
+    async fn has_any_marker(&self, branch: BranchId) -> Result<bool, ResourceError> {
+        let select = self.sql_store.tables.sql(&select_marker_sql(&DIALECT, branch));
+        let script = format!("SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED; {select}");
+        Ok(!self.sql_store.run_check(script).await?.rows.is_empty())
     }
 }

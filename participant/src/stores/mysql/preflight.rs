@@ -3,15 +3,17 @@
 
 use std::sync::Arc;
 
+use futures::FutureExt as _;
 use sqlx::MySqlConnection;
 
 use super::flavor::Flavor;
-use super::server::{self, Usage};
-use super::{MySqlInner, error_number, phase_two, quoted};
+use super::messages::DIALECT;
+use super::server::{self, ServerReport, Usage};
+use super::{MySqlInner, error_number, phase_two, quoted, row_locks};
 use crate::resource::ResourceError::{self, Invalid};
 use crate::resource::ResourceIdentity;
 use crate::stores::sql::{
-    ConnectionPool, ServerAccess, SqlConnection as _, SqlValue, SystemTables, with_timeout,
+    ConnectionPool, PooledConnection, ServerAccess, SqlConnection, SqlValue, SystemTables, with_timeout,
 };
 
 /// Schema migrations. The first creates version 1 of the tables, and so on.
@@ -23,14 +25,14 @@ pub(super) async fn open(
     schema: &str,
 ) -> Result<(Flavor, SystemTables, ResourceIdentity), ResourceError> {
     let mut connection = connections.acquire().await?;
-    let report = server::check(&mut connection, Usage::Messages).await?;
+    let report = check_server(&mut connection, Usage::Messages).await?;
     if report.access == ServerAccess::ReadOnly {
         return Err(Invalid(
             "this server is read-only and may be a replica; connect to the primary".into(),
         ));
     }
-    let tables = SystemTables::new(schema, &quoted(schema));
-    if tables.version(&mut *connection).await? != MIGRATIONS.len() as u64 {
+    let tables = SystemTables::new(&DIALECT, schema, &quoted(schema));
+    if tables.version(&mut connection).await? != MIGRATIONS.len() as u64 {
         // Several processes may start concurrently. One runs the migration while the others wait.
         let lock = "SELECT GET_LOCK('synod_resource', 60)".to_owned();
         let locked = connection.run_script(lock).await?;
@@ -40,12 +42,13 @@ pub(super) async fn open(
                     .to_owned();
             return Err(ResourceError::Unavailable(text.into()));
         }
-        tables.migrate(&mut *connection, &MIGRATIONS).await?;
+        tables.migrate(&mut connection, &MIGRATIONS).await?;
         let unlock = "SELECT RELEASE_LOCK('synod_resource')".to_owned();
         connection.run_script(unlock).await?;
     }
     check_privileges(&mut connection, &tables, schema).await?;
-    let identity = tables.identity(&mut *connection).await?;
+    row_locks::insert_key_slots(&mut connection, &tables).await?;
+    let identity = tables.identity(&mut connection).await?;
     connection.recycle();
     Ok((report.flavor, tables, identity))
 }
@@ -56,10 +59,10 @@ pub(super) async fn open_existing(
     schema: &str,
 ) -> Result<(Flavor, SystemTables, ResourceIdentity), ResourceError> {
     let mut connection = connections.acquire().await?;
-    let report = server::check(&mut connection, Usage::Messages).await?;
-    let tables = SystemTables::new(schema, &quoted(schema));
-    tables.check_existing(&mut *connection, &MIGRATIONS).await?;
-    let identity = tables.identity(&mut *connection).await?;
+    let report = check_server(&mut connection, Usage::Messages).await?;
+    let tables = SystemTables::new(&DIALECT, schema, &quoted(schema));
+    tables.check_existing(&mut connection, &MIGRATIONS).await?;
+    let identity = tables.identity(&mut connection).await?;
     connection.recycle();
     Ok((report.flavor, tables, identity))
 }
@@ -67,7 +70,7 @@ pub(super) async fn open_existing(
 /// Checks that the server and the application's tables are suitable for two-phase commit.
 pub(super) async fn check_two_phase(inner: &MySqlInner) -> Result<(), ResourceError> {
     let mut connection = inner.sql_store.connections.acquire_reserved().await?;
-    let report = with_timeout(server::check(&mut connection, inner.usage)).await?;
+    let report = with_timeout(check_server(&mut connection, inner.usage)).await?;
     phase_two::xa_recover(&mut connection).await?;
     // Reading the engine of a table waits for an `ALTER TABLE`, which may be waiting for the prepared branch that an
     // administrative tool is about to finish.
@@ -81,12 +84,21 @@ pub(super) async fn check_two_phase(inner: &MySqlInner) -> Result<(), ResourceEr
     Ok(())
 }
 
+/// Checks the server, and fails if the connection is silent.
+async fn check_server(
+    connection: &mut PooledConnection<MySqlConnection>,
+    usage: Usage,
+) -> Result<ServerReport, ResourceError> {
+    let checking = connection.query(|connection| Box::pin(server::check(connection, usage).map(Ok)));
+    checking.await?
+}
+
 /// Error code for "command denied to user for table".
 const DENIED: u16 = 1142;
 
 /// Checks the role's privileges, so that a read-only role fails at startup rather than in its first branch.
 async fn check_privileges(
-    connection: &mut MySqlConnection,
+    connection: &mut dyn SqlConnection,
     tables: &SystemTables,
     schema: &str,
 ) -> Result<(), ResourceError> {
@@ -102,7 +114,7 @@ async fn check_privileges(
     }
 }
 
-async fn check_tables(connection: &mut MySqlConnection, flavor: Flavor) -> Result<(), ResourceError> {
+async fn check_tables(connection: &mut dyn SqlConnection, flavor: Flavor) -> Result<(), ResourceError> {
     let text = "SELECT table_name, engine FROM information_schema.tables WHERE table_schema = DATABASE() AND table_type = 'BASE TABLE' AND \
                 engine <> 'InnoDB' LIMIT 1"
         .to_owned();

@@ -59,9 +59,10 @@ pub(super) async fn check(
     usage: Usage,
 ) -> Result<ServerReport, ResourceError> {
     let text = "SELECT VERSION(), @@GLOBAL.innodb_flush_log_at_trx_commit, @@GLOBAL.read_only, @@GLOBAL.innodb_rollback_on_timeout, \
-                @@GLOBAL.log_bin AND @@GLOBAL.sync_binlog <> 1";
+                @@GLOBAL.log_bin AND @@GLOBAL.sync_binlog <> 1, FIND_IN_SET('EMPTY_STRING_IS_NULL', @@SESSION.sql_mode)";
     let result = connection.run_script(text.to_owned()).await?;
-    let Some([version, flush, is_read_only, rolls_back, loses_log]) = result.rows.first().map(Vec::as_slice)
+    let Some([version, flush, is_read_only, rolls_back, loses_log, empty_is_null]) =
+        result.rows.first().map(Vec::as_slice)
     else {
         return Err(Invalid(
             "the server did not report its version and settings".into(),
@@ -78,6 +79,11 @@ pub(super) async fn check(
         loses_log.integer() == 0,
         "`sync_binlog` is not 1, so a machine crash could lose commits; run `SET GLOBAL sync_binlog = 1` and set it \
          in the server's configuration",
+    )?;
+    require(
+        empty_is_null.integer() == 0,
+        "`sql_mode` contains EMPTY_STRING_IS_NULL, which changes the library's statements; remove it from the \
+         server's configuration, or in `after_connect`",
     )?;
     let replication_warning = match flavor {
         Flavor::MySql => check_mysql_replication(connection, usage).await?,

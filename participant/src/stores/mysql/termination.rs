@@ -11,6 +11,7 @@ use synod_proto::ids::FencingToken;
 
 use super::flavor::Flavor;
 use super::messages::DIALECT;
+use super::row_locks::END_TURN;
 use super::transaction::restore_sql;
 use super::{MySqlInner, process_list};
 use crate::random::random_u64;
@@ -53,12 +54,12 @@ pub(super) fn publish_deadline_sql(flavor: Flavor, left_ms: u64) -> String {
     )
 }
 
-/// Returns the SQL that withdraws the deadline and the fencing tokens when a transaction ends or is prepared.
-/// It takes the connection's own lock again, which user code may have released.
+/// Returns the SQL that withdraws the deadline, the fencing tokens and the turn when a transaction ends or is
+/// prepared. It takes the connection's own lock again, which user code may have released.
 pub(super) fn withdraw_sql(flavor: Flavor) -> String {
     format!(
-        "DO RELEASE_LOCK(CONCAT('synod.open.', CONNECTION_ID())), RELEASE_LOCK(COALESCE(@synod.fence, 'synod.fence')), {HOLD_ID}; \
-         SET @synod.fence = NULL, SESSION {}, SESSION net_write_timeout = DEFAULT",
+        "DO RELEASE_LOCK(CONCAT('synod.open.', CONNECTION_ID())), RELEASE_LOCK(COALESCE(@synod.fence, 'synod.fence')), {END_TURN}, {HOLD_ID}; \
+         SET @synod.fence = NULL, @synod.has_turn = NULL, SESSION {}, SESSION net_write_timeout = DEFAULT",
         flavor.clear_idle_timeout_sql()
     )
 }

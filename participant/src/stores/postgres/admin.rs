@@ -1,5 +1,6 @@
 //! Entry points for administrative tools such as `synod database`.
 
+use super::messages::DIALECT;
 use super::preflight::MIGRATIONS;
 use super::{PostgresOptions, PostgresResource};
 use crate::resource::ResourceError;
@@ -25,7 +26,7 @@ impl PostgresOptions {
         match &self.schema {
             Some(schema) => {
                 let quoted = format!("\"{}\"", schema.replace('"', "\"\""));
-                SystemTables::new(schema, &quoted).sql(&script)
+                SystemTables::new(&DIALECT, schema, &quoted).sql(&script)
             }
             None => script,
         }

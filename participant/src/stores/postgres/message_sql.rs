@@ -13,7 +13,7 @@ use crate::stores::sql::{
 pub(super) const SESSION_SETTINGS: &str = "SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; \
      SET enable_bitmapscan = off; SET enable_sort = off; SET enable_incremental_sort = off; SET jit = off; \
      SET max_parallel_workers_per_gather = 0; SET default_transaction_isolation = 'read committed'; \
-     SET lock_timeout = '5s'; SET statement_timeout = '120s';";
+     SET lock_timeout = '5s'; SET statement_timeout = '120s'; SET bytea_output = hex;";
 
 pub(super) struct PostgresMessageSql;
 

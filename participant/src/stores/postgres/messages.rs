@@ -21,7 +21,7 @@ use crate::stores::sql::{
 };
 
 pub(super) static DIALECT: Dialect = Dialect {
-    begin: "BEGIN ISOLATION LEVEL READ COMMITTED",
+    begin: "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL bytea_output = hex",
     bytes: ("decode('", "', 'hex')"),
     // Without `COLLATE`, the text has the collation of the name 'UTF8', which may not be that of an index.
     text: (
@@ -34,6 +34,10 @@ pub(super) static DIALECT: Dialect = Dialect {
     // `NOT is_dead` would let the planner choose the index on the whole queue.
     is_not_dead: "NOT coalesce(is_dead, TRUE)",
     any_failure_state: "TRUE",
+    // A restore in place keeps the names. A rename and `pg_upgrade` keep the object ids. A standby keeps both.
+    home: "concat(current_database(), '.', ?, ' on server ', (pg_control_system()).system_identifier, chr(10), \
+           (SELECT oid FROM pg_database WHERE datname = current_database()), '/', tableoid)",
+    server: "extract(epoch FROM pg_postmaster_start_time())::text",
     messages: &PostgresMessageSql,
 };
 

@@ -158,10 +158,11 @@
 //!
 //! # Rebinding and copying a database
 //! A database is bound to the first coordinator it is attached to. To move it to another one, stop all
-//! processes of the service and run `synod database rebind URL`, as the operations guide describes. A copy
-//! that will run alongside the original needs a new resource id before any service opens it: roll back its
-//! prepared branches, and run `UPDATE synod_resource SET id = '', cluster_id = ''`. Also empty its `synod_outbox` and
-//! `synod_step_intent`, or it will repeat the original's messages and cancel its steps.
+//! processes of the service and run `synod database rebind URL`, as the operations guide describes.
+//!
+//! A copy needs its own identity before it is attached: run `synod database identify URL --as copy`. Attaching
+//! rejects a copy made with `TEMPLATE` or from a dump, unless it replaces the original on the same server. A clone of
+//! the whole server looks like a promoted standby, and is rejected only by a process that has attached the original.
 
 mod admin;
 mod barrier;
@@ -187,8 +188,8 @@ use crate::resource::{
     ResourceIdentity, ResourceManager, Watermark,
 };
 use crate::spawn_on_drop::spawn_on_drop;
-use crate::stores::Rebind;
 use crate::stores::sql::{self, SqlStore};
+use crate::stores::{Identify, Rebind};
 
 pub use crate::stores::sql::Isolation;
 pub use options::PostgresOptions;
@@ -283,6 +284,15 @@ impl PostgresResource {
         sql::rebind(self, &*self.inner.sql_store, &rebind).await
     }
 
+    /// Gives a copy its own identity, or declares the database to be the original. Open it again afterwards.
+    ///
+    /// # Errors
+    /// Returns [`ResourceError::Invalid`] and modifies nothing if a copy is neither recognized nor forced, or if another
+    /// process is connected to it.
+    pub async fn identify(self, identify: Identify) -> Result<(), ResourceError> {
+        self.inner.sql_store.identify(&self, &identify).await
+    }
+
     /// Sets the isolation level of branches begun through this handle. Defaults to `READ COMMITTED`. To set
     /// it for a single branch, use
     /// `txn.begin(&orders.with(|database| database.isolation(Isolation::Serializable)))`. A later `begin` that continues
@@ -362,6 +372,10 @@ impl ResourceManager for PostgresResource {
     async fn identity(&self, bind: Option<ClusterId>) -> Result<ResourceIdentity, ResourceError> {
         let check_two_phase = preflight::check_two_phase(&self.inner);
         self.inner.sql_store.bind(bind, check_two_phase).await
+    }
+
+    async fn location(&self) -> Result<String, ResourceError> {
+        self.inner.sql_store.location().await
     }
 
     fn enforce_deadlines(&self) {

@@ -73,7 +73,8 @@ impl PostgresOptions {
     }
 
     /// Sets a callback that runs on each new connection for branches and system tables, and on those of the pool
-    /// that [`open`](Self::open) creates. If it fails, the connection is closed and the error is returned.
+    /// that [`open`](Self::open) creates. If it fails, the connection is closed and the error is returned. It should
+    /// take less than 2 s, after which the connection is presumed silent.
     ///
     /// With a callback, session settings are no longer reset after each transaction, so use `SET LOCAL`. It runs again
     /// between two handlers that share a transaction, in an inbox or a shared branch, to restore its settings.
@@ -153,7 +154,7 @@ impl PostgresOptions {
         // Run the checks first: a statement cannot be prepared behind a pooler.
         let probing = ConnectionPool::new(connector(), session_sql_with(""), 1, self.acquire_timeout);
         let (tables, identity) = preflight::open(&probing, &self).await?;
-        let deadline_settings = termination::DeadlineSettings::read(&mut *probing.acquire().await?).await?;
+        let deadline_settings = termination::DeadlineSettings::read(&mut probing.acquire().await?).await?;
         let connections = ConnectionPool::new(
             connector(),
             session_sql_with(transaction::DEFINE_CACHE_CHECK),

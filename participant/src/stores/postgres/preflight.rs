@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use sqlx::PgConnection;
 
+use super::messages::DIALECT;
 use super::{PostgresInner, PostgresOptions};
 use crate::resource::ResourceError::{self, Invalid};
 use crate::resource::ResourceIdentity;
@@ -29,10 +30,10 @@ pub(super) async fn open(
     check_pooler(connections, &mut connection).await?;
     let tables = tables(&mut connection, options).await?;
     match options.must_exist {
-        true => tables.check_existing(&mut *connection, &MIGRATIONS).await?,
+        true => tables.check_existing(&mut connection, &MIGRATIONS).await?,
         false => migrate(&mut connection, &tables).await?,
     }
-    let identity = tables.identity(&mut *connection).await?;
+    let identity = tables.identity(&mut connection).await?;
     connection.recycle();
     Ok((tables, identity))
 }
@@ -62,7 +63,7 @@ pub(super) fn recheck(max_branches: u32) -> CheckSettings<PgConnection> {
 
 /// `max_branches` is the number of concurrent branches, or `None` if the database is not attached.
 async fn check_server(
-    connection: &mut PgConnection,
+    connection: &mut dyn SqlConnection,
     max_branches: Option<u32>,
 ) -> Result<ServerAccess, ResourceError> {
     let text = "SELECT current_setting('server_version_num')::bigint, current_setting('max_prepared_transactions')::bigint, \
@@ -137,7 +138,7 @@ async fn check_server(
 }
 
 async fn tables(
-    connection: &mut PgConnection,
+    connection: &mut dyn SqlConnection,
     options: &PostgresOptions,
 ) -> Result<SystemTables, ResourceError> {
     let schema = options.schema.as_deref().unwrap_or_default();
@@ -146,7 +147,7 @@ async fn tables(
     match result.rows.first().map(Vec::as_slice) {
         Some([name, quoted]) => {
             check_privileges(connection, name, quoted.text()).await?;
-            Ok(SystemTables::new(name.text(), quoted.text()))
+            Ok(SystemTables::new(&DIALECT, name.text(), quoted.text()))
         }
         _ if schema.is_empty() => Err(Invalid(
             "the role has no schema in its `search_path`; specify one".into(),
@@ -160,7 +161,7 @@ async fn tables(
 /// Checks the role's privileges on existing tables. Without any privileges, the tables would appear not to
 /// exist.
 async fn check_privileges(
-    connection: &mut PgConnection,
+    connection: &mut dyn SqlConnection,
     schema: &SqlValue,
     quoted: &str,
 ) -> Result<(), ResourceError> {
@@ -182,10 +183,10 @@ async fn check_privileges(
     )))
 }
 
-async fn migrate(connection: &mut PgConnection, tables: &SystemTables) -> Result<(), ResourceError> {
+async fn migrate(connection: &mut dyn SqlConnection, tables: &SystemTables) -> Result<(), ResourceError> {
     if tables.version(connection).await? != MIGRATIONS.len() as u64 {
         // Several processes may start concurrently. One runs the migration while the others wait.
-        let begin = "BEGIN; SELECT pg_advisory_xact_lock(hashtextextended('synod_resource', 0))::text";
+        let begin = "BEGIN ISOLATION LEVEL READ COMMITTED; SELECT pg_advisory_xact_lock(hashtextextended('synod_resource', 0))::text";
         connection.run_script(begin.to_owned()).await?;
         tables.migrate(connection, &MIGRATIONS).await?;
         connection.run_script("COMMIT".to_owned()).await?;
@@ -194,7 +195,10 @@ async fn migrate(connection: &mut PgConnection, tables: &SystemTables) -> Result
 }
 
 /// Checks that this role can finish all prepared branches. Only the preparing role or a superuser can.
-async fn check_role(connection: &mut PgConnection, identity: &ResourceIdentity) -> Result<(), ResourceError> {
+async fn check_role(
+    connection: &mut dyn SqlConnection,
+    identity: &ResourceIdentity,
+) -> Result<(), ResourceError> {
     let text = format!(
         "SELECT coalesce(owner::text, ''), current_user::text, gid FROM pg_prepared_xacts WHERE database = current_database() AND starts_with(gid, '{}') \
          AND owner IS DISTINCT FROM current_user AND NOT (SELECT rolsuper FROM pg_roles WHERE rolname = current_user) LIMIT 1",
@@ -221,7 +225,7 @@ async fn check_role(connection: &mut PgConnection, identity: &ResourceIdentity) 
 /// settings. Prepared statements do not work behind such a pooler, so earlier checks must not use them.
 async fn check_pooler(
     connections: &Arc<ConnectionPool<PgConnection>>,
-    one: &mut PgConnection,
+    one: &mut dyn SqlConnection,
 ) -> Result<(), ResourceError> {
     let mut other = connections.acquire_reserved().await?;
     let set = |value: u64| format!("SET synod.probe = '{value}'");
@@ -270,7 +274,7 @@ const UNSAFE_OBJECTS: [(&str, &str); 6] = [
 ];
 
 /// These are only warnings, because the application's branches may never touch the objects.
-async fn warn_about_objects(connection: &mut PgConnection) -> Result<(), ResourceError> {
+async fn warn_about_objects(connection: &mut dyn SqlConnection) -> Result<(), ResourceError> {
     for (query, problem) in UNSAFE_OBJECTS {
         let query = format!("SELECT DISTINCT * FROM ({query}) AS found ORDER BY 1 LIMIT 10");
         let found = connection.run_script(query).await?.rows.concat();

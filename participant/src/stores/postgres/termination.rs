@@ -11,7 +11,7 @@ use synod_proto::ids::FencingToken;
 use super::PostgresInner;
 use super::messages::DIALECT;
 use super::transaction::RESTORE_SQL;
-use crate::stores::sql::{QueryFuture, QueryResult, SqlConnection as _, termination_delay_ms};
+use crate::stores::sql::{QueryFuture, QueryResult, SqlConnection, termination_delay_ms};
 
 /// A connection's id, computed from its row in `pg_stat_activity`. The low 32 bits are the process id. The high
 /// bits come from the start time, because the operating system reuses process ids.
@@ -80,7 +80,7 @@ pub(super) struct DeadlineSettings {
 }
 
 impl DeadlineSettings {
-    pub(super) async fn read(connection: &mut PgConnection) -> Result<Self, sqlx::Error> {
+    pub(super) async fn read(connection: &mut impl SqlConnection) -> Result<Self, sqlx::Error> {
         let query = "SELECT name, setting FROM pg_settings WHERE name IN ('application_name', \
                      'idle_in_transaction_session_timeout', 'tcp_user_timeout', 'transaction_timeout')";
         let (mut timeouts, mut application_name) = (BTreeMap::new(), String::new());

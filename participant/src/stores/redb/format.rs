@@ -2,7 +2,7 @@
 //!
 //! | table | key | value |
 //! |---|---|---|
-//! | `synod:identity` | a name | format version, resource id, cluster id, watermark |
+//! | `synod:identity` | a name | format version, resource id, cluster id, watermark, the file's path |
 //! | `synod:prepared` | branch id (32 bytes) | [`PreparedRow`] |
 //! | `synod:marker` | branch id | [`OutcomeMarker`]: proof of the branch's outcome |
 //! | `synod:audit_log` | number | time and text of an audit record |
@@ -38,6 +38,7 @@ pub(super) const FORMAT: u32 = 1;
 pub(super) const NAME_FORMAT: &str = "format";
 pub(super) const NAME_RESOURCE: &str = "resource";
 pub(super) const NAME_CLUSTER_ID: &str = "cluster_id";
+pub(super) const NAME_HOME: &str = "home";
 pub(super) const NAME_WATERMARK: &str = "watermark";
 
 const BRANCH_BYTES: usize = 32;

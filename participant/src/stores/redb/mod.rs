@@ -36,10 +36,15 @@
 //! A key is limited to [`MAX_KEY_BYTES`] bytes and a value to [`MAX_VALUE_BYTES`]. A branch can write at most
 //! [`MAX_BRANCH_BYTES`] bytes of values and lock at most [`MAX_LOCKS`] keys. Only one process at a time
 //! can open the file.
+//!
+//! # Copying a file
+//! A copy needs its own identity before it is attached: run `synod database identify FILE --as copy`. Attaching rejects
+//! a copy while a file exists at the original's path, and otherwise assumes that the file has moved.
 
 #[cfg(feature = "grpc")]
 mod admin;
 mod barrier;
+mod copies;
 mod file;
 mod format;
 mod inbox;
@@ -68,6 +73,7 @@ use crate::resource::{
     BranchContext, BranchState, FencingStore, FinishResult, InDoubtBranch, PrepareResult, ResourceError,
     ResourceIdentity, ResourceManager, Watermark,
 };
+use crate::stores::copies::copy_error;
 use crate::stores::{RESTORE_COUNT_KEY, Rebind, check_cluster_id};
 use format::{AccessError, PreparedRow, byte_count};
 use outbox::leases::RelayLeases;
@@ -436,6 +442,16 @@ impl ResourceManager for RedbResource {
                     .change(0, move |rows| rows.bind(cluster_id), settle)
                     .await
             }
+        }
+    }
+
+    async fn location(&self) -> Result<String, ResourceError> {
+        let state = self.inner.core.state();
+        state.database()?;
+        match &state.original {
+            Some(original) => Err(copy_error(original)),
+            // A file is open only once, so all its handles are clones.
+            None => Ok(format!("{:p}", self.inner)),
         }
     }
 

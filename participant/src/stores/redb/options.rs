@@ -1,6 +1,6 @@
 //! Options for opening the redb store.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +17,8 @@ use crate::resource::ResourceError;
 #[derive(Clone)]
 pub struct RedbOptions {
     pub(super) name: Option<String>,
+    /// Set by [`open`](Self::open).
+    pub(super) path: Option<PathBuf>,
     pub(super) lock_timeout: Duration,
     cache_bytes: usize,
     pub(super) quick_repair: bool,
@@ -33,6 +35,7 @@ impl Default for RedbOptions {
     fn default() -> Self {
         Self {
             name: None,
+            path: None,
             lock_timeout: Duration::from_secs(5),
             cache_bytes: 64 << 20,
             quick_repair: true,
@@ -149,6 +152,7 @@ impl RedbOptions {
         if self.name.is_none() {
             self.name = path.file_stem().map(|stem| stem.to_string_lossy().into_owned());
         }
+        self.path = Some(path.clone());
         let cache_bytes = self.cache_bytes;
         self.start(Box::new(move || {
             let mut builder = Database::builder();

@@ -6,13 +6,15 @@ use synod_proto::ids::{BranchId, ClusterId, UnixMillis};
 use synod_proto::session::Outcome;
 
 use super::format::{
-    self, AccessError, ByteTable, IDENTITY, MARKER, NAME_CLUSTER_ID, NAME_WATERMARK, OutcomeMarker, PREPARED,
-    PreparedRow, WriteIntent,
+    self, AccessError, ByteTable, IDENTITY, MARKER, NAME_CLUSTER_ID, NAME_HOME, NAME_RESOURCE,
+    NAME_WATERMARK, OutcomeMarker, PREPARED, PreparedRow, WriteIntent,
 };
 use super::locks::{LockKey, LockOwner};
+use super::outbox::tables::delete_messages;
 use super::outbox::write::{PUBLICATIONS, publish};
 use super::snapshot::{is_unfinished, next_watermark};
 use super::state::{RedbBranchPhase, RedbCore};
+use super::steps::INTENTS;
 use super::system_tables::append_audit_record;
 use super::{FENCE, RedbOptions};
 use crate::resource::{FinishResult, ResourceError, ResourceIdentity, Watermark};
@@ -237,6 +239,25 @@ impl<'tx> RedbWriteBatch<'tx> {
         append_audit_record(self.tx, self.now, &rebind.audit_record())?;
         self.is_dirty = true;
         Ok(Ok(self.bound_to(rebind.to)))
+    }
+
+    /// See [`Identify`](crate::stores::Identify). `new_id` is given for a copy.
+    pub(super) fn identify(&mut self, new_id: Option<[u8; 16]>, audit: &str) -> Result<(), AccessError> {
+        if let Some(home) = self.core.options.home() {
+            self.identity.insert(NAME_HOME, home.as_bytes())?;
+        }
+        if let Some(id) = new_id {
+            self.identity.insert(NAME_RESOURCE, &id[..])?;
+            self.identity.remove(NAME_CLUSTER_ID)?;
+            self.identity.remove(NAME_WATERMARK)?;
+            self.prepared.retain(|_, _| false)?;
+            self.marker.retain(|_, _| false)?;
+            for table in [FENCE, INTENTS] {
+                self.tx.delete_table(ByteTable::new(table))?;
+            }
+            delete_messages(self.tx)?;
+        }
+        self.work(|tx, now| append_audit_record(tx, now, audit))
     }
 
     pub(super) fn forget(&mut self, watermark: &Watermark) -> Result<u64, AccessError> {

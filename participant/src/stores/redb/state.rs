@@ -14,7 +14,7 @@ use super::format::{FORMAT, IDENTITY, MARKER, NAME_FORMAT, NAME_RESOURCE, PREPAR
 use super::locks::{LockKey, LockOwner, LockRequestResult, RowLockTable};
 use super::outbox::tables::QueueWriter;
 use super::snapshot::{Snapshot, failed};
-use super::{inbox, system_tables};
+use super::{copies, inbox, system_tables};
 use crate::resource::{BranchContext, ResourceError, ResourceIdentity};
 
 /// The phase of an unfinished branch.
@@ -50,6 +50,8 @@ pub(super) struct RedbState {
     active: BTreeSet<LockOwner>,
     pub(super) branches: BTreeMap<BranchId, RedbBranchPhase>,
     pub(super) identity: Option<ResourceIdentity>,
+    /// The path of the file that this one is a copy of.
+    pub(super) original: Option<String>,
     pub(super) watermark: UnixMillis,
     owner_count: u64,
 }
@@ -126,6 +128,7 @@ impl RedbState {
         }
         let mut state = Self {
             identity: Some(snapshot.identity()?),
+            original: copies::find_original(&database, options)?,
             watermark: snapshot.read_watermark()?,
             // Keep counting across a reopen, so that old owners are never mistaken for new ones.
             owner_count,

@@ -13,7 +13,7 @@ use super::{RedbResource, RedbTransaction};
 use crate::resource::ResourceError;
 use crate::steps::store::StepStore;
 
-const INTENTS: &str = "synod:step_intent";
+pub(super) const INTENTS: &str = "synod:step_intent";
 
 #[derive(Serialize, Deserialize)]
 struct IntentRow<'a> {

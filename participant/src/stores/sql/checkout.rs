@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::connector::is_connection_limit;
 use super::pool::{
-    CHECK_INTERVAL, CONNECT_TIMEOUT, RESERVED_CONNECTIONS, timeout_error, within_connect_timeout,
+    CHECK_INTERVAL, RESERVED_CONNECTIONS, SETUP_STEP_TIMEOUTS, timeout_error, within_connect_timeout,
 };
 use super::{ConnectionPool, PooledConnection, ServerAccess, SqlConnection};
 
@@ -171,7 +171,20 @@ where
 
     /// Opens a connection and checks its server.
     async fn open(self: &Arc<Self>, purpose: Purpose) -> Result<PooledConnection<C>, sqlx::Error> {
-        let connected = within_connect_timeout(CONNECT_TIMEOUT, Box::pin(self.connect())).await;
+        let [first, second] = SETUP_STEP_TIMEOUTS;
+        match self.open_within(purpose, first).await {
+            Err(sqlx::Error::Io(error)) if error.kind() == std::io::ErrorKind::TimedOut => {}
+            opened => return opened,
+        }
+        self.open_within(purpose, second).await
+    }
+
+    async fn open_within(
+        self: &Arc<Self>,
+        purpose: Purpose,
+        step_timeout: Duration,
+    ) -> Result<PooledConnection<C>, sqlx::Error> {
+        let connected = Box::pin(self.connect(step_timeout)).await;
         let now = Instant::now();
         let (connection, id, restore_sql) = connected.inspect_err(|error| {
             self.state().refusal = is_connection_limit(error).then(|| Refusal {
@@ -190,7 +203,7 @@ where
         self.state().refusal = None;
         let mut connection = self.lend(&mut self.state(), new, purpose);
         connection.was_idle = false;
-        connection.check().await?;
+        within_connect_timeout(step_timeout, connection.check()).await?;
         Ok(connection)
     }
 

@@ -3,7 +3,7 @@
 
 use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid};
 
-use super::{SqlValue, SystemDatabase};
+use super::{Dialect, SqlValue, SystemDatabase};
 use crate::resource::{ResourceError, Watermark};
 
 /// Maximum number of transactions whose markers one statement deletes.
@@ -16,8 +16,14 @@ fn values(branch: BranchId) -> [SqlValue; 3] {
 
 /// Returns the statement that inserts a branch's commit marker.
 #[cfg(feature = "mysql")]
-pub(in crate::stores) fn insert_marker_sql(dialect: &super::Dialect, branch: BranchId) -> String {
+pub(in crate::stores) fn insert_marker_sql(dialect: &Dialect, branch: BranchId) -> String {
     dialect.fill("INSERT INTO synod_branch VALUES (?, ?, ?)", &values(branch))
+}
+
+/// Returns the query for a branch's commit marker.
+pub(in crate::stores) fn select_marker_sql(dialect: &Dialect, branch: BranchId) -> String {
+    let select = "SELECT execution FROM synod_branch WHERE gtid = ? AND call_number = ? AND execution = ?";
+    dialect.fill(select, &values(branch))
 }
 
 /// Returns whether the branch's commit marker exists.
@@ -25,9 +31,9 @@ pub(in crate::stores) async fn has_commit_marker(
     database: &dyn SystemDatabase,
     branch: BranchId,
 ) -> Result<bool, ResourceError> {
-    let count = "SELECT count(*) FROM synod_branch WHERE gtid = ? AND call_number = ? AND execution = ?";
-    let found = database.run(count, values(branch).to_vec()).await?;
-    Ok(found.value().is_some_and(|count| count.integer() > 0))
+    // In a transaction of its own, because the connection's default may be `READ UNCOMMITTED`.
+    let select = select_marker_sql(database.dialect(), branch);
+    Ok(!database.change(&[select]).await?.rows.is_empty())
 }
 
 /// Returns the branches of the given transactions that have a commit marker.

@@ -36,6 +36,11 @@ pub(in crate::stores) struct Dialect {
     pub(in crate::stores) is_not_dead: &'static str,
     /// A true condition that lets a search by key continue to the message id.
     pub(in crate::stores) any_failure_state: &'static str,
+    /// Expression on `synod_resource` for where the tables are, given the name of their schema. Its lines are
+    /// alternative descriptions, the first for people. A failover keeps at least one, and a copy should change all.
+    pub(in crate::stores) home: &'static str,
+    /// Expression for a text that differs between two running servers, even if one is a clone of the other.
+    pub(in crate::stores) server: &'static str,
     pub(in crate::stores) messages: &'static dyn MessageSql,
 }
 
@@ -77,9 +82,6 @@ impl Dialect {
 #[tonic::async_trait]
 pub(in crate::stores) trait SystemDatabase: Send + Sync {
     fn dialect(&self) -> &'static Dialect;
-
-    /// Runs one statement with `?` placeholders.
-    async fn run(&self, statement: &str, values: Vec<SqlValue>) -> Result<QueryResult, ResourceError>;
 
     async fn count_other_connections(&self) -> Result<usize, ResourceError>;
 
@@ -212,12 +214,6 @@ where
 {
     fn dialect(&self) -> &'static Dialect {
         self.dialect
-    }
-
-    async fn run(&self, statement: &str, values: Vec<SqlValue>) -> Result<QueryResult, ResourceError> {
-        let mut connection = self.acquire().await?;
-        let result = with_timeout(connection.run(self.tables.sql(statement), values)).await;
-        Ok(connection.finish(result)?)
     }
 
     async fn count_other_connections(&self) -> Result<usize, ResourceError> {

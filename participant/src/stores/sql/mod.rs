@@ -8,6 +8,7 @@ mod checkout;
 mod commit_marker;
 mod connection;
 mod connector;
+mod copies;
 mod database;
 mod foreign_branches;
 mod inbox;
@@ -25,9 +26,9 @@ mod work;
 
 pub(super) use barrier::{barrier_row, prune_barrier, state_name};
 pub(super) use branch_name::BranchName;
-#[cfg(feature = "mysql")]
-pub(super) use commit_marker::insert_marker_sql;
 pub(super) use commit_marker::{committed, forget, has_commit_marker};
+#[cfg(feature = "mysql")]
+pub(super) use commit_marker::{insert_marker_sql, select_marker_sql};
 pub(crate) use connection::{QueryResult, SqlConnection, SqlValue};
 pub(super) use connector::{AfterConnect, Connector};
 pub(super) use database::{Dialect, MESSAGING_CONNECTIONS, SqlStore, SystemDatabase};
@@ -35,10 +36,9 @@ pub(super) use foreign_branches::ForeignBranches;
 pub(super) use inbox::{dedup_time_sql, horizon_sql, in_lock_order, prune};
 pub(super) use outbox::SqlOutboxTables;
 pub(super) use outbox_rows::{MESSAGE_COLUMNS, in_queue, is_on_side, published_values};
-#[cfg(feature = "postgres")]
-pub(super) use pool::timeout_error;
 pub(super) use pool::{
-    ConnectionPool, DEFAULT_ACQUIRE_TIMEOUT, PooledConnection, QueryFuture, Quota, SessionSql, with_timeout,
+    ConnectionPool, DEFAULT_ACQUIRE_TIMEOUT, PooledConnection, QueryFuture, Quota, SessionSql, timeout_error,
+    with_timeout,
 };
 pub(super) use rebind::rebind;
 pub(super) use server_check::{CheckSettings, ServerAccess};

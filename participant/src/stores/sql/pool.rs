@@ -30,11 +30,10 @@ const STEP_CONNECTIONS: usize = 2;
 /// can be part of a deadlock that no server detects.
 pub(in crate::stores) const DEFAULT_ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The part of [`CONNECT_TIMEOUT`] for the login. An attempt that began during a network outage must not delay
-/// recovery for long.
-const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// For each attempt to open a connection, the timeout of each step: the login, the application's callback, a round
+/// trip of the setup, the check of the server. The first attempt soon gives up on a silent connection, and the second
+/// allows for a slow server.
+pub(super) const SETUP_STEP_TIMEOUTS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(5)];
 
 /// Time for which a connection is used without checking its server again. A primary can be demoted without
 /// closing its connections, and the pool does not see the errors of the application's statements.
@@ -249,15 +248,17 @@ where
         }
     }
 
-    pub(super) async fn connect(&self) -> Result<(C, u64, String), sqlx::Error> {
-        let mut connection = within_connect_timeout(LOGIN_TIMEOUT, self.connector.log_in()).await?;
-        self.connector.after_connect.run(&mut connection).await?;
+    /// Opens and initializes a connection. `timeout` applies to each step.
+    pub(super) async fn connect(&self, timeout: Duration) -> Result<(C, u64, String), sqlx::Error> {
+        let mut connection = within_connect_timeout(timeout, self.connector.log_in()).await?;
+        within_connect_timeout(timeout, self.connector.after_connect.run(&mut connection)).await?;
+        let init = connection.run_script(self.session_sql.init.clone());
+        let session = within_connect_timeout(timeout, init).await?;
         // Our transactions are begun and ended with raw SQL, which sqlx does not track; see `BASE_TRANSACTION_DEPTH`.
         while depth(&connection) < BASE_TRANSACTION_DEPTH {
-            std::mem::forget(connection.begin().await?);
+            std::mem::forget(within_connect_timeout(timeout, connection.begin()).await?);
         }
-        connection.run_script("ROLLBACK".to_owned()).await?;
-        let session = connection.run_script(self.session_sql.init.clone()).await?;
+        within_connect_timeout(timeout, connection.run_script("ROLLBACK".to_owned())).await?;
         let [id, restore_sql] = session.into_arrays().next().ok_or(sqlx::Error::RowNotFound)?;
         Ok((connection, id.integer(), restore_sql.into_text()))
     }
@@ -360,7 +361,7 @@ where
     }
 
     /// Runs queries on the driver's connection, and fails if it is silent.
-    pub(super) async fn query<T>(
+    pub(in crate::stores) async fn query<T>(
         &mut self,
         queries: impl FnOnce(&mut C) -> QueryFuture<'_, T>,
     ) -> Result<T, sqlx::Error> {

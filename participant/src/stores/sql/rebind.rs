@@ -21,6 +21,8 @@ pub(in crate::stores) async fn rebind(
     rebind: &Rebind,
 ) -> Result<(), ResourceError> {
     rebind.check()?;
+    // A copy on MySQL would settle its original's branches.
+    store.location().await?;
     check_cluster_id(store.identity(None).await?.cluster_id, rebind.from)?;
     // Checks that this role can finish the branches.
     store.identity(Some(rebind.from)).await?;
@@ -57,7 +59,7 @@ pub(in crate::stores) async fn rebind(
 }
 
 /// Fails if other clients are connected, because they could still prepare branches for the old coordinator.
-async fn check_no_other_connections(database: &dyn SystemDatabase) -> Result<(), ResourceError> {
+pub(super) async fn check_no_other_connections(database: &dyn SystemDatabase) -> Result<(), ResourceError> {
     let since = Instant::now();
     loop {
         let count = database.count_other_connections().await?;

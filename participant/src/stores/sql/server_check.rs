@@ -45,7 +45,8 @@ impl<C: SqlConnection> ServerCheck<C> {
     async fn check(&self, connection: &mut C) -> Result<ServerAccess, ResourceError> {
         let access = (self.settings)(connection, self.is_attached.load(Ordering::Relaxed)).await?;
         let select = self.tables.sql("SELECT id, cluster_id FROM synod_resource");
-        let found = connection.run_script(select).await?;
+        // A script's bytes would be formatted according to PostgreSQL's `bytea_output`.
+        let found = connection.run(select, Vec::new()).await?;
         let column = |at: usize| found.rows.first()?.get(at).map(SqlValue::bytes);
         let expected = self.identity.lock().unwrap_or_else(PoisonError::into_inner);
         let (what, expected) = match expected.cluster_id {

@@ -2,15 +2,16 @@
 
 use synod_proto::ids::{ClusterId, ResourceId};
 
-use super::{SqlConnection, SqlValue, Statement, SystemDatabase};
+use super::{Dialect, SqlConnection, SqlValue, Statement, SystemDatabase};
 use crate::random::random_id;
 use crate::resource::{ResourceError, ResourceIdentity};
 use crate::stores::RESTORE_COUNT_KEY;
 
 /// Synod's system tables in one schema. Statements use unqualified `synod_…` names, which are qualified
 /// before execution because the user's transaction may have a different search path.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct SystemTables {
+    dialect: &'static Dialect,
     schema: String,
     /// For example `public.synod_`.
     prefix: String,
@@ -18,8 +19,9 @@ pub(crate) struct SystemTables {
 
 impl SystemTables {
     /// `quoted` is the schema name, quoted for use in statements.
-    pub(crate) fn new(schema: &str, quoted: &str) -> Self {
+    pub(in crate::stores) fn new(dialect: &'static Dialect, schema: &str, quoted: &str) -> Self {
         Self {
+            dialect,
             schema: schema.to_owned(),
             prefix: format!("{quoted}.synod_"),
         }
@@ -68,22 +70,34 @@ impl SystemTables {
         migrations: &[&str],
     ) -> Result<(), ResourceError> {
         let open_error = |error: sqlx::Error| {
-            // PostgreSQL's SQLSTATE for a missing privilege, or MySQL's message for one.
-            let is_denied = error.as_database_error().is_some_and(|error| {
-                error.code().as_deref() == Some("42501") || error.message().contains("denied")
-            });
-            let hint = match is_denied {
-                true => {
+            let code = error.as_database_error().and_then(|error| error.code());
+            let hint = match code.as_deref() {
+                // The SQLSTATEs of PostgreSQL and MySQL for a missing privilege.
+                Some("42501" | "42000") => {
                     " (on first start the role must be allowed to create tables; if they exist, the role lacks \
                      privileges on them)"
                 }
-                false => "",
+                Some("25006") => {
+                    " (transactions are read-only by default; turn that off for the service's role)"
+                }
+                _ => "",
             };
             ResourceError::Open {
                 what: format!("the `synod_…` tables{hint}"),
                 source: error.into(),
             }
         };
+        // A dump of the schema alone has the table without its row.
+        if self.exist(connection).await.map_err(open_error)?
+            && self.version(connection).await.map_err(open_error)? == 0
+        {
+            let (insert, if_absent) = self.dialect.insert_if_absent;
+            let insert = format!("{insert} synod_resource (singleton) VALUES (1) {if_absent}");
+            connection
+                .run_script(self.sql(&insert))
+                .await
+                .map_err(open_error)?;
+        }
         let (found, known) = (
             self.version(connection).await.map_err(open_error)?,
             migrations.len() as u64,
@@ -106,13 +120,13 @@ impl SystemTables {
     ) -> Result<(), ResourceError> {
         let (found, known) = (self.version(connection).await?, migrations.len() as u64);
         let schema = &self.schema;
-        if found == 0 {
+        if !self.exist(connection).await? {
             return Err(ResourceError::Invalid(format!(
                 "there is no table `synod_resource` in `{schema}`; check that the URL, the role and the \
                  schema are those of the service"
             )));
         }
-        if found < known {
+        if (1..known).contains(&found) {
             return Err(ResourceError::Invalid(format!(
                 "the `synod_…` tables have version {found}, but this build expects {known}; use the \
                  version of Synod that last opened the database"
@@ -149,13 +163,17 @@ impl SystemTables {
         }
     }
 
-    /// Returns the schema version, or 0 if the tables do not exist.
-    pub(crate) async fn version(&self, connection: &mut dyn SqlConnection) -> Result<u64, sqlx::Error> {
+    async fn exist(&self, connection: &mut dyn SqlConnection) -> Result<bool, sqlx::Error> {
         let is_there =
             "SELECT count(*) FROM information_schema.tables WHERE table_schema = ? AND table_name = ?";
         let values = vec![(&*self.schema).into(), "synod_resource".into()];
         let found = connection.run(is_there.to_owned(), values).await?;
-        if found.value().map_or(0, SqlValue::integer) == 0 {
+        Ok(found.value().map_or(0, SqlValue::integer) > 0)
+    }
+
+    /// Returns the schema version, or 0 if the tables do not exist or are empty.
+    pub(crate) async fn version(&self, connection: &mut dyn SqlConnection) -> Result<u64, sqlx::Error> {
+        if !self.exist(connection).await? {
             return Ok(0);
         }
         let found = self
@@ -172,10 +190,11 @@ impl SystemTables {
         let find = "SELECT id, cluster_id FROM synod_resource WHERE id <> ?";
         let mut found = self.run(connection, find, vec![[][..].into()]).await?;
         if found.rows.is_empty() {
-            let id = random_id();
-            let set = "UPDATE synod_resource SET id = ? WHERE singleton = 1 AND id = ?";
-            self.run(connection, set, vec![id[..].into(), [][..].into()])
-                .await?;
+            let set = format!(
+                "UPDATE synod_resource SET id = ?, home = {} WHERE singleton = 1 AND id = ''",
+                self.home_sql()
+            );
+            self.update(connection, &set, random_id()).await?;
             found = self.run(connection, find, vec![[][..].into()]).await?;
         }
         let column = |at: usize| -> Option<[u8; 16]> { found.rows.first()?.get(at)?.bytes().try_into().ok() };
@@ -191,10 +210,26 @@ impl SystemTables {
         connection: &mut dyn SqlConnection,
         cluster_id: ClusterId,
     ) -> Result<ResourceIdentity, sqlx::Error> {
-        let bind = "UPDATE synod_resource SET cluster_id = ? WHERE singleton = 1 AND cluster_id = ?";
-        self.run(connection, bind, vec![cluster_id.0[..].into(), [][..].into()])
-            .await?;
+        let bind = "UPDATE synod_resource SET cluster_id = ? WHERE singleton = 1 AND cluster_id = ''";
+        self.update(connection, bind, cluster_id.0).await?;
         self.identity(connection).await
+    }
+
+    /// Sets an id at `READ COMMITTED`. At a stricter default level, one of two concurrent processes would fail.
+    async fn update(
+        &self,
+        connection: &mut dyn SqlConnection,
+        statement: &str,
+        id: [u8; 16],
+    ) -> Result<(), sqlx::Error> {
+        let statement = self.sql(&self.dialect.fill(statement, &[id[..].into()]));
+        let script = format!("{}; {statement}; COMMIT", self.dialect.begin);
+        connection.run_script(script).await.map(drop)
+    }
+
+    /// See [`Dialect::home`].
+    pub(super) fn home_sql(&self) -> String {
+        self.dialect.fill(self.dialect.home, &[(&*self.schema).into()])
     }
 }
 

@@ -13,6 +13,7 @@ mod instances;
 mod mysql_only;
 mod outages;
 mod routing;
+mod row_locks;
 mod stale_id;
 #[path = "../steps/cases.rs"]
 mod steps;

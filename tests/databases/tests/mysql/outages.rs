@@ -64,8 +64,9 @@ async fn outcome_is_applied_once_server_allows_it() {
     };
     assert_eq!(rejection.retry_advice(), advice, "{rejection}");
     run(&mut shop.admin, "SET GLOBAL read_only = 0").await.unwrap();
+    // The branch is busy until the server has noticed that its connection was closed.
     assert_eq!(
-        shop.store.commit(&in_doubt, 0).await.unwrap(),
+        retry_until_ok(async || shop.store.commit(&in_doubt, 0).await).await,
         FinishResult::Applied
     );
 
@@ -94,31 +95,54 @@ async fn outcome_is_applied_once_server_allows_it() {
     assert_eq!(shop.bolts().await, 1);
 }
 
-/// If the connection that prepared a branch is reset, for example by a pooler, `XA COMMIT` reports success
-/// without committing.
+/// E2: if the connection that prepared a branch is reset, for example by a pooler, `XA COMMIT` and `XA ROLLBACK` report
+/// success and do nothing, on that connection as on any other.
 #[tokio::test(flavor = "multi_thread")]
-async fn mariadb_commit_without_marker_is_not_acknowledged() {
+async fn mariadb_outcome_without_effect_is_not_acknowledged() {
     let server = PrivateServer::mariadb().unwrap();
     let mut shop = MySqlShop::new(&server).await;
     let proxy = DatabaseProxy::to(&shop.url).await;
     let address = server.url().rsplit_once('@').unwrap().1;
     let other = shop.store;
     shop.store = open(&shop.url.replace(address, &proxy.address)).await.unwrap();
-    let in_doubt = shop.prepared(SELL).await;
+    let mut branches = Vec::new();
+    for number in 0..2 {
+        let insert = |name| format!("INSERT INTO items VALUES ('{name} {number}', 1)");
+        branches.push([
+            shop.prepared(&insert("kept")).await,
+            shop.prepared(&insert("lost")).await,
+        ]);
+    }
     proxy.inject(&RESET_CONNECTION).await;
-    let effect = retry_until_ok(async || other.commit(&in_doubt, 0).await).await;
-    assert!(
-        matches!(&effect, FinishResult::Unknown(detail) if detail.contains("restart the server")),
-        "{effect:?}"
-    );
+    for (store, [committed, aborted]) in [&other, &shop.store].into_iter().zip(&branches) {
+        // The second time, the server no longer lists the branches.
+        for _ in 0..2 {
+            retry_until_ok(async || match store.abort(aborted).await {
+                Err(error) if error.to_string().contains("restart the server") => Ok(()),
+                Ok(effect) => panic!("the rollback was reported as {effect:?}"),
+                Err(error) => Err(error),
+            })
+            .await;
+            let effect = retry_until_ok(async || store.commit(committed, 0).await).await;
+            assert!(
+                matches!(&effect, FinishResult::Unknown(detail) if detail.contains("restart the server")),
+                "{effect:?}"
+            );
+        }
+    }
     server.stop().unwrap();
     server.start().unwrap();
-    assert_eq!(
-        retry_until_ok(async || other.commit(&in_doubt, 0).await).await,
-        FinishResult::Applied
-    );
-    shop.admin = connect(&shop.url).await;
-    assert_eq!(shop.bolts().await, 2);
+    for [committed, aborted] in &branches {
+        let committed = retry_until_ok(async || other.commit(committed, 0).await).await;
+        let aborted = retry_until_ok(async || other.abort(aborted).await).await;
+        assert_eq!(
+            [committed, aborted],
+            [FinishResult::Applied, FinishResult::Applied]
+        );
+    }
+    assert_eq!(other.in_doubt().await.unwrap(), []);
+    let items = crate::database_cli::sql(&shop.url, "SELECT name FROM items ORDER BY name").await;
+    assert_eq!(items, ["bolt", "kept 0", "kept 1"]);
 }
 
 /// A restart releases the locks on rows that an in-doubt branch has only read, so `publish` writes a row for

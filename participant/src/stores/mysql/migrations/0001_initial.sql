@@ -1,15 +1,6 @@
 -- Timestamps are in UTC. Names are binary strings, so that letter case and trailing spaces are significant.
 -- Every table has a primary key, even with a single row: strictly configured servers require one.
-CREATE TABLE IF NOT EXISTS synod_resource (
-    singleton SMALLINT PRIMARY KEY,
-    version BIGINT NOT NULL,
-    -- A library that knows at least this version can use the tables. A migration raises it only if it must.
-    oldest_compatible_version BIGINT NOT NULL,
-    id VARBINARY(16) NOT NULL,
-    -- Cluster id of the coordinator that the database is bound to; empty until it is first attached.
-    cluster_id VARBINARY(16) NOT NULL
-) ENGINE = InnoDB;
-INSERT INTO synod_resource SELECT 1, 0, 1, '', '' FROM DUAL WHERE NOT EXISTS (SELECT * FROM synod_resource);
+
 -- Commit markers. A branch inserts its row before it votes, so the row is visible if and only if the branch
 -- committed.
 CREATE TABLE IF NOT EXISTS synod_branch (
@@ -39,10 +30,10 @@ CREATE TABLE IF NOT EXISTS synod_outbox_subscription (
     -- Publishers read only this index, so even a serializable one does not block the renewal of a lease.
     INDEX by_topic (topic, consumer)
 ) ENGINE = InnoDB;
--- Per-key locks. A publisher writes the row for its topic and key, which serializes the publishers of that
--- key.
-CREATE TABLE IF NOT EXISTS synod_outbox_key (
-    name VARBINARY(768) PRIMARY KEY,
+-- The locks that serialize the publishers of a key. A publisher increments the count in the slot
+-- CRC32(CONCAT(topic, x'00', key)) % 16384. The library inserts all slots when it opens the database.
+CREATE TABLE IF NOT EXISTS synod_outbox_lock (
+    slot SMALLINT PRIMARY KEY,
     locked_count BIGINT NOT NULL
 ) ENGINE = InnoDB;
 -- Undelivered messages, one row per consumer. An inbox parks messages under the consumer 'inbox:NAME'.
@@ -132,4 +123,19 @@ CREATE TABLE IF NOT EXISTS synod_fence (
     -- A named lock that the last writer's connection holds, and that writer's token.
     writer VARCHAR(64) CHARACTER SET ascii NOT NULL DEFAULT '',
     writer_token BIGINT NOT NULL DEFAULT 0
+) ENGINE = InnoDB ROW_FORMAT = DYNAMIC;
+
+-- Created last, because each statement commits separately and this table stands for all of them.
+CREATE TABLE synod_resource (
+    singleton SMALLINT PRIMARY KEY,
+    -- A migration must also raise the defaults, from which a dump of the schema alone gets its versions.
+    version BIGINT NOT NULL DEFAULT 1,
+    -- A library that knows at least this version can use the tables. A migration raises it only if it must.
+    oldest_compatible_version BIGINT NOT NULL DEFAULT 1,
+    id VARBINARY(16) NOT NULL DEFAULT '',
+    -- Cluster id of the coordinator that the database is bound to; empty until it is first attached.
+    cluster_id VARBINARY(16) NOT NULL DEFAULT '',
+    -- Where the id was assigned, which tells the database from its copies.
+    home VARBINARY(1024) NOT NULL DEFAULT ''
 ) ENGINE = InnoDB;
+INSERT INTO synod_resource (singleton) VALUES (1);

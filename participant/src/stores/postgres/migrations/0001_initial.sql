@@ -1,14 +1,17 @@
 -- Every table has a primary key, even with a single row: a publication rejects updates of tables without one.
 CREATE TABLE synod_resource (
     singleton SMALLINT PRIMARY KEY,
-    version BIGINT NOT NULL,
+    -- A migration must also raise the defaults, from which a dump of the schema alone gets its versions.
+    version BIGINT NOT NULL DEFAULT 1,
     -- A library that knows at least this version can use the tables. A migration raises it only if it must.
-    oldest_compatible_version BIGINT NOT NULL,
-    id BYTEA NOT NULL,
+    oldest_compatible_version BIGINT NOT NULL DEFAULT 1,
+    id BYTEA NOT NULL DEFAULT '',
     -- Cluster id of the coordinator that the database is bound to; empty until it is first attached.
-    cluster_id BYTEA NOT NULL
+    cluster_id BYTEA NOT NULL DEFAULT '',
+    -- Where the id was assigned, which tells the database from its copies.
+    home TEXT NOT NULL DEFAULT ''
 );
-INSERT INTO synod_resource VALUES (1, 0, 1, '', '');
+INSERT INTO synod_resource (singleton) VALUES (1);
 -- Commit markers. A branch inserts its row before it votes, so the row is visible if and only if the branch
 -- committed.
 CREATE TABLE synod_branch (

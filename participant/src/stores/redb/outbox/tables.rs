@@ -125,6 +125,14 @@ fn subscription_key(queue: &Queue) -> Bytes {
     codec::encode(&(&queue.topic, &queue.consumer))
 }
 
+/// Deletes all messages, and keeps the subscriptions.
+pub(crate) fn delete_messages(tx: &WriteTransaction) -> Result<(), AccessError> {
+    for table in [ROWS, CONTENTS, KEYS, HEADS, DUE, PARKED] {
+        tx.delete_table(table)?;
+    }
+    QueueWriter::for_writing(tx).map(drop)
+}
+
 /// The outbox's tables, opened in a snapshot or in a write transaction.
 pub(crate) struct QueueTables<T> {
     rows: T,

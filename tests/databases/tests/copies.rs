@@ -1,0 +1,184 @@
+//! T11: a copy of a database cannot take its original's place.
+
+use std::time::Duration;
+
+use synod::outbox::store::OutboxStore;
+use synod::outbox::{Message, Queue};
+use synod::resource::{BranchContext, ResourceManager};
+use synod::stores::mysql::MySqlResource;
+use synod::stores::postgres::PostgresResource;
+use synod::stores::redb::RedbResource;
+use synod::{MessageId, Participant};
+use synod_conformance::PrivateServer;
+
+use crate::database_cli::{database, sql};
+use crate::{CLUSTER_ID, branch};
+
+/// Returns the participant of a new process. No coordinator takes part in detecting a copy.
+fn process() -> Participant {
+    Participant::builder()
+        .coordinators(["127.0.0.1:9"])
+        .connect_lazy()
+        .unwrap()
+}
+
+async fn assert_rejected(participant: &Participant, store: impl ResourceManager, option: &str) {
+    let error = participant
+        .attach(store)
+        .await
+        .expect_err("it is a copy")
+        .to_string();
+    assert!(
+        error.contains(&format!("`synod database identify DATABASE {option}")),
+        "{error}"
+    );
+}
+
+async fn identify(location: &str, options: &[&str], code: i32) {
+    let command = [
+        "identify", location, "--author", "ann", "--reason", "a test", "--as",
+    ];
+    database(&[&command, options].concat(), code).await;
+}
+
+/// Leaves one undelivered message, and one branch in doubt.
+async fn use_database(store: &impl OutboxStore) -> BranchContext {
+    store.identity(Some(CLUSTER_ID)).await.unwrap();
+    let queue = Queue {
+        consumer: "billing".into(),
+        topic: "sold".into(),
+    };
+    store.outbox_tables().subscribe(&[queue]).await.unwrap();
+    let [committed, in_doubt] = [(); 2].map(|()| branch(Duration::from_secs(240)));
+    for (number, context) in [(1, &committed), (2, &in_doubt)] {
+        let mut tx = store.begin(context).await.unwrap();
+        store
+            .publish(&mut tx, MessageId([number; 16]), Message::new("sold", "", ""))
+            .await
+            .unwrap();
+        store.prepare(context, tx).await.unwrap();
+    }
+    store.commit(&committed.branch, 0).await.unwrap();
+    in_doubt
+}
+
+/// `original` has passed through [`use_database`], and `open` opens its copy at `location`.
+async fn check_copy<S: OutboxStore>(original: &S, location: &str, open: impl AsyncFn() -> S) {
+    let participant = process();
+    let first = participant.attach(original.clone()).await.unwrap();
+    assert_rejected(&participant, open().await, "--as copy").await;
+    assert_rejected(&process(), open().await, "--as copy").await;
+    identify(location, &["copy"], 0).await;
+    let copy = participant.attach(open().await).await.unwrap();
+    assert_ne!(copy.id(), first.id());
+    assert_eq!(copy.manager().identity(None).await.unwrap().cluster_id, None);
+    assert_eq!(copy.manager().in_doubt().await.unwrap(), []);
+    for (store, count) in [(copy.manager(), 0), (original, 1)] {
+        assert_eq!(
+            store.outbox_tables().status().await.unwrap()[0].pending_count,
+            count
+        );
+    }
+}
+
+/// Creates the tables of the database at `url` in the database `to`, and returns their names.
+pub(crate) async fn copy_mysql_tables(url: &str, to: &str) -> Vec<String> {
+    let tables = sql(url, "SHOW TABLES").await;
+    for table in &tables {
+        sql(url, &format!("CREATE TABLE {to}.{table} LIKE {table}")).await;
+    }
+    tables
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn t11_copied_file_is_rejected_and_a_moved_one_is_not() {
+    let directory = tempfile::tempdir().unwrap();
+    let [first, copy, moved] = ["first", "copy", "moved"].map(|name| directory.path().join(name));
+    let original = RedbResource::open(&first).unwrap();
+    use_database(&original).await;
+    original.close().await.unwrap();
+    std::fs::rename(&first, &moved).unwrap();
+    identify(moved.to_str().unwrap(), &["copy"], 1).await;
+    let original = RedbResource::open(&moved).unwrap();
+    std::fs::copy(&moved, &copy).unwrap();
+    check_copy(&original, copy.to_str().unwrap(), async || {
+        RedbResource::open(&copy).unwrap()
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn t11_postgres_template_copy_is_rejected_and_a_renamed_or_restored_database_is_not() {
+    let server = &crate::postgres::SERVER;
+    let url = |name: &str| format!("{}/{name}", server.url());
+    let open = async |name: &str| PostgresResource::open(&url(name)).await.unwrap();
+    server.create_database("copied").unwrap();
+    let store = open("copied").await;
+    let in_doubt = use_database(&store).await;
+    store.abort(&in_doubt.branch).await.unwrap();
+    drop(store);
+    for statement in [
+        "CREATE DATABASE copied_1 TEMPLATE copied",
+        "CREATE DATABASE copied_2 TEMPLATE copied",
+        "ALTER DATABASE copied RENAME TO renamed",
+        "CREATE DATABASE copied TEMPLATE renamed",
+    ] {
+        sql(server.url(), statement).await;
+    }
+    check_copy(&open("renamed").await, &url("copied_1"), async || {
+        open("copied_1").await
+    })
+    .await;
+    process().attach(open("copied").await).await.unwrap();
+    identify(&url("copied_2"), &["original"], 0).await;
+    let participant = process();
+    for _ in 0..2 {
+        participant.attach(open("copied_2").await).await.unwrap();
+    }
+    assert_rejected(&participant, open("copied").await, "--as copy --force").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn t11_mysql_dump_is_rejected_and_leaves_the_branches_of_its_original_alone() {
+    let server = &crate::mysql::SERVER;
+    let [url, copy] = ["copied", "copied_1"].map(|name| server.create_database(name).unwrap());
+    let original = MySqlResource::open(&url).await.unwrap();
+    let in_doubt = use_database(&original).await;
+    // The outbox has generated columns, which cannot be inserted.
+    for table in copy_mysql_tables(&url, "copied_1")
+        .await
+        .iter()
+        .filter(|table| *table != "synod_outbox")
+    {
+        let isolation = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED";
+        sql(
+            &url,
+            &format!("{isolation}; INSERT INTO copied_1.{table} SELECT * FROM {table}"),
+        )
+        .await;
+    }
+    check_copy(&original, &copy, async || {
+        MySqlResource::open(&copy).await.unwrap()
+    })
+    .await;
+    assert_eq!(original.in_doubt().await.unwrap()[0].context, in_doubt);
+    original.abort(&in_doubt.branch).await.unwrap();
+}
+
+/// The second database could be a promoted replica.
+#[tokio::test(flavor = "multi_thread")]
+async fn t11_mysql_copy_on_another_server_is_rejected_only_beside_its_original() {
+    let other = crate::start_mysql().unwrap();
+    let servers: [&PrivateServer; 2] = [&crate::mysql::SERVER, &other];
+    let [url, copy] = servers.map(|server| server.create_database("cloned").unwrap());
+    let open = async |url: &str| MySqlResource::open(url).await.unwrap();
+    let participant = process();
+    let id = u128::from_be_bytes(participant.attach(open(&url).await).await.unwrap().id().0);
+    participant.attach(open(&url).await).await.unwrap();
+    open(&copy).await;
+    sql(&copy, &format!("UPDATE synod_resource SET id = x'{id:032x}'")).await;
+    assert_rejected(&participant, open(&copy).await, "--as copy --force").await;
+    identify(&copy, &["copy"], 1).await;
+    identify(&copy, &["copy", "--force"], 0).await;
+    participant.attach(open(&copy).await).await.unwrap();
+}
