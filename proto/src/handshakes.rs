@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// Timeout for a handshake.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -15,6 +15,12 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// Time that every handshake gets even at the limit, during which new connections wait in the listen backlog.
 /// It is enough for a TLS handshake within a region.
 const MIN_DURATION: Duration = Duration::from_millis(100);
+
+/// Number of handshakes that are admitted, evicted or finished between two pauses. A flood of connections would
+/// otherwise keep the thread from its other tasks, and a replica would miss heartbeats. Yielding is not enough: each
+/// step wakes this task again, and tokio then repeats it up to 61 times before it polls timers and sockets.
+const STEPS_PER_PAUSE: u32 = 128;
+const PAUSE: Duration = Duration::from_millis(1);
 
 /// Runs `handshakes` concurrently, each with its client's address, and yields the results of those that return
 /// one within 5 s.
@@ -32,10 +38,15 @@ pub fn run_bounded<T>(
         FuturesUnordered::new(),
         PendingHandshakes::default(),
         on_evict,
+        0,
     );
     stream::unfold(state, move |mut state| async move {
-        let (handshakes, running, pending, on_evict) = &mut state;
+        let (handshakes, running, pending, on_evict, step_count) = &mut state;
         loop {
+            *step_count = (*step_count + 1) % STEPS_PER_PAUSE;
+            if *step_count == 0 {
+                sleep(PAUSE).await;
+            }
             let is_full = pending.count >= max_pending;
             // A handshake that can finish does so before it is evicted, even after this task was delayed.
             tokio::select! {
@@ -110,7 +121,17 @@ impl PendingHandshakes {
 mod tests {
     use super::*;
     use std::cell::Cell;
-    use tokio::time::sleep;
+
+    #[tokio::test(start_paused = true)]
+    async fn flood_of_connections_does_not_delay_other_timers() {
+        let admitted_count = Cell::new(0);
+        let flood = stream::iter(0..1_000).map(|_| {
+            admitted_count.set(admitted_count.get() + 1);
+            (None, std::future::pending::<Option<()>>())
+        });
+        let _ = timeout(PAUSE, run_bounded(flood, 1_000, || {}).count()).await;
+        assert!(admitted_count.get() <= 2 * STEPS_PER_PAUSE, "{admitted_count:?}");
+    }
 
     /// Slow clients survive the stalled handshakes that arrived before them, and those that keep arriving from
     /// another host.
