@@ -58,7 +58,7 @@
 //!     // For `synod outbox` and `synod inbox`.
 //!     .add_service(store.admin_server(AdminAccess::Operators(Roles::load("roles.toml")?)))
 //!     // .add_service(OrdersServer::new(OrdersService { orders, outbox }))
-//!     .serve_with_incoming_shutdown(tls.incoming(listener), async move { _ = sigterm.recv().await })
+//!     .serve_with_incoming_shutdown(tls.incoming(listener)?, async move { _ = sigterm.recv().await })
 //!     .await?;
 //! relay.abort();
 //! // Waits for the outcomes of the branches that have voted.

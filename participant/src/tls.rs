@@ -37,7 +37,7 @@
 //! tonic::transport::Server::builder()
 //!     .add_service(inbox.server(InboxAccess::Senders(senders)))
 //!     .add_service(store.admin_server(AdminAccess::Operators(roles)))
-//!     .serve_with_incoming(tls.incoming(listener))
+//!     .serve_with_incoming(tls.incoming(listener)?)
 //!     .await?;
 //! # Ok(())
 //! # }
@@ -46,6 +46,9 @@
 //! must check the [`RemoteInfo`] of each request themselves.
 //!
 //! # Failures
+//! A certificate that the other side would reject does not replace a good one: the process keeps the previous
+//! files, logs a warning, and lists it in [`Tls::warnings`].
+//!
 //! Certificates and roles are reloaded, so a running process treats a failed handshake or a denied connection
 //! as an outage: it logs the reason, includes it in its errors, and retries. A message that cannot be delivered
 //! for such a reason stays pending, and never becomes a dead letter.

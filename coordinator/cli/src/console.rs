@@ -4,7 +4,7 @@ use crate::client::{self, Endpoints};
 use crate::database_admin::{LocationArgs, Store};
 use crate::exit::{CliError, ExitKind};
 use crate::output::announce;
-use crate::start;
+use crate::signals::shut_down_on_signal;
 use std::sync::Arc;
 use std::{env, fmt};
 use synod_console::text::shell_word;
@@ -62,7 +62,7 @@ pub(super) fn run(args: &ConsoleArgs) -> Result<ExitKind, CliError> {
             console.outboxes.push(service(&address, &args.endpoints)?);
         }
         let shutdown = CancellationToken::new();
-        start::shut_down_on_signal(shutdown.clone())?;
+        shut_down_on_signal(shutdown.clone())?;
         let served = shutdown.run_until_cancelled(serve(console, args.port)).await;
         served.transpose().map(|_| ExitKind::Success)
     })

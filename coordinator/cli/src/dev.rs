@@ -5,6 +5,7 @@ use super::console;
 use super::exit::{CliError, ExitKind};
 use super::metrics::MetricsPort;
 use super::output::announce;
+use super::signals::shut_down_on_signal;
 use super::start;
 use std::collections::BTreeMap;
 use std::fs;
@@ -57,6 +58,8 @@ async fn serve(args: &DevArgs) -> Result<ExitKind, CliError> {
             "--ports lists {port} twice; give each replica its own port, or 0 for any free port"
         ));
     }
+    let shutdown = CancellationToken::new();
+    shut_down_on_signal(shutdown.clone())?;
     // Dropping this removes the directory, after the replicas have stopped.
     let temporary;
     let data = match &args.data {
@@ -85,8 +88,6 @@ async fn serve(args: &DevArgs) -> Result<ExitKind, CliError> {
         listeners.push((replica, listener));
     }
     reject_unknown_files(data)?;
-    let shutdown = CancellationToken::new();
-    start::shut_down_on_signal(shutdown.clone())?;
     let cluster = "dev"
         .parse()
         .map_err(|error| CliError::new(ExitKind::Configuration, format!("{error}")))?;

@@ -36,6 +36,7 @@ mod output;
 mod progress;
 mod restore;
 mod service;
+mod signals;
 mod start;
 mod stats;
 mod status;
@@ -190,7 +191,7 @@ fn run(subcommand: CliSubcommand, log: Option<&str>) -> Result<ExitCode, CliErro
         CliSubcommand::Txn(subcommand) => txn::run(subcommand),
         CliSubcommand::Database(subcommand) => database_admin::run(subcommand),
         CliSubcommand::Clock(subcommand) => clock::run(subcommand),
-        CliSubcommand::Backup(args) => restore::backup(&args),
+        CliSubcommand::Backup(args) => return restore::backup(&args),
         CliSubcommand::Restore(subcommand) => restore::run(subcommand),
         CliSubcommand::Member(subcommand) => member::run(subcommand),
         CliSubcommand::Audit(args) => audit_log::run(&args),

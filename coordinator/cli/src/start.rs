@@ -6,19 +6,17 @@ use super::logging;
 use super::metrics::MetricsPort;
 use super::output::announce;
 use crate::config::{RawConfig, flag, parse_peer};
+use crate::signals::shut_down_on_signal;
 use crate::tls::TlsArgs;
 use std::env;
 use std::io;
 use std::path::PathBuf;
-use std::process;
 use synod_coordinator::config::ReplicaSettings;
 use synod_coordinator::listeners::Listeners;
 use synod_coordinator::security::Security;
 use synod_coordinator::server;
-use synod_coordinator::stderr;
 use synod_proto::v1;
 use synod_tls::{Roles, Tls, TlsFiles};
-use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
@@ -116,18 +114,8 @@ fn security(raw: RawConfig, is_insecure: bool, settings: &ReplicaSettings) -> Re
              in the --config file",
         )),
         (Some(files), Some(roles)) => {
-            let (tls, roles) = (Tls::load(files.clone())?, Roles::load(roles)?);
-            let security = Security::Tls { tls, roles };
-            security
-                .check_own_certificate(&settings.peers[&settings.replica])
-                .map_err(|problem| {
-                    let text = format!(
-                        "{} is not a certificate for this replica: {problem}",
-                        files.cert.display()
-                    );
-                    CliError::new(ExitKind::Configuration, text)
-                })?;
-            Ok(security)
+            let address = settings.peers[&settings.replica].clone();
+            Ok(Security::tls(Tls::load(files)?, Roles::load(roles)?, address)?)
         }
     }
 }
@@ -198,34 +186,4 @@ pub(super) fn cannot_listen(address: &str, error: &io::Error) -> CliError {
         ExitKind::Address,
         format!("cannot listen on {address}: {error}; {advice}"),
     )
-}
-
-/// Installs signal handlers. The first SIGTERM or SIGINT starts a graceful shutdown. A second one exits
-/// immediately, which is safe for the replicated log.
-pub(super) fn shut_down_on_signal(shutdown: CancellationToken) -> Result<(), CliError> {
-    let install = |kind| {
-        signal(kind).map_err(|error| {
-            CliError::new(
-                ExitKind::Failed,
-                format!("cannot install signal handlers: {error}"),
-            )
-        })
-    };
-    let mut terminate = install(SignalKind::terminate())?;
-    let mut interrupt = install(SignalKind::interrupt())?;
-    tokio::spawn(async move {
-        for is_first in [true, false] {
-            tokio::select! {
-                _ = terminate.recv() => {}
-                _ = interrupt.recv() => {}
-            }
-            if is_first {
-                tracing::info!("shutting down");
-                shutdown.cancel();
-            }
-        }
-        stderr::finish();
-        process::exit(i32::from(ExitKind::Failed as u8));
-    });
-    Ok(())
 }

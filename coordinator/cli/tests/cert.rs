@@ -31,6 +31,16 @@ async fn renewal_keeps_the_identity_and_the_hosts() {
     for key in ["certs/ca-1.key", "certs/service/orders/tls.key"] {
         let mode = shell.path(key).metadata().unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600, "{key}");
+        let (_, curve) = include_str!("../../docs/reference.md")
+            .split_once("Keys are ECDSA ")
+            .unwrap();
+        shell
+            .expect(
+                &format!("openssl pkey -in {key} -noout -text_pub"),
+                0,
+                &curve[..5],
+            )
+            .await;
     }
 }
 

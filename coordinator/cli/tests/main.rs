@@ -13,6 +13,7 @@ mod resource_exhaustion;
 mod restore;
 mod security;
 mod shell;
+mod signals;
 #[allow(dead_code, reason = "the coordinator's own tests use the rest")]
 #[path = "../../tests/support/mod.rs"]
 mod support;

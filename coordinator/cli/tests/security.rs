@@ -144,6 +144,59 @@ async fn start_rejects_an_unsafe_or_partial_configuration() {
 }
 
 #[tokio::test]
+async fn replica_neither_starts_with_nor_reloads_a_certificate_that_its_peers_would_reject() {
+    let shell = Shell::new();
+    shell.expect(CERTIFICATES, 0, "").await;
+    let others = r#"
+        synod cert issue replica elsewhere --host 10.0.0.9
+        synod cert init shop --dir other && synod cert issue replica main --host 127.0.0.1 --dir other
+        cp certs/ca-1.crt other/replica/main/ca.crt
+        for usage in clientAuth serverAuth; do
+            mkdir $usage && cp certs/ca-1.crt $usage/ca.crt
+            openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -days 365 -subj /CN=replica \
+                -CA certs/ca-1.crt -CAkey certs/ca-1.key -keyout $usage/tls.key -out $usage/tls.crt \
+                -addext basicConstraints=CA:FALSE -addext extendedKeyUsage=$usage \
+                -addext subjectAltName=URI:spiffe://shop/replica/main,IP:127.0.0.1
+        done"#;
+    shell.expect(others, 0, "").await;
+    let start = format!("{START} --listen 127.0.0.1:0 {REPLICA_TLS} --metrics-listen 127.0.0.1:0");
+    let (mut replica, address) = shell.start(&start).await;
+    let metrics = replica.line("metrics ").await;
+    let status = format!("synod status --tls-dir certs/operator/ada --endpoints {address}");
+    for (dir, expected) in [
+        ("serverAuth", "lacks clientAuth"),
+        ("clientAuth", "lacks serverAuth"),
+        ("other/replica/main", "not issued by a CA"),
+        ("certs/replica/elsewhere", "not valid for the host"),
+        ("certs/service/orders", "has the role service"),
+    ] {
+        let start = format!("{START} --tls-dir {dir} --roles certs/roles.toml");
+        shell.expect(&start, 3, expected).await;
+        shell
+            .expect(&format!("cp {dir}/* certs/replica/main"), 0, "")
+            .await;
+        shell.wait_for(&status, |text| text.contains(expected)).await;
+        eventually("a warning in the log", async || {
+            replica.log_output().contains(expected).then_some(())
+        })
+        .await;
+    }
+    eventually("a warning in the metrics", async || {
+        let (_, text) = synod_processes::metrics::get(&metrics, "/metrics").await?;
+        text.contains("\nsynod_warnings 1\n").then_some(())
+    })
+    .await;
+    assert!(!replica.log_output().contains("reloaded the TLS files"));
+
+    // The last certificate becomes usable although its files do not change.
+    let roles = r#"sed -i 's|/replica/\*|/service/orders|' certs/roles.toml"#;
+    shell.expect(roles, 0, "").await;
+    shell
+        .wait_for(&status, |text| !text.contains("cannot reload"))
+        .await;
+}
+
+#[tokio::test]
 async fn insecure_cluster_keeps_its_state_when_it_restarts_with_tls() {
     let shell = Shell::new();
     shell.expect(CERTIFICATES, 0, "").await;
@@ -280,7 +333,7 @@ async fn serve_admin(shell: &Shell) -> String {
         tonic::transport::Server::builder().add_service(store.admin_server(AdminAccess::Operators(roles)));
     tokio::spawn(async move {
         let _store = store;
-        server.serve_with_incoming(tls.incoming(listener)).await
+        server.serve_with_incoming(tls.incoming(listener).unwrap()).await
     });
     address
 }

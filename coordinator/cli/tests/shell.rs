@@ -53,10 +53,14 @@ impl Shell {
 
     /// Starts a replica, and returns it with the address that it listens on.
     pub(crate) async fn start(&self, line: &str) -> (ChildProcess, String) {
-        let mut replica =
-            ChildProcess::start("replica", self.command(&format!("exec {line}")), self.0.path());
+        let mut replica = self.spawn(line);
         let address = replica.line("listening ").await;
         (replica, address)
+    }
+
+    /// Starts a command in the background.
+    pub(crate) fn spawn(&self, line: &str) -> ChildProcess {
+        ChildProcess::start("background", self.command(&format!("exec {line}")), self.0.path())
     }
 
     fn command(&self, script: &str) -> Command {

@@ -71,20 +71,6 @@ impl Security {
         }
     }
 
-    /// Applies the peers' checks to this replica's own certificate, with which it would otherwise run, but never
-    /// join them. `address` is its advertised address.
-    ///
-    /// # Errors
-    ///
-    /// Returns the reason why its peers would reject the certificate.
-    pub fn check_own_certificate(&self, address: &str) -> Result<(), String> {
-        match self {
-            Self::Loopback | Self::Insecure => Ok(()),
-            #[cfg(feature = "tls")]
-            Self::Tls { tls, roles } => tls::own_client(tls, roles)?.check_replica(address),
-        }
-    }
-
     /// Returns the number of TLS handshakes that were denied.
     pub(crate) fn denied_handshake_count(&self) -> u64 {
         match self {
@@ -106,6 +92,27 @@ impl Security {
             #[cfg(feature = "tls")]
             Self::Tls { tls, roles } => [tls.warnings(), roles.warnings()].concat(),
         }
+    }
+}
+
+#[cfg(feature = "tls")]
+impl Security {
+    /// Returns mutual TLS for the replica whose advertised address is `address`. Its own certificate must pass its
+    /// peers' checks, now and at every reload; it would otherwise run, but never connect to them again.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason why its peers would reject the certificate.
+    pub fn tls(
+        tls: synod_tls::Tls,
+        roles: synod_tls::Roles,
+        address: String,
+    ) -> Result<Self, synod_tls::TlsError> {
+        let own_roles = roles.clone();
+        tls.require_peer(move |certificate| {
+            tls::own_client(certificate, &own_roles)?.check_replica(&address)
+        })?;
+        Ok(Self::Tls { tls, roles })
     }
 }
 

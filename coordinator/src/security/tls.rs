@@ -4,7 +4,7 @@ use super::{Client, Connection};
 use std::io;
 use synod_proto::auth::{Identity, Principal, Subject};
 use synod_proto::denials::DenialLog;
-use synod_tls::{Roles, Tls, TlsStream, reject_requests};
+use synod_tls::{Certificate, Roles, TlsStream, reject_requests};
 use tonic::Status;
 
 pub(super) async fn accept(stream: TlsStream, roles: &Roles, denials: &DenialLog) -> Option<Connection> {
@@ -33,13 +33,12 @@ pub(super) fn connect(stream: TlsStream, roles: &Roles) -> io::Result<Connection
 }
 
 /// Returns this replica as its peers see it, if they have the same roles.
-pub(super) fn own_client(tls: &Tls, roles: &Roles) -> Result<Client, String> {
-    let certificate = tls.certificate();
+pub(super) fn own_client(certificate: &Certificate, roles: &Roles) -> Result<Client, String> {
     let subject = roles.subject(certificate.identities());
     Ok(Client {
         principal: Principal::Authenticated(subject.map_err(|error| error.to_string())?),
         address: None,
-        certificate: Some(certificate),
+        certificate: Some(certificate.clone()),
     })
 }
 

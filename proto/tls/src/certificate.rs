@@ -4,6 +4,7 @@ use rustls::client::verify_server_name;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::ParsedCertificate;
 use std::fmt;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use synod_proto::auth::{Identity, SPIFFE_SCHEME};
@@ -65,6 +66,22 @@ impl Certificate {
             (Ok(certificate), Some(name)) => verify_server_name(&certificate, &name).is_ok(),
             _ => false,
         }
+    }
+
+    /// Returns the certificate's DNS names and IP addresses.
+    pub(crate) fn hosts(&self) -> Vec<String> {
+        let parsed = parse(&self.der).expect("it was parsed before");
+        let extension = parsed.subject_alternative_name().ok().flatten();
+        let names = extension.iter().flat_map(|one| &one.value.general_names);
+        let hosts = names.filter_map(|name| match *name {
+            GeneralName::DNSName(name) => Some(name.to_owned()),
+            GeneralName::IPAddress(&[a, b, c, d]) => Some(IpAddr::from([a, b, c, d]).to_string()),
+            GeneralName::IPAddress(bytes) => {
+                Some(IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?).to_string())
+            }
+            _ => None,
+        });
+        hosts.collect()
     }
 
     pub(crate) fn validity(&self) -> Validity {

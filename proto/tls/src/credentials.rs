@@ -3,10 +3,12 @@
 use crate::certificate::{Certificate, Validity};
 use crate::error::TlsError;
 use crate::reload::{FromFiles, WatchedFiles};
+use crate::verify::Usage;
 use rustls::client::Resumption;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
+use rustls::server::danger::ClientCertVerifier;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use std::path::{Path, PathBuf};
@@ -70,8 +72,9 @@ impl TlsFiles {
 /// A process's credentials for mutual TLS 1.3, as a client and as a server. Cheap to clone.
 ///
 /// The files are reloaded within about a second of a change. New connections then use the new contents, and
-/// open ones are unaffected. If the files become invalid, the previous contents stay in use. A connection ends
-/// when the certificate that either side presented on it expires. There are no revocation lists.
+/// open ones are unaffected. If the files become invalid, or if the other side would reject the new certificate, the
+/// previous contents stay in use. A connection ends when the certificate that either side presented on it expires.
+/// There are no revocation lists.
 #[derive(Clone)]
 pub struct Tls {
     pub(crate) credentials: WatchedFiles<Credentials>,
@@ -83,11 +86,14 @@ impl Tls {
     ///
     /// # Errors
     ///
-    /// Fails if a file is unreadable or malformed, or if the key does not belong to the certificate. An expired
-    /// certificate causes only a [warning](Self::warnings), since it may be renewed at any time.
+    /// Fails if a file is unreadable or malformed, if the key does not belong to the certificate, or if no server
+    /// could accept the certificate, for example because it lacks `clientAuth`. An expired certificate causes only a
+    /// [warning](Self::warnings), since it may be renewed at any time.
     pub fn load(files: TlsFiles) -> Result<Self, TlsError> {
+        let credentials = WatchedFiles::<Credentials>::load([files.cert, files.key, files.ca])?;
+        credentials.require(|new, in_use| new.check_usage(Usage::Client, in_use))?;
         Ok(Self {
-            credentials: WatchedFiles::load([files.cert, files.key, files.ca])?,
+            credentials,
             denials: DenialLog::default(),
         })
     }
@@ -150,11 +156,21 @@ impl fmt::Debug for Tls {
 pub(crate) struct Credentials {
     files: [PathBuf; 3],
     pub(crate) certificate: Certificate,
+    pub(crate) chain: Vec<CertificateDer<'static>>,
+    pub(crate) roots: Arc<RootCertStore>,
+    pub(crate) client_verifier: Arc<dyn ClientCertVerifier>,
     /// The validity of the CA that expires last. An older CA is expected to expire during a rotation.
     ca_validity: Validity,
     pub(crate) server: Arc<ServerConfig>,
     pub(crate) grpc_client: Arc<ClientConfig>,
     pub(crate) peer_client: Arc<ClientConfig>,
+}
+
+impl Credentials {
+    /// Returns an error that names the certificate's file.
+    pub(crate) fn error(&self, problem: impl fmt::Display) -> TlsError {
+        TlsError::in_file(&self.files[0], problem)
+    }
 }
 
 impl FromFiles<3> for Credentials {
@@ -173,7 +189,7 @@ impl FromFiles<3> for Credentials {
         // The parser's error is omitted, because it may quote the file.
         let key = PrivateKeyDer::from_pem_slice(key)
             .map_err(|_| TlsError::in_file(key_file, "expected an unencrypted private key in PEM format"))?;
-        let key = CertifiedKey::from_der(chain, key, &provider).map_err(|error| {
+        let key = CertifiedKey::from_der(chain.clone(), key, &provider).map_err(|error| {
             let cert_file = cert_file.display();
             TlsError::in_file(
                 key_file,
@@ -184,16 +200,17 @@ impl FromFiles<3> for Credentials {
 
         let resolver = Arc::new(SingleCertAndKey::from(key));
         let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
+        let client_verifier = verifier.map_err(|error| TlsError::in_file(ca_file, error))?;
         let mut server = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .expect("ring supports TLS 1.3")
-            .with_client_cert_verifier(verifier.map_err(|error| TlsError::in_file(ca_file, error))?)
+            .with_client_cert_verifier(client_verifier.clone())
             .with_cert_resolver(resolver.clone());
         server.alpn_protocols = vec![ALPN_HTTP2.to_vec()];
         let mut peer_client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
             .expect("ring supports TLS 1.3")
-            .with_root_certificates(roots)
+            .with_root_certificates(roots.clone())
             .with_client_cert_resolver(resolver);
         // A resumed session skips the verification of certificates, and connections are long-lived anyway.
         server.send_tls13_tickets = 0;
@@ -203,6 +220,9 @@ impl FromFiles<3> for Credentials {
         Ok(Self {
             files: files.clone(),
             certificate,
+            chain,
+            roots,
+            client_verifier,
             ca_validity,
             server: server.into(),
             grpc_client: grpc_client.into(),

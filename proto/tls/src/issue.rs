@@ -1,6 +1,6 @@
 //! A minimal certificate authority, for `synod cert` and for tests. Keys are ECDSA P-256.
 
-use crate::certificate::{Validity, identities, parse};
+use crate::certificate::{Certificate, Validity, identities, parse};
 use crate::credentials::{TlsFiles, certificates};
 use crate::error::TlsError;
 use rcgen::{
@@ -10,15 +10,17 @@ use rcgen::{
 use std::fmt;
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
-use std::net::IpAddr;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 use synod_proto::auth::{Identity, SPIFFE_SCHEME};
-use x509_parser::extensions::{GeneralName, ParsedExtension};
+use x509_parser::extensions::ParsedExtension;
 
 /// Certificates are backdated by this much, so that a machine with a slow clock accepts them immediately.
 const BACKDATE: Duration = Duration::from_secs(300);
+
+/// With rcgen's default, P-384, any client could make a server spend several times as long on a handshake.
+static KEY_ALGORITHM: &rcgen::SignatureAlgorithm = &rcgen::PKCS_ECDSA_P256_SHA256;
 
 /// Maximum length of a common name (RFC 5280, appendix A).
 const MAX_COMMON_NAME_BYTES: usize = 64;
@@ -55,7 +57,7 @@ impl Authority {
         params.subject_alt_names = vec![SanType::URI(id.try_into().map_err(failed)?)];
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-        let key = KeyPair::generate().map_err(failed)?;
+        let key = KeyPair::generate_for(KEY_ALGORITHM).map_err(failed)?;
         let cert = params.self_signed(&key).map_err(failed)?.pem();
         let key = key.serialize_pem();
         Self::open(KeyedCertificate { cert, key })
@@ -163,7 +165,7 @@ impl Authority {
                 .push(ExtendedKeyUsagePurpose::ServerAuth);
         }
         params.use_authority_key_identifier_extension = true;
-        let key = KeyPair::generate().map_err(failed)?;
+        let key = KeyPair::generate_for(KEY_ALGORITHM).map_err(failed)?;
         let cert = params.signed_by(&key, &self.issuer).map_err(failed)?.pem();
         let key = key.serialize_pem();
         Ok(KeyedCertificate { cert, key })
@@ -200,17 +202,7 @@ impl fmt::Debug for KeyedCertificate {
 /// Fails if the certificate is malformed.
 pub fn hosts(cert: &str) -> Result<Vec<String>, TlsError> {
     let chain = certificates(cert.as_bytes()).map_err(TlsError)?;
-    let leaf = parse(&chain[0]).map_err(TlsError)?;
-    let extension = leaf.subject_alternative_name();
-    let extension = extension.map_err(|error| TlsError(format!("malformed certificate: {error}")))?;
-    let names = extension.iter().flat_map(|one| &one.value.general_names);
-    let hosts = names.filter_map(|name| match *name {
-        GeneralName::DNSName(name) => Some(name.to_owned()),
-        GeneralName::IPAddress(&[a, b, c, d]) => Some(IpAddr::from([a, b, c, d]).to_string()),
-        GeneralName::IPAddress(bytes) => Some(IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?).to_string()),
-        _ => None,
-    });
-    Ok(hosts.collect())
+    Ok(Certificate::parse(&chain).map_err(TlsError)?.hosts())
 }
 
 /// The permissions of a file.
@@ -243,7 +235,10 @@ pub fn write_file(file: &Path, text: &str, visibility: Visibility) -> Result<(),
         new.sync_all()?;
         fs::rename(&temporary, file)
     };
-    write().map_err(|error| TlsError::in_file(file, format_args!("cannot write the file: {error}")))
+    write().map_err(|error| {
+        let _ = fs::remove_file(&temporary);
+        TlsError::in_file(file, format_args!("cannot write the file: {error}"))
+    })
 }
 
 fn params(common_name: &str, expires_at: SystemTime) -> CertificateParams {

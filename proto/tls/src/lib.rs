@@ -19,6 +19,7 @@ mod server;
 mod stream;
 #[cfg(test)]
 mod tests;
+mod verify;
 
 pub use certificate::Certificate;
 pub use credentials::{Tls, TlsFiles};

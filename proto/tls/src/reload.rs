@@ -2,7 +2,7 @@
 
 use crate::error::TlsError;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 use tokio::sync::watch;
@@ -28,7 +28,13 @@ pub(crate) trait FromFiles<const N: usize>: Sized + Send + Sync + 'static {
 }
 
 /// The last valid value of some files. A thread reloads it until all clones are dropped.
-pub(crate) struct WatchedFiles<T>(watch::Receiver<Snapshot<T>>);
+pub(crate) struct WatchedFiles<T> {
+    snapshot: watch::Receiver<Snapshot<T>>,
+    requirements: Arc<Mutex<Vec<Requirement<T>>>>,
+}
+
+/// Checks that a value may replace the second, which is in use.
+type Requirement<T> = Box<dyn Fn(&T, &T) -> Result<(), TlsError> + Send>;
 
 struct Snapshot<T> {
     value: Arc<T>,
@@ -46,39 +52,62 @@ impl<T> WatchedFiles<T> {
         let (sender, receiver) = watch::channel(Snapshot { value, failure: None });
         // Not left to the thread, which may never run in a short-lived process.
         let warned_at = log_warnings(&sender.borrow());
+        let requirements = Arc::<Mutex<_>>::default();
+        let shared = requirements.clone();
         thread::Builder::new()
             .name("synod-reload".to_owned())
-            .spawn(move || poll(&files, contents, &sender, warned_at))
+            .spawn(move || poll(&files, contents, &sender, &shared, warned_at))
             .map_err(|error| {
                 TlsError(format!(
                     "cannot start a thread to reload the {}: {error}",
                     T::NAME
                 ))
             })?;
-        Ok(Self(receiver))
+        Ok(Self {
+            snapshot: receiver,
+            requirements,
+        })
+    }
+
+    /// Applies a requirement to the current value and, if that meets it, to every later one.
+    pub(crate) fn require(
+        &self,
+        requirement: impl Fn(&T, &T) -> Result<(), TlsError> + Send + 'static,
+    ) -> Result<(), TlsError> {
+        let mut requirements = self.requirements.lock().unwrap_or_else(PoisonError::into_inner);
+        let current = self.get();
+        requirement(&current, &current)?;
+        requirements.push(Box::new(requirement));
+        Ok(())
     }
 
     pub(crate) fn get(&self) -> Arc<T> {
-        self.0.borrow().value.clone()
+        self.snapshot.borrow().value.clone()
     }
 
     pub(crate) fn warnings<const N: usize>(&self) -> Vec<String>
     where
         T: FromFiles<N>,
     {
-        warnings(&self.0.borrow())
+        warnings(&self.snapshot.borrow())
     }
 
     /// Resolves once the value satisfies `condition`.
     pub(crate) async fn wait_for(mut self, condition: impl Fn(&T) -> bool) {
         // The sender is dropped only after the last receiver.
-        let _ = self.0.wait_for(|snapshot| condition(&snapshot.value)).await;
+        let _ = self
+            .snapshot
+            .wait_for(|snapshot| condition(&snapshot.value))
+            .await;
     }
 }
 
 impl<T> Clone for WatchedFiles<T> {
     fn clone(&self) -> Self {
-        Self(self.0.clone())
+        Self {
+            snapshot: self.snapshot.clone(),
+            requirements: self.requirements.clone(),
+        }
     }
 }
 
@@ -86,6 +115,7 @@ fn poll<T: FromFiles<N>, const N: usize>(
     files: &[PathBuf; N],
     contents: [Vec<u8>; N],
     sender: &watch::Sender<Snapshot<T>>,
+    requirements: &Mutex<Vec<Requirement<T>>>,
     mut warned_at: Option<Instant>,
 ) {
     let mut handled = Ok(contents);
@@ -96,11 +126,21 @@ fn poll<T: FromFiles<N>, const N: usize>(
         }
         thread::sleep(POLL_INTERVAL);
         let current = read(files);
-        // Contents must be the same twice in a row, because a half-written file may be valid too.
-        if current == previous && current != handled {
-            let parsed = current.clone().and_then(|contents| T::parse(files, &contents));
-            sender.send_modify(|snapshot| update(snapshot, parsed));
-            (handled, warned_at) = (current.clone(), None);
+        let is_new = current != handled;
+        // Contents must be the same twice in a row, because a half-written file may be valid too. Rejected ones
+        // are tried again, since a requirement may depend on the time or on another file.
+        if current == previous && (is_new || sender.borrow().failure.is_some()) {
+            let requirements = requirements.lock().unwrap_or_else(PoisonError::into_inner);
+            let in_use = sender.borrow().value.clone();
+            let checked = current.clone().and_then(|contents| {
+                let value = T::parse(files, &contents)?;
+                requirements.iter().try_for_each(|check| check(&value, &in_use))?;
+                Ok(value)
+            });
+            if is_new || checked.is_ok() {
+                sender.send_modify(|snapshot| update(snapshot, checked));
+                (handled, warned_at) = (current.clone(), None);
+            }
         }
         previous = current;
     }

@@ -1,15 +1,16 @@
 //! The server side of a handshake, and the responses to clients that cannot be served.
 
 use crate::credentials::Tls;
-use crate::error::{explain, tls_cause};
+use crate::error::{TlsError, explain, tls_cause};
 use crate::stream::TlsStream;
+use crate::verify::Usage;
 use bytes::Bytes;
 use futures::stream::{self, Stream, StreamExt as _};
 use std::convert::Infallible;
 use std::future::{pending, poll_fn};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::thread;
 use std::time::Duration;
 use synod_proto::environment::Io;
@@ -17,6 +18,8 @@ use synod_proto::handshakes;
 use tokio::io::{self, AsyncBufReadExt as _, BufReader};
 use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Handle};
+use tokio::sync::Mutex as AsyncMutex;
+use tokio::task::yield_now;
 use tokio::time::sleep;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::task::AbortOnDropHandle;
@@ -50,11 +53,21 @@ impl Tls {
     /// has a [`RemoteInfo`](crate::RemoteInfo) in its extensions.
     ///
     /// Every certificate of a trusted CA is accepted; authorization is up to each service. Stalled handshakes
-    /// use bounded resources, and do not evict those of other hosts.
+    /// use bounded resources, and neither evict nor delay those of other hosts.
+    ///
+    /// From now on, a certificate is reloaded only if it is a server's, and names one of the previous one's hosts.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no client could accept the certificate, because it names no host or lacks `serverAuth`.
     pub fn incoming(
         &self,
         listener: TcpListener,
-    ) -> impl Stream<Item = Result<TlsStream, Infallible>> + Send + use<> {
+    ) -> Result<impl Stream<Item = Result<TlsStream, Infallible>> + Send + use<>, TlsError> {
+        self.credentials.require(|new, in_use| {
+            new.check_hosts(in_use)?;
+            new.check_usage(Usage::Server, in_use)
+        })?;
         let accepted = stream::unfold(listener, |listener| async {
             loop {
                 match listener.accept().await {
@@ -69,7 +82,7 @@ impl Tls {
             let _ = connection.set_nodelay(true);
             (Some(address), tls.accept(Box::new(connection), Some(address)))
         });
-        handshakes::run_bounded(handshakes, MAX_HANDSHAKES, || {}).map(Ok)
+        Ok(handshakes::run_bounded(handshakes, MAX_HANDSHAKES, || {}).map(Ok))
     }
 
     /// Performs the handshake with a client at `address`, which must present a certificate of a trusted CA.
@@ -86,14 +99,15 @@ impl Tls {
         let handshake = Arc::new(Mutex::new(Box::pin(self.clone().handshake(io, address))));
         async move {
             let borrowed = Arc::downgrade(&handshake);
-            let task = poll_fn(move |cx| match borrowed.upgrade() {
+            let step = move |cx: &mut Context<'_>| match borrowed.upgrade() {
                 Some(one) => one
                     .lock()
                     .unwrap_or_else(PoisonError::into_inner)
                     .as_mut()
                     .poll(cx),
                 None => Poll::Ready(None),
-            });
+            };
+            let task = take_turns(address, step);
             let runtime = HANDSHAKE_RUNTIME.clone().unwrap_or_else(Handle::current);
             AbortOnDropHandle::new(runtime.spawn(task)).await.ok()?
         }
@@ -125,6 +139,27 @@ impl Tls {
                 None
             }
         }
+    }
+}
+
+/// Polls a handshake in turns with those of other hosts. A host that makes the server sign faster than it can
+/// therefore delays only its own, and those of hosts whose addresses end in the same byte.
+async fn take_turns<T>(address: Option<SocketAddr>, mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>) -> T {
+    static QUEUES: [AsyncMutex<()>; 256] = [const { AsyncMutex::const_new(()) }; 256];
+    let last_byte = address.map_or(0, |address| match address.ip() {
+        IpAddr::V4(ip) => ip.octets()[3],
+        IpAddr::V6(ip) => ip.octets()[15],
+    });
+    loop {
+        let turn = QUEUES[usize::from(last_byte)].lock().await;
+        yield_now().await;
+        if let Poll::Ready(result) = poll_fn(|cx| Poll::Ready(poll(cx))).await {
+            return result;
+        }
+        drop(turn);
+        // Suspends once, until the handshake wakes this task.
+        let mut polls = [Poll::Pending].into_iter();
+        poll_fn(|_| polls.next().unwrap_or(Poll::Ready(()))).await;
     }
 }
 

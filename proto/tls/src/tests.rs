@@ -43,6 +43,7 @@ async fn serve(tls: &Tls) -> String {
     let address = listener.local_addr().unwrap().to_string();
     tokio::spawn(
         tls.incoming(listener)
+            .unwrap()
             .for_each_concurrent(None, |Ok(mut stream)| async move {
                 let greeting = auth::list(stream.remote().certificate.identities()) + "\n";
                 let _ = stream.write_all(greeting.as_bytes()).await;
@@ -150,6 +151,40 @@ async fn reload_affects_only_new_connections_and_survives_invalid_files() {
     assert_eq!(connect(&client, &address).await.unwrap().1, "new");
     open.write_u8(7).await.unwrap();
     assert_eq!(open.read_u8().await.unwrap(), 7);
+}
+
+#[tokio::test]
+async fn certificate_that_the_other_side_would_reject_does_not_replace_a_good_one() {
+    let (ca, now) = (authority(), SystemTime::now());
+    let with_hosts = |hosts: &[String]| {
+        ca.issue(&"spiffe://test/new".parse().unwrap(), hosts, now + YEAR)
+            .unwrap()
+    };
+    let check = async |is_server, replacement: KeyedCertificate, expected| {
+        let (tls, dir) = valid(&ca, "old");
+        if is_server {
+            serve(&tls).await;
+        }
+        replacement.write_to(dir.path(), &ca.files().cert).unwrap();
+        eventually(|| tls.warnings().concat().contains(expected)).await;
+        assert_eq!(auth::list(tls.certificate().identities()), "old");
+    };
+    tokio::join!(
+        check(
+            false,
+            issue(&authority(), "new", now + YEAR),
+            "not issued by a CA"
+        ),
+        check(false, issue(&ca, "new", now - YEAR), "it has expired"),
+        check(true, with_hosts(&[]), "must name its host"),
+        check(true, with_hosts(&["10.0.0.9".to_owned()]), "must name its host"),
+    );
+    let (client_only, _dir) = load(&with_hosts(&[]), &ca);
+    assert!(
+        client_only
+            .incoming(TcpListener::bind("127.0.0.1:0").await.unwrap())
+            .is_err()
+    );
 }
 
 #[tokio::test]

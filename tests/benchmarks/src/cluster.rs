@@ -407,7 +407,7 @@ pub(crate) struct LoadProcess(ChildProcess);
 impl LoadProcess {
     /// Stops the generator early. It prints the statistics collected so far.
     pub(crate) fn interrupt(&self) {
-        self.0.signal(Signal::INT);
+        self.0.signal(Signal::TERM);
     }
 
     pub(crate) fn has_exited(&mut self) -> bool {

@@ -9,7 +9,7 @@ mod load;
 use super::client::{self, Endpoints, LEADER_TIMEOUT, REPLICA_TIMEOUT, ReplicaClient};
 use super::exit::{CliError, ExitKind};
 use super::output::print;
-use super::start::shut_down_on_signal;
+use super::signals::shut_down_on_signal;
 use crate::errors;
 use crate::progress::ProgressLine;
 use load::LoadGenerator;

@@ -1,9 +1,10 @@
 //! `synod lock` and `synod elect`: acquire a lock through the library, and hold it until the command and all
 //! its descendants have exited.
 
-use super::supervisor::{Supervisor, TerminationSignals, signal_exit_code};
+use super::supervisor::Supervisor;
 use crate::client::{self, Endpoints};
 use crate::exit::{CliError, ExitKind};
+use crate::signals::{TerminationSignals, signal_exit_code};
 use std::ffi::OsString;
 use std::process::ExitCode;
 use std::time::Duration;

@@ -9,6 +9,7 @@
 use super::process_tree::ProcessTree;
 use crate::client;
 use crate::exit::{CliError, ExitKind};
+use crate::signals::{TerminationSignals, listen, signal_exit_code};
 use rustix::process::{Pid, Signal, WaitOptions, getpgrp, getppid, kill_process, wait};
 use std::ffi::OsString;
 use std::io::{self, IsTerminal as _};
@@ -16,7 +17,6 @@ use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::process::{ExitCode, ExitStatus};
 use std::time::Duration;
 use tokio::process::{Child, Command};
-use tokio::signal::unix::{self, SignalKind};
 use tokio::time::timeout;
 
 /// Makes the supervisor terminate the tree. The holder sends it, or the kernel when the holder dies.
@@ -130,40 +130,9 @@ pub(crate) fn supervise(args: &SuperviseArgs) -> Result<ExitCode, CliError> {
     })
 }
 
-/// Listeners for the termination signals.
-pub(super) struct TerminationSignals([unix::Signal; 3]);
-
-impl TerminationSignals {
-    pub(super) fn listen() -> Result<Self, CliError> {
-        Ok(Self([
-            listen(Signal::TERM)?,
-            listen(Signal::INT)?,
-            listen(Signal::HUP)?,
-        ]))
-    }
-
-    pub(super) async fn next(&mut self) -> Signal {
-        let [terminate, interrupt, hang_up] = &mut self.0;
-        tokio::select! {
-            _ = terminate.recv() => Signal::TERM,
-            _ = interrupt.recv() => Signal::INT,
-            _ = hang_up.recv() => Signal::HUP,
-        }
-    }
-}
-
-fn listen(signal: Signal) -> Result<unix::Signal, CliError> {
-    unix::signal(SignalKind::from_raw(signal.as_raw())).map_err(|error| failed(&error))
-}
-
 fn exit_code(status: ExitStatus) -> ExitCode {
     let code = status.code().and_then(|code| u8::try_from(code).ok());
     status.signal().map_or(code.unwrap_or(1).into(), signal_exit_code)
-}
-
-/// Returns the exit code that a shell reports for this signal.
-pub(super) fn signal_exit_code(signal: i32) -> ExitCode {
-    u8::try_from(128 + signal).unwrap_or(1).into()
 }
 
 fn failed(error: &io::Error) -> CliError {

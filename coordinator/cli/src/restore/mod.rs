@@ -7,14 +7,14 @@ use super::client::{self, ClientArgs, OperatorArgs};
 use super::exit::{CliError, ExitKind};
 use super::output::show;
 use super::progress::ProgressLine;
+use super::signals::{TerminationSignals, signal_exit_code};
 use super::start;
 use serde_json::json;
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Read as _, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::process;
+use std::process::ExitCode;
 use synod_coordinator::checkpoint::{CheckpointDecoder, CheckpointError};
 use synod_coordinator::data_dir::{DataDir, sync_parent};
 use synod_coordinator::server::RunError;
@@ -67,16 +67,23 @@ pub(super) enum RestoreSubcommand {
     },
 }
 
-pub(super) fn backup(args: &BackupArgs) -> Result<ExitKind, CliError> {
+pub(super) fn backup(args: &BackupArgs) -> Result<ExitCode, CliError> {
+    client::block_on(async {
+        let mut signals = TerminationSignals::listen()?;
+        tokio::select! {
+            written = write_backup(args) => written.map(Into::into),
+            signal = signals.next() => Ok(signal_exit_code(signal.as_raw())),
+        }
+    })
+}
+
+/// Leaves no file behind if it fails or is dropped.
+async fn write_backup(args: &BackupArgs) -> Result<ExitKind, CliError> {
     let (file, to) = (args.to.as_path(), args.to.display());
     let cannot = |error: io::Error| {
         let text = format!("cannot write `{to}`: {error}");
         CliError::new(ExitKind::Failed, text)
     };
-    // Concurrent backups must not share a temporary file.
-    let mut unfinished = args.to.clone().into_os_string();
-    unfinished.push(format!(".{}.new", process::id()));
-    let unfinished = PathBuf::from(unfinished);
     let check_free = || match file.exists() {
         true => {
             let text = format!("`{to}` exists, and a backup never overwrites a file; specify another path");
@@ -85,45 +92,40 @@ pub(super) fn backup(args: &BackupArgs) -> Result<ExitKind, CliError> {
         false => Ok(()),
     };
     check_free()?;
-    let output = File::options()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&unfinished);
-    let mut output = output.map_err(cannot)?;
-    let written = client::block_on(async {
-        let progress = ProgressLine::bytes("downloading the backup", None);
-        let mut chunks = client::call_leader(&args.client.endpoints, async |client| {
-            client.admin.backup(v1::BackupRequest {}).await
-        })
-        .await?;
-        // Decode while streaming, to verify that the backup is usable.
-        let mut decoder = CheckpointDecoder::default();
-        loop {
-            let chunk = chunks.message().await.map_err(|status| {
-                let text = format!("the backup was interrupted: {}; retry it", status.message());
-                CliError::new(ExitKind::Unreachable, text)
-            })?;
-            let Some(v1::BackupChunk { bytes }) = chunk else {
-                break;
-            };
-            decoder.feed(&bytes).map_err(unreadable)?;
-            output.write_all(&bytes).map_err(cannot)?;
-            progress.advance(bytes.len());
-        }
-        decoder.finish().map_err(unreadable)
-    });
-    let named = written.and_then(|read| {
-        output.sync_all().map_err(cannot)?;
-        let on_disk = read_with(CheckpointDecoder::checking(), &unfinished)?;
-        on_disk.check().map_err(unreadable)?;
-        check_free()?;
-        fs::rename(&unfinished, file).map_err(cannot)?;
-        sync_parent(file).map_err(cannot)?;
-        Ok(read)
-    });
-    let (cluster, machine) = named.inspect_err(|_| drop(fs::remove_file(&unfinished)))?;
+    let unfinished = tempfile::Builder::new()
+        .prefix(file.file_name().unwrap_or_default())
+        .suffix(".new")
+        .tempfile_in(file.parent().unwrap_or(file));
+    let mut unfinished = unfinished.map_err(cannot)?;
+    let progress = ProgressLine::bytes("downloading the backup", None);
+    let mut chunks = client::call_leader(&args.client.endpoints, async |client| {
+        client.admin.backup(v1::BackupRequest {}).await
+    })
+    .await?;
+    // Decode while streaming, to verify that the backup is usable.
+    let mut decoder = CheckpointDecoder::default();
+    loop {
+        let chunk = chunks.message().await.map_err(|status| {
+            let text = format!("the backup was interrupted: {}; retry it", status.message());
+            CliError::new(ExitKind::Unreachable, text)
+        })?;
+        let Some(v1::BackupChunk { bytes }) = chunk else {
+            break;
+        };
+        decoder.feed(&bytes).map_err(unreadable)?;
+        unfinished.as_file_mut().write_all(&bytes).map_err(cannot)?;
+        progress.advance(bytes.len());
+    }
+    drop(progress);
+    let (cluster, machine) = decoder.finish().map_err(unreadable)?;
+    unfinished.as_file().sync_all().map_err(cannot)?;
+    let on_disk = read_with(CheckpointDecoder::checking(), unfinished.path())?;
+    on_disk.check().map_err(unreadable)?;
+    check_free()?;
+    unfinished
+        .persist(file)
+        .map_err(|failure| cannot(failure.error))?;
+    sync_parent(file).map_err(cannot)?;
     print_summary(&cluster, &machine, "backed up", args.client.json)
 }
 
