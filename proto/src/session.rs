@@ -177,8 +177,8 @@ pub enum SessionRequest {
         cluster_id: Option<ClusterId>,
         /// The databases and their display names.
         resources: Vec<Database>,
-        /// The run of the process, which is the same in all of its sessions. The library always sends it;
-        /// other clients need none unless they run branches.
+        /// The run of the process, which is the same in all of its sessions. Only a service may send it, and
+        /// needs none unless it runs transactions.
         instance: Option<InstanceId>,
         /// Whether the session only finishes prepared branches. Otherwise, an authenticated service becomes
         /// the owner of each of these databases that has none (T20).

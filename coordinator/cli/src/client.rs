@@ -99,7 +99,9 @@ impl Endpoints {
     pub(super) fn participant(&self, leader: Option<String>) -> Result<ParticipantBuilder, CliError> {
         let mut addresses = self.addresses()?;
         addresses.retain(|address| Some(address) != leader.as_ref());
-        let builder = Participant::builder().coordinators(leader.into_iter().chain(addresses));
+        let builder = Participant::builder()
+            .for_tool()
+            .coordinators(leader.into_iter().chain(addresses));
         Ok(match self.tls.load()? {
             Some(tls) => builder.tls(tls),
             None => builder,

@@ -24,6 +24,8 @@ pub enum Action {
     /// Read all of a replica's status.
     ReadStatus,
     OpenSession,
+    /// Attach as an instance of a service. Any other role would prepare branches that it cannot commit.
+    RunTransactions,
     /// Query or await the outcome of a transaction by its gtid.
     QueryOutcome,
     ReadValues,
@@ -75,6 +77,7 @@ impl Action {
             Self::FindLeader => ("find the leader", &[Replica, Service, Operator, ReadOnly]),
             Self::ReadStatus => ("read the status", &[Replica, Operator, ReadOnly]),
             Self::OpenSession => ("open a session", &[Service, Operator, ReadOnly]),
+            Self::RunTransactions => ("run transactions", &[Service]),
             Self::QueryOutcome => ("query an outcome", &[Service, Operator, ReadOnly]),
             Self::ReadValues => ("read values", &[Service, Operator, ReadOnly]),
             Self::Propose => ("propose an outcome", &[Service, Operator]),
@@ -112,6 +115,9 @@ impl Action {
     #[must_use]
     pub fn of(request: &SessionRequest) -> Self {
         match request {
+            SessionRequest::Attach {
+                instance: Some(_), ..
+            } => Self::RunTransactions,
             SessionRequest::Attach { resources, .. } if resources.is_empty() => Self::OpenSession,
             SessionRequest::Attach { .. } => Self::AttachDatabase,
             SessionRequest::Decide { .. } => Self::Propose,

@@ -108,11 +108,12 @@ impl ParticipantBuilder {
         self
     }
 
-    /// Attaches databases without claiming those that have no owner. Used by `synod database recover`.
+    /// Connects without the service role, to use locks or to recover branches, and claims no database. Such a
+    /// participant must not run transactions. Used by the CLI.
     #[doc(hidden)]
     #[must_use]
-    pub fn for_recovery(mut self) -> Self {
-        self.config.for_recovery = true;
+    pub fn for_tool(mut self) -> Self {
+        self.config.is_tool = true;
         self
     }
 
@@ -140,7 +141,8 @@ impl ParticipantBuilder {
     ///
     /// # Errors
     /// - [`ConnectError::Invalid`] if there is no address or one is malformed.
-    /// - [`ConnectError::Unavailable`] if no leader responds in time.
+    /// - [`ConnectError::Unavailable`] if no leader accepts the session in time. None does if the certificate
+    ///   lacks the service role.
     pub async fn connect(self) -> Result<Participant, ConnectError> {
         let timeout = self.connect_timeout;
         let participant = self.connect_lazy()?;

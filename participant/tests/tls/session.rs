@@ -8,7 +8,7 @@ use synod::grpc::{LeaderClient, LeaderError};
 use synod::locks::LockError;
 use synod::stores::redb::{RedbOptions, RedbResource};
 use synod::tls::Tls;
-use synod::{AttachError, BoxError, Error, Participant, ParticipantBuilder, Resource, Retryable as _};
+use synod::{AttachError, BoxError, Error, Participant, ParticipantBuilder, Resource};
 use synod_coordinator::config::ReplicaSettings;
 use synod_coordinator::security::Security;
 use synod_coordinator::server;
@@ -113,6 +113,12 @@ async fn handshake_failures_and_denials_are_reported_with_their_reason() {
     )
     .await;
 
+    // These would prepare branches that they may not commit.
+    for name in ["operator/ada", "read-only/monitor"] {
+        let builder = Participant::builder().coordinators([address]);
+        assert_connect_fails(&builder.tls(certificates.valid(name)), "with the role service").await;
+    }
+
     let plaintext = synod::testing::Coordinator::start().await.unwrap();
     let builder = Participant::builder().coordinators([plaintext.address()]);
     assert_connect_fails(&builder.tls(certificates.valid("service/orders")), "not use TLS").await;
@@ -130,22 +136,29 @@ async fn denied_session_recovers_when_its_certificate_and_role_are_fixed() {
     certificates.write("orders", "orders", &certificates.ca, tomorrow());
     assert_write_fails(&participant, &orders, "spiffe://test/orders has no role").await;
 
-    certificates.write_roles(&ROLES.replace("test/read-only/*", "test/orders"));
-    let error = assert_write_fails(&participant, &orders, "may not attach a database").await;
-    assert!(!error.is_retryable());
-    let error = participant.lease(PATIENCE).await.unwrap_err();
+    certificates.write_roles(&ROLES.replace("test/operator/*", "test/orders"));
+    assert_write_fails(&participant, &orders, "may not run transactions").await;
+
+    certificates.write_roles(&ROLES.replace("test/service/*", "test/orders"));
+    eventually("a commit", async || write(&participant, &orders).await.is_ok()).await;
+}
+
+#[tokio::test]
+async fn tool_connects_with_any_client_role_and_is_limited_to_it() {
+    let coordinator = Coordinator::start().await;
+    let tool = coordinator
+        .builder("read-only/monitor")
+        .for_tool()
+        .connect()
+        .await
+        .unwrap();
+    let error = tool.attach(store()).await.unwrap_err();
+    assert!(error.to_string().contains("may not attach a database"), "{error}");
+    let error = tool.lease(PATIENCE).await.unwrap_err();
     assert!(
         matches!(&error, LockError::Denied(text) if text.contains("read-only")),
         "{error}"
     );
-
-    // An operator may attach a database, but not commit.
-    certificates.write_roles(&ROLES.replace("test/operator/*", "test/orders"));
-    let error = assert_write_fails(&participant, &orders, "may not propose a commit").await;
-    assert!(matches!(error, Error::Invalid(_)), "{error}");
-
-    certificates.write_roles(&ROLES.replace("test/service/*", "test/orders"));
-    eventually("a commit", async || write(&participant, &orders).await.is_ok()).await;
 }
 
 /// T20: a database serves only its owner, and a change of owner affects neither the other databases of a process
@@ -189,7 +202,7 @@ async fn t20_recovery_does_not_claim_a_database() {
     let (coordinator, store) = (Coordinator::start().await, store());
     let recovery = coordinator
         .builder("service/other")
-        .for_recovery()
+        .for_tool()
         .connect()
         .await
         .unwrap();
@@ -257,19 +270,12 @@ async fn write(participant: &Participant, database: &Resource<RedbResource>) -> 
 }
 
 /// Waits until a write fails with this reason.
-async fn assert_write_fails(
-    participant: &Participant,
-    database: &Resource<RedbResource>,
-    reason: &str,
-) -> Error {
-    let mut last = None;
+async fn assert_write_fails(participant: &Participant, database: &Resource<RedbResource>, reason: &str) {
     eventually(reason, async || {
-        last = Some(write(participant, database).await.unwrap_err());
-        last.as_ref()
-            .is_some_and(|error| error.to_string().contains(reason))
+        let error = write(participant, database).await.unwrap_err();
+        error.to_string().contains(reason)
     })
     .await;
-    last.unwrap()
 }
 
 /// Waits until `connect` fails with this reason. On a loaded machine, it may time out before the first response.

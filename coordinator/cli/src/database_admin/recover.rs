@@ -70,7 +70,6 @@ async fn finish(
     let left = Duration::from_secs((until - Instant::now()).as_secs() + 1);
     let connecting = endpoints
         .participant(None)?
-        .for_recovery()
         .shutdown_timeout(Duration::ZERO)
         .connect_timeout(endpoints.timeout_or(left).min(left));
     let connected = tokio::select! {

@@ -265,11 +265,9 @@ impl LeaderState {
         if unknown_count > 0 && known.count() + unknown_count > limits.max_resources {
             return Err(overloaded("attached databases"));
         }
-        // Only services run branches and begin transactions, so the instances of other roles are ignored.
-        let (instance, service) = match principal {
-            Principal::Insecure => (instance, None),
-            Principal::Authenticated(subject) if subject.role() == Role::Service => (instance, Some(subject)),
-            Principal::Authenticated(_) => (None, None),
+        let service = match principal {
+            Principal::Authenticated(subject) if subject.role() == Role::Service => Some(subject),
+            _ => None,
         };
         let client = self.clients.entry(session).or_insert_with(|| SessionClient {
             principal: principal.clone(),

@@ -206,8 +206,8 @@ impl Session {
             request,
             cluster_id: self.cluster_id,
             resources: resources.iter().map(database).collect(),
-            instance: Some(self.instance),
-            for_recovery: self.config.for_recovery,
+            instance: (!self.config.is_tool).then_some(self.instance),
+            for_recovery: self.config.is_tool,
         }));
         self.connection.attachments.insert(request, resources);
     }

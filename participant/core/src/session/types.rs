@@ -451,8 +451,8 @@ pub struct SessionQueueSizes {
 pub struct SessionConfig {
     /// Replica URIs; at least one is required.
     pub addresses: Vec<String>,
-    /// Whether databases are attached without claiming those that have no owner.
-    pub for_recovery: bool,
+    /// Whether the process runs no transactions, and therefore announces no instance and claims no database.
+    pub is_tool: bool,
     /// Initial backoff before trying another replica.
     pub connect_backoff: Duration,
     /// Maximum reconnect backoff. It stays below the failover time of about half a second.
@@ -494,7 +494,7 @@ impl SessionConfig {
     pub fn new(addresses: Vec<String>) -> Self {
         Self {
             addresses,
-            for_recovery: false,
+            is_tool: false,
             connect_backoff: Duration::from_millis(10),
             max_connect_backoff: Duration::from_millis(100),
             attach_timeout: Duration::from_secs(2),

@@ -26,6 +26,7 @@ pub(super) const REQUIRED: &[&str] = &[
 /// The actions that any thousand seeds must see denied: all that a session can request.
 pub(super) const DENIED: &[&str] = &[
     Action::OpenSession.name(),
+    Action::RunTransactions.name(),
     Action::QueryOutcome.name(),
     Action::ReadValues.name(),
     Action::Propose.name(),

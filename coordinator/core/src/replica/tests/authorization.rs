@@ -226,7 +226,13 @@ fn t19_request_outside_the_role_is_denied() {
         (VIEWER, Action::Propose, propose_as(1, &abort())),
         (VIEWER, Action::AttachDatabase, attach(1, DATABASE)),
         (VIEWER, Action::UseLease, grant()),
-        (PEER, Action::OpenSession, attach_instance(&[], false)),
+        (PEER, Action::AttachDatabase, attach(1, DATABASE)),
+        (VIEWER, Action::RunTransactions, attach_instance(&[], false)),
+        (
+            OPERATOR,
+            Action::RunTransactions,
+            attach_instance(&[DATABASE], true),
+        ),
     ] {
         bench.denies(client, action, request);
     }
@@ -432,7 +438,7 @@ fn t20_foreign_instance_id_diverts_no_prepare_request() {
     let mut bench = unowned();
     bench.permits(ORDERS, attach_instance(&[DATABASE], false));
     bench.permits(STOCK, attach_instance(&[OTHER_DATABASE], false));
-    bench.permits(OPERATOR, attach_instance(&[DATABASE], true));
+    bench.permits(OPERATOR, attach(1, DATABASE));
     assert_eq!(
         bench.permits(ORDERS, prepare_and_decide(1, &[], &[1])),
         [sent(prepare_sent(1).response)]

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use prost::Message;
 use synod_processes::certificates::identity;
 use synod_proto::command::{Command, Decide, Proposal, RequiredLock};
-use synod_proto::database::DatabaseName;
+use synod_proto::database::{Database, DatabaseName};
 use synod_proto::history::EncodedReport;
 use synod_proto::ids::{FencingToken, Gtid, RequestId, Version};
 use synod_proto::locks::{ListKind, LockCommand, LockServiceRequest};
@@ -338,7 +338,10 @@ fn proposals() -> Vec<Row> {
 
 fn database_requests() -> Vec<Row> {
     vec![
-        row("attach: no database", CLIENTS, Effect::None, |target| {
+        row("attach: no database", CLIENTS, Effect::None, |_| {
+            attach(vec![], false)
+        }),
+        row("attach: as an instance", SERVICES, Effect::None, |target| {
             session(target.attach(ID, vec![], false))
         }),
         row("attach: new database", WRITERS, Effect::Write, |target| {
@@ -347,19 +350,19 @@ fn database_requests() -> Vec<Row> {
         row("attach: rename", OWNER_OR_OPERATOR, Effect::Write, |target| {
             let mut database = target.database();
             database.name = DatabaseName::new("renamed");
-            session(target.attach(ID, vec![database], false))
+            attach(vec![database], false)
         }),
         row(
             "attach: with a new database",
             OWNER_OR_OPERATOR,
             Effect::Write,
-            |target| session(target.attach(ID, vec![target.new_resource().into(), target.database()], false)),
+            |target| attach(vec![target.new_resource().into(), target.database()], false),
         ),
         row(
             "attach: for recovery",
             OWNER_OR_OPERATOR,
             Effect::None,
-            |target| session(target.attach(ID, vec![target.database()], true)),
+            |target| attach(vec![target.database()], true),
         ),
         row("voted", OWNER, Effect::Write, |target| {
             session(SessionRequest::Voted(BranchVote {
@@ -405,6 +408,16 @@ fn database_requests() -> Vec<Row> {
             })
         }),
     ]
+}
+
+fn attach(resources: Vec<Database>, for_recovery: bool) -> Payload {
+    session(SessionRequest::Attach {
+        request: ID,
+        cluster_id: None,
+        resources,
+        instance: None,
+        for_recovery,
+    })
 }
 
 fn row(name: &str, allowed: &'static [Caller], effect: Effect, payload: fn(&Target) -> Payload) -> Row {

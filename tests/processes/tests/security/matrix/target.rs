@@ -267,7 +267,7 @@ impl Target {
         InstanceId(id(self.number, 1))
     }
 
-    /// Returns an `Attach` that announces the owner's instance.
+    /// Returns an `Attach` that announces the owner's instance, unless it is for recovery.
     pub(super) fn attach(
         &self,
         request: RequestId,
@@ -278,7 +278,7 @@ impl Target {
             request,
             cluster_id: None,
             resources,
-            instance: Some(self.instance()),
+            instance: (!for_recovery).then(|| self.instance()),
             for_recovery,
         }
     }

@@ -13,6 +13,9 @@ const INSPECTORS: &[Role] = &[Operator, ReadOnly];
 
 pub(super) fn role_permits(role: Role, request: &SessionRequest) -> bool {
     let roles: &[Role] = match request {
+        SessionRequest::Attach {
+            instance: Some(_), ..
+        } => &[Service],
         SessionRequest::Attach { resources, .. } if resources.is_empty() => READERS,
         SessionRequest::Outcome { .. } | SessionRequest::AwaitDelivery { .. } => READERS,
         SessionRequest::Attach { .. }

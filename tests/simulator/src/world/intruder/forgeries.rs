@@ -196,6 +196,7 @@ impl<'a> Forger<'a> {
                 max_count,
             },
             self.attach(None, None, false),
+            self.attach(None, Some(InstanceId([0xee; 16])), false),
             self.decide(&commit),
         ];
         for what in [ListKind::Locks, ListKind::Leases, ListKind::Values] {
