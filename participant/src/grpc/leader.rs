@@ -119,27 +119,33 @@ impl LeaderClient {
     /// Returns any [`LeaderError`].
     pub async fn call<T>(&self, call: impl AsyncFn(Channel) -> Result<T, Status>) -> Result<T, LeaderError> {
         let deadline = Instant::now() + self.timeout;
-        let mut redirect: Option<String> = None;
+        let mut redirected = None;
         loop {
-            let (address, channel) = match redirect.take() {
-                // Followed without asking for the status: the target of a leader transfer is still a follower.
-                Some(address) => (address.clone(), self.channel(&address)),
-                None => {
-                    let leader = self.find_until(deadline).await?;
-                    (leader.address, Ok(leader.channel))
-                }
+            let LeaderConnection {
+                address,
+                channel,
+                status: view,
+            } = match redirected.take() {
+                Some(target) => target,
+                None => self.find_until(deadline).await?,
             };
-            let status = match timeout_at(deadline, async { call(channel?).await }).await {
+            let status = match timeout_at(deadline, call(channel)).await {
                 Ok(Ok(response)) => return Ok(response),
                 Ok(Err(status)) => status,
                 Err(_) => Status::unavailable("the request timed out and its result is unknown; retry it"),
             };
             let hint = status.metadata().get(LEADER_METADATA_KEY);
-            redirect = hint.and_then(|hint| hint.to_str().ok()).map(str::to_owned);
+            let redirect = hint.and_then(|hint| hint.to_str().ok());
             // Only a transport error has a source.
             if redirect.is_none() && status.code() != Code::Unavailable && status.source().is_none() {
                 let status = Box::new(status);
                 return Err(LeaderError::Rejected { address, status });
+            }
+            if let Some(advertised) = redirect {
+                let limit = deadline.min(Instant::now() + KEEP_ALIVE_TIMEOUT);
+                redirected = timeout_at(limit, self.locate(advertised, &view))
+                    .await
+                    .unwrap_or(None);
             }
             // During an election, two replicas may redirect to each other.
             sleep(RETRY_DELAY).await;
@@ -148,6 +154,34 @@ impl LeaderClient {
                 return Err(LeaderError::Unavailable(format!("{address}: {reason}")));
             }
         }
+    }
+
+    /// Connects to the replica that the one with status `view` has redirected to, or to a new leader. The target of a
+    /// leader transfer is still a follower. It is recognized by its id, because a client behind port-forwards or NAT
+    /// cannot reach its advertised address.
+    async fn locate(&self, advertised: &str, view: &v1::StatusResponse) -> Option<LeaderConnection> {
+        let target = advertised_addresses(view).find(|(_, address)| *address == advertised);
+        let addresses: BTreeSet<_> = self
+            .addresses
+            .iter()
+            .map(String::as_str)
+            .chain([advertised])
+            .collect();
+        let probe = |address: &str| self.probe(address.to_owned(), Duration::ZERO);
+        let mut probes: FuturesUnordered<_> = addresses.into_iter().map(probe).collect();
+        while let Some((address, result)) = probes.next().await {
+            if let Ok((channel, status)) = result
+                && status.replica != view.replica
+                && (status.role == "leader" || target.is_some_and(|(replica, _)| replica == status.replica))
+            {
+                return Some(LeaderConnection {
+                    address,
+                    channel,
+                    status,
+                });
+            }
+        }
+        None
     }
 
     async fn find_until(&self, deadline: Instant) -> Result<LeaderConnection, LeaderError> {
@@ -238,8 +272,12 @@ impl LeaderClient {
 
 /// Returns the address of the leader that a replica follows.
 fn leader_address(status: &v1::StatusResponse) -> Option<&String> {
+    advertised_addresses(status).find_map(|(replica, address)| (replica == status.leader).then_some(address))
+}
+
+/// Returns the ids and addresses of the replicas that a replica knows.
+fn advertised_addresses(status: &v1::StatusResponse) -> impl Iterator<Item = (u32, &String)> {
     let peers = status.peers.iter().map(|one| (one.replica, &one.address));
     let members = status.members.iter().map(|one| (one.replica, &one.address));
-    let mut known = members.chain(peers).filter(|(_, address)| !address.is_empty());
-    known.find_map(|(replica, address)| (replica == status.leader).then_some(address))
+    members.chain(peers).filter(|(_, address)| !address.is_empty())
 }

@@ -59,6 +59,35 @@ async fn paused_leader_is_replaced_during_a_command() {
     assert_exits(&synod(&list).await, 0, "");
 }
 
+/// As through a port-forward, clients cannot reach replica 1 at its advertised address. It dials its peers itself.
+#[tokio::test]
+async fn redirects_are_followed_without_the_advertised_address() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::new("forwarded", directory.path());
+    for id in REPLICAS {
+        let mut start = command("synod");
+        start.args(["start", "--cluster", cluster.name(), "--replica", &id.to_string()]);
+        start.args(["--listen", &cluster.address(id), "--peer=1=127.0.0.1:1"]);
+        start.args([2, 3].map(|peer| format!("--peer={peer}={}", cluster.address(peer))));
+        start.arg("--data").arg(cluster.data(id));
+        cluster.start_with(id, start).await;
+    }
+    for id in ["2", "1"] {
+        let lead = [&["member", "lead", id][..], &AUDIT].concat();
+        // A replica that is still catching up rejects the transfer.
+        eventually("the transfer succeeds", async || {
+            (cluster.cli(&lead).await.0 == Some(0)).then_some(())
+        })
+        .await;
+    }
+    let addresses = [3, 2, 1].map(|id| cluster.address(id)).join(",");
+    for line in ["txn list", "lock job -- true", "value set a b"] {
+        let mut synod = command("synod");
+        synod.args(line.split(' ')).env("SYNOD_ENDPOINTS", &addresses);
+        assert_exits(&run(synod).await, 0, "");
+    }
+}
+
 #[tokio::test]
 async fn connection_flags_come_from_the_environment() {
     let directory = tempfile::tempdir().unwrap();
