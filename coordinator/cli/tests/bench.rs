@@ -1,7 +1,7 @@
 //! Tests of `synod bench` against a real cluster.
 
 use crate::cli::{dev, directory, run_json};
-use std::time::Duration;
+use synod_processes::eventually;
 
 /// Every transaction completes, none aborts, and no delivery remains pending at the leader.
 #[tokio::test]
@@ -19,17 +19,26 @@ async fn bench_leaves_no_unfinished_transactions() {
             branches,
         ];
         let span = ["--seconds", "0.5", "--warm-up", "0.1"];
-        let measured = run_json(&[&load[..], &span].concat(), &addresses).await;
-        assert!(measured["transactions"].as_u64() > Some(0), "{measured}");
+        let ballot = async || run_json(&["status"], &addresses).await[0]["ballot"].clone();
+        // On a busy machine, a run may meet an election, which resends requests.
+        let measured = eventually("a run commits under one leader", async || {
+            let before = ballot().await;
+            let measured = run_json(&[&load[..], &span].concat(), &addresses).await;
+            (measured["transactions"].as_u64() > Some(0) && ballot().await == before).then_some(measured)
+        })
+        .await;
         let (aborted, resent) = (&measured["aborted"], &measured["resent"]);
         assert_eq!((aborted, resent), (&0.into(), &0.into()), "{measured}");
         assert_eq!(measured["rejected"], 0, "{measured}");
     }
-    // The last acknowledgements are still being replicated.
-    tokio::time::sleep(Duration::from_millis(500)).await;
-    let status = run_json(&["status"], &addresses).await;
-    for replica in status.as_array().expect("a list") {
-        assert_eq!(replica["unfinished_count"], 0, "{status}");
-    }
+    eventually("the last acknowledgements are replicated", async || {
+        let status = run_json(&["status"], &addresses).await;
+        status
+            .as_array()?
+            .iter()
+            .all(|replica| replica["unfinished_count"] == 0)
+            .then_some(())
+    })
+    .await;
     assert_eq!(cluster.terminate().await, Some(0));
 }

@@ -5,14 +5,13 @@ use std::fs::File;
 use std::io::Read as _;
 use std::path::Path;
 use std::process::Stdio;
-use std::time::Duration;
 use synod_processes::eventually;
 use synod_processes::metrics::get;
 use synod_processes::process::ChildProcess;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::process::Command;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 /// Starts a single-replica cluster from a shell that first runs `prepare`. Returns the process and its
 /// address.
@@ -31,8 +30,15 @@ async fn start(data: &Path, prepare: &str, log: &str, stderr: impl Into<Stdio>) 
     (replica, address)
 }
 
-async fn status(address: &str) -> Option<i32> {
-    run(&["status", "--endpoints", address]).await.status.code()
+async fn wait_for_leader(address: &str) {
+    eventually("the replica responds as the leader", async || {
+        run(&["status", "--endpoints", address])
+            .await
+            .status
+            .success()
+            .then_some(())
+    })
+    .await;
 }
 
 /// Opens connections that send the HTTP/2 preface and then stay idle.
@@ -65,14 +71,9 @@ async fn replica_survives_blocked_or_failing_log_output() {
     ] {
         let data = directory();
         let (replica, address) = start(data.path(), "", "trace", stderr).await;
-        sleep(Duration::from_secs(1)).await;
         // Each call produces a few kilobytes of log output.
-        for _ in 0..5 {
-            assert_eq!(
-                status(&address).await,
-                Some(0),
-                "{name}: the replica is the leader"
-            );
+        for _ in 0..6 {
+            wait_for_leader(&address).await;
         }
         assert_eq!(replica.terminate().await, Some(0), "{name}: graceful shutdown");
     }
@@ -86,9 +87,7 @@ async fn replica_raises_its_open_file_limit() {
     let data = directory();
     let (replica, address) = start(data.path(), "ulimit -Sn 64;", "warn", stderr).await;
     let clients = silent_clients(&address).await;
-    timeout(STEP_TIMEOUT, async { while status(&address).await != Some(0) {} })
-        .await
-        .expect("the replica becomes the leader");
+    wait_for_leader(&address).await;
     drop(clients);
     assert_eq!(replica.terminate().await, Some(0));
     let mut output = String::new();
@@ -114,8 +113,7 @@ async fn clients_are_rejected_when_descriptors_run_out() {
     let response = timeout(STEP_TIMEOUT, peer.read_u32()).await.expect("in time");
     assert!(response.is_ok(), "a peer gets a response: {response:?}");
     drop(clients);
-    sleep(Duration::from_millis(500)).await;
-    assert_eq!(status(&address).await, Some(0), "the replica is the leader");
+    wait_for_leader(&address).await;
     assert_eq!(replica.terminate().await, Some(0));
     let mut output = String::new();
     log.read_to_string(&mut output).expect("text");
@@ -137,9 +135,7 @@ async fn idle_connections_do_not_block_clients() {
                 .expect("the kernel accepts the connection"),
         );
     }
-    timeout(STEP_TIMEOUT, async { while status(&address).await != Some(0) {} })
-        .await
-        .expect("the replica responds");
+    wait_for_leader(&address).await;
     assert_eq!(replica.terminate().await, Some(0));
     let mut output = String::new();
     log.read_to_string(&mut output).expect("text");
@@ -166,10 +162,7 @@ async fn idle_connections_to_the_metrics_port_are_bounded() {
                 .expect("the kernel accepts the connection"),
         );
     }
-    eventually("the replica serves", async || {
-        status(&address).await.filter(|code| *code == 0)
-    })
-    .await;
+    wait_for_leader(&address).await;
     eventually("the probe succeeds", async || {
         get(&metrics, "/readyz").await.filter(|(code, _)| *code == 200)
     })

@@ -60,18 +60,17 @@ async fn status_of(gtid: Gtid, addresses: &str) -> Value {
 
 /// Returns a client for the leader, and the leader's status.
 async fn leader(addresses: &str) -> (CoordinatorClient<Channel>, v1::StatusResponse) {
-    for address in addresses.split(',') {
-        let mut one = client(address).await;
-        let status = one
-            .status(v1::StatusRequest {})
-            .await
-            .expect("the replica is running");
-        let status = status.into_inner();
-        if status.role == "leader" {
-            return (one, status);
+    eventually("a replica leads", async || {
+        for address in addresses.split(',') {
+            let mut one = client(address).await;
+            let status = one.status(v1::StatusRequest {}).await.ok()?.into_inner();
+            if status.role == "leader" {
+                return Some((one, status));
+            }
         }
-    }
-    panic!("no leader although the cluster is ready")
+        None
+    })
+    .await
 }
 
 /// Waits for a proof request that covers the branch's transaction, and reports the branch as committed.

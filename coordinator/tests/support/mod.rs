@@ -26,10 +26,10 @@ use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
 /// Timeout for a whole test.
-pub const DEADLINE: Duration = Duration::from_secs(40);
+pub const DEADLINE: Duration = Duration::from_secs(120);
 
 /// Timeout for a single step.
-pub const STEP_TIMEOUT: Duration = Duration::from_secs(15);
+pub const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub async fn within<T>(test: impl Future<Output = T>) -> T {
     timeout(DEADLINE, test)

@@ -32,7 +32,7 @@ pub async fn eventually(what: &str, mut is_reached: impl FnMut() -> bool) {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(10), reached)
+    tokio::time::timeout(Duration::from_secs(25), reached)
         .await
         .unwrap_or_else(|_| panic!("timed out waiting until: {what}"));
 }

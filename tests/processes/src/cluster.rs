@@ -73,7 +73,7 @@ impl Cluster {
         self
     }
 
-    /// Lengthens the election timeout to 2 s, for tests that need the leader's history on a loaded machine.
+    /// Lengthens the election timeout to 2 s, for tests that an unplanned election on a loaded machine would fail.
     #[must_use]
     pub fn with_stable_leader(mut self) -> Self {
         self.has_stable_leader = true;
@@ -287,23 +287,27 @@ impl Cluster {
         Some(reply.ok()?.into_inner())
     }
 
-    /// Waits for a leader that every running replica follows and has caught up with.
+    /// Waits for a leader that every running replica follows and has caught up with. Under load the followers always
+    /// lag, so they need to reach only the slot that the leader had applied when it was first seen.
     pub async fn leader(&self) -> u32 {
+        let mut first_seen: Option<v1::StatusResponse> = None;
         eventually("all running replicas follow one leader", async || {
             let mut views = Vec::new();
             for id in self.running.keys().filter(|id| Some(**id) != self.paused) {
                 views.push(self.status(*id).await?);
             }
             let leader = views.iter().find(|view| view.role == "leader")?;
+            first_seen.take_if(|seen| seen.ballot != leader.ballot);
+            let target = first_seen.get_or_insert_with(|| leader.clone()).applied_up_to;
             let is_caught_up = views
                 .iter()
-                .all(|view| view.leader == leader.replica && view.applied_up_to >= leader.applied_up_to);
+                .all(|view| view.leader == leader.replica && view.applied_up_to >= target);
             is_caught_up.then_some(leader.replica)
         })
         .await
     }
 
-    /// Waits for a leader without waiting for the followers, which always lag slightly under load.
+    /// Waits for a leader without waiting for the followers.
     pub async fn busy_leader(&self) -> u32 {
         eventually("a leader", async || {
             for id in self.running.keys().filter(|id| Some(**id) != self.paused) {

@@ -87,16 +87,31 @@ impl BankFixture {
         Self::on(Cluster::new(cluster, directory.path()), directory).await
     }
 
+    /// Like [`without_services`](Self::without_services), with a [stable leader](Cluster::with_stable_leader).
+    pub async fn with_stable_leader(cluster: &str) -> Self {
+        let directory = LogDirectory::create();
+        Self::on(
+            Cluster::new(cluster, directory.path()).with_stable_leader(),
+            directory,
+        )
+        .await
+    }
+
     /// Like [`start`](Self::start), with mutual TLS. `directory` must have the
     /// [certificates](super::certificates) of the cluster, `service/here` and `service/there`.
     pub async fn start_with_tls(cluster: &str, directory: LogDirectory) -> Self {
         let mut fixture = Self::on(Cluster::with_tls(cluster, directory.path(), &REPLICAS), directory).await;
-        for service in [&mut fixture.source, &mut fixture.destination] {
+        fixture.start_services_with_tls().await;
+        fixture
+    }
+
+    /// Starts each bank service with its certificate, which it keeps for later starts.
+    pub async fn start_services_with_tls(&mut self) {
+        for service in [&mut self.source, &mut self.destination] {
             let name = format!("service/{}", service.name());
-            service.tls_dir = Some(tls_dir(fixture.directory.path(), &name));
+            service.tls_dir = Some(tls_dir(self.directory.path(), &name));
             service.start().await;
         }
-        fixture
     }
 
     /// Starts the replicas of `cluster`, whose files must be in `directory`, but not the bank services.
@@ -117,9 +132,13 @@ impl BankFixture {
     /// Starts the three replicas and both bank services.
     pub async fn start(cluster: &str) -> Self {
         let mut fixture = Self::without_services(cluster).await;
-        fixture.source.start().await;
-        fixture.destination.start().await;
+        fixture.start_services().await;
         fixture
+    }
+
+    pub async fn start_services(&mut self) {
+        self.source.start().await;
+        self.destination.start().await;
     }
 
     pub fn path(&self) -> &Path {
@@ -176,8 +195,7 @@ impl BankFixture {
         for id in REPLICAS {
             self.cluster.start_replica(id).await;
         }
-        self.source.start().await;
-        self.destination.start().await;
+        self.start_services().await;
     }
 
     /// Waits until every commit is delivered and no branch is in doubt.

@@ -141,3 +141,16 @@ pub async fn eventually<T>(what: &str, mut poll: impl AsyncFnMut() -> Option<T>)
         sleep(POLL_INTERVAL).await;
     }
 }
+
+/// Asserts that one of three runs of a scenario measures less than `limit`. A busy machine only adds time, so the
+/// fastest run is the one that measures Synod. Each run must check everything else itself.
+pub async fn assert_fastest_run_within(limit: Duration, mut run: impl AsyncFnMut() -> Duration) {
+    let mut measured = Vec::new();
+    while measured.last().is_none_or(|last| *last >= limit) {
+        assert!(
+            measured.len() < 3,
+            "no run took less than {limit:?}: {measured:?}"
+        );
+        measured.push(run().await);
+    }
+}

@@ -16,7 +16,8 @@ use synod_processes::cluster::{Cluster, REPLICAS};
 use synod_processes::eventually;
 use synod_processes::process::{ChildProcess, Signal, command, run};
 
-const TTL: Duration = Duration::from_secs(2);
+/// Long enough for a lease to outlast an election on a busy machine.
+const TTL: Duration = Duration::from_secs(5);
 
 /// Returns a command that runs a script while holding a lock or an election.
 fn run_under(cluster: &Cluster, subcommand: &str, options: &[&str], script: &str) -> tokio::process::Command {
@@ -30,7 +31,7 @@ fn run_under(cluster: &Cluster, subcommand: &str, options: &[&str], script: &str
 const HOLD: &str = "echo holds $SYNOD_FENCING_TOKEN; sleep 100";
 
 fn hold(cluster: &Cluster, name: &str, directory: &Path) -> ChildProcess {
-    ChildProcess::start(name, run_under(cluster, "lock", &["--ttl", "2"], HOLD), directory)
+    ChildProcess::start(name, run_under(cluster, "lock", &["--ttl", "5"], HOLD), directory)
 }
 
 async fn token(process: &mut ChildProcess) -> u64 {

@@ -47,7 +47,8 @@ async fn assert_commits(mut fixture: BankFixture, transfer: PendingTransfer) {
 
 #[tokio::test]
 async fn t17_killed_initiator_releases_prepared_branches_before_the_deadline() {
-    let mut fixture = BankFixture::start("lost-initiator").await;
+    let mut fixture = BankFixture::with_stable_leader("lost-initiator").await;
+    fixture.start_services().await;
     let (gtid, _transfer) = prepare(&mut fixture).await;
     fixture.source.kill().await;
     eventually("the other service has rolled back", async || {
@@ -63,7 +64,8 @@ async fn t17_killed_initiator_releases_prepared_branches_before_the_deadline() {
 /// The leader's keep-alive ends the session of a paused process.
 #[tokio::test]
 async fn t17_paused_initiator_releases_prepared_branches_before_the_deadline() {
-    let mut fixture = BankFixture::start("paused-initiator").await;
+    let mut fixture = BankFixture::with_stable_leader("paused-initiator").await;
+    fixture.start_services().await;
     let (_, transfer) = prepare(&mut fixture).await;
     fixture.source.signal(Signal::STOP);
     eventually("the other service has rolled back", async || {
@@ -80,10 +82,9 @@ async fn t17_paused_initiator_releases_prepared_branches_before_the_deadline() {
 /// A shared branch is not prepared, so it never inquires.
 #[tokio::test]
 async fn t17_killed_initiator_releases_shared_branches_before_the_deadline() {
-    let mut fixture = BankFixture::without_services("lost-shared").await;
+    let mut fixture = BankFixture::with_stable_leader("lost-shared").await;
     fixture.destination.shared_branch_idle_timeout = Some(Duration::from_millis(MAX_DEADLINE_MS));
-    fixture.source.start().await;
-    fixture.destination.start().await;
+    fixture.start_services().await;
     fixture.source.arm(Failpoint::BeforeInitiatorPrepare).await;
     let _transfer = fixture.shared_branch_transfer("t", 0);
     fixture.source.paused(Failpoint::BeforeInitiatorPrepare).await;

@@ -2,32 +2,58 @@
 
 use std::fs;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use rustls::ClientConnection;
 use synod_coordinator::connection_limit::raise_limit;
-use synod_processes::certificates::{OPERATOR, tls_dir};
+use synod_processes::certificates::{Certificates, OPERATOR, tls_dir};
+use synod_processes::cluster::{Cluster, REPLICAS};
 use synod_processes::eventually;
+use synod_processes::fixture::{BankFixture, LogDirectory};
 use tokio::io::{self, AsyncWriteExt as _};
-use tokio::net::TcpStream;
+use tokio::net::TcpSocket;
 use tokio::task::JoinSet;
+use tokio::time::sleep;
 
-use super::{PEER_LOST, client, replica_log_counts, start_fixture};
+use super::{PEER_LOST, client, issue_all, replica_log_counts};
 
 const CONNECTION_COUNT: usize = 2_000;
+
+/// Another host than that of the services. A replica cannot tell the connections of one host apart.
+const ATTACKER: &str = "127.0.0.200:0";
 
 /// The replica keeps at most 1,024 handshakes, each with a file descriptor and a few buffers.
 const MAX_DESCRIPTORS: usize = 1_200;
 const MAX_MEMORY_GROWTH_KIB: u64 = 64 << 10;
 
-/// Half of the connections stay silent, and half stop after a ClientHello, which makes the leader sign. Each is
-/// reopened as soon as the leader closes it.
+#[derive(Default)]
+struct Attack {
+    closed_count: AtomicUsize,
+    is_slow: AtomicBool,
+}
+
+/// Half of the connections stay silent, and half stop after a ClientHello, which makes the leader sign. At first
+/// each is reopened as soon as the leader closes it, and peers and sessions must not notice. New clients connect once
+/// that takes a few seconds; before, their wait in the listen backlog would depend on the machine's speed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn clients_and_peers_are_served_beside_2000_stalled_handshakes() {
     raise_limit();
-    let mut fixture = start_fixture("stalled").await;
+    let directory = LogDirectory::create();
+    issue_all(&Certificates::create(directory.path()));
+    // After an election, the sessions would be at a replica that is not under attack.
+    let cluster = Cluster::with_tls("stalled", directory.path(), &REPLICAS).with_stable_leader();
+    let mut fixture = BankFixture::on(cluster, directory).await;
+    fixture.start_services_with_tls().await;
     fixture.committed("before").await;
-    fixture.stop_services().await;
+    // Two replicas that dial each other at startup drop one of the connections.
+    for id in REPLICAS {
+        eventually("the replicas are connected", async || {
+            let peers = fixture.cluster.status(id).await?.peers;
+            peers.iter().all(|peer| peer.connected).then_some(())
+        })
+        .await;
+    }
     let leader = fixture.cluster.leader().await;
     let process = fixture.cluster.process_id(leader);
     let memory_before_kib = peak_memory_kib(process);
@@ -37,26 +63,21 @@ async fn clients_and_peers_are_served_beside_2000_stalled_handshakes() {
     let mut hello = Vec::new();
     let connection = ClientConnection::new(config, "replica".try_into().unwrap());
     connection.unwrap().write_tls(&mut hello).unwrap();
-    let closed_count = Arc::new(AtomicUsize::new(0));
+    let attack = Arc::new(Attack::default());
     let mut attackers = JoinSet::new();
     for index in 0..CONNECTION_COUNT {
         let first_bytes = if index % 2 == 0 { hello.clone() } else { Vec::new() };
-        attackers.spawn(stall(
-            fixture.cluster.address(leader),
-            first_bytes,
-            closed_count.clone(),
-        ));
+        attackers.spawn(attack.clone().stall(fixture.cluster.address(leader), first_bytes));
     }
     let wait_for_closes = async |count| {
         let what = "the leader closes stalled connections";
         eventually(what, async || {
-            (closed_count.load(Ordering::Relaxed) >= count).then_some(())
+            (attack.closed_count.load(Ordering::Relaxed) >= count).then_some(())
         })
         .await;
     };
     wait_for_closes(CONNECTION_COUNT).await;
 
-    tokio::join!(fixture.source.start(), fixture.destination.start());
     fixture.committed("during").await;
     wait_for_closes(3 * CONNECTION_COUNT).await;
     let descriptor_count = fs::read_dir(format!("/proc/{process}/fd")).unwrap().count();
@@ -69,6 +90,12 @@ async fn clients_and_peers_are_served_beside_2000_stalled_handshakes() {
         growth_kib <= MAX_MEMORY_GROWTH_KIB,
         "memory grew by {growth_kib} KiB"
     );
+
+    fixture.stop_services().await;
+    attack.is_slow.store(true, Ordering::Relaxed);
+    tokio::join!(fixture.source.start(), fixture.destination.start());
+    fixture.committed("reconnected").await;
+    assert_eq!(fixture.cluster.leader().await, leader);
     assert_eq!(replica_log_counts(&fixture.cluster, PEER_LOST), losses_before);
     assert!(
         attackers.try_join_next().is_none(),
@@ -76,13 +103,20 @@ async fn clients_and_peers_are_served_beside_2000_stalled_handshakes() {
     );
 }
 
-async fn stall(address: String, first_bytes: Vec<u8>, closed_count: Arc<AtomicUsize>) {
-    loop {
-        let mut socket = TcpStream::connect(&address).await.unwrap();
-        // The leader may reset the connection at any time.
-        let _ = socket.write_all(&first_bytes).await;
-        let _ = io::copy(&mut socket, &mut io::sink()).await;
-        closed_count.fetch_add(1, Ordering::Relaxed);
+impl Attack {
+    async fn stall(self: Arc<Self>, address: String, first_bytes: Vec<u8>) {
+        loop {
+            let socket = TcpSocket::new_v4().unwrap();
+            socket.bind(ATTACKER.parse().unwrap()).unwrap();
+            let mut socket = socket.connect(address.parse().unwrap()).await.unwrap();
+            // The leader may reset the connection at any time.
+            let _ = socket.write_all(&first_bytes).await;
+            let _ = io::copy(&mut socket, &mut io::sink()).await;
+            self.closed_count.fetch_add(1, Ordering::Relaxed);
+            if self.is_slow.load(Ordering::Relaxed) {
+                sleep(Duration::from_millis(rand::random_range(1_000..8_000))).await;
+            }
+        }
     }
 }
 

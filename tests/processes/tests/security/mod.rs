@@ -10,7 +10,6 @@ mod rotation;
 
 use synod_processes::certificates::Certificates;
 use synod_processes::cluster::{Cluster, REPLICAS};
-use synod_processes::fixture::{BankFixture, LogDirectory};
 use synod_processes::process::run;
 
 /// The certificates of a fixture's two services.
@@ -25,12 +24,6 @@ fn issue_all(certificates: &Certificates) {
     for name in SERVICES {
         certificates.issue(name, &[]);
     }
-}
-
-async fn start_fixture(cluster: &str) -> BankFixture {
-    let directory = LogDirectory::create();
-    issue_all(&Certificates::create(directory.path()));
-    BankFixture::start_with_tls(cluster, directory).await
 }
 
 /// Runs a `synod` subcommand with the named certificate, or without TLS. Returns its output, as the error if it fails.
