@@ -221,8 +221,7 @@ async fn l10_replica_wiped_during_bootstrap_is_readmitted() {
 #[tokio::test]
 async fn leader_transfer_under_load_aborts_nothing() {
     let directory = tempfile::tempdir().unwrap();
-    let mut cluster = Cluster::new("handed-over", directory.path()).with_stable_leader();
-    cluster.start_all().await;
+    let mut cluster = Cluster::start("handed-over", directory.path()).await;
     let first = cluster.leader().await;
     let lead = async |cluster: &Cluster, id: u32| {
         let mut lead = command("synod");
