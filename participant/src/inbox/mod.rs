@@ -47,10 +47,11 @@
 //! take over 1 s together, the handlers run again in smaller transactions. Up to 16 transactions per topic run
 //! concurrently.
 //!
-//! A handler cannot undo another's work, and inherits no role, setting or savepoint. In a PostgreSQL database that has a
-//! deferrable constraint or trigger, no transaction is shared. Handlers that share one still have its locks, its id, its
-//! snapshot and PostgreSQL's `now()` in common; if that matters, use [`InboxBuilder::transaction_per_message`]. Each
-//! store lists the SQL that a handler must not use.
+//! A handler cannot undo another's work, and inherits no role, setting or savepoint. On PostgreSQL, no transaction is
+//! shared if the database has a deferrable constraint or trigger, or the store an `after_connect` callback. Handlers that
+//! share one still have its locks, its id, its snapshot and PostgreSQL's `now()` in common; if that matters, use
+//! [`InboxBuilder::transaction_per_message`]. Each store lists the SQL that a handler must not use, and the state that
+//! stays on a connection, such as MySQL's user variables.
 //!
 //! A handler that blocks its thread cannot be cancelled, and holds its transaction's locks. Use
 //! `tokio::task::spawn_blocking`.

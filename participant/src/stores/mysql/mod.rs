@@ -144,8 +144,8 @@
 //!   misread the responses to later queries on that connection. The library detects this, and rejects the work. It also
 //!   rejects work that rolls back to a savepoint of an earlier guard or handler.
 //! - The role, the default database, the constraint checks, the timeouts, `sql_mode`, `time_zone`, the character set and
-//!   other common variables are restored after each handler or call. User variables and temporary tables persist on the
-//!   connection, as in any pool. MySQL rejects temporary tables in a branch.
+//!   other common variables are restored after each handler or call. Other variables, user variables and temporary
+//!   tables persist on the connection, as in any pool. MySQL rejects temporary tables in a branch.
 //!
 //! # Limitations
 //! - If two calls of one transaction lock the same row, the second waits until its lock timeout. Use a
@@ -154,7 +154,9 @@
 //!   services. See [Connection limits](crate::recipes#connection-limits).
 //! - The `synod_*` tables cannot have their own schema, because a schema is a separate database.
 //! - Message keys share 16,384 locks by hash, so a publisher occasionally waits for an unrelated key. Transactions that
-//!   publish many keys can deadlock even if they sort them; the error is retryable.
+//!   publish many keys can deadlock even if they sort them; the error is retryable. Two branches of one transaction
+//!   on one database fail in every attempt if their keys share a lock, which is likely with a hundred keys each. Let
+//!   them use a [shared branch](crate::TransactionHandle::begin_shared).
 //! - Only InnoDB tables are supported, and a database that has others cannot be attached.
 //!   Among tables created later or in another database, only MariaDB's Aria tables are detected: a branch that writes
 //!   to one is rejected, but the write persists. Writes to MyISAM, MEMORY or CSV tables persist even if the

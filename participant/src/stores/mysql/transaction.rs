@@ -21,9 +21,12 @@ const TEXT_VARIABLES: [&str; 7] = [
     "lc_time_names",
     "completion_type",
 ];
-const NUMBER_VARIABLES: [&str; 7] = [
+const NUMBER_VARIABLES: [&str; 10] = [
     "sql_safe_updates",
     "sql_select_limit",
+    "max_join_size",
+    "max_sort_length",
+    "default_week_format",
     "sql_auto_is_null",
     "auto_increment_increment",
     "auto_increment_offset",

@@ -222,8 +222,12 @@ impl InboxStore for PostgresResource {
         prune(&*self.inner.sql_store, inbox, retention).await
     }
 
-    /// A deferred check cannot run at the end of its handler without changing when those of the next one run.
+    /// A deferred check cannot run at the end of its handler without changing when its own writes are checked. Running
+    /// `after_connect` again for each handler would cost more than a commit.
     async fn share(tx: &mut PostgresTransaction) -> Result<bool, ResourceError> {
+        if tx.store.options.after_connect.is_set() {
+            return Ok(false);
+        }
         let find = "SELECT EXISTS (SELECT FROM pg_trigger WHERE tgdeferrable)";
         let found = with_timeout(tx.pooled().run(find.to_owned(), Vec::new())).await?;
         let may_share = found.integers().eq([0]);

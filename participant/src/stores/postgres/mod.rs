@@ -138,7 +138,8 @@
 //! - **Do not continue after dropping the future of a nested `commit`**, for example with a timeout. As in a plain
 //!   transaction, sqlx then rolls back to an earlier nested transaction of the same guard or handler, if one was rolled
 //!   back, and silently undoes the writes since.
-//! - Do not get around the checks, as with `ROLLBACK AND CHAIN` followed by `COMMIT`. What that commits persists.
+//! - Do not get around the checks with `CLOSE ALL` or `ROLLBACK AND CHAIN`, followed by `COMMIT`. What that commits
+//!   persists, and in an inbox the former can record the batch's later messages as applied.
 //! - Use `pg_advisory_xact_lock` instead of `pg_advisory_lock`, which would remain held by the connection.
 //! - Above `READ COMMITTED`, `LOCK TABLE` comes after the snapshot. Rely on `SERIALIZABLE` instead.
 //!
@@ -397,7 +398,7 @@ impl ResourceManager for PostgresResource {
     ) -> Result<(), ResourceError> {
         self.isolation.check_continuation(begun_with.isolation)?;
         let context = tx.context.clone().expect("the transaction is a branch");
-        let cleanup = (continuation == Continuation::OtherCall).then_some(transaction::DEFER_AGAIN);
+        let cleanup = (continuation == Continuation::OtherCall).then_some(transaction::RESTORE_CONSTRAINTS);
         sql::before_deadline(&context, tx.begin_next_work(cleanup)).await
     }
 

@@ -76,8 +76,9 @@ impl PostgresOptions {
     /// that [`open`](Self::open) creates. If it fails, the connection is closed and the error is returned. It should
     /// take less than 2 s, after which the connection is presumed silent.
     ///
-    /// With a callback, session settings are no longer reset after each transaction, so use `SET LOCAL`. It runs again
-    /// between two handlers that share a transaction, in an inbox or a shared branch, to restore its settings.
+    /// With a callback, session settings are no longer reset after each transaction, so use `SET LOCAL`. An inbox
+    /// then shares no transaction. Between two calls of a shared branch the callback runs again, inside the branch, to
+    /// restore its settings; for that it should only run `SET`.
     /// The callback must not change the role, because every branch ends by restoring the login role.
     /// ```
     /// use synod::stores::postgres::PostgresOptions;

@@ -7,13 +7,15 @@ use std::time::Duration;
 
 use synod_proto::ids::BranchId;
 
-use super::transaction::RESET_DURABILITY;
-use super::{PgBranchPhase, PostgresInner, PostgresTransaction};
+use super::{PgBranchPhase, PostgresInner, PostgresTransaction, termination};
 use crate::resource::{BranchContext, PrepareResult, ResourceError, RetryAdvice};
 use crate::stores::sql::{self, BranchName};
 
 /// The SQLSTATE for a prepared statement that does not exist.
 const NO_STATEMENT: &str = "26000";
+
+/// Interval at which a terminated connection is checked until it has ended.
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl PostgresInner {
     pub(super) async fn prepare(
@@ -39,7 +41,7 @@ impl PostgresInner {
         let end_work = tx.end_work_sql();
         let mut connection = tx.into_connection();
         let script = format!(
-            "{end_work} {} {RESET_DURABILITY} {} PREPARE TRANSACTION '{name}'; {}",
+            "{end_work} {} RESET synchronous_commit; {} PREPARE TRANSACTION '{name}'; {}",
             connection.restore_sql,
             self.insert_marker_sql(branch, connection.has_marker_statement),
             self.reset_sql()
@@ -50,24 +52,44 @@ impl PostgresInner {
             self.branches().insert(branch, PgBranchPhase::Prepared(name));
             return Ok(PrepareResult::Durable { proof: 0 });
         };
-        // If the error is not the script's own, the branch may have been prepared. `in_doubt` then lists it, and it is
-        // aborted.
         self.branches().remove(&branch);
-        match error.as_database_error().map(|error| error.code()) {
-            // User code ran `DEALLOCATE ALL` on this connection, so close it.
-            Some(Some(code)) if code == NO_STATEMENT => {
-                return Err(ResourceError::Driver {
-                    retry_advice: RetryAdvice::RetryTransaction,
-                    source: error.into(),
-                });
+        let code = error.as_database_error().and_then(|error| error.code());
+        // User code ran `DEALLOCATE` on this connection.
+        let is_deallocated = code.as_deref() == Some(NO_STATEMENT);
+        // Only on a connection that is in sync is the error the script's own.
+        let is_rolled_back = code.is_some() && connection.run_after_work(&self.rollback_sql()).await.is_ok();
+        // A first script may or may not have defined the statement, which a rollback does not undo.
+        if is_rolled_back && connection.has_marker_statement && !is_deallocated {
+            connection.recycle();
+        } else {
+            let id = connection.id;
+            connection.discard(&error);
+            if !is_rolled_back && !matches!(error, sqlx::Error::Io(_)) {
+                // Otherwise `in_doubt` lists the branch if it was prepared, and it is aborted later.
+                let _is_aborted = Box::pin(self.abort_unverified(id, branch)).await;
             }
-            Some(_) if connection.has_marker_statement => {
-                tokio::spawn(connection.roll_back(self.rollback_sql()));
-            }
-            // The script may or may not have defined the statement, which a rollback does not undo.
-            _ => connection.discard(&error),
         }
-        Err(sql::work_error(error))
+        Err(match is_deallocated {
+            true => ResourceError::Driver {
+                retry_advice: RetryAdvice::RetryTransaction,
+                source: error.into(),
+            },
+            false => sql::work_error(error),
+        })
+    }
+
+    /// Rolls back a branch that the connection with this id may have prepared, or may be about to.
+    async fn abort_unverified(&self, id: u64, branch: BranchId) -> Result<(), ResourceError> {
+        while !self
+            .sql_store
+            .run_check(termination::kill_sql(id))
+            .await?
+            .rows
+            .is_empty()
+        {
+            tokio::time::sleep(EXIT_POLL_INTERVAL).await;
+        }
+        self.abort(branch).await.map(drop)
     }
 
     /// The insert is a prepared statement, because parsing and planning it takes longer than running it.

@@ -35,7 +35,22 @@ impl PostgresInner {
         };
         let mut connection = self.sql_store.connections.acquire_reserved().await?;
         let text = format!("{command} PREPARED '{name}'");
-        let result = tokio::time::timeout(FINISH_TIMEOUT, connection.run_script(text)).await;
+        let finishing = async {
+            match connection.run_script(text.clone()).await {
+                // A deferred trigger has changed the role during the prepare, and that role owns the branch.
+                Err(sqlx::Error::Database(error)) if error.code().is_some_and(|code| code == "42501") => {
+                    let set_role = format!(
+                        "SELECT set_config('role', owner, false) FROM pg_prepared_xacts \
+                         WHERE gid = '{name}' AND pg_has_role(owner, 'MEMBER')"
+                    );
+                    connection.run_script(set_role).await?;
+                    let finished = connection.run_script(text).await;
+                    connection.run_script("RESET ROLE".to_owned()).await.and(finished)
+                }
+                finished => finished,
+            }
+        };
+        let result = tokio::time::timeout(FINISH_TIMEOUT, finishing).await;
         let error = match result.unwrap_or_else(|_| Err(timeout_error("the server has not responded yet"))) {
             Ok(_) => {
                 connection.recycle();

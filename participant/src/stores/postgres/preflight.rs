@@ -28,6 +28,7 @@ pub(super) async fn open(
     let mut connection = connections.acquire().await?;
     check_server(&mut connection, None).await?;
     check_pooler(connections, &mut connection).await?;
+    check_session(&mut connection).await?;
     let tables = tables(&mut connection, options).await?;
     match options.must_exist {
         true => tables.check_existing(&mut connection, &MIGRATIONS).await?,
@@ -137,6 +138,23 @@ async fn check_server(
     })
 }
 
+/// Checks what the library's statements need of the role, besides its privileges on the tables.
+async fn check_session(connection: &mut dyn SqlConnection) -> Result<(), ResourceError> {
+    let text = "SELECT CASE WHEN NOT pg_has_role(session_user, 'USAGE') THEN format('connections start as role %I, which \
+                cannot see or terminate them; run `ALTER ROLE %I RESET role`', current_user, session_user) \
+                WHEN NOT has_language_privilege('plpgsql', 'USAGE') THEN format('the role cannot use PL/pgSQL; run \
+                `GRANT USAGE ON LANGUAGE plpgsql TO %I`', current_user) ELSE '' END";
+    match connection
+        .run_script(text.to_owned())
+        .await?
+        .value()
+        .map(SqlValue::text)
+    {
+        Some("") | None => Ok(()),
+        Some(problem) => Err(Invalid(problem.to_owned())),
+    }
+}
+
 async fn tables(
     connection: &mut dyn SqlConnection,
     options: &PostgresOptions,
@@ -194,14 +212,15 @@ async fn migrate(connection: &mut dyn SqlConnection, tables: &SystemTables) -> R
     Ok(())
 }
 
-/// Checks that this role can finish all prepared branches. Only the preparing role or a superuser can.
+/// Checks that this role can finish all prepared branches. Only a superuser can, or a role that can become the
+/// preparing one.
 async fn check_role(
     connection: &mut dyn SqlConnection,
     identity: &ResourceIdentity,
 ) -> Result<(), ResourceError> {
     let text = format!(
         "SELECT coalesce(owner::text, ''), current_user::text, gid FROM pg_prepared_xacts WHERE database = current_database() AND starts_with(gid, '{}') \
-         AND owner IS DISTINCT FROM current_user AND NOT (SELECT rolsuper FROM pg_roles WHERE rolname = current_user) LIMIT 1",
+         AND NOT coalesce(pg_has_role(owner, 'MEMBER'), FALSE) AND NOT (SELECT rolsuper FROM pg_roles WHERE rolname = current_user) LIMIT 1",
         BranchName::prefix(identity.resource)
     );
     let result = connection.run_script(text).await?;

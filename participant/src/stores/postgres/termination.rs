@@ -18,9 +18,12 @@ use crate::stores::sql::{QueryFuture, QueryResult, SqlConnection, termination_de
 const CONNECTION_ID: &str =
     "((extract(epoch FROM backend_start) * 1000000)::bigint % 2147483648 << 32 | pid)";
 
-/// Returns the query for the id of the current connection, and for its [`RESTORE_SQL`].
+/// Returns the query for the id of the current connection, and for its [`RESTORE_SQL`]. The id is hidden
+/// from some roles, which the startup checks reject.
 pub(super) fn connection_id_sql() -> String {
-    format!("SELECT {CONNECTION_ID}, {RESTORE_SQL} FROM pg_stat_activity WHERE pid = pg_backend_pid()")
+    format!(
+        "SELECT coalesce({CONNECTION_ID}, 0), {RESTORE_SQL} FROM pg_stat_activity WHERE pid = pg_backend_pid()"
+    )
 }
 
 /// Returns the statement that terminates the connection with the given id, if it still exists.

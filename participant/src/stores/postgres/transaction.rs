@@ -6,7 +6,7 @@ use std::sync::Arc;
 use sqlx::PgConnection;
 
 use super::{PostgresInner, PostgresResource};
-use crate::resource::{BranchContext, ResourceError};
+use crate::resource::{BranchContext, ResourceError, RetryAdvice};
 use crate::stores::sql::{
     PooledConnection, RELEASE_SAVEPOINT, SAVEPOINT, SqlConnection as _, SqlValue, with_timeout, work_error,
 };
@@ -23,8 +23,9 @@ const FORBID_COMMIT: &str = "DECLARE synod_open CURSOR WITH HOLD FOR SELECT (cur
 /// Restores the login role, which `RESET ALL` does not do.
 const RESET_ROLE: &str = "RESET SESSION AUTHORIZATION; RESET ROLE;";
 
-/// The work may have turned off the wait for the disk or for a standby.
-pub(super) const RESET_DURABILITY: &str = "RESET synchronous_commit;";
+/// The work may have turned off the wait for the disk or for a standby. Only the strongest level is kept.
+const RESET_DURABILITY: &str = "SELECT set_config('synchronous_commit', NULL, true) \
+                                WHERE current_setting('synchronous_commit') <> 'remote_apply';";
 
 /// An expression for a new connection's [`restore_sql`](PooledConnection::restore_sql). That restores the login role,
 /// which may write the library's tables and must own a prepared branch, but first fires the deferred triggers under the
@@ -32,13 +33,15 @@ pub(super) const RESET_DURABILITY: &str = "RESET synchronous_commit;";
 pub(super) const RESTORE_SQL: &str = "format('DO %L; RESET SESSION AUTHORIZATION; RESET ROLE;', \
      format('BEGIN IF current_user <> %L THEN SET CONSTRAINTS ALL IMMEDIATE; END IF; END', current_user))";
 
-/// Undoes `SET CONSTRAINTS ALL IMMEDIATE`, for which there is no statement. A name stands for all constraints of a
-/// schema that have it, and each of them must be deferrable.
-pub(super) const DEFER_AGAIN: &str = "DO $$ BEGIN EXECUTE coalesce((SELECT 'SET CONSTRAINTS ' \
-     || string_agg(DISTINCT format('%s.%I', connamespace::regnamespace, conname), ', ') || ' DEFERRED' \
-     FROM pg_constraint AS own WHERE condeferred AND has_schema_privilege(connamespace, 'USAGE') \
-     AND NOT EXISTS (SELECT FROM pg_constraint WHERE conname = own.conname AND connamespace = own.connamespace \
-     AND NOT condeferrable)), ''); END $$;";
+/// Gives each constraint its initial mode again, for which there is no statement. A name stands for all constraints of a
+/// schema that have it, so this fails if their modes differ.
+pub(super) const RESTORE_CONSTRAINTS: &str = "SET CONSTRAINTS ALL DEFERRED; DO $$ DECLARE one record; BEGIN \
+     FOR one IN SELECT format('%s.%I', connamespace::regnamespace, conname) AS name, bool_or(condeferred) AS is_mixed \
+     FROM pg_constraint WHERE condeferrable AND NOT pg_is_other_temp_schema(connamespace) \
+     GROUP BY connamespace, conname HAVING NOT bool_and(condeferred) LOOP \
+     IF one.is_mixed THEN RAISE 'a shared branch cannot continue, because only some deferrable constraints named % are \
+     initially deferred; rename the others', one.name; END IF; \
+     EXECUTE format('SET CONSTRAINTS %s IMMEDIATE', one.name); END LOOP; END $$;";
 
 /// Defines a statement on a new connection, which each rollback executes. After `DEALLOCATE ALL` that fails, and the
 /// connection is closed. Otherwise the statements in the driver's cache would keep failing.
@@ -132,7 +135,14 @@ impl PostgresTransaction {
         let connection = self.pooled();
         connection.run_after_work(&script).await.map_err(work_error)?;
         if cleanup.is_some() && store.options.after_connect.is_set() {
-            with_timeout(store.options.after_connect.run(connection)).await?;
+            let restored = with_timeout(store.options.after_connect.run(connection)).await;
+            restored.map_err(|error| match ResourceError::from(error) {
+                error if error.retry_advice() != RetryAdvice::Permanent => error,
+                error => ResourceError::Invalid(format!(
+                    "`after_connect` must be repeatable inside a transaction, because it runs again between the calls \
+                     of a shared branch: {error}"
+                )),
+            })?;
             connection.run_after_work(&timeouts).await.map_err(work_error)?;
         }
         Ok(())

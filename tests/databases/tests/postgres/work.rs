@@ -6,13 +6,14 @@ use synod::Retryable as _;
 use synod::locks::FencingToken;
 use synod::outbox::{Consumer, Message, Outbox, PublishError, sink_fn};
 use synod::resource::{
-    FencingStore as _, FinishResult, PrepareResult, ResourceError, ResourceManager as _, RetryAdvice,
+    Continuation, FencingStore as _, FinishResult, PrepareResult, ResourceError, ResourceManager as _,
+    RetryAdvice,
 };
-use synod::stores::postgres::{Isolation, PostgresResource};
+use synod::stores::postgres::{Isolation, PostgresOptions, PostgresResource};
 
 use synod_conformance::PrivateServer;
 
-use super::{PostgresShop, SELL, SERVER, connect, run, text};
+use super::{PostgresShop, SELL, SERVER, connect, open, run, text};
 use crate::{branch, poll_at_most, retry_until_ok, savepoints};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -237,6 +238,132 @@ async fn t23_deferred_trigger_may_violate_a_deferred_constraint_for_a_while() {
     run(&mut shop.admin, &format!("{sales}; {trigger}"))
         .await
         .unwrap();
+    shop.prepared(SELL).await;
+}
+
+/// Runs each script as another call of a shared branch, and returns the error of the first that fails.
+async fn run_calls(store: &PostgresResource, scripts: &[&str]) -> Result<(), synod::BoxError> {
+    let context = branch(Duration::from_secs(60));
+    let mut tx = store.begin(&context).await?;
+    for script in scripts {
+        run(&mut tx, script).await?;
+        store
+            .continue_branch(store, &mut tx, Continuation::OtherCall)
+            .await?;
+    }
+    store.prepare(&context, tx).await?;
+    Ok(store.abort(&context.branch).await.map(drop)?)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn t23_each_call_of_a_shared_branch_has_the_initial_constraint_modes() {
+    let mut shop = PostgresShop::new(&SERVER).await;
+    let tables = "CREATE TABLE sales (name TEXT CONSTRAINT item REFERENCES items INITIALLY DEFERRED); \
+                  CREATE TABLE returns (name TEXT CONSTRAINT item REFERENCES items); \
+                  CREATE TABLE offers (name TEXT CONSTRAINT offered REFERENCES items DEFERRABLE)";
+    run(&mut shop.admin, tables).await.unwrap();
+    let child_first =
+        |table| format!("INSERT INTO {table} VALUES ('nut'); INSERT INTO items VALUES ('nut', 1)");
+    run_calls(
+        &shop.store,
+        &["SET CONSTRAINTS ALL IMMEDIATE", &child_first("sales")],
+    )
+    .await
+    .unwrap();
+    let immediate = run_calls(
+        &shop.store,
+        &["SET CONSTRAINTS ALL DEFERRED", &child_first("offers")],
+    )
+    .await;
+    assert!(immediate.unwrap_err().to_string().contains("\"offered\""));
+
+    run(
+        &mut shop.admin,
+        "ALTER TABLE offers RENAME CONSTRAINT offered TO item",
+    )
+    .await
+    .unwrap();
+    let ambiguous = run_calls(&shop.store, &[SELL]).await.unwrap_err().to_string();
+    assert!(ambiguous.contains("named public.item"), "{ambiguous}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn t23_each_call_of_a_shared_branch_has_the_settings_of_after_connect() {
+    let shop = PostgresShop::new(&SERVER).await;
+    let open_with = async |script: &'static str| {
+        let options =
+            PostgresOptions::default().after_connect(move |connection| Box::pin(run(connection, script)));
+        options.open(&shop.url).await.unwrap()
+    };
+    let check = "SELECT 1 / (current_setting('app.tenant') = 'none')::int";
+    run_calls(
+        &open_with("SET app.tenant = 'none'").await,
+        &["SET LOCAL app.tenant = 'a'", check],
+    )
+    .await
+    .unwrap();
+    let error = run_calls(&open_with("PREPARE once AS SELECT").await, &[SELL])
+        .await
+        .unwrap_err();
+    assert!(
+        error.to_string().contains("`after_connect` must be repeatable"),
+        "{error}"
+    );
+}
+
+/// Creates a role that is no superuser, and returns the URL with which it connects.
+async fn create_login(shop: &mut PostgresShop, name: &str) -> String {
+    let grant = format!(
+        "CREATE ROLE {name} LOGIN IN ROLE pg_monitor; GRANT ALL ON ALL TABLES IN SCHEMA public TO {name}; \
+                         GRANT ALL ON ALL SEQUENCES IN SCHEMA public TO {name}"
+    );
+    run(&mut shop.admin, &grant).await.unwrap();
+    shop.url.replace("//postgres@", &format!("//{name}@"))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn d4_branch_is_finished_although_a_deferred_trigger_has_changed_its_role() {
+    let mut shop = PostgresShop::new(&SERVER).await;
+    run(&mut shop.admin, &deferred_trigger("SET LOCAL ROLE pg_monitor"))
+        .await
+        .unwrap();
+    let url = create_login(&mut shop, "audited").await;
+    shop.store = open(&url).await.unwrap();
+    let (branch, proof) = shop.prepared(SELL).await;
+    let restarted = open(&url).await.unwrap();
+    assert_eq!(
+        restarted.commit(&branch, proof).await.unwrap(),
+        FinishResult::Applied
+    );
+    assert_eq!(shop.count_of("bolt").await, "2");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn role_that_cannot_run_the_librarys_statements_is_rejected_with_a_remedy() {
+    let mut shop = PostgresShop::new(&SERVER).await;
+    let url = create_login(&mut shop, "limited").await;
+    for limit in [
+        "CREATE ROLE team ROLE limited; ALTER ROLE limited SET role = team",
+        "REVOKE USAGE ON LANGUAGE plpgsql FROM PUBLIC",
+    ] {
+        run(&mut shop.admin, limit).await.unwrap();
+        let error = open(&url).await.unwrap_err().to_string();
+        run(&mut shop.admin, error.split('`').nth(1).expect(&error))
+            .await
+            .unwrap();
+        open(&url).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn t23_branch_that_is_prepared_on_a_connection_out_of_sync_is_rolled_back_at_once() {
+    let shop = PostgresShop::new(&SERVER).await;
+    let (context, mut tx) = shop.begin().await;
+    run(&mut tx, SELL).await.unwrap();
+    let copy = tx.copy_out_raw("COPY (SELECT pg_sleep(0.3)) TO STDOUT");
+    assert!(poll_at_most(1, copy).await.is_none());
+    shop.store.prepare(&context, tx).await.unwrap_err();
+    assert_eq!(shop.store.in_doubt().await.unwrap(), []);
     shop.prepared(SELL).await;
 }
 
