@@ -90,7 +90,10 @@ impl Security {
                     .to_owned(),
             ],
             #[cfg(feature = "tls")]
-            Self::Tls { tls, roles } => [tls.warnings(), roles.warnings()].concat(),
+            Self::Tls { tls, roles } => {
+                let own_role = Vec::from_iter(tls::own_role_warning(&tls.certificate(), roles));
+                [tls.warnings(), roles.warnings(), own_role].concat()
+            }
         }
     }
 }

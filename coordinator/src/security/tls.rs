@@ -2,7 +2,7 @@
 
 use super::{Client, Connection};
 use std::io;
-use synod_proto::auth::{Identity, Principal, Subject};
+use synod_proto::auth::{Identity, Principal, Role, Subject};
 use synod_proto::denials::DenialLog;
 use synod_tls::{Certificate, Roles, TlsStream, reject_requests};
 use tonic::Status;
@@ -39,6 +39,18 @@ pub(super) fn own_client(certificate: &Certificate, roles: &Roles) -> Result<Cli
         principal: Principal::Authenticated(subject.map_err(|error| error.to_string())?),
         address: None,
         certificate: Some(certificate.clone()),
+    })
+}
+
+/// Warns of a roles file that locks this replica out. It is loaded nevertheless, since it may revoke a stolen key.
+pub(super) fn own_role_warning(certificate: &Certificate, roles: &Roles) -> Option<String> {
+    let role = roles
+        .subject(certificate.identities())
+        .map(|subject| subject.role());
+    (role != Ok(Role::Replica)).then(|| {
+        "the roles file does not give this replica's certificate the role replica, so peers with the same file reject \
+         it; add its identity to `replica`"
+            .to_owned()
     })
 }
 
