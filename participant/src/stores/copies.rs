@@ -49,7 +49,7 @@ impl Identify {
 pub(super) fn copy_error(home: &str) -> ResourceError {
     ResourceError::Invalid(format!(
         "the database has the identity of `{home}`; if it is a copy, give it its own with `synod database identify \
-         DATABASE --as copy --author NAME --reason TEXT`, where DATABASE is its redb file or URL. If it has moved, \
-         or replaces that database for good, use `--as original`"
+         DATABASE --as copy --author NAME --reason TEXT`, where DATABASE is its redb file or URL. That deletes its \
+         undelivered messages, so if it has moved or replaces that database, use `--as original` instead"
     ))
 }

@@ -99,7 +99,13 @@ async fn t11_copied_file_is_rejected_and_a_moved_one_is_not() {
     original.close().await.unwrap();
     std::fs::rename(&first, &moved).unwrap();
     identify(moved.to_str().unwrap(), &["copy"], 1).await;
+    // Neither that inspection nor a hard link has made the file a copy.
+    std::fs::copy(&moved, &first).unwrap();
+    RedbResource::open(&first).unwrap().location().await.unwrap();
+    std::fs::remove_file(&first).unwrap();
+    std::fs::hard_link(&moved, &first).unwrap();
     let original = RedbResource::open(&moved).unwrap();
+    original.location().await.unwrap();
     std::fs::copy(&moved, &copy).unwrap();
     check_copy(&original, copy.to_str().unwrap(), async || {
         RedbResource::open(&copy).unwrap()
@@ -136,6 +142,19 @@ async fn t11_postgres_template_copy_is_rejected_and_a_renamed_or_restored_databa
         participant.attach(open("copied_2").await).await.unwrap();
     }
     assert_rejected(&participant, open("copied").await, "--as copy --force").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn t11_postgres_copy_cannot_take_the_previous_name_of_an_attached_database() {
+    let server = &crate::postgres::SERVER;
+    let url = |name: &str| format!("{}/{name}", server.url());
+    let open = async |name: &str| PostgresResource::open(&url(name)).await.unwrap();
+    server.create_database("before").unwrap();
+    drop(open("before").await);
+    sql(server.url(), "ALTER DATABASE before RENAME TO after").await;
+    open("after").await.location().await.unwrap();
+    sql(server.url(), "CREATE DATABASE before TEMPLATE after").await;
+    assert_rejected(&process(), open("before").await, "--as copy").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

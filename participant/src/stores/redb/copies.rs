@@ -1,42 +1,55 @@
 //! Detects that a file is a copy, and gives a copy its own identity. A file records its own path. Opened elsewhere, it
 //! is a copy while that path exists, and has moved otherwise.
 
-use std::path::Path;
-
 use ::redb::{Database, ReadableDatabase as _};
 
 use super::format::{AccessError, IDENTITY, NAME_HOME};
 use super::rows::RedbWriteBatch;
 use super::{RedbOptions, RedbResource};
 use crate::resource::ResourceError;
+use crate::stores::copies::copy_error;
 use crate::stores::{Identify, Provenance};
 
-/// Returns the path of the original if the file is a copy. Records the file's own path if it is new or has moved.
-pub(super) fn find_original(
-    database: &Database,
-    options: &RedbOptions,
-) -> Result<Option<String>, AccessError> {
-    let Some(here) = options.home() else {
-        return Ok(None);
-    };
-    let home = database.begin_read()?.open_table(IDENTITY)?.get(NAME_HOME)?;
-    match home.map(|home| String::from_utf8_lossy(home.value()).into_owned()) {
-        Some(home) if home == here => Ok(None),
-        // A link may have been left at the previous path.
-        Some(home)
-            if Path::new(&home)
-                .canonicalize()
-                .is_ok_and(|file| file != Path::new(&here)) =>
-        {
-            Ok(Some(home))
-        }
-        _ => {
+/// What a file's recorded path says about it.
+#[derive(Clone, Debug, Default)]
+pub(super) enum FileOrigin {
+    #[default]
+    Here,
+    /// Recorded only when the file is attached, because a tool may be inspecting a backup on another machine.
+    Moved,
+    CopyOf(String),
+}
+
+impl FileOrigin {
+    /// Reads the recorded path, or records it if the file is new.
+    pub(super) fn load(database: &Database, options: &RedbOptions) -> Result<Self, AccessError> {
+        let Some(here) = options.home() else {
+            return Ok(Self::Here);
+        };
+        let Some(home) = database.begin_read()?.open_table(IDENTITY)?.get(NAME_HOME)? else {
             let tx = options.begin_write(database)?;
             tx.open_table(IDENTITY)?.insert(NAME_HOME, here.as_bytes())?;
             tx.commit()?;
-            Ok(None)
-        }
+            return Ok(Self::Here);
+        };
+        let home = String::from_utf8_lossy(home.value()).into_owned();
+        Ok(match file_id(&home) {
+            _ if home == here => Self::Here,
+            // A link may have been left at the previous path.
+            Ok(id) if file_id(&here).is_ok_and(|own| own != id) => Self::CopyOf(home),
+            _ => Self::Moved,
+        })
     }
+}
+
+/// Returns a value that is equal for all links to a file.
+fn file_id(path: &str) -> std::io::Result<impl PartialEq + use<>> {
+    #[cfg(unix)]
+    use std::os::unix::fs::MetadataExt as _;
+    #[cfg(unix)]
+    return std::fs::metadata(path).map(|file| (file.dev(), file.ino()));
+    #[cfg(not(unix))]
+    std::fs::canonicalize(path)
 }
 
 impl RedbOptions {
@@ -48,12 +61,30 @@ impl RedbOptions {
 }
 
 impl RedbResource {
+    /// Rejects a copy, and records the path of a file that has moved.
+    pub(super) async fn claim_path(&self) -> Result<(), ResourceError> {
+        let origin = {
+            let state = self.inner.core.state();
+            state.database()?;
+            state.origin.clone()
+        };
+        match origin {
+            FileOrigin::Here => Ok(()),
+            FileOrigin::CopyOf(original) => Err(copy_error(&original)),
+            FileOrigin::Moved => {
+                let work = |rows: &mut RedbWriteBatch<'_>| rows.record_path().map(Ok);
+                self.inner.change(0, work, |_, _| {}).await
+            }
+        }
+    }
+
     /// Gives a copy its own identity, or declares the database to be the original. Open it again afterwards.
     ///
     /// # Errors
     /// Returns [`ResourceError::Invalid`] and modifies nothing if a copy is neither recognized nor forced.
     pub async fn identify(self, identify: Identify) -> Result<(), ResourceError> {
-        let audit = identify.check(self.inner.core.state().original.is_some())?;
+        let is_known_copy = matches!(self.inner.core.state().origin, FileOrigin::CopyOf(_));
+        let audit = identify.check(is_known_copy)?;
         let new_id = match identify.provenance {
             Provenance::Original => None,
             Provenance::Copy { .. } => Some(crate::random::random_id()),

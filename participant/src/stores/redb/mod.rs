@@ -73,7 +73,6 @@ use crate::resource::{
     BranchContext, BranchState, FencingStore, FinishResult, InDoubtBranch, PrepareResult, ResourceError,
     ResourceIdentity, ResourceManager, Watermark,
 };
-use crate::stores::copies::copy_error;
 use crate::stores::{RESTORE_COUNT_KEY, Rebind, check_cluster_id};
 use format::{AccessError, PreparedRow, byte_count};
 use outbox::leases::RelayLeases;
@@ -446,13 +445,9 @@ impl ResourceManager for RedbResource {
     }
 
     async fn location(&self) -> Result<String, ResourceError> {
-        let state = self.inner.core.state();
-        state.database()?;
-        match &state.original {
-            Some(original) => Err(copy_error(original)),
-            // A file is open only once, so all its handles are clones.
-            None => Ok(format!("{:p}", self.inner)),
-        }
+        self.claim_path().await?;
+        // A file is open only once, so all its handles are clones.
+        Ok(format!("{:p}", self.inner))
     }
 
     fn name(&self) -> String {

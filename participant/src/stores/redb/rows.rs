@@ -241,11 +241,17 @@ impl<'tx> RedbWriteBatch<'tx> {
         Ok(Ok(self.bound_to(rebind.to)))
     }
 
-    /// See [`Identify`](crate::stores::Identify). `new_id` is given for a copy.
-    pub(super) fn identify(&mut self, new_id: Option<[u8; 16]>, audit: &str) -> Result<(), AccessError> {
+    pub(super) fn record_path(&mut self) -> Result<(), AccessError> {
         if let Some(home) = self.core.options.home() {
             self.identity.insert(NAME_HOME, home.as_bytes())?;
+            self.is_dirty = true;
         }
+        Ok(())
+    }
+
+    /// See [`Identify`](crate::stores::Identify). `new_id` is given for a copy.
+    pub(super) fn identify(&mut self, new_id: Option<[u8; 16]>, audit: &str) -> Result<(), AccessError> {
+        self.record_path()?;
         if let Some(id) = new_id {
             self.identity.insert(NAME_RESOURCE, &id[..])?;
             self.identity.remove(NAME_CLUSTER_ID)?;

@@ -50,8 +50,7 @@ pub(super) struct RedbState {
     active: BTreeSet<LockOwner>,
     pub(super) branches: BTreeMap<BranchId, RedbBranchPhase>,
     pub(super) identity: Option<ResourceIdentity>,
-    /// The path of the file that this one is a copy of.
-    pub(super) original: Option<String>,
+    pub(super) origin: copies::FileOrigin,
     pub(super) watermark: UnixMillis,
     owner_count: u64,
 }
@@ -128,7 +127,7 @@ impl RedbState {
         }
         let mut state = Self {
             identity: Some(snapshot.identity()?),
-            original: copies::find_original(&database, options)?,
+            origin: copies::FileOrigin::load(&database, options)?,
             watermark: snapshot.read_watermark()?,
             // Keep counting across a reopen, so that old owners are never mistaken for new ones.
             owner_count,

@@ -3,36 +3,62 @@
 use sqlx::Connection;
 
 use super::rebind::check_no_other_connections;
-use super::{SqlConnection, SqlStore, SystemDatabase as _, audit_log, statement};
+use super::{SqlConnection, SqlStore, SqlValue, SystemDatabase as _, audit_log, statement};
 use crate::random::random_id;
 use crate::resource::{ResourceError, ResourceManager};
 use crate::stores::copies::copy_error;
 use crate::stores::{Identify, Provenance};
 
+/// Where a database got its identity, and where it is now. See [`Dialect::home`](super::Dialect::home).
+struct DatabaseLocation {
+    home: String,
+    here: String,
+    server: String,
+}
+
+impl DatabaseLocation {
+    /// Returns the name of the original if the database is a copy.
+    fn original(&self) -> Option<&str> {
+        let mut lines = self.home.lines().zip(self.here.lines());
+        self.home
+            .lines()
+            .next()
+            .filter(|_| lines.all(|(then, now)| then != now))
+    }
+}
+
 impl<C: Connection + SqlConnection + Sync + 'static> SqlStore<C>
 where
     C::Options: Sync,
 {
-    /// See [`ResourceManager::location`].
+    /// See [`ResourceManager::location`]. Records a rename or a restore, since a later copy could take the previous name.
     pub(in crate::stores) async fn location(&self) -> Result<String, ResourceError> {
-        self.locate().await?.map_err(|home| copy_error(&home))
+        let found = self.locate().await?;
+        if let Some(original) = found.original() {
+            return Err(copy_error(original));
+        }
+        // A read-only database must still be attached, so that its branches are finished.
+        if found.home != found.here
+            && let Err(error) = self.change(&[self.set_home_sql()]).await
+        {
+            tracing::warn!(%error, "cannot record that the database has been renamed or restored");
+        }
+        Ok(format!("{}\n{}", found.here, found.server))
     }
 
-    /// Returns the database's location or, for a copy, the name of its original.
-    async fn locate(&self) -> Result<Result<String, String>, ResourceError> {
+    async fn locate(&self) -> Result<DatabaseLocation, ResourceError> {
         let (here, server) = (self.tables.home_sql(), self.dialect().server);
         let select = format!("SELECT home, {here}, {server} FROM synod_resource");
-        let Some([home, here, server]) = self.change(&[select]).await?.into_arrays().next() else {
+        let Some(row) = self.change(&[select]).await?.into_arrays().next() else {
             let text = "the table `synod_resource` has been emptied; restart the service";
             return Err(ResourceError::Invalid(text.into()));
         };
-        let (home, here) = (home.text(), here.text());
-        Ok(match home.lines().next() {
-            Some(name) if home.lines().zip(here.lines()).all(|(then, now)| then != now) => {
-                Err(name.to_owned())
-            }
-            _ => Ok(format!("{here}\n{}", server.text())),
-        })
+        let [home, here, server] = row.map(SqlValue::into_text);
+        Ok(DatabaseLocation { home, here, server })
+    }
+
+    fn set_home_sql(&self) -> String {
+        format!("UPDATE synod_resource SET home = {}", self.tables.home_sql())
     }
 
     /// See [`Identify`]. `store` is the resource manager that owns `self`.
@@ -41,10 +67,9 @@ where
         store: &impl ResourceManager,
         identify: &Identify,
     ) -> Result<(), ResourceError> {
-        let is_known_copy = self.locate().await?.is_err();
+        let is_known_copy = self.locate().await?.original().is_some();
         let audit = identify.check(is_known_copy)?;
-        let home = self.tables.home_sql();
-        let mut statements = vec![statement!(format!("UPDATE synod_resource SET home = {home}"))];
+        let mut statements = vec![statement!(self.set_home_sql())];
         if identify.provenance != Provenance::Original {
             check_no_other_connections(self).await?;
             // Only a clone of the whole server has branches of its own. Beside its original, a copy on MySQL lists
