@@ -3,11 +3,12 @@
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::env;
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
-use std::io::{self, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::io::{self, Seek, Write};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::os::unix::fs::{MetadataExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -77,6 +78,7 @@ exec "$@" 3<&- </dev/null
 #[derive(Debug)]
 pub struct PrivateServer {
     url: String,
+    address: SocketAddr,
     /// The server's command line.
     server: Vec<String>,
     /// The client's command line, without the SQL text and the database name.
@@ -140,6 +142,7 @@ impl PrivateServer {
         ];
         let server = Self {
             url: format!("postgres://postgres@{address}"),
+            address,
             server: server.map(String::from).into(),
             client: client.map(String::from).into(),
             stop_signal: "INT",
@@ -167,7 +170,7 @@ impl PrivateServer {
         let log_size = "--innodb_log_file_size=16M";
         let mut install = environment.command(install);
         install.args(["--no-defaults", &data, log_size, "--force", "--skip-test-db"]);
-        run(install.arg("--auth-root-authentication-method=normal"))?;
+        environment.install(install.arg("--auth-root-authentication-method=normal"))?;
 
         Self::start_mysql_compatible(environment, &mariadbd, &[&data, log_size], &mariadb)
     }
@@ -210,7 +213,7 @@ impl PrivateServer {
             "--character-set-server=utf8mb4",
         ]);
         install.args(options).arg("--innodb_flush_method=nosync");
-        run(install.arg("--init-file").arg(script))?;
+        environment.install(install.arg("--init-file").arg(script))?;
         Self::start_mysql_compatible(environment, &mysqld, &options, &mysqld.with_file_name("mysql"))
     }
 
@@ -244,6 +247,7 @@ impl PrivateServer {
         ];
         let server = Self {
             url: format!("mysql://root@{address}"),
+            address,
             server: server
                 .iter()
                 .chain(options)
@@ -327,7 +331,8 @@ impl PrivateServer {
         *self.process.lock().unwrap_or_else(PoisonError::into_inner) = Some(process);
 
         let since = Instant::now();
-        while let Err(error) = self.sql("SELECT 1", None) {
+        // Starting the client each time would take as much CPU as the server needs to start.
+        while let Err(error) = TcpStream::connect(self.address).and_then(|_| self.sql("SELECT 1", None)) {
             if self.has_exited()? || since.elapsed() > START_TIMEOUT {
                 self.kill()?;
                 let log = fs::read_to_string(&log_path)?;
@@ -410,6 +415,26 @@ impl ServerEnvironment {
         self.directory.path().join("data").display().to_string()
     }
 
+    /// Creates the data directory of MySQL or MariaDB. Their installers take seconds, so each runs once per process,
+    /// and later servers get a copy of its result.
+    fn install(&self, installer: &mut Command) -> io::Result<()> {
+        // The archives have no name, so they disappear with the process.
+        static ARCHIVES: Mutex<BTreeMap<OsString, File>> = Mutex::new(BTreeMap::new());
+        let mut archives = ARCHIVES.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tar = self.command("tar");
+        if let Some(archive) = archives.get_mut(installer.get_program()) {
+            archive.rewind()?;
+            return run(tar.arg("-xf-").stdin(archive.try_clone()?)).map(drop);
+        }
+        run(installer)?;
+        let archive = tempfile::tempfile()?;
+        // Without `auto.cnf`, MySQL generates another server UUID.
+        tar.args(["-cf-", "--exclude=auto.cnf", "data"]);
+        run(tar.stdout(archive.try_clone()?))?;
+        archives.insert(installer.get_program().to_owned(), archive);
+        Ok(())
+    }
+
     fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new(program);
         // At startup, MariaDB deletes the temporary tables of all other servers in the same directory.
@@ -460,7 +485,7 @@ fn free_address() -> io::Result<SocketAddr> {
 
 /// Runs a command to completion and returns its standard output.
 fn run(command: &mut Command) -> io::Result<String> {
-    let output = command.stdin(Stdio::null()).output()?;
+    let output = command.output()?;
     let printed = String::from_utf8_lossy(&output.stdout).into_owned();
     if output.status.success() {
         return Ok(printed);
