@@ -2,7 +2,8 @@
 //! plain sqlx transaction, and as a branch, a call of a shared branch, an inbox handler and a barrier's handler.
 //!
 //! - If Synod reports success, the data equals that of the plain transaction, whatever ran beside the program.
-//! - A reported failure leaves nothing, except what a MySQL handler committed itself. An unknown result is atomic.
+//! - A reported failure leaves nothing, except what a MySQL handler committed itself, and what a PostgreSQL program wrote
+//!   after it had ended its transaction and then run `RESET ALL`. An unknown result is atomic.
 //! - A program that succeeds in a plain transaction must succeed, unless it has a forbidden construct: its own
 //!   `COMMIT` or `ROLLBACK`, a dropped future, a failed nested `begin`, or a savepoint that spans guards.
 //!
@@ -69,23 +70,31 @@ enum NestedEnd {
     Drop,
 }
 
+/// What the programs of one seed may contain.
+#[derive(Clone, Copy)]
+struct GroupKind {
+    has_settings: bool,
+    /// One failure splits an inbox's batch, which hides what its programs do to each other.
+    has_failures: bool,
+}
+
 struct Generator<'a> {
     random: fastrand::Rng,
     statements: &'a Statements,
     row_count: u32,
     may_abandon: bool,
-    has_settings: bool,
+    group: GroupKind,
 }
 
 impl Program {
-    fn generate(random: &mut fastrand::Rng, statements: &Statements, has_settings: bool) -> Self {
+    fn generate(random: &mut fastrand::Rng, statements: &Statements, group: GroupKind) -> Self {
         let may_abandon = random.u8(..3) == 0;
         let mut generator = Generator {
             random: random.fork(),
             statements,
             row_count: 0,
             may_abandon,
-            has_settings,
+            group,
         };
         let steps = generator.steps(0);
         Self {
@@ -96,13 +105,17 @@ impl Program {
     }
 
     fn has(&self, is_wanted: impl Fn(&Action) -> bool + Copy) -> bool {
-        fn any(steps: &[Step], is_wanted: impl Fn(&Action) -> bool + Copy) -> bool {
-            steps.iter().any(|step| match &step.action {
-                Action::Nested { steps, .. } => any(steps, is_wanted),
-                action => is_wanted(action),
-            })
-        }
-        any(&self.steps, is_wanted)
+        has_action(&self.steps, is_wanted)
+    }
+
+    /// `RESET ALL` removes the setting that makes a PostgreSQL connection read-only after its transaction has ended.
+    fn resets_after_end(&self) -> bool {
+        let end = self
+            .steps
+            .iter()
+            .position(|step| matches!(step.action, Action::End(_)));
+        let is_reset = |action: &Action| matches!(action, Action::Statement(text) if text == "RESET ALL");
+        end.is_some_and(|end| has_action(&self.steps[end..], is_reset))
     }
 
     fn has_forbidden_construct(&self) -> bool {
@@ -110,18 +123,30 @@ impl Program {
     }
 }
 
+fn has_action(steps: &[Step], is_wanted: impl Fn(&Action) -> bool + Copy) -> bool {
+    steps.iter().any(|step| match &step.action {
+        Action::Nested { steps, .. } => has_action(steps, is_wanted),
+        action => is_wanted(action),
+    })
+}
+
 impl Generator<'_> {
     fn steps(&mut self, depth: u32) -> Vec<Step> {
         let (mut steps, mut savepoints) = (Vec::new(), Vec::new());
         for _ in 0..self.random.u32(1..=6 / (depth + 1)) {
             let action = match self.random.u8(..100) {
+                0..34 | 50..60 if !self.group.has_failures => {
+                    Action::Statement(self.pick(&self.statements.writes[..2]))
+                }
                 0..22 => Action::Statement(self.pick(self.statements.writes)),
                 22..28 => Action::Prepared(self.pick(&self.statements.writes[..1])),
                 28..34 => Action::Statement(self.pick(self.statements.failures)),
-                34..50 if self.has_settings => Action::Statement(self.pick(self.statements.settings)),
+                34..50 if self.group.has_settings => Action::Statement(self.pick(self.statements.settings)),
                 50..57 => Action::Copy(self.new_row()),
-                57..69 => Action::Savepoint(self.savepoint(&mut savepoints)),
-                69..72 if depth == 0 => Action::End(["COMMIT", "ROLLBACK"][self.random.usize(..2)]),
+                57..69 if self.group.has_failures => Action::Savepoint(self.savepoint(&mut savepoints)),
+                69..72 if self.group.has_failures && depth == 0 => {
+                    Action::End(["COMMIT", "ROLLBACK"][self.random.usize(..2)])
+                }
                 _ if depth == 2 => Action::Statement(self.pick(self.statements.writes)),
                 _ => Action::Nested {
                     is_begin_abandoned: self.abandons(12),

@@ -19,7 +19,7 @@ use synod_processes::{STEP_TIMEOUT, eventually};
 use tokio::time::timeout;
 
 use super::{Connection, HANDLER_CAN_COMMIT, PARAMETER, STATEMENTS, Store, copy, schema, start_server};
-use crate::differential::{Action, GROUP_LEN, NestedEnd, Program, Step};
+use crate::differential::{Action, GROUP_LEN, GroupKind, NestedEnd, Program, Step};
 use crate::{branch, poll_at_most};
 
 /// Several databases, because a connection that is out of sync can take seconds to fail.
@@ -244,8 +244,11 @@ impl Subject {
 
     async fn check_seed(&mut self, seed: u64) {
         let mut random = fastrand::Rng::with_seed(seed);
-        let has_settings = random.bool();
-        let programs = [(); GROUP_LEN].map(|()| Program::generate(&mut random, &STATEMENTS, has_settings));
+        let group = GroupKind {
+            has_settings: random.bool(),
+            has_failures: seed % 3 != 0,
+        };
+        let programs = [(); GROUP_LEN].map(|()| Program::generate(&mut random, &STATEMENTS, group));
         let mut plain = Vec::new();
         for program in &programs {
             plain.push(self.run_plain(program.clone()).await);
@@ -287,7 +290,7 @@ impl Subject {
                     Report::Failure(_) => {
                         let may_fail =
                             !must_succeed(index) || (mode == Mode::SharedBranch && !must_succeed(index ^ 1));
-                        may_fail && (rows.is_empty() || has_committed_itself)
+                        may_fail && (rows.is_empty() || has_committed_itself || program.resets_after_end())
                     }
                     Report::Contradiction => false,
                 };
