@@ -18,13 +18,13 @@ impl<T: Clone + Debug + PartialEq + Serialize + DeserializeOwned + Send + Sync +
 
 /// A step that returns a fixed output, and keeps what its confirm receives.
 #[derive(Clone)]
-struct Fixed<I, O> {
+struct FixedOutputStep<I, O> {
     provider: Provider,
     output: O,
     confirmed: Arc<Mutex<Option<(I, O)>>>,
 }
 
-impl<I: Value, O: Value> Step for Fixed<I, O> {
+impl<I: Value, O: Value> Step for FixedOutputStep<I, O> {
     const NAME: &str = "fixed";
     type Input = I;
     type Output = O;
@@ -48,7 +48,7 @@ impl<I: Value, O: Value> Step for Fixed<I, O> {
 /// Runs a step, and returns what its confirm received, or the provider's effects if the step failed.
 async fn run<I: Value, O: Value>(input: I, output: O) -> Result<(I, O), String> {
     let mut orders = Orders::start().await;
-    let step = Fixed {
+    let step = FixedOutputStep {
         provider: orders.provider.clone(),
         output,
         confirmed: Arc::default(),
@@ -56,7 +56,7 @@ async fn run<I: Value, O: Value>(input: I, output: O) -> Result<(I, O), String> 
     let steps = Provider::builder(&orders.database).step(step.clone());
     orders.steps = steps.open().await.unwrap();
     let txn = orders.begin();
-    match orders.steps.run::<Fixed<I, O>>(&txn, &input).await {
+    match orders.steps.run::<FixedOutputStep<I, O>>(&txn, &input).await {
         Ok(_) => commit(txn).await,
         Err(_) => drop(rollback_only(txn).await),
     }

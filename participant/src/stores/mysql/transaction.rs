@@ -8,7 +8,7 @@ use sqlx::MySqlConnection;
 
 use super::{AUTOCOMMIT, MySqlInner, termination, xid};
 use crate::resource::{BranchContext, ResourceError};
-use crate::stores::sql::{BranchName, PooledConnection, RELEASE_SAVEPOINT, SAVEPOINT, work_error};
+use crate::stores::sql::{BranchName, PooledConnection, SAVEPOINT, release_sql, work_error};
 
 /// The session variables that change what a statement does, by the type of their value. The server has no statement that
 /// resets them all.
@@ -100,7 +100,7 @@ impl MySqlTransaction {
                 self.end_work_sql(),
                 self.store.settings_sql(self.left_ms)
             ),
-            false => format!("{} {SAVEPOINT}", self.release_sql()),
+            false => format!("{} {SAVEPOINT}", release_sql(self.has_savepoint)),
         };
         self.has_savepoint = true;
         self.pooled().run_after_work(&script).await.map_err(work_error)
@@ -115,12 +115,11 @@ impl MySqlTransaction {
 
     /// Returns the SQL that fails if the transaction has ended, and otherwise records the handler as applied.
     fn end_work_sql(&mut self) -> String {
-        let (release, applied) = (self.release_sql(), self.applied.pop_front().unwrap_or_default());
+        let (release, applied) = (
+            release_sql(self.has_savepoint),
+            self.applied.pop_front().unwrap_or_default(),
+        );
         format!("{release} {} {applied}", self.pooled().restore_sql)
-    }
-
-    fn release_sql(&self) -> &'static str {
-        if self.has_savepoint { RELEASE_SAVEPOINT } else { "" }
     }
 
     /// Returns the connection for the library's own statements, which are probed.

@@ -140,7 +140,8 @@
 //!   back, and silently undoes the writes since.
 //! - Do not get around the checks with `CLOSE ALL` or `ROLLBACK AND CHAIN`, followed by `COMMIT`. What that commits
 //!   persists, and in an inbox the former can record the batch's later messages as applied.
-//! - After `ROLLBACK` and then `RESET ALL`, the work is rejected, but its further writes persist.
+//! - After a `ROLLBACK` or a rejected `COMMIT`, do not make the connection writable again with `RESET ALL` or
+//!   `BEGIN READ WRITE`. The work is rejected, but its further writes persist.
 //! - Use `pg_advisory_xact_lock` instead of `pg_advisory_lock`, which would remain held by the connection.
 //! - Above `READ COMMITTED`, `LOCK TABLE` comes after the snapshot. Rely on `SERIALIZABLE` instead.
 //!

@@ -8,7 +8,7 @@ use sqlx::PgConnection;
 use super::{PostgresInner, PostgresResource};
 use crate::resource::{BranchContext, ResourceError, RetryAdvice};
 use crate::stores::sql::{
-    PooledConnection, RELEASE_SAVEPOINT, SAVEPOINT, SqlConnection as _, SqlValue, with_timeout, work_error,
+    PooledConnection, SAVEPOINT, SqlConnection as _, SqlValue, release_sql, with_timeout, work_error,
 };
 
 /// Makes the connection read-only outside the transaction that follows, so that if the work rolls it back, further
@@ -130,7 +130,7 @@ impl PostgresTransaction {
         let reset = cleanup.map_or_else(String::new, |cleanup| {
             format!("SET CONSTRAINTS ALL IMMEDIATE; {RESET_ROLE} RESET ALL; {timeouts} {cleanup}")
         });
-        let script = format!("{} {reset} {SAVEPOINT}", self.release_sql());
+        let script = format!("{} {reset} {SAVEPOINT}", release_sql(self.has_savepoint));
         self.has_savepoint = true;
         let connection = self.pooled();
         connection.run_after_work(&script).await.map_err(work_error)?;
@@ -148,14 +148,10 @@ impl PostgresTransaction {
         Ok(())
     }
 
-    fn release_sql(&self) -> &'static str {
-        if self.has_savepoint { RELEASE_SAVEPOINT } else { "" }
-    }
-
     /// Returns the SQL that checks the last work, and permits the commit. It fails if a statement has failed or the
     /// transaction has ended, in which cases `COMMIT` and `PREPARE TRANSACTION` would report success.
     pub(super) fn end_work_sql(&self) -> String {
-        format!("{} CLOSE synod_open;", self.release_sql())
+        format!("{} CLOSE synod_open;", release_sql(self.has_savepoint))
     }
 
     /// Commits, after [`end_work_sql`](Self::end_work_sql) has succeeded in a round trip of its own. The server would run

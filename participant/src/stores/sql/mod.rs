@@ -49,7 +49,7 @@ pub(super) use steps::{insert_intent, list_intents, take_intent};
 pub(crate) use tables::SystemTables;
 pub(super) use tables::{ddl, record_restore_count};
 pub(super) use termination::termination_delay_ms;
-pub(super) use work::{RELEASE_SAVEPOINT, SAVEPOINT, work_error};
+pub(super) use work::{SAVEPOINT, release_sql, work_error};
 
 use std::str::FromStr;
 

@@ -19,8 +19,14 @@ use crate::resource::ResourceError;
 /// removes the savepoints that the work has left.
 pub(in crate::stores) const SAVEPOINT: &str = "SAVEPOINT synod$work;";
 
-/// See [`SAVEPOINT`].
-pub(in crate::stores) const RELEASE_SAVEPOINT: &str = "RELEASE SAVEPOINT synod$work;";
+/// Returns the SQL that releases the [`SAVEPOINT`], if the work began with one.
+pub(in crate::stores) fn release_sql(has_savepoint: bool) -> &'static str {
+    if has_savepoint {
+        "RELEASE SAVEPOINT synod$work;"
+    } else {
+        ""
+    }
+}
 
 fn new_nonce() -> u64 {
     random_u64() >> 1
