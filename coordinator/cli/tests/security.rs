@@ -150,7 +150,7 @@ async fn replica_neither_starts_with_nor_reloads_a_certificate_that_its_peers_wo
     let others = r#"
         synod cert issue replica elsewhere --host 10.0.0.9
         synod cert init shop --dir other && synod cert issue replica main --host 127.0.0.1 --dir other
-        cp -r other/replica/main unrelated && cp certs/ca-1.crt other/replica/main/ca.crt
+        cp certs/ca-1.crt other/replica/main/ca.crt
         for usage in clientAuth serverAuth; do
             mkdir $usage && cp certs/ca-1.crt $usage/ca.crt
             openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -days 365 -subj /CN=replica \
@@ -163,10 +163,6 @@ async fn replica_neither_starts_with_nor_reloads_a_certificate_that_its_peers_wo
     let (mut replica, address) = shell.start(&start).await;
     let metrics = replica.line("metrics ").await;
     let status = format!("synod status --tls-dir certs/operator/ada --endpoints {address}");
-    shell.expect("cp unrelated/* certs/replica/main", 0, "").await;
-    shell
-        .wait_for(&status, |text| text.contains("belong to another CA"))
-        .await;
     for (dir, expected) in [
         ("serverAuth", "lacks clientAuth"),
         ("clientAuth", "lacks serverAuth"),

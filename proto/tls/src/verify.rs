@@ -26,7 +26,7 @@ enum Defect {
 
 impl Tls {
     /// Verifies the certificate as a replica's peers would: as a client's, as a server's, and with `check`. A
-    /// certificate that fails is not reloaded from now on, nor are files that belong to an unrelated CA.
+    /// certificate that fails is not reloaded from now on.
     ///
     /// # Errors
     ///
@@ -36,21 +36,10 @@ impl Tls {
         &self,
         check: impl Fn(&Certificate) -> Result<(), String> + Send + 'static,
     ) -> Result<(), TlsError> {
-        self.credentials.require(move |new, in_use| {
+        self.credentials.require(move |new, _| {
             check(&new.certificate).map_err(|problem| new.error(problem))?;
-            let verify = |usage| new.verify(usage, new).map_err(|(_, error)| error);
-            verify(Usage::Client).and_then(|()| verify(Usage::Server))?;
-            // The peers may still have the files in use. Every step of a rotation keeps one side's trust.
-            let is_unknown = |one: &Credentials, bundle| {
-                matches!(one.verify(Usage::Client, bundle), Err((Defect::UnknownIssuer, _)))
-            };
-            match is_unknown(new, in_use) && is_unknown(in_use, new) {
-                true => Err(new.error(
-                    "the certificate and the bundle belong to another CA than those in use; add the new CA to every \
-                     bundle first, or restart the replica",
-                )),
-                false => Ok(()),
-            }
+            let verify = |usage| new.verify(usage).map_err(|(_, error)| error);
+            verify(Usage::Client).and_then(|()| verify(Usage::Server))
         })
     }
 }
@@ -58,10 +47,10 @@ impl Tls {
 impl Credentials {
     /// Checks that this certificate is not unusable, and no worse than the one in use.
     pub(crate) fn check_usage(&self, usage: Usage, in_use: &Self) -> Result<(), TlsError> {
-        let Err((defect, error)) = self.verify(usage, self) else {
+        let Err((defect, error)) = self.verify(usage) else {
             return Ok(());
         };
-        match in_use.verify(usage, in_use) {
+        match in_use.verify(usage) {
             Err((known, _)) if defect <= known && defect != Defect::Unusable => Ok(()),
             _ => Err(error),
         }
@@ -81,8 +70,7 @@ impl Credentials {
         )))
     }
 
-    /// Verifies this certificate against the CAs of `bundle`.
-    fn verify(&self, usage: Usage, bundle: &Self) -> Result<(), (Defect, TlsError)> {
+    fn verify(&self, usage: Usage) -> Result<(), (Defect, TlsError)> {
         let (leaf, intermediates, now) = (&self.chain[0], &self.chain[1..], UnixTime::now());
         let algorithms = self
             .server
@@ -91,16 +79,14 @@ impl Credentials {
             .all;
         let (purpose, result) = match usage {
             Usage::Client => {
-                let verified = bundle
-                    .client_verifier
-                    .verify_client_cert(leaf, intermediates, now);
+                let verified = self.client_verifier.verify_client_cert(leaf, intermediates, now);
                 ("clientAuth", verified.map(drop))
             }
             Usage::Server => {
                 let verified = ParsedCertificate::try_from(leaf).and_then(|leaf| {
                     verify_server_cert_signed_by_trust_anchor(
                         &leaf,
-                        &bundle.roots,
+                        &self.roots,
                         intermediates,
                         now,
                         algorithms,
