@@ -246,7 +246,7 @@ impl Subject {
         let mut random = fastrand::Rng::with_seed(seed);
         let group = GroupKind {
             has_settings: random.bool(),
-            has_failures: seed % 3 != 0,
+            has_failures: !seed.is_multiple_of(3),
         };
         let programs = [(); GROUP_LEN].map(|()| Program::generate(&mut random, &STATEMENTS, group));
         let mut plain = Vec::new();
