@@ -219,6 +219,8 @@ pub trait ResourceManager: Send + Sync + 'static {
     /// to a database and its copy, which has the same identity. A participant attaches only one of those. The default
     /// is the [name](Self::name).
     ///
+    /// It is called only before the database is put to use, so a store may durably record here that it has moved.
+    ///
     /// # Errors
     /// Returns [`ResourceError::Invalid`] if the store can tell that the database is a copy.
     fn location(&self) -> impl Future<Output = Result<String, ResourceError>> + Send {

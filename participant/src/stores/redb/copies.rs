@@ -5,6 +5,7 @@ use ::redb::{Database, ReadableDatabase as _};
 
 use super::format::{AccessError, IDENTITY, NAME_HOME};
 use super::rows::RedbWriteBatch;
+use super::state::RedbState;
 use super::{RedbOptions, RedbResource};
 use crate::resource::ResourceError;
 use crate::stores::copies::copy_error;
@@ -33,8 +34,10 @@ impl FileOrigin {
             return Ok(Self::Here);
         };
         let home = String::from_utf8_lossy(home.value()).into_owned();
+        if home == here {
+            return Ok(Self::Here);
+        }
         Ok(match file_id(&home) {
-            _ if home == here => Self::Here,
             // A link may have been left at the previous path.
             Ok(id) if file_id(&here).is_ok_and(|own| own != id) => Self::CopyOf(home),
             _ => Self::Moved,
@@ -73,7 +76,12 @@ impl RedbResource {
             FileOrigin::CopyOf(original) => Err(copy_error(&original)),
             FileOrigin::Moved => {
                 let work = |rows: &mut RedbWriteBatch<'_>| rows.record_path().map(Ok);
-                self.inner.change(0, work, |_, _| {}).await
+                let settle = |state: &mut RedbState, result: &Result<(), _>| {
+                    if result.is_ok() {
+                        state.origin = FileOrigin::Here;
+                    }
+                };
+                self.inner.change(0, work, settle).await
             }
         }
     }
