@@ -60,9 +60,9 @@ pub struct LeaderConnection {
 /// Error returned by a [`LeaderClient`].
 #[derive(thiserror::Error)]
 pub enum LeaderError {
-    /// No leader responded in time. The message has the last result of each replica. A call that was sent may
-    /// have taken effect.
-    #[error("no leader found: {0}")]
+    /// Neither a leader nor the replica that it redirected to responded in time. The message has the last result of
+    /// each replica. A call that was sent may have taken effect.
+    #[error("{0}")]
     Unavailable(String),
     /// Every address belongs to a gRPC server that is not a replica. Fix the addresses.
     #[error("{address}: this gRPC server is not a coordinator replica")]
@@ -150,7 +150,13 @@ impl LeaderClient {
             // During an election, two replicas may redirect to each other.
             sleep(RETRY_DELAY).await;
             if Instant::now() + RETRY_DELAY >= deadline {
-                let reason = error_message(&status);
+                let reason = match redirect {
+                    Some(target) if redirected.is_none() => format!(
+                        "redirected to the replica at {target}, which this client cannot reach; list an address \
+                         that reaches it among the coordinator addresses"
+                    ),
+                    _ => error_message(&status),
+                };
                 return Err(LeaderError::Unavailable(format!("{address}: {reason}")));
             }
         }
@@ -241,7 +247,8 @@ impl LeaderClient {
         }
         let line = |(address, reason)| format!("{address}: {reason}");
         let reasons: Vec<_> = reasons.iter().map(line).collect();
-        Err(LeaderError::Unavailable(reasons.join("; ")))
+        let message = format!("no leader found: {}", reasons.join("; "));
+        Err(LeaderError::Unavailable(message))
     }
 
     /// Requests a replica's status after `delay`.

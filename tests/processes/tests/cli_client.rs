@@ -72,14 +72,22 @@ async fn redirects_are_followed_without_the_advertised_address() {
         start.arg("--data").arg(cluster.data(id));
         cluster.start_with(id, start).await;
     }
-    for id in ["2", "1"] {
-        let lead = [&["member", "lead", id][..], &AUDIT].concat();
-        // A replica that is still catching up rejects the transfer.
-        eventually("the transfer succeeds", async || {
-            (cluster.cli(&lead).await.0 == Some(0)).then_some(())
+    let lead = |id| [&["member", "lead", id][..], &AUDIT].concat();
+    // A replica that is still catching up rejects the transfer.
+    let transfer = async |id| (cluster.cli(&lead(id)).await.0 == Some(0)).then_some(());
+    eventually("replica 2 leads", async || transfer("2").await).await;
+    let only_leader = cluster.address(2);
+    for (id, reason) in [("1", "this client cannot reach"), ("4", "is not a member")] {
+        eventually(reason, async || {
+            let mut synod = command("synod");
+            synod.args(lead(id)).env("SYNOD_ENDPOINTS", &only_leader);
+            synod.env("SYNOD_TIMEOUT_MS", "1000");
+            let stderr = run(synod).await.stderr;
+            String::from_utf8_lossy(&stderr).contains(reason).then_some(())
         })
         .await;
     }
+    eventually("replica 1 leads", async || transfer("1").await).await;
     let addresses = [3, 2, 1].map(|id| cluster.address(id)).join(",");
     for line in ["txn list", "lock job -- true", "value set a b"] {
         let mut synod = command("synod");

@@ -98,6 +98,9 @@ impl LeaderState {
                 learners.remove(&replica);
                 voters.insert(replica);
             }
+            MemberAction::Lead | MemberAction::Remove if !cx.members.contains(replica) => {
+                return Err(invalid(format!("replica {replica} is not a member")));
+            }
             MemberAction::Lead if !reachable.contains(&replica) => {
                 return Err(invalid(format!(
                     "replica {replica} is unreachable; start it first"
@@ -108,9 +111,6 @@ impl LeaderState {
                 return Err(Rejection::NotLeader {
                     leader: Some(replica),
                 });
-            }
-            MemberAction::Remove if !cx.members.contains(replica) => {
-                return Err(invalid(format!("replica {replica} is not a member")));
             }
             MemberAction::Remove => {
                 voters.remove(&replica);
