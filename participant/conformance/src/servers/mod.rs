@@ -416,7 +416,7 @@ impl ServerEnvironment {
     }
 
     /// Creates the data directory of MySQL or MariaDB. Their installers take seconds, so each runs once per process,
-    /// and later servers get a copy of its result.
+    /// and later servers get a copy of its result. An installer's arguments must therefore differ only in paths.
     fn install(&self, installer: &mut Command) -> io::Result<()> {
         // The archives have no name, so they disappear with the process.
         static ARCHIVES: Mutex<BTreeMap<OsString, File>> = Mutex::new(BTreeMap::new());

@@ -53,8 +53,8 @@ enum Action {
     /// `COPY` with this row number, or on MySQL a query with a large result.
     Copy(u32),
     Savepoint(String),
-    /// `COMMIT` or `ROLLBACK`.
-    End(&'static str),
+    /// `COMMIT` or `ROLLBACK`, and the last row number before it.
+    End(&'static str, u32),
     /// A nested `begin`. If `is_begin_abandoned`, its future is dropped early.
     Nested {
         is_begin_abandoned: bool,
@@ -108,18 +108,19 @@ impl Program {
         has_action(&self.steps, is_wanted)
     }
 
-    /// `RESET ALL` removes the setting that makes a PostgreSQL connection read-only after its transaction has ended.
-    fn resets_after_end(&self) -> bool {
-        let end = self
-            .steps
-            .iter()
-            .position(|step| matches!(step.action, Action::End(_)));
+    /// Returns whether the program can write this row after its transaction has ended. That takes a `RESET ALL`, which
+    /// removes the setting that makes a PostgreSQL connection read-only then.
+    fn can_write_after_end(&self, row: i32) -> bool {
         let is_reset = |action: &Action| matches!(action, Action::Statement(text) if text == "RESET ALL");
-        end.is_some_and(|end| has_action(&self.steps[end..], is_reset))
+        self.steps.iter().enumerate().any(|(index, step)| {
+            // A statement writes its own row number, and that plus a multiple of 500.
+            matches!(step.action, Action::End(_, last_row) if row.unsigned_abs() % 500 > last_row)
+                && has_action(&self.steps[index..], is_reset)
+        })
     }
 
     fn has_forbidden_construct(&self) -> bool {
-        self.poll_count.is_some() || self.has(|action| matches!(action, Action::End(_)))
+        self.poll_count.is_some() || self.has(|action| matches!(action, Action::End(..)))
     }
 }
 
@@ -145,7 +146,10 @@ impl Generator<'_> {
                 50..57 => Action::Copy(self.new_row()),
                 57..69 if self.group.has_failures => Action::Savepoint(self.savepoint(&mut savepoints)),
                 69..72 if self.group.has_failures && depth == 0 => {
-                    Action::End(["COMMIT", "ROLLBACK"][self.random.usize(..2)])
+                    Action::End(["COMMIT", "ROLLBACK"][self.random.usize(..2)], self.row_count)
+                }
+                _ if depth == 2 && !self.group.has_failures => {
+                    Action::Statement(self.pick(&self.statements.writes[..2]))
                 }
                 _ if depth == 2 => Action::Statement(self.pick(self.statements.writes)),
                 _ => Action::Nested {
@@ -160,7 +164,7 @@ impl Generator<'_> {
                 },
             };
             let (ignores_error, is_abandoned) = match action {
-                Action::End(_) => (
+                Action::End(..) => (
                     self.statements.may_ignore_rejected_end && self.random.bool(),
                     false,
                 ),

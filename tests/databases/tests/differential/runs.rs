@@ -141,7 +141,7 @@ impl Run {
                 .execute(sql(text))
                 .map(|result| result.map(drop))
                 .boxed(),
-            Action::End(text) => connection.execute(*text).map(|result| result.map(drop)).boxed(),
+            Action::End(text, _) => connection.execute(*text).map(|result| result.map(drop)).boxed(),
             Action::Prepared(text) => {
                 let query = sqlx::query(sql(&text.replace("{run}", &format!("{{run}} + {PARAMETER}"))));
                 connection
@@ -284,13 +284,15 @@ impl Subject {
                 let rows = self.rows(run.id).await;
                 let has_committed_itself = HANDLER_CAN_COMMIT
                     && matches!(mode, Mode::Inbox | Mode::Barrier)
-                    && program.has(|action| matches!(action, Action::End("COMMIT")));
+                    && program.has(|action| matches!(action, Action::End("COMMIT", _)));
                 let is_valid = match report {
                     Report::Success => self.is_plain_result(program, expected.as_ref(), &rows).await,
                     Report::Failure(_) => {
                         let may_fail =
                             !must_succeed(index) || (mode == Mode::SharedBranch && !must_succeed(index ^ 1));
-                        may_fail && (rows.is_empty() || has_committed_itself || program.resets_after_end())
+                        may_fail
+                            && (has_committed_itself
+                                || rows.iter().all(|(row, _)| program.can_write_after_end(*row)))
                     }
                     Report::Contradiction => false,
                 };
